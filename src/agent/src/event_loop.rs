@@ -14,24 +14,23 @@ use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
 use peer_api::agent_handle::{AgentCondition, Command};
-use peer_api::containers::{self, ContainerService};
+use peer_api::containers::ContainerService;
 use peer_api::events::EventLog;
-use peer_api::logs::{self, LogService};
-use peer_api::network_probe::{self, ProbeService};
-use peer_api::relay;
+use peer_api::logs::LogService;
+use peer_api::network_probe::ProbeService;
 use peer_api::tls_listener::TlsServer;
-use peer_api::volumes::{self, VolumeService};
+use peer_api::volumes::VolumeService;
 use peer_core::Core;
 use peer_core::cluster_events::ClusterEventKind;
 use peer_core::io::{Effect, Event, MeshEvent, NetworkEvent, Notice, Reply, Request, RequestId};
-use peer_dashboard::node_stats::{self, NodeStats};
+use peer_dashboard::node_stats::NodeStats;
 use peer_dashboard::{MetricsRecorder, NoticeCounters};
 use peer_disk::{Disk, DiskEvent};
 use peer_engine::{Bridges, EngineHandle};
 use peer_identity::{DataDir, Identity};
 use peer_io_util::clock::{Clock, aligned_interval};
 use peer_io_util::log_names;
-use peer_mesh::DataPlane;
+use peer_mesh::{DataPlane, TunnelKind};
 use peer_model::audit::Actor;
 use peer_model::engine::{EngineEvent, OpId};
 use peer_model::ids::{NodeId, TaskId};
@@ -39,11 +38,11 @@ use peer_model::network::Attachments;
 use peer_model::time::Now;
 use peer_model::trust::Role;
 use peer_netd::RouterHandle;
+use peer_transport::stream::{self, StreamError, StreamKind};
 use peer_transport::{Net, NetEvent, Refusal};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -473,25 +472,43 @@ impl EventLoop {
         let is_full = self.core.query().role(from) == Role::Full;
 
         runtime.spawn(async move {
-            match tokio::time::timeout(peer_mesh::TUNNEL_TIMEOUT, recv.read_u8()).await {
-                Ok(Ok(logs::STREAM_KIND)) if is_full => logs.serve(send, recv).await,
-                Ok(Ok(node_stats::STREAM_KIND)) if is_full => node_stats.serve(send, recv).await,
-                Ok(Ok(network_probe::STREAM_KIND)) if is_full => probes.serve(send, recv).await,
-                Ok(Ok(peer_api::doctor::STREAM_KIND)) if is_full => doctor.serve(send).await,
-                Ok(Ok(volumes::STREAM_KIND)) if is_full => volumes.serve(send, recv).await,
-                Ok(Ok(containers::STREAM_KIND)) if is_full => Box::pin(containers.serve(from, send, recv)).await,
-                Ok(Ok(peer_api::images::STREAM_KIND)) => Box::pin(images.serve(from, is_full, send, recv)).await,
-                Ok(Ok(relay::STREAM_KIND)) => {
-                    let Some(addr) = net.remote_addr(from) else { return };
-                    // Boxed, so that the tasks of all other streams stay small.
-                    Box::pin(api.serve_relay(from, addr.ip(), send, recv)).await;
+            let kind = match stream::accept(&send, &mut recv, peer_mesh::TUNNEL_TIMEOUT).await {
+                Ok(kind) => kind,
+                Err(StreamError::UnknownKind(byte)) => {
+                    tracing::debug!(%from, byte, "ignoring a stream of an unknown kind");
+                    return;
                 }
-                Ok(Ok(byte)) => match peer_mesh::TunnelKind::from_byte(byte) {
-                    Some(kind) => mesh.accept_tunnel(kind, from, send, recv),
-                    None => tracing::debug!(%from, byte, "ignoring a stream of an unknown or forbidden kind"),
-                },
                 // The stream was closed or timed out before its first byte.
-                Ok(Err(_)) | Err(_) => {}
+                Err(_) => return,
+            };
+            if !is_full && !kind.is_open_to_workers() {
+                tracing::debug!(%from, ?kind, "ignoring a stream that a worker may not open");
+                return;
+            }
+
+            // The large futures are boxed, so that the tasks of all other streams stay small.
+            match kind {
+                StreamKind::MeshConnection => {
+                    mesh.accept_tunnel(TunnelKind::Connection, from, send, recv)
+                }
+                StreamKind::MeshRequests => {
+                    mesh.accept_tunnel(TunnelKind::Requests, from, send, recv)
+                }
+                StreamKind::MeshDatagrams => {
+                    mesh.accept_tunnel(TunnelKind::Datagrams, from, send, recv)
+                }
+                StreamKind::Logs => logs.serve(send, recv).await,
+                StreamKind::Stats => node_stats.serve(send, recv).await,
+                StreamKind::Probe => probes.serve(send, recv).await,
+                StreamKind::Doctor => doctor.serve(send, recv).await,
+                StreamKind::Volumes => volumes.serve(send, recv).await,
+                StreamKind::Containers => Box::pin(containers.serve(from, send, recv)).await,
+                StreamKind::Images => Box::pin(images.serve(from, is_full, send, recv)).await,
+                StreamKind::Relay => {
+                    if let Some(addr) = net.remote_addr(from) {
+                        Box::pin(api.serve_relay(from, addr.ip(), send, recv)).await;
+                    }
+                }
             }
         });
     }

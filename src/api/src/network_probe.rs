@@ -1,31 +1,21 @@
 //! Probes of the cluster network from any node, for `peer network check`.
 //!
-//! Each request uses one QUIC stream between agents. The client sends [`STREAM_KIND`] and the
-//! request. The server sends the response and closes the stream. Messages have a size limit, and
-//! every step has a timeout.
+//! Each request uses one QUIC stream between agents, and has one response.
 
 use crate::agent_handle::AgentHandle;
 use futures_util::future::{BoxFuture, join_all};
 use peer_model::ids::NodeId;
-use peer_model::wire::codec;
 use peer_netd::{ProbeResult, RouterHandle, RouterStats};
-use peer_transport::Net;
-use serde::de::DeserializeOwned;
+use peer_transport::stream::{Client, FrameLimits, Protocol, Server, StreamError, StreamKind};
+use peer_transport::{Net, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// The first byte of a probe stream. It distinguishes the stream from other stream types.
-pub const STREAM_KIND: u8 = 6;
-const MAX_REQUEST_BYTES: usize = 16;
-/// Enough for 10,000 peers.
-const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 /// Maximum number of probes that run on this node at the same time.
 const MAX_CONCURRENT_PROBES: usize = 4;
 /// Timeout for a ping, for receiving a request, and for reading the local router's counters.
@@ -74,12 +64,37 @@ pub trait Routers: Send + Sync + 'static {
     fn probe(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, ProbeReport>;
 }
 
+/// The protocol of a probe stream.
+struct ProbeProtocol;
+
+impl Protocol for ProbeProtocol {
+    const KIND: StreamKind = StreamKind::Probe;
+    const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: 16,
+        timeout: SHORT_TIMEOUT,
+    };
+    /// The size is enough for 10,000 peers.
+    const RESPONSE_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: 1024 * 1024,
+        timeout: PROBE_TIMEOUT,
+    };
+
+    type Request = ProbeRequest;
+    type Response = ProbeResponse;
+}
+
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 enum ProbeRequest {
-    /// Tests the agents' connection. The response is `true`.
+    /// Tests the agents' connection. Requests [`ProbeResponse::Pong`].
     Ping,
-    /// Requests a [`ProbeReport`].
+    /// Requests [`ProbeResponse::Report`].
     Probe,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum ProbeResponse {
+    Pong,
+    Report(ProbeReport),
 }
 
 /// Runs probes on any node and serves other nodes' requests. Cheap to clone.
@@ -104,47 +119,29 @@ impl ProbeService {
         }
     }
 
-    /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
-    pub async fn serve(
-        &self,
-        mut send: peer_transport::SendStream,
-        mut recv: peer_transport::RecvStream,
-    ) {
+    /// Serves a probe stream of a full node.
+    pub async fn serve(&self, send: SendStream, recv: RecvStream) {
+        let mut server = Server::<ProbeProtocol>::new(send, recv);
         let serving = async {
-            let request = timeout(SHORT_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES))
-                .await
-                .ok()?
-                .ok()?;
-            let response = match codec::decode(&request, MAX_REQUEST_BYTES).ok()? {
-                ProbeRequest::Ping => codec::encode(&true),
-                ProbeRequest::Probe => codec::encode(&self.probe_locally().await),
+            let response = match server.receive().await? {
+                ProbeRequest::Ping => ProbeResponse::Pong,
+                ProbeRequest::Probe => ProbeResponse::Report(self.probe_locally().await),
             };
-            send.write_all(&response).await.ok()?;
-            send.finish().ok()
+            server.respond(&response).await
         };
+
         // The client detects a failure, because it receives no valid response.
         let _ = timeout(PROBE_TIMEOUT, serving).await;
     }
 
-    async fn request<T: DeserializeOwned>(
+    async fn request(
         &self,
         node: NodeId,
         addr: SocketAddr,
         request: ProbeRequest,
-    ) -> io::Result<T> {
-        let (mut send, mut recv) = self
-            .net
-            .open_tunnel(node, addr)
-            .await
-            .map_err(io::Error::other)?;
-        send.write_u8(STREAM_KIND).await?;
-        send.write_all(&codec::encode(&request)).await?;
-        send.finish()?;
-        let response = recv
-            .read_to_end(MAX_RESPONSE_BYTES)
-            .await
-            .map_err(io::Error::other)?;
-        codec::decode(&response, MAX_RESPONSE_BYTES).map_err(io::Error::other)
+    ) -> Result<ProbeResponse, StreamError> {
+        let mut client = Client::<ProbeProtocol>::open(&self.net, node, addr).await?;
+        client.request(&request).await
     }
 
     async fn probe_locally(&self) -> ProbeReport {
@@ -183,7 +180,7 @@ impl ProbeService {
         let Ok(Some(addr)) = addr else { return false };
         matches!(
             timeout(SHORT_TIMEOUT, self.request(node, addr, ProbeRequest::Ping)).await,
-            Ok(Ok(true))
+            Ok(Ok(ProbeResponse::Pong))
         )
     }
 }
@@ -203,9 +200,10 @@ impl Routers for ProbeService {
             if node == self.node {
                 return self.probe_locally().await;
             }
-            self.request(node, addr, ProbeRequest::Probe)
-                .await
-                .unwrap_or(Err(ProbeError::NoResponse))
+            match self.request(node, addr, ProbeRequest::Probe).await {
+                Ok(ProbeResponse::Report(report)) => report,
+                Ok(ProbeResponse::Pong) | Err(_) => Err(ProbeError::NoResponse),
+            }
         };
         Box::pin(async {
             timeout(PROBE_TIMEOUT, probing)
@@ -236,8 +234,11 @@ mod tests {
             ("Busy", ProbeError::Busy),
             ("Router", ProbeError::Router("stopped".into())),
         ];
+        let responses = [
+            ("Pong", ProbeResponse::Pong),
+            ("Report", ProbeResponse::Report(Err(ProbeError::Busy))),
+        ];
         peer_golden::check("probe-stream.txt", |golden| {
-            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
             golden.variants(
                 "ProbeRequest",
                 &[("Ping", ProbeRequest::Ping), ("Probe", ProbeRequest::Probe)],
@@ -246,6 +247,7 @@ mod tests {
             golden.value("ProbeReport::Err", &ProbeReport::Err(ProbeError::Busy));
             golden.variants("PathProbe", &probes);
             golden.variants("ProbeError", &errors);
+            golden.variants("ProbeResponse", &responses);
         });
     }
 }

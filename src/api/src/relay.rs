@@ -3,27 +3,23 @@
 //! A worker does not terminate the TLS connections of API clients. It copies their bytes to a full
 //! node, so it can neither read nor forge their requests.
 //!
-//! The worker sends [`STREAM_KIND`] and a `RelayRequest`. The full node sends a `RelayResponse`.
-//! Both have a length prefix and a size limit.
+//! The worker sends a `RelayRequest`, and the full node sends a `RelayResponse`.
 
 use crate::agent_handle::AgentHandle;
 use peer_identity::certs::CertifiedKey;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::trust::Role;
-use peer_model::wire::codec;
-use peer_transport::{Net, RecvStream, SendStream};
-use serde::de::DeserializeOwned;
+use peer_transport::Net;
+use peer_transport::stream::{ByteStream, Client, FrameLimits, Protocol, StreamKind};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Join};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The first byte of a relay stream. It distinguishes the stream from other stream types.
-pub const STREAM_KIND: u8 = 8;
 /// Enough for a certificate chain of the maximum length.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024;
 /// The number of full nodes that a worker tries for one request.
@@ -31,8 +27,23 @@ const MAX_CANDIDATES: usize = 3;
 /// Timeout for the response of one full node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Both directions of a relay stream.
-pub(crate) type RelayStream = Join<RecvStream, SendStream>;
+/// The protocol of a relay stream.
+pub(crate) struct RelayProtocol;
+
+impl Protocol for RelayProtocol {
+    const KIND: StreamKind = StreamKind::Relay;
+    const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: MAX_MESSAGE_BYTES,
+        timeout: Duration::from_secs(10),
+    };
+    const RESPONSE_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: MAX_MESSAGE_BYTES,
+        timeout: RESPONSE_TIMEOUT,
+    };
+
+    type Request = RelayRequest;
+    type Response = RelayResponse;
+}
 
 /// The first message of a worker. The full node cannot verify its fields.
 #[derive(Debug, Serialize, Deserialize)]
@@ -102,31 +113,35 @@ impl Relay {
         }
     }
 
-    async fn open(&self, request: &RelayRequest) -> io::Result<(RelayResponse, RelayStream)> {
+    /// Sends `request` to one full node after the other, until one responds.
+    async fn open(&self, request: &RelayRequest) -> io::Result<(RelayResponse, ByteStream)> {
         let mut failure = io::Error::other("no full node is reachable");
+
         for (node, addr) in self.candidates().await? {
-            let opening = async {
-                let (send, recv) = self
-                    .net
-                    .open_tunnel(node, addr)
-                    .await
-                    .map_err(io::Error::other)?;
-                let mut stream = tokio::io::join(recv, send);
-                stream.write_u8(STREAM_KIND).await?;
-                write_message(&mut stream, request).await?;
-                Ok::<_, io::Error>((read_message(&mut stream).await?, stream))
-            };
-            match timeout(RESPONSE_TIMEOUT, opening)
-                .await
-                .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            {
+            match self.request(node, addr, request).await {
                 Ok(opened) => return Ok(opened),
                 Err(error) => {
-                    failure = io::Error::other(format!("no full node responded ({addr}: {error})"))
+                    failure = io::Error::other(format!("no full node responded ({addr}: {error})"));
                 }
             }
         }
+
         Err(failure)
+    }
+
+    /// Sends `request` to one full node. Returns its response and the rest of the stream.
+    async fn request(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+        request: &RelayRequest,
+    ) -> io::Result<(RelayResponse, ByteStream)> {
+        let requesting = async {
+            let mut client = Client::<RelayProtocol>::open(&self.net, node, addr).await?;
+            let response = client.request(request).await?;
+            Ok((response, client.stream))
+        };
+        timeout(RESPONSE_TIMEOUT, requesting).await?
     }
 
     /// Returns the full nodes to try. The order is stable, so that a client that opens several
@@ -149,29 +164,6 @@ impl Relay {
     }
 }
 
-pub(crate) async fn write_message(
-    stream: &mut RelayStream,
-    message: &impl Serialize,
-) -> io::Result<()> {
-    let bytes = codec::encode(message);
-    stream
-        .write_u16(u16::try_from(bytes.len()).map_err(io::Error::other)?)
-        .await?;
-    stream.write_all(&bytes).await
-}
-
-pub(crate) async fn read_message<T: DeserializeOwned>(stream: &mut RelayStream) -> io::Result<T> {
-    let length = usize::from(stream.read_u16().await?);
-    if length > MAX_MESSAGE_BYTES {
-        return Err(io::Error::other(format!(
-            "{length} bytes, more than the {MAX_MESSAGE_BYTES} allowed"
-        )));
-    }
-    let mut bytes = vec![0; length];
-    stream.read_exact(&mut bytes).await?;
-    codec::decode(&bytes, MAX_MESSAGE_BYTES).map_err(io::Error::other)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -187,7 +179,6 @@ mod tests {
             key_pem: "key".into(),
         });
         peer_golden::check("api-stream.txt", |golden| {
-            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
             golden.variants(
                 "RelayRequest",
                 &[

@@ -8,7 +8,7 @@
 use super::access::{self, Caller};
 use super::handlers::cert;
 use super::passthrough::UpgradeTracker;
-use super::relay::{self, Relay, RelayRequest, RelayResponse};
+use super::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};
 use super::response::ApiError;
 use super::server_tls::{self, DASHBOARD_NAME};
 use super::{Api, request, router, wall_time};
@@ -28,6 +28,7 @@ use peer_io_util::log_throttle::LogThrottle;
 use peer_model::access::ClientRole;
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
+use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -123,8 +124,7 @@ impl TlsServer {
         }
     }
 
-    /// Serves a stream of the node `worker` at `ip`. The caller has already read
-    /// [`relay::STREAM_KIND`].
+    /// Serves a relay stream of the node `worker` at `ip`.
     pub async fn serve_relay(
         &self,
         worker: NodeId,
@@ -139,9 +139,9 @@ impl TlsServer {
         else {
             return;
         };
-        let mut stream = tokio::io::join(recv, send);
+        let mut server = Server::<RelayProtocol>::new(send, recv);
         let responding = async {
-            let request = relay::read_message(&mut stream).await?;
+            let request = server.receive().await?;
             let ca = cert::current_ca(&self.api)
                 .await
                 .map_err(|error| anyhow!(error.body.message))?;
@@ -151,7 +151,7 @@ impl TlsServer {
                     certs::issue_server(Some(&ca), vec![DASHBOARD_NAME.to_owned()], wall_time())?,
                 ),
             };
-            relay::write_message(&mut stream, &response).await?;
+            server.respond(&response).await?;
             anyhow::Ok(request)
         };
         let request = tokio::select! {
@@ -163,10 +163,8 @@ impl TlsServer {
                 addr: source,
                 relay: Some(worker),
             };
-            self.api
-                .stop
-                .run_until_cancelled(self.serve_connection(stream, source, names, slot))
-                .await;
+            let serving = self.serve_connection(server.stream, source, names, slot);
+            self.api.stop.run_until_cancelled(serving).await;
         }
     }
 

@@ -10,6 +10,7 @@ use super::routing::RoutingState;
 use super::udp_framing;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
+use peer_transport::stream::StreamKind;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -26,12 +27,12 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelKind {
     /// One TCP connection.
-    Connection = 1,
+    Connection = StreamKind::MeshConnection as isize,
     /// A sequence of HTTP requests. This tunnel delays the replica's stop even while it is idle.
     /// The opening node closes it once the replica is deregistered and has sent its responses.
-    Requests = 3,
+    Requests = StreamKind::MeshRequests as isize,
     /// The datagrams of one UDP client, each with a two-byte length prefix.
-    Datagrams = 5,
+    Datagrams = StreamKind::MeshDatagrams as isize,
 }
 
 impl TunnelKind {

@@ -62,6 +62,7 @@ mod quic_config;
 mod recv;
 mod send;
 mod state;
+pub mod stream;
 mod timers;
 mod tls;
 mod tunnel;

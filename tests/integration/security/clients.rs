@@ -12,6 +12,8 @@ use peer_engine::{AnyEngine, DemoEngine};
 use peer_identity::certs;
 use peer_io_util::clock::wall;
 use peer_model::trust::Role;
+use peer_model::wire::codec;
+use peer_transport::stream::StreamKind;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -622,29 +624,28 @@ async fn full_node_reads_logs_and_moves_volumes_of_a_worker() {
 async fn worker_cannot_open_stats_volume_or_container_streams() {
     let dir = tempfile::tempdir().unwrap();
     let node = found(dir.path()).await;
-    // Kind 11 runs the checks of `peer doctor`, and needs no request.
-    // The requests for a node's resource usage and for its list of volumes.
-    let stats = [&[4][..], &peer_model::wire::codec::encode(&0u32)].concat();
-    let list = peer_model::wire::codec::encode(&(0u32, 0u32));
-    let volumes = [&[7, 1][..], &(list.len() as u32).to_be_bytes(), &list].concat();
-    let containers = vec![9];
+    // The requests for the checks of `peer doctor`, a node's resource usage, its list of volumes
+    // and its containers.
+    let requests = [
+        (StreamKind::Doctor, codec::encode(&())),
+        (StreamKind::Stats, codec::encode(&0u32)),
+        (StreamKind::Volumes, codec::encode(&0u32)),
+        (StreamKind::Containers, codec::encode(&())),
+    ];
     for (role, is_served) in [(Role::Worker, false), (Role::Full, true)] {
         let hostile = node.start_hostile(role).await;
-        for request in [&vec![11], &stats, &volumes, &containers] {
+        for (kind, request) in &requests {
             let (mut send, mut recv) = hostile
                 .net
                 .open_tunnel(node.id(), node.agent.addr)
                 .await
                 .unwrap();
-            let _ = AsyncWriteExt::write_all(&mut send, request).await;
+            let length = (request.len() as u32).to_be_bytes();
+            let bytes = [&[*kind as u8][..], &length, request].concat();
+            let _ = AsyncWriteExt::write_all(&mut send, &bytes).await;
             let _ = send.finish();
             let response = timeout(TIMEOUT, recv.read_u8()).await.unwrap();
-            assert_eq!(
-                response.is_ok(),
-                is_served,
-                "{role:?} with stream kind {}",
-                request[0]
-            );
+            assert_eq!(response.is_ok(), is_served, "{role:?} with {kind:?}");
         }
     }
 }

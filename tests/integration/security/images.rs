@@ -33,7 +33,7 @@ async fn worker_cannot_find_read_or_write_other_images() {
                 .open_tunnel(node.id(), node.agent.addr)
                 .await
                 .unwrap();
-            let bytes = [&[10][..], &(request.len() as u16).to_be_bytes(), &request].concat();
+            let bytes = [&[10][..], &(request.len() as u32).to_be_bytes(), &request].concat();
             AsyncWriteExt::write_all(&mut send, &bytes).await.unwrap();
             let mut response = Vec::new();
             timeout(TIMEOUT, AsyncReadExt::read_to_end(&mut recv, &mut response))
@@ -41,7 +41,7 @@ async fn worker_cannot_find_read_or_write_other_images() {
                 .unwrap()
                 .unwrap();
             assert_eq!(
-                response[2..],
+                response[4..],
                 codec::encode(&expected),
                 "{role:?}: {request:?}"
             );

@@ -19,7 +19,7 @@ mod stream;
 pub(crate) use audit::RecentReads;
 #[cfg(test)]
 pub(crate) use stream::TaskEngine;
-pub use stream::{ConnectError, ContainerNodes, ContainerService, EngineConnection, STREAM_KIND};
+pub use stream::{ConnectError, ContainerNodes, ContainerService, EngineConnection};
 
 use crate::access::{self, Caller};
 use crate::backend::{Selection, SnapshotScope};

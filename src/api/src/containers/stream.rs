@@ -1,8 +1,8 @@
 //! The stream that carries one HTTP connection from a full node to the engine of another node.
 //!
-//! The client sends [`STREAM_KIND`], and the server responds with one status byte. HTTP/1.1 follows.
-//! The server passes a request to its engine only if the route is listed and the container belongs to
-//! one of its own tasks.
+//! The client sends an empty request, and the server responds with its status. HTTP/1.1 follows.
+//! The server passes a request to its engine only if the route is listed and the container belongs
+//! to one of its own tasks.
 
 use super::route::Route;
 use super::{InspectedContainer, RESPONSE_TIMEOUT, inspect};
@@ -22,30 +22,49 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use peer_model::engine::{ContainerOwner, LABEL_CLUSTER, LABEL_NODE, LABEL_TASK};
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
+use peer_transport::stream::{Client, FrameLimits, Protocol, Server, StreamError, StreamKind};
 use peer_transport::{Net, RecvStream, SendStream};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// The first byte of a container stream. It distinguishes the stream from other stream types.
-pub const STREAM_KIND: u8 = 9;
-const STATUS_READY: u8 = 0;
-const STATUS_BUSY: u8 = 1;
-const STATUS_NO_ENGINE: u8 = 2;
 /// Maximum number of concurrent streams from other nodes.
 const MAX_STREAMS: usize = 256;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the server checks that the client is still a full node.
 const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOCAL_BUFFER_BYTES: usize = 64 * 1024;
+
+/// The protocol of a container stream.
+struct ContainerProtocol;
+
+impl Protocol for ContainerProtocol {
+    const KIND: StreamKind = StreamKind::Containers;
+    const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: 16,
+        timeout: CONNECT_TIMEOUT,
+    };
+    const RESPONSE_LIMITS: FrameLimits = Self::REQUEST_LIMITS;
+
+    type Request = ();
+    type Response = ServerStatus;
+}
+
+/// The server's response. HTTP follows only after `Ready`.
+#[derive(Serialize, Deserialize)]
+enum ServerStatus {
+    Ready,
+    Busy,
+    NoEngine,
+}
 
 /// A byte stream in both directions.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -73,6 +92,15 @@ pub enum ConnectError {
     /// The node uses the built-in engine.
     #[error("has no Docker Engine: this command is not supported by the built-in engine")]
     NoEngine,
+}
+
+impl From<StreamError> for ConnectError {
+    fn from(error: StreamError) -> Self {
+        match error {
+            StreamError::Closed => Self::Closed,
+            other => Self::Unreachable(other.into()),
+        }
+    }
 }
 
 /// A provider of connections to the containers of any node's tasks.
@@ -117,24 +145,33 @@ impl ContainerService {
         }
     }
 
-    /// Serves a stream of the full node `from`. The caller has already read [`STREAM_KIND`].
-    pub async fn serve(&self, from: NodeId, mut send: SendStream, recv: RecvStream) {
-        // A write fails only if the client is gone.
-        let Some(engine) = self.engine.clone() else {
-            return drop(send.write_u8(STATUS_NO_ENGINE).await);
-        };
-        let Ok(_permit) = self.streams.try_acquire() else {
-            return drop(send.write_u8(STATUS_BUSY).await);
-        };
-        if send.write_u8(STATUS_READY).await.is_err() {
-            return;
-        }
+    /// Serves a container stream of the full node `from`.
+    pub async fn serve(&self, from: NodeId, send: SendStream, recv: RecvStream) {
         // The end of the input is only a half-close. This future detects that the client is gone.
         let client_gone = send.stopped();
+
+        let mut server = Server::<ContainerProtocol>::new(send, recv);
+        if server.receive().await.is_err() {
+            return;
+        }
+
+        // A response fails only if the client is gone.
+        let Some(engine) = self.engine.clone() else {
+            let _ = server.respond(&ServerStatus::NoEngine).await;
+            return;
+        };
+        let Ok(_permit) = self.streams.try_acquire() else {
+            let _ = server.respond(&ServerStatus::Busy).await;
+            return;
+        };
+        if server.respond(&ServerStatus::Ready).await.is_err() {
+            return;
+        }
+
         tokio::select! {
             _ = client_gone => {}
             () = self.wait_for_demotion(from) => {}
-            () = engine.serve(Box::new(tokio::io::join(recv, send))) => {}
+            () = engine.serve(Box::new(server.stream)) => {}
         }
     }
 
@@ -151,29 +188,15 @@ impl ContainerService {
         }
     }
 
-    async fn open(
-        &self,
-        node: NodeId,
-        addr: SocketAddr,
-    ) -> io::Result<Result<EngineConnection, ConnectError>> {
-        let (mut send, mut recv) = self
-            .net
-            .open_tunnel(node, addr)
-            .await
-            .map_err(io::Error::other)?;
-        send.write_u8(STREAM_KIND).await?;
-        Ok(match recv.read_u8().await {
-            Ok(STATUS_READY) => Ok(Box::new(tokio::io::join(recv, send))),
-            Ok(STATUS_BUSY) => Err(ConnectError::Busy),
-            Ok(STATUS_NO_ENGINE) => Err(ConnectError::NoEngine),
-            Ok(status) => {
-                return Err(io::Error::other(format!(
-                    "it responded with the unknown status {status}"
-                )));
-            }
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(ConnectError::Closed),
-            Err(error) => return Err(error),
-        })
+    /// Opens a stream to another node.
+    async fn open(&self, node: NodeId, addr: SocketAddr) -> Result<EngineConnection, ConnectError> {
+        let mut client = Client::<ContainerProtocol>::open(&self.net, node, addr).await?;
+
+        match client.request(&()).await? {
+            ServerStatus::Ready => Ok(Box::new(client.stream)),
+            ServerStatus::Busy => Err(ConnectError::Busy),
+            ServerStatus::NoEngine => Err(ConnectError::NoEngine),
+        }
     }
 }
 
@@ -191,10 +214,9 @@ impl ContainerNodes for ContainerService {
                     .map(TaskEngine::connect)
                     .ok_or(ConnectError::NoEngine);
             }
-            let opened = timeout(CONNECT_TIMEOUT, self.open(node, addr)).await;
-            opened
-                .unwrap_or_else(|elapsed| Err(elapsed.into()))
-                .map_err(ConnectError::Unreachable)?
+            timeout(CONNECT_TIMEOUT, self.open(node, addr))
+                .await
+                .map_err(|elapsed| ConnectError::Unreachable(elapsed.into()))?
         })
     }
 }
@@ -306,11 +328,13 @@ mod tests {
 
     #[test]
     fn container_stream_matches_golden_bytes() {
+        let statuses = [
+            ("Ready", ServerStatus::Ready),
+            ("Busy", ServerStatus::Busy),
+            ("NoEngine", ServerStatus::NoEngine),
+        ];
         peer_golden::check("container-stream.txt", |golden| {
-            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
-            golden.bytes("STATUS_READY", &[STATUS_READY]);
-            golden.bytes("STATUS_BUSY", &[STATUS_BUSY]);
-            golden.bytes("STATUS_NO_ENGINE", &[STATUS_NO_ENGINE]);
+            golden.variants("ServerStatus", &statuses);
         });
     }
 }

@@ -14,7 +14,7 @@ mod tests;
 
 pub use machine::Machine;
 pub use peer_api_types::{Check, Finding};
-pub use stream::{DoctorService, NodeChecks, NodeReport, STREAM_KIND};
+pub use stream::{DoctorService, NodeChecks, NodeReport};
 
 use crate::Api;
 use crate::backend::SnapshotScope;

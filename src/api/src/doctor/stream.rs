@@ -1,8 +1,7 @@
 //! The stream through which a full node runs the checks of another node.
 //!
-//! The client sends [`STREAM_KIND`]. The server responds at once with its wall clock, as
-//! milliseconds since the Unix epoch in eight big-endian bytes. It then runs its checks, sends the
-//! findings as a JSON array and closes the stream. JSON lets a later release add checks and fields.
+//! The client sends an empty request. The server responds at once with its wall clock. It then runs
+//! its checks, and sends the findings in a second response.
 //!
 //! The server may be a worker, so the client limits and cleans everything that it receives.
 
@@ -14,27 +13,51 @@ use peer_api_types::{Check, Finding, Severity};
 use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
 use peer_model::network::NetworkSupport;
-use peer_transport::{Net, SendStream};
+use peer_transport::stream::{Client, FrameLimits, Protocol, Server, StreamKind};
+use peer_transport::{Net, RecvStream, SendStream};
+use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// The first byte of a doctor stream. It distinguishes the stream from other stream types.
-pub const STREAM_KIND: u8 = 11;
 const MAX_FINDINGS: usize = 32;
 /// Maximum length of each text of a finding.
 const MAX_TEXT_CHARS: usize = 500;
-/// Enough for [`MAX_FINDINGS`] with the longest texts.
-const MAX_RESPONSE_BYTES: u64 = 256 * 1024;
 /// Maximum number of checks that run on this node at the same time. Further requests wait.
 const MAX_CONCURRENT_CHECKS: usize = 2;
 /// Timeout for connecting to a node and receiving its clock.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a node's checks. It exceeds the timeouts of the engine and of `nft`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The protocol of a doctor stream.
+struct DoctorProtocol;
+
+impl Protocol for DoctorProtocol {
+    const KIND: StreamKind = StreamKind::Doctor;
+    const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: 16,
+        timeout: CLOCK_TIMEOUT,
+    };
+    /// The size is enough for [`MAX_FINDINGS`] with the longest texts.
+    const RESPONSE_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: 256 * 1024,
+        timeout: CHECK_TIMEOUT,
+    };
+
+    type Request = ();
+    type Response = DoctorResponse;
+}
+
+#[derive(Serialize, Deserialize)]
+enum DoctorResponse {
+    /// The server's wall clock, in milliseconds since the Unix epoch.
+    Clock(u64),
+    /// The findings as a JSON array. JSON lets a later release add checks and fields.
+    Findings(String),
+}
 
 /// The result of one node's checks.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -74,14 +97,19 @@ impl DoctorService {
         }
     }
 
-    /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
-    pub async fn serve(&self, mut send: SendStream) {
+    /// Serves a doctor stream of a full node.
+    pub async fn serve(&self, send: SendStream, recv: RecvStream) {
+        let mut server = Server::<DoctorProtocol>::new(send, recv);
         let serving = async {
-            send.write_u64(wall().0).await.ok()?;
-            let response = serde_json::to_vec(&self.check_locally().await?).ok()?;
-            send.write_all(&response).await.ok()?;
-            send.finish().ok()
+            server.receive().await.ok()?;
+            let clock = DoctorResponse::Clock(wall().0);
+            server.respond(&clock).await.ok()?;
+
+            let findings = self.check_locally().await?;
+            let json = serde_json::to_string(&findings).ok()?;
+            server.respond(&DoctorResponse::Findings(json)).await.ok()
         };
+
         // The client detects a failure, because it receives no valid response.
         let _ = timeout(CHECK_TIMEOUT, Box::pin(serving)).await;
     }
@@ -117,27 +145,27 @@ impl DoctorService {
         Some(clean(findings))
     }
 
+    /// Makes another node check itself.
     async fn request(&self, node: NodeId, addr: SocketAddr) -> Option<NodeReport> {
         let reading_clock = async {
-            let (mut send, mut recv) = self.net.open_tunnel(node, addr).await.ok()?;
+            let mut client = Client::<DoctorProtocol>::open(&self.net, node, addr)
+                .await
+                .ok()?;
+
             let sent = wall().0;
-            send.write_u8(STREAM_KIND).await.ok()?;
-            send.finish().ok()?;
-            let remote = recv.read_u64().await.ok()?;
-            Some((recv, clock_offset_ms(sent, remote, wall().0)))
+            let DoctorResponse::Clock(remote) = client.request(&()).await.ok()? else {
+                return None;
+            };
+            Some((client, clock_offset_ms(sent, remote, wall().0)))
         };
-        let (recv, clock_offset_ms) = timeout(CLOCK_TIMEOUT, reading_clock).await.ok()??;
-        let mut response = Vec::new();
-        timeout(
-            CHECK_TIMEOUT,
-            recv.take(MAX_RESPONSE_BYTES).read_to_end(&mut response),
-        )
-        .await
-        .ok()?
-        .ok()?;
+        let (mut client, clock_offset_ms) = timeout(CLOCK_TIMEOUT, reading_clock).await.ok()??;
+
+        let DoctorResponse::Findings(json) = client.receive().await.ok()? else {
+            return None;
+        };
         Some(NodeReport {
             clock_offset_ms,
-            findings: clean(serde_json::from_slice(&response).ok()?),
+            findings: clean(serde_json::from_str(&json).ok()?),
         })
     }
 }
@@ -219,8 +247,12 @@ mod tests {
 
     #[test]
     fn doctor_messages_match_golden_bytes() {
+        let responses = [
+            ("Clock", DoctorResponse::Clock(1_001)),
+            ("Findings", DoctorResponse::Findings("[]".into())),
+        ];
         peer_golden::check("doctor-stream.txt", |golden| {
-            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
+            golden.variants("DoctorResponse", &responses);
             golden.bytes(
                 "Findings",
                 &serde_json::to_vec(&[Finding::error(Check::Engine, "a", "b")]).unwrap(),

@@ -232,11 +232,9 @@ impl Fetch<'_> {
 
     /// Loads the image from a source. Returns false if the source is busy.
     async fn read_from(&self, Source { peer, expected }: &Source) -> Result<bool, ImageError> {
-        let stream = match peer
-            .request(&self.service.net, &Request::Read(self.image.to_owned()))
-            .await?
-        {
-            (Response::Ready, stream) => stream,
+        let request = Request::Read(self.image.to_owned());
+        let stream = match peer.request(&self.service.net, &request).await? {
+            (Response::Ready, client) => client.stream,
             (Response::Busy, _) => return Ok(false),
             (other, _) => return Err(other.into_error()),
         };

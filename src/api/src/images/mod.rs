@@ -16,7 +16,6 @@ mod protocol;
 mod push;
 mod server;
 
-pub use protocol::STREAM_KIND;
 pub(crate) use push::PushSource;
 
 use crate::agent_handle::AgentHandle;

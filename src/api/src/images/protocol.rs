@@ -1,16 +1,16 @@
 //! Protocol for copying images between nodes, with one QUIC stream per request.
 //!
-//! The client sends [`STREAM_KIND`] and a [`Request`], and the server sends a [`Response`]. Both have
-//! a length prefix and a size limit. An archive follows [`Response::Ready`] as plain bytes. It needs
-//! no checksum, because the receiver verifies the image itself.
+//! The client sends a [`Request`], and the server sends a [`Response`]. An archive follows
+//! [`Response::Ready`] as plain bytes. It needs no checksum, because the receiver verifies the
+//! image itself.
 
-use crate::relay::{RelayStream, read_message, write_message};
 use axum::body::Bytes;
 use futures_util::{StreamExt, stream};
 use peer_engine::images::{ImageArchive, ImageDetails, ImageError};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_ERROR_CHARS;
 use peer_transport::Net;
+use peer_transport::stream::{ByteStream, Client, FrameLimits, Protocol, StreamKind};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
@@ -18,10 +18,6 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The first byte of an image stream. It distinguishes the stream from other stream types.
-pub const STREAM_KIND: u8 = 10;
-/// The QUIC priority of image streams. All other traffic, such as lease renewals, is sent first.
-pub(super) const STREAM_PRIORITY: i32 = -1;
 /// Timeout for a request, and for its first response.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for sending one part of an archive.
@@ -33,6 +29,21 @@ const MIN_ENGINE_RATE: u64 = 5 * 1024 * 1024;
 /// The lowest average rate of a transfer. It keeps a slow node from blocking another indefinitely.
 const MIN_TRANSFER_RATE: u64 = 128 * 1024;
 const PART_BYTES: usize = 256 * 1024;
+
+/// The protocol of an image stream.
+pub(super) struct ImageProtocol;
+
+impl Protocol for ImageProtocol {
+    const KIND: StreamKind = StreamKind::Images;
+    const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: 16 * 1024,
+        timeout: RESPONSE_TIMEOUT,
+    };
+    const RESPONSE_LIMITS: FrameLimits = Self::REQUEST_LIMITS;
+
+    type Request = Request;
+    type Response = Response;
+}
 
 /// The first message of a client. Each image reference has a digest.
 #[derive(Debug, Serialize, Deserialize)]
@@ -93,24 +104,18 @@ impl Peer {
         &self,
         net: &Net,
         request: &Request,
-    ) -> Result<(Response, RelayStream), ImageError> {
+    ) -> Result<(Response, Client<ImageProtocol>), ImageError> {
         let sending = async {
-            let (send, recv) = net
-                .open_tunnel(self.node, self.addr)
-                .await
-                .map_err(io::Error::other)?;
-            send.set_priority(STREAM_PRIORITY)?;
-            let mut stream = tokio::io::join(recv, send);
-            stream.write_u8(STREAM_KIND).await?;
-            write_message(&mut stream, request).await?;
-            Ok((read_message(&mut stream).await?, stream))
+            let mut client = Client::<ImageProtocol>::open(net, self.node, self.addr).await?;
+            let response = client.request(request).await?;
+            Ok((response, client))
         };
         within(RESPONSE_TIMEOUT, sending).await
     }
 }
 
 /// Runs network I/O with a timeout.
-pub(super) async fn within<T>(
+async fn within<T>(
     limit: Duration,
     io: impl Future<Output = io::Result<T>>,
 ) -> Result<T, ImageError> {
@@ -120,7 +125,8 @@ pub(super) async fn within<T>(
     result.map_err(connection_error)
 }
 
-fn connection_error(error: io::Error) -> ImageError {
+/// Converts a failure of the stream.
+pub(super) fn connection_error(error: impl std::error::Error) -> ImageError {
     ImageError::Transfer(format!("the connection failed: {error}"))
 }
 
@@ -141,7 +147,7 @@ pub(super) fn max_archive_bytes(size: u64) -> u64 {
 }
 
 /// Sends one part of an archive.
-pub(super) async fn send_part(stream: &mut RelayStream, part: &[u8]) -> Result<(), ImageError> {
+pub(super) async fn send_part(stream: &mut ByteStream, part: &[u8]) -> Result<(), ImageError> {
     within(SEND_TIMEOUT, stream.write_all(part)).await
 }
 
@@ -202,7 +208,6 @@ mod tests {
             ("Failed", Response::Failed("disk full".into())),
         ];
         peer_golden::check("image-stream.txt", |golden| {
-            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
             golden.variants("Request", &requests);
             golden.variants("Response", &responses);
         });

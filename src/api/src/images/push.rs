@@ -4,10 +4,10 @@
 //! already made are unused images, which the cleanup removes.
 
 use super::protocol::{
-    Peer, RECEIVE_TIMEOUT, RESPONSE_TIMEOUT, Request, Response, engine_timeout, send_part, within,
+    ImageProtocol, Peer, RECEIVE_TIMEOUT, RESPONSE_TIMEOUT, Request, Response, connection_error,
+    engine_timeout, send_part,
 };
 use super::{ImageService, available_peers};
-use crate::relay::{RelayStream, read_message};
 use crate::response::ApiError;
 use axum::body::Bytes;
 use axum::http::StatusCode;
@@ -22,6 +22,7 @@ use peer_model::engine::OpError;
 use peer_model::node::Availability;
 use peer_model::pushed_image::ImageVersion;
 use peer_model::trust::Role;
+use peer_transport::stream::Client;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -77,7 +78,7 @@ struct Destination {
 
 /// A copy that has not failed. The node keeps it for as long as the stream is open.
 struct OpenCopy {
-    stream: RelayStream,
+    client: Client<ImageProtocol>,
     is_stored: bool,
 }
 
@@ -93,31 +94,29 @@ impl Destination {
     }
 
     async fn send(&mut self, part: &[u8]) {
-        if let Ok(OpenCopy {
-            stream,
-            is_stored: false,
-        }) = &mut self.state
-            && send_part(stream, part).await.is_err()
-        {
+        let Ok(copy) = &mut self.state else { return };
+        if copy.is_stored {
+            return;
+        }
+
+        if send_part(&mut copy.client.stream, part).await.is_err() {
             // A node that has stopped reading has usually sent the reason.
             self.wait_until_stored(RESPONSE_TIMEOUT).await;
         }
     }
 
     async fn wait_until_stored(&mut self, limit: Duration) {
-        let Ok(OpenCopy {
-            stream,
-            is_stored: is_stored @ false,
-        }) = &mut self.state
-        else {
+        let Ok(copy) = &mut self.state else { return };
+        if copy.is_stored {
             return;
-        };
+        }
+
         // Finishing the stream lets the node detect an incomplete archive at once.
-        let _ = stream.writer_mut().finish();
-        match within(limit, read_message(stream)).await {
-            Ok(Response::Stored) => *is_stored = true,
+        let _ = copy.client.stream.writer_mut().finish();
+        match copy.client.receive_within(limit).await {
+            Ok(Response::Stored) => copy.is_stored = true,
             Ok(other) => self.state = Err(other.into_error()),
-            Err(error) => self.state = Err(error),
+            Err(error) => self.state = Err(connection_error(error)),
         }
     }
 }
@@ -247,24 +246,8 @@ impl ImageService {
             image: reference.to_owned(),
             size,
         };
-        let offer = |peer: Peer| async move {
-            let state = peer
-                .request(&self.net, request)
-                .await
-                .and_then(|(response, stream)| match response {
-                    Response::Ready => Ok(OpenCopy {
-                        stream,
-                        is_stored: false,
-                    }),
-                    Response::Stored => Ok(OpenCopy {
-                        stream,
-                        is_stored: true,
-                    }),
-                    other => Err(other.into_error()),
-                });
-            Destination { peer, state }
-        };
-        let mut destinations = join_all(peers.await?.into_iter().take(MAX_COPIES).map(offer)).await;
+        let peers = peers.await?.into_iter().take(MAX_COPIES);
+        let mut destinations = join_all(peers.map(|peer| self.offer(peer, request))).await;
 
         let report = |destinations: &[Destination], bytes| {
             let receiving = destinations
@@ -307,6 +290,23 @@ impl ImageService {
         )
         .await;
         Ok(destinations)
+    }
+
+    /// Sends the [`Request::Write`] to one node.
+    async fn offer(&self, peer: Peer, request: &Request) -> Destination {
+        let state = match peer.request(&self.net, request).await {
+            Ok((Response::Ready, client)) => Ok(OpenCopy {
+                client,
+                is_stored: false,
+            }),
+            Ok((Response::Stored, client)) => Ok(OpenCopy {
+                client,
+                is_stored: true,
+            }),
+            Ok((other, _)) => Err(other.into_error()),
+            Err(error) => Err(error),
+        };
+        Destination { peer, state }
     }
 }
 

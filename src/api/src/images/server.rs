@@ -4,15 +4,15 @@
 
 use super::ImageService;
 use super::protocol::{
-    RESPONSE_TIMEOUT, Request, Response, STREAM_PRIORITY, max_archive_bytes, receive_archive,
-    send_part, transfer_timeout, within,
+    ImageProtocol, Request, Response, connection_error, max_archive_bytes, receive_archive,
+    send_part, transfer_timeout,
 };
-use crate::relay::{RelayStream, read_message, write_message};
 use futures_util::TryStreamExt;
 use peer_engine::DockerEngine;
 use peer_engine::images::ImageError;
 use peer_model::ids::NodeId;
 use peer_model::image::ImageRef;
+use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -64,21 +64,17 @@ impl Drop for ReadPermit<'_> {
     }
 }
 
-async fn respond(stream: &mut RelayStream, response: Response) -> Result<(), ImageError> {
-    within(RESPONSE_TIMEOUT, write_message(stream, &response)).await
+async fn respond(server: &mut Server<ImageProtocol>, response: Response) -> Result<(), ImageError> {
+    server.respond(&response).await.map_err(connection_error)
 }
 
 impl ImageService {
-    /// Serves a request from the node `from`. The caller has already read [`super::STREAM_KIND`].
+    /// Serves an image stream of the node `from`, which is a full node if `is_full` is set.
     pub async fn serve(&self, from: NodeId, is_full: bool, send: SendStream, recv: RecvStream) {
-        // This fails only if the stream is closed, which the first write detects too.
-        let _ = send.set_priority(STREAM_PRIORITY);
-        let mut stream = tokio::io::join(recv, send);
-        if let Some(Err(error)) = self
-            .stop
-            .run_until_cancelled(self.execute(from, is_full, &mut stream))
-            .await
-        {
+        let mut server = Server::new(send, recv);
+        let executing = self.execute(from, is_full, &mut server);
+
+        if let Some(Err(error)) = self.stop.run_until_cancelled(executing).await {
             tracing::debug!(%from, %error, "an image request failed");
         }
     }
@@ -87,49 +83,30 @@ impl ImageService {
         &self,
         from: NodeId,
         is_full: bool,
-        stream: &mut RelayStream,
+        server: &mut Server<ImageProtocol>,
     ) -> Result<(), ImageError> {
-        let request: Request = within(RESPONSE_TIMEOUT, read_message(stream)).await?;
+        let request = server.receive().await.map_err(connection_error)?;
+
         let requests = if is_full {
             &self.limits.from_full_nodes
         } else {
             &self.limits.from_workers
         };
         let Ok(_permit) = requests.try_acquire() else {
-            return respond(stream, Response::Busy).await;
+            return respond(server, Response::Busy).await;
         };
         if !self.is_permitted(from, is_full, &request).await {
-            return respond(stream, Response::Denied).await;
+            return respond(server, Response::Denied).await;
         }
         let Some(engine) = &self.engine else {
-            return respond(stream, Response::Missing).await;
+            return respond(server, Response::Missing).await;
         };
-        let result = match request {
-            Request::Find(image) => engine
-                .find_image(&image)
-                .await
-                .map(|found| {
-                    found.map_or(Response::Missing, |(_, details)| Response::Found(details))
-                })
-                .map_err(ImageError::from),
-            Request::Read(image) => return self.send_image(engine, from, &image, stream).await,
-            Request::Write { image, size } => match store_image(engine, &image, size, stream).await
-            {
-                Ok(()) => {
-                    respond(stream, Response::Stored).await?;
-                    // No record protects the copy until the push ends and closes the stream.
-                    let push_ended = timeout(transfer_timeout(size), stream.writer_mut().stopped());
-                    let _ = engine.keep_image_during(&image, push_ended).await;
-                    return Ok(());
-                }
-                Err(error) => Err(error),
-            },
-        };
-        respond(
-            stream,
-            result.unwrap_or_else(|error| Response::Failed(error.to_string())),
-        )
-        .await
+
+        match request {
+            Request::Find(image) => respond(server, find_image(engine, &image).await).await,
+            Request::Read(image) => self.send_image(engine, from, &image, server).await,
+            Request::Write { image, size } => accept_push(engine, &image, size, server).await,
+        }
     }
 
     async fn is_permitted(&self, from: NodeId, is_full: bool, request: &Request) -> bool {
@@ -155,50 +132,75 @@ impl ImageService {
         engine: &DockerEngine,
         to: NodeId,
         image: &str,
-        stream: &mut RelayStream,
+        server: &mut Server<ImageProtocol>,
     ) -> Result<(), ImageError> {
         let Some(_permit) = self.limits.try_read(to) else {
-            return respond(stream, Response::Busy).await;
+            return respond(server, Response::Busy).await;
         };
         let (engine_id, details) = match engine.find_image(image).await {
             Ok(Some(found)) => found,
-            Ok(None) => return respond(stream, Response::Missing).await,
-            Err(error) => return respond(stream, Response::Failed(error.to_string())).await,
+            Ok(None) => return respond(server, Response::Missing).await,
+            Err(error) => return respond(server, Response::Failed(error.to_string())).await,
         };
-        respond(stream, Response::Ready).await?;
+        respond(server, Response::Ready).await?;
+
         let sending = async {
             let mut archive = engine.save_image(&engine_id)?;
             while let Some(part) = archive.try_next().await? {
-                send_part(stream, &part).await?;
+                send_part(&mut server.stream, &part).await?;
             }
             Ok(())
         };
-        let too_slow = |_| Err(ImageError::Transfer("the transfer is too slow".to_owned()));
         timeout(transfer_timeout(details.size), sending)
             .await
-            .unwrap_or_else(too_slow)
+            .map_err(|_| ImageError::Transfer("the transfer is too slow".to_owned()))?
     }
 }
 
-/// Handles [`Request::Write`], except for the last response.
+/// Handles [`Request::Find`].
+async fn find_image(engine: &DockerEngine, image: &str) -> Response {
+    match engine.find_image(image).await {
+        Ok(Some((_, details))) => Response::Found(details),
+        Ok(None) => Response::Missing,
+        Err(error) => Response::Failed(ImageError::from(error).to_string()),
+    }
+}
+
+/// Handles [`Request::Write`].
+async fn accept_push(
+    engine: &DockerEngine,
+    image: &str,
+    size: u64,
+    server: &mut Server<ImageProtocol>,
+) -> Result<(), ImageError> {
+    if let Err(error) = store_image(engine, image, size, server).await {
+        return respond(server, Response::Failed(error.to_string())).await;
+    }
+    respond(server, Response::Stored).await?;
+
+    // No record protects the copy until the push ends and closes the stream.
+    let push_ended = timeout(transfer_timeout(size), server.stream.writer_mut().stopped());
+    let _ = engine.keep_image_during(image, push_ended).await;
+    Ok(())
+}
+
+/// Receives the archive and loads it, unless the engine already has the image.
 async fn store_image(
     engine: &DockerEngine,
     image: &str,
     size: u64,
-    stream: &mut RelayStream,
+    server: &mut Server<ImageProtocol>,
 ) -> Result<(), ImageError> {
-    if !engine.tag_if_present(image).await? {
-        respond(stream, Response::Ready).await?;
-        let archive = receive_archive(stream, size);
-        engine
-            .load_image(
-                image,
-                ImageRef::parse(image).digest,
-                archive,
-                max_archive_bytes(size),
-            )
-            .await?;
+    if engine.tag_if_present(image).await? {
+        return Ok(());
     }
+    respond(server, Response::Ready).await?;
+
+    let archive = receive_archive(&mut server.stream, size);
+    let expected_id = ImageRef::parse(image).digest;
+    engine
+        .load_image(image, expected_id, archive, max_archive_bytes(size))
+        .await?;
     Ok(())
 }
 

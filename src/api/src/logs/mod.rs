@@ -16,7 +16,6 @@ pub use merge::merge;
 pub use peer_engine::logs::{LogItem, LogLine, LogRequest};
 pub use reader::read_service;
 pub(crate) use reader::{LogReader, LogTarget};
-pub use remote::STREAM_KIND;
 
 use peer_engine::AnyEngine;
 use peer_model::engine::ContainerOwner;
@@ -74,8 +73,7 @@ impl LogService {
         }
     }
 
-    /// Serves a log request from another node. The caller has already read the first byte,
-    /// [`STREAM_KIND`].
+    /// Serves a log stream of a full node.
     pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
         let Ok(_permit) = self.remote_readers.try_acquire() else {
             return;

@@ -1,27 +1,42 @@
 //! Protocol for reading logs from another node, with one QUIC stream per request.
 //!
-//! The client sends [`STREAM_KIND`] and a length-prefixed request. The server sends length-prefixed
-//! items and ends with an empty one. Each length is checked against a limit before the data is
-//! read.
+//! The client sends a [`LogRequest`]. The server sends the items, and then [`LogResponse::End`], so
+//! that a broken stream is never mistaken for the end of the logs.
 
 use super::{LogItem, LogRequest, LogService, MAX_LINE_BYTES, MAX_TASKS};
 use peer_model::ids::NodeId;
-use peer_model::wire::codec;
-use peer_transport::Net;
+use peer_transport::stream::{Client, FrameLimits, NO_TIMEOUT, Protocol, Server, StreamKind};
+use peer_transport::{Net, RecvStream, SendStream};
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 
-/// The first byte of a log stream. It distinguishes the stream from mesh tunnels and other stream
-/// types.
-pub const STREAM_KIND: u8 = 2;
-const MAX_REQUEST_BYTES: usize = 1024 + MAX_TASKS * 16;
-const MAX_ITEM_BYTES: usize = MAX_LINE_BYTES + 1024;
-/// Timeout for receiving the request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The protocol of a log stream.
+struct LogProtocol;
+
+impl Protocol for LogProtocol {
+    const KIND: StreamKind = StreamKind::Logs;
+    const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: 1024 + MAX_TASKS * 16,
+        timeout: Duration::from_secs(5),
+    };
+    /// A followed container may be silent, and the API client may stop reading, for any time.
+    const RESPONSE_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: MAX_LINE_BYTES + 1024,
+        timeout: NO_TIMEOUT,
+    };
+
+    type Request = LogRequest;
+    type Response = LogResponse;
+}
+
+#[derive(Serialize, Deserialize)]
+enum LogResponse {
+    Item(LogItem),
+    End,
+}
 
 pub(super) async fn fetch(
     net: &Net,
@@ -51,62 +66,53 @@ async fn receive_items(
     request: &LogRequest,
     out: &mpsc::Sender<LogItem>,
 ) -> io::Result<()> {
-    let (mut send, mut recv) = net
-        .open_tunnel(node, addr)
-        .await
-        .map_err(io::Error::other)?;
-    send.write_u8(STREAM_KIND).await?;
-    write_frame(&mut send, &codec::encode(request)).await?;
+    let mut client = Client::<LogProtocol>::open(net, node, addr).await?;
+    client.send(request).await?;
+
     loop {
-        let bytes = match read_frame(&mut recv, MAX_ITEM_BYTES).await {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                return Err(io::Error::other(format!(
-                    "the connection to the node failed: {error}"
-                )));
-            }
-        };
-        if bytes.is_empty() {
+        let response = client.receive().await.map_err(|error| {
+            io::Error::other(format!("the connection to the node failed: {error}"))
+        })?;
+        let LogResponse::Item(item) = response else {
             return Ok(());
-        }
-        let item = codec::decode(&bytes, MAX_ITEM_BYTES).map_err(io::Error::other)?;
+        };
+
         if out.send(item).await.is_err() {
             return Ok(());
         }
     }
 }
 
-pub(super) async fn serve(
-    logs: &LogService,
-    mut send: peer_transport::SendStream,
-    mut recv: peer_transport::RecvStream,
-) {
-    let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, read_frame(&mut recv, MAX_REQUEST_BYTES)).await
-    else {
-        return;
-    };
-    let Ok(request) = codec::decode::<LogRequest>(&bytes, MAX_REQUEST_BYTES) else {
+/// Sends the requested logs until they end or the client is gone.
+pub(super) async fn serve(logs: &LogService, send: SendStream, recv: RecvStream) {
+    // Until this side finishes the stream, this future completes only if the client drops it.
+    let client_gone = send.stopped();
+    tokio::pin!(client_gone);
+
+    let mut server = Server::<LogProtocol>::new(send, recv);
+    let Ok(request) = server.receive().await else {
         return;
     };
     if request.tasks.is_empty() || request.tasks.len() > MAX_TASKS {
         return;
     }
-    let mut stream = logs.open_local(request);
-    // Until this side finishes the stream, this future completes only if the client drops it.
-    let client_gone = send.stopped();
-    tokio::pin!(client_gone);
+
+    let mut items = logs.open_local(request);
     loop {
         let item = tokio::select! {
-            _ = &mut client_gone => return,
-            item = stream.recv() => item,
+        _ = &mut client_gone => return,
+        item = items.recv() => item,
         };
-        let bytes = item.map_or_else(Vec::new, |item| codec::encode(&truncated(item)));
-        if write_frame(&mut send, &bytes).await.is_err() || bytes.is_empty() {
-            break;
+        let Some(item) = item else { break };
+
+        let response = LogResponse::Item(truncated(item));
+        if server.respond(&response).await.is_err() {
+            return;
         }
     }
-    // This fails only if the stream was reset, and then the client is gone.
-    let _ = send.finish();
+
+    // This fails only if the client is gone.
+    let _ = server.respond(&LogResponse::End).await;
 }
 
 fn truncated(mut item: LogItem) -> LogItem {
@@ -115,24 +121,6 @@ fn truncated(mut item: LogItem) -> LogItem {
         LogItem::Error { reason, .. } => *reason = reason.chars().take(200).collect(),
     }
     item
-}
-
-async fn write_frame(send: &mut peer_transport::SendStream, bytes: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-    AsyncWriteExt::write_all(send, &length.to_be_bytes()).await?;
-    AsyncWriteExt::write_all(send, bytes).await
-}
-
-async fn read_frame(recv: &mut peer_transport::RecvStream, max: usize) -> io::Result<Vec<u8>> {
-    let length = recv.read_u32().await? as usize;
-    if length > max {
-        return Err(io::Error::other(format!(
-            "{length} bytes, more than the {max} allowed"
-        )));
-    }
-    let mut bytes = vec![0; length];
-    AsyncReadExt::read_exact(recv, &mut bytes).await?;
-    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -171,8 +159,11 @@ mod tests {
                 },
             ),
         ];
+        let responses = [
+            ("Item", LogResponse::Item(items[1].1.clone())),
+            ("End", LogResponse::End),
+        ];
         peer_golden::check("log-stream.txt", |golden| {
-            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
             golden.value("LogRequest-follow", &request);
             // One sample cannot distinguish the order of three flags.
             golden.value(
@@ -184,6 +175,7 @@ mod tests {
                 },
             );
             golden.variants("LogItem", &items);
+            golden.variants("LogResponse", &responses);
         });
     }
 }

@@ -24,18 +24,18 @@ pub(crate) mod transfer;
 pub(crate) use error::VolumeError;
 pub(crate) use locks::NameLocks;
 pub(crate) use placement::mounted_names;
+pub use protocol::Connection;
 pub(crate) use protocol::Endpoint;
-pub use protocol::{Connection, STREAM_KIND};
 
 use crate::agent_handle::AgentHandle;
 use futures_util::future::BoxFuture;
 use peer_engine::volumes::Volumes;
 use peer_model::ids::NodeId;
 use peer_transport::Net;
+use peer_transport::stream::{self, StreamKind};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -43,8 +43,6 @@ use tokio_util::sync::CancellationToken;
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// The buffer size of a connection to the local node.
 const LOCAL_BUFFER_BYTES: usize = 256 * 1024;
-/// The QUIC priority of volume streams. All other traffic, such as lease renewals, is sent first.
-const STREAM_PRIORITY: i32 = -1;
 
 /// Access to the volume services of the cluster. It is a trait so that tests can replace them.
 pub trait VolumeNodes: Send + Sync + 'static {
@@ -86,10 +84,8 @@ impl VolumeService {
         }
     }
 
-    /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
+    /// Serves a volume stream of a full node.
     pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
-        // This fails only if the stream is closed, which the first write detects too.
-        let _ = send.set_priority(STREAM_PRIORITY);
         self.stop
             .run_until_cancelled(server::serve(self, Connection::new(recv, send)))
             .await;
@@ -108,13 +104,7 @@ impl VolumeNodes for VolumeService {
                 }));
                 return Ok(Connection::new(client_reader, client_writer));
             }
-            let (mut send, recv) = self
-                .net
-                .open_tunnel(node, addr)
-                .await
-                .map_err(io::Error::other)?;
-            send.set_priority(STREAM_PRIORITY)?;
-            send.write_u8(STREAM_KIND).await?;
+            let (send, recv) = stream::open(&self.net, node, addr, StreamKind::Volumes).await?;
             Ok(Connection::new(recv, send))
         })
     }

@@ -1,10 +1,10 @@
 //! Protocol for requests about another node's volumes, with one QUIC stream per request.
 //!
-//! The client sends [`STREAM_KIND`] and a [`Request`]. After that, both sides send [`Frame`]s. Each
-//! starts with a tag byte and a length, which is checked against a limit before the data is read.
+//! The client sends a [`Request`]. After that, both sides send [`Message`]s at the same time. A
+//! connection to the local node uses the same frames, over a pipe in memory.
 //!
-//! An archive is a sequence of data frames and an [`Message::End`] with their checksum, so a broken
-//! connection is never mistaken for its end. A working server sends [`Message::Progress`]
+//! An archive is a sequence of [`Message::Data`] and a [`Message::End`] with their checksum, so a
+//! broken connection is never mistaken for its end. A working server sends [`Message::Progress`]
 //! regularly. That is also how it detects that the client is gone.
 
 use super::VolumeError;
@@ -12,23 +12,23 @@ use axum::body::Bytes;
 use peer_engine::volumes::{LocalVolume, VolumeSettings};
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
-use peer_model::wire::codec;
+use peer_transport::stream::{FrameLimits, read_message, write_message};
 use ring::digest;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::io::{AsyncRead, AsyncWrite};
 
-/// The first byte of a volume stream. It distinguishes the stream from other stream types.
-pub const STREAM_KIND: u8 = 7;
 /// Timeout for sending or receiving one frame.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Enough for a list of 10,000 volumes. Larger data is split into several frames.
-const MAX_FRAME_BYTES: usize = 1024 * 1024;
-const DATA_TAG: u8 = 0;
-const MESSAGE_TAG: u8 = 1;
+/// The size is enough for a list of 10,000 volumes.
+const LIMITS: FrameLimits = FrameLimits {
+    max_bytes: 1024 * 1024,
+    timeout: IDLE_TIMEOUT,
+};
+/// The most data in one frame. The rest of the frame is for the message's encoding.
+const MAX_DATA_BYTES: usize = LIMITS.max_bytes - 16;
 
 /// A node to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,10 +70,11 @@ pub struct WriteRequest {
     pub hold: Option<Hlc>,
 }
 
-/// A frame that is not part of an archive's data.
+/// What follows the [`Request`], in either direction.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Message {
-    Request(Box<Request>),
+    /// A part of an archive.
+    Data(#[serde(with = "serde_bytes")] Vec<u8>),
     Volumes(Vec<LocalVolume>),
     /// The number of bytes that the server has received.
     Progress(u64),
@@ -81,14 +82,6 @@ pub enum Message {
     End(Checksum),
     /// The request failed for this reason.
     Failed(String),
-}
-
-/// The unit of transmission.
-#[derive(Debug)]
-pub enum Frame {
-    /// A part of an archive.
-    Data(Bytes),
-    Message(Message),
 }
 
 /// The size and the SHA-256 hash of an archive.
@@ -130,8 +123,8 @@ impl Hasher {
 
 /// Both directions of one request's stream.
 pub struct Connection {
-    pub(super) reader: FrameReader,
-    pub(super) writer: FrameWriter,
+    pub(super) reader: MessageReader,
+    pub(super) writer: MessageWriter,
 }
 
 impl Connection {
@@ -140,8 +133,8 @@ impl Connection {
         writer: impl AsyncWrite + Send + Unpin + 'static,
     ) -> Self {
         Self {
-            reader: FrameReader(Box::new(reader)),
-            writer: FrameWriter(Box::new(writer)),
+            reader: MessageReader(Box::new(reader)),
+            writer: MessageWriter(Box::new(writer)),
         }
     }
 }
@@ -155,86 +148,56 @@ impl Endpoint {
     ) -> Result<Connection, VolumeError> {
         let sending = async {
             let mut connection = nodes.connect(self.node, self.addr).await?;
-            connection
-                .writer
-                .send(Frame::Message(Message::Request(Box::new(request))))
-                .await?;
-            Ok(connection)
+            write_message(&mut connection.writer.0, &request, LIMITS).await?;
+            io::Result::Ok(connection)
         };
+
         sending
             .await
-            .map_err(|error: VolumeError| error.on_node(&self.host))
+            .map_err(|error| VolumeError::Connection(error).on_node(&self.host))
     }
 }
 
 /// The sending side of a connection.
-pub(super) struct FrameWriter(Box<dyn AsyncWrite + Send + Unpin>);
+pub(super) struct MessageWriter(Box<dyn AsyncWrite + Send + Unpin>);
 
-impl FrameWriter {
-    pub async fn send(&mut self, frame: Frame) -> io::Result<()> {
-        match frame {
-            Frame::Message(message) => self.write(MESSAGE_TAG, &codec::encode(&message)).await,
-            Frame::Data(data) => {
-                for part in data.chunks(MAX_FRAME_BYTES) {
-                    self.write(DATA_TAG, part).await?;
+impl MessageWriter {
+    /// Sends a message. Data that exceeds one frame is sent as several messages.
+    pub async fn send(&mut self, message: Message) -> io::Result<()> {
+        match message {
+            Message::Data(data) if data.len() > MAX_DATA_BYTES => {
+                for part in data.chunks(MAX_DATA_BYTES) {
+                    write_message(&mut self.0, &Message::Data(part.to_vec()), LIMITS).await?;
                 }
-                Ok(())
             }
+            message => write_message(&mut self.0, &message, LIMITS).await?,
         }
-    }
-
-    async fn write(&mut self, tag: u8, bytes: &[u8]) -> io::Result<()> {
-        let [a, b, c, d] = u32::try_from(bytes.len())
-            .map_err(io::Error::other)?
-            .to_be_bytes();
-        let writing = async {
-            self.0.write_all(&[tag, a, b, c, d]).await?;
-            self.0.write_all(bytes).await
-        };
-        timeout(IDLE_TIMEOUT, writing).await?
+        Ok(())
     }
 }
 
 /// The receiving side of a connection.
-pub(super) struct FrameReader(Box<dyn AsyncRead + Send + Unpin>);
+pub(super) struct MessageReader(Box<dyn AsyncRead + Send + Unpin>);
 
-impl FrameReader {
-    /// Returns the next frame. [`Message::Failed`] becomes an error.
-    pub async fn next(&mut self) -> Result<Frame, VolumeError> {
-        let (tag, bytes) = timeout(IDLE_TIMEOUT, self.read())
-            .await
-            .map_err(io::Error::from)??;
-        match tag {
-            DATA_TAG => Ok(Frame::Data(bytes.into())),
-            MESSAGE_TAG => {
-                match codec::decode(&bytes, MAX_FRAME_BYTES).map_err(io::Error::other)? {
-                    Message::Failed(reason) => Err(VolumeError::Remote(reason)),
-                    message => Ok(Frame::Message(message)),
-                }
-            }
-            _ => Err(unexpected_frame()),
-        }
+impl MessageReader {
+    /// Returns the request. The server calls this first.
+    pub async fn request(&mut self) -> io::Result<Request> {
+        Ok(read_message(&mut self.0, LIMITS).await?)
     }
 
-    async fn read(&mut self) -> io::Result<(u8, Vec<u8>)> {
-        let mut header = [0; 5];
-        self.0.read_exact(&mut header).await?;
-        let [tag, length @ ..] = header;
-        let length = u32::from_be_bytes(length) as usize;
-        if length > MAX_FRAME_BYTES {
-            return Err(io::Error::other(format!(
-                "{length} bytes, more than the {MAX_FRAME_BYTES} allowed"
-            )));
+    /// Returns the next message. [`Message::Failed`] becomes an error.
+    pub async fn next(&mut self) -> Result<Message, VolumeError> {
+        match read_message(&mut self.0, LIMITS).await {
+            Ok(Message::Failed(reason)) => Err(VolumeError::Remote(reason)),
+            Ok(message) => Ok(message),
+            Err(error) => Err(VolumeError::Connection(error.into())),
         }
-        let mut bytes = vec![0; length];
-        self.0.read_exact(&mut bytes).await?;
-        Ok((tag, bytes))
     }
 }
 
 /// Receives an archive and verifies its checksum.
 pub(super) struct ArchiveReceiver<'a> {
-    reader: &'a mut FrameReader,
+    reader: &'a mut MessageReader,
     hasher: Hasher,
 }
 
@@ -246,7 +209,7 @@ pub(super) enum ArchiveItem {
 }
 
 impl<'a> ArchiveReceiver<'a> {
-    pub fn new(reader: &'a mut FrameReader) -> Self {
+    pub fn new(reader: &'a mut MessageReader) -> Self {
         Self {
             reader,
             hasher: Hasher::default(),
@@ -256,26 +219,24 @@ impl<'a> ArchiveReceiver<'a> {
     pub async fn next(&mut self) -> Result<ArchiveItem, VolumeError> {
         loop {
             match self.reader.next().await? {
-                Frame::Data(part) => {
+                Message::Data(part) => {
                     self.hasher.update(&part);
-                    return Ok(ArchiveItem::Part(part));
+                    return Ok(ArchiveItem::Part(part.into()));
                 }
-                Frame::Message(Message::End(checksum)) => {
-                    let is_equal = std::mem::take(&mut self.hasher).finish() == checksum;
-                    return if is_equal {
-                        Ok(ArchiveItem::End(checksum))
-                    } else {
-                        Err(VolumeError::Checksum)
-                    };
+                Message::End(checksum) => {
+                    if std::mem::take(&mut self.hasher).finish() != checksum {
+                        return Err(VolumeError::Checksum);
+                    }
+                    return Ok(ArchiveItem::End(checksum));
                 }
-                Frame::Message(Message::Progress(_)) => {}
-                Frame::Message(_) => return Err(unexpected_frame()),
+                Message::Progress(_) => {}
+                _ => return Err(unexpected_message()),
             }
         }
     }
 }
 
-pub(super) fn unexpected_frame() -> VolumeError {
+pub(super) fn unexpected_message() -> VolumeError {
     io::Error::other("unexpected message").into()
 }
 
@@ -283,18 +244,18 @@ pub(super) fn unexpected_frame() -> VolumeError {
 mod tests {
     use super::*;
     use peer_engine::volumes::{CopyState, VolumeUser};
+    use tokio::io::AsyncWriteExt;
 
     /// Sends the data "abc" and then `rest`, and returns what follows the data.
-    async fn receive(rest: impl AsyncFnOnce(&mut FrameWriter)) -> Result<ArchiveItem, VolumeError> {
+    async fn receive(
+        rest: impl AsyncFnOnce(&mut MessageWriter),
+    ) -> Result<ArchiveItem, VolumeError> {
         let (reader, writer) = tokio::io::duplex(1024);
         let Connection {
             mut reader,
             mut writer,
         } = Connection::new(reader, writer);
-        writer
-            .send(Frame::Data(Bytes::from_static(b"abc")))
-            .await
-            .unwrap();
+        writer.send(Message::Data(b"abc".to_vec())).await.unwrap();
         rest(&mut writer).await;
         drop(writer);
         let mut archive = ArchiveReceiver::new(&mut reader);
@@ -302,10 +263,10 @@ mod tests {
         archive.next().await
     }
 
-    fn end(data: &[u8]) -> Frame {
+    fn end(data: &[u8]) -> Message {
         let mut hasher = Hasher::default();
         hasher.update(data);
-        Frame::Message(Message::End(hasher.finish()))
+        Message::End(hasher.finish())
     }
 
     #[tokio::test]
@@ -324,19 +285,26 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_frame_is_rejected_before_its_data() {
-        let result = receive(async |writer| {
-            writer
-                .0
-                .write_all(&[DATA_TAG, 255, 255, 255, 255])
-                .await
-                .unwrap()
-        })
-        .await;
+        let result =
+            receive(async |writer| writer.0.write_all(&[255, 255, 255, 255]).await.unwrap()).await;
         assert!(matches!(result, Err(error) if error.to_string().contains("more than the")));
     }
 
     #[tokio::test]
-    async fn volume_messages_match_golden_bytes() {
+    async fn data_above_frame_limit_is_split() {
+        let (reader, writer) = tokio::io::duplex(2 * LIMITS.max_bytes);
+        let mut connection = Connection::new(reader, writer);
+        let data = Message::Data(vec![1; MAX_DATA_BYTES + 1]);
+        connection.writer.send(data).await.unwrap();
+
+        for length in [MAX_DATA_BYTES, 1] {
+            let message = connection.reader.next().await.unwrap();
+            assert!(matches!(message, Message::Data(part) if part.len() == length));
+        }
+    }
+
+    #[test]
+    fn volume_messages_match_golden_bytes() {
         let settings = VolumeSettings {
             driver: "local".into(),
             options: [("type".into(), "tmpfs".into())].into(),
@@ -379,10 +347,7 @@ mod tests {
             users: vec![user],
         };
         let messages = [
-            (
-                "Request",
-                Message::Request(Box::new(Request::Find("data".into()))),
-            ),
+            ("Data", Message::Data(b"abc".to_vec())),
             ("Volumes", Message::Volumes(vec![volume])),
             ("Progress", Message::Progress(1_003)),
             (
@@ -395,23 +360,7 @@ mod tests {
             ("Failed", Message::Failed("disk full".into())),
         ];
 
-        let (sender, mut receiver) = tokio::io::duplex(1024);
-        let mut writer = FrameWriter(Box::new(sender));
-        writer
-            .send(Frame::Data(Bytes::from_static(b"abc")))
-            .await
-            .unwrap();
-        writer
-            .send(Frame::Message(Message::Progress(3)))
-            .await
-            .unwrap();
-        drop(writer);
-        let mut frames = Vec::new();
-        receiver.read_to_end(&mut frames).await.unwrap();
-
         peer_golden::check("volume-stream.txt", |golden| {
-            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
-            golden.bytes("frames", &frames);
             golden.variants("Request", &requests);
             golden.variants("Message", &messages);
             golden.variants(

@@ -4,8 +4,8 @@
 //! and cleans up before it releases the volume's lock.
 
 use super::protocol::{
-    ArchiveItem, ArchiveReceiver, Checksum, Connection, Frame, FrameReader, FrameWriter, Hasher,
-    Message, Request, WriteRequest, unexpected_frame,
+    ArchiveItem, ArchiveReceiver, Checksum, Connection, Hasher, Message, MessageReader,
+    MessageWriter, Request, WriteRequest, unexpected_message,
 };
 use super::{VolumeError, VolumeService};
 use peer_core::view::VolumeView;
@@ -31,7 +31,7 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writer }: Connection) {
-    let (out, frames) = mpsc::channel(QUEUE_CAPACITY);
+    let (out, messages) = mpsc::channel(QUEUE_CAPACITY);
     let received = AtomicU64::new(0);
     let session = Session {
         service,
@@ -44,26 +44,28 @@ pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writ
             .await
             .unwrap_or_else(|error| Message::Failed(error.to_string()));
         // The client may be gone.
-        let _ = session.out.send(Frame::Message(response)).await;
+        let _ = session.out.send(response).await;
     };
-    tokio::join!(responding, send_frames(writer, frames, &received));
+    tokio::join!(responding, send_messages(writer, messages, &received));
 }
 
-/// Sends `frames` and progress messages until the request ends or the client is gone.
-async fn send_frames(
-    mut writer: FrameWriter,
-    mut frames: mpsc::Receiver<Frame>,
+/// Sends `messages` and the progress until the request ends or the client is gone.
+async fn send_messages(
+    mut writer: MessageWriter,
+    mut messages: mpsc::Receiver<Message>,
     received: &AtomicU64,
 ) {
     let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
-        let frame = tokio::select! {
-            frame = frames.recv() => frame,
-            _ = ticks.tick() => Some(Frame::Message(Message::Progress(received.load(Ordering::Relaxed)))),
+        let message = tokio::select! {
+            message = messages.recv() => message,
+            _ = ticks.tick() => Some(Message::Progress(received.load(Ordering::Relaxed))),
         };
-        let Some(frame) = frame else { return };
-        if writer.send(frame).await.is_err() {
+        let Some(message) = message else { return };
+
+        if writer.send(message).await.is_err() {
             return;
         }
     }
@@ -96,23 +98,21 @@ pub(super) fn check_replaceable(
 /// The state of one request.
 struct Session<'a> {
     service: &'a VolumeService,
-    /// The frames for the client. It is closed when the client is gone.
-    out: mpsc::Sender<Frame>,
+    /// The messages for the client. It is closed when the client is gone.
+    out: mpsc::Sender<Message>,
     /// The number of bytes of an archive that were received.
     received: &'a AtomicU64,
 }
 
 impl Session<'_> {
     /// Reads the request, executes it, and returns the last message of the response.
-    async fn execute(&self, reader: &mut FrameReader) -> Result<Message, VolumeError> {
+    async fn execute(&self, reader: &mut MessageReader) -> Result<Message, VolumeError> {
         let _permit = self
             .service
             .running
             .try_acquire()
             .map_err(|_| VolumeError::Overloaded)?;
-        let Frame::Message(Message::Request(request)) = reader.next().await? else {
-            return Err(unexpected_frame());
-        };
+        let request = reader.request().await?;
         let volumes = &self.service.volumes;
         let lock = async |name: &str| {
             self.service
@@ -121,14 +121,14 @@ impl Session<'_> {
                 .await
                 .ok_or_else(|| VolumeError::Busy(name.to_owned()))
         };
-        match *request {
+        match request {
             Request::Find(name)
             | Request::Commit(name)
             | Request::Read { name, .. }
             | Request::Write(WriteRequest { name, .. })
                 if !is_valid_volume_name(&name) =>
             {
-                Err(unexpected_frame())
+                Err(unexpected_message())
             }
             Request::List => {
                 let mut listed = volumes.list().await?;
@@ -234,7 +234,7 @@ impl Session<'_> {
                 };
                 hasher.update(&part);
                 self.out
-                    .send(Frame::Data(part))
+                    .send(Message::Data(part.into()))
                     .await
                     .map_err(|_| VolumeError::Cancelled)?;
             }
@@ -251,11 +251,11 @@ impl Session<'_> {
     async fn write(
         &self,
         request: &WriteRequest,
-        client: &mut FrameReader,
+        client: &mut MessageReader,
     ) -> Result<Checksum, VolumeError> {
         let (name, volumes) = (request.name.as_str(), &self.service.volumes);
         if !request.settings.is_stored_by_engine() {
-            return Err(unexpected_frame());
+            return Err(unexpected_message());
         }
         if self.binding(name).await?.map(|view| view.index) > request.hold {
             return Err(VolumeError::HoldLost(name.to_owned()));
@@ -290,7 +290,7 @@ impl Session<'_> {
     async fn replace_with_upload(
         &self,
         request: &WriteRequest,
-        client: &mut FrameReader,
+        client: &mut MessageReader,
     ) -> Result<Checksum, VolumeError> {
         let (name, volumes) = (request.name.as_str(), &self.service.volumes);
         let temporary = format!("peer-import.{name}");
@@ -314,7 +314,7 @@ impl Session<'_> {
         &self,
         name: &str,
         request: &WriteRequest,
-        reader: &mut FrameReader,
+        reader: &mut MessageReader,
     ) -> Result<Checksum, VolumeError> {
         let volumes = &self.service.volumes;
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);

@@ -7,8 +7,8 @@ use super::VolumeError;
 use super::hold::Holds;
 use super::placement::{check_node, group, rank_nodes};
 use super::protocol::{
-    ArchiveItem, ArchiveReceiver, Checksum, Connection, Endpoint, Frame, FrameReader, FrameWriter,
-    Hasher, IDLE_TIMEOUT, Message, Request, WriteRequest, unexpected_frame,
+    ArchiveItem, ArchiveReceiver, Checksum, Connection, Endpoint, Hasher, IDLE_TIMEOUT, Message,
+    MessageReader, MessageWriter, Request, WriteRequest, unexpected_message,
 };
 use super::server::{QUEUE_CAPACITY, check_readable, check_replaceable};
 use crate::agent_handle::{ACTOR, current_actor};
@@ -53,9 +53,9 @@ async fn query(
         let mut connection = node.send(&*api.deps.volumes, request).await?;
         loop {
             match connection.reader.next().await? {
-                Frame::Message(Message::Volumes(volumes)) => return Ok(volumes),
-                Frame::Message(Message::Progress(_)) => {}
-                _ => return Err(unexpected_frame()),
+                Message::Volumes(volumes) => return Ok(volumes),
+                Message::Progress(_) => {}
+                _ => return Err(unexpected_message()),
             }
         }
     };
@@ -544,21 +544,24 @@ fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
 
 /// Waits for the result of a [`Request::Write`].
 async fn wait_written(
-    reader: &mut FrameReader,
+    reader: &mut MessageReader,
     on_progress: impl Fn(u64),
 ) -> Result<Checksum, VolumeError> {
     loop {
         match reader.next().await? {
-            Frame::Message(Message::Progress(bytes)) => on_progress(bytes),
-            Frame::Message(Message::End(checksum)) => return Ok(checksum),
-            _ => return Err(unexpected_frame()),
+            Message::Progress(bytes) => on_progress(bytes),
+            Message::End(checksum) => return Ok(checksum),
+            _ => return Err(unexpected_message()),
         }
     }
 }
 
 /// Sends the client's archive, if there is one. Completes only if that archive cannot be read. The
 /// destination's response reports every other outcome.
-async fn send_upload(upload: Option<&mut BodyDataStream>, writer: &mut FrameWriter) -> VolumeError {
+async fn send_upload(
+    upload: Option<&mut BodyDataStream>,
+    writer: &mut MessageWriter,
+) -> VolumeError {
     if let Some(upload) = upload {
         let mut hasher = Hasher::default();
         loop {
@@ -567,14 +570,12 @@ async fn send_upload(upload: Option<&mut BodyDataStream>, writer: &mut FrameWrit
                 Ok(Some(Err(error))) => return VolumeError::Upload(error.to_string()),
                 Err(_) => return upload_stalled(),
                 Ok(None) => {
-                    let _ = writer
-                        .send(Frame::Message(Message::End(hasher.finish())))
-                        .await;
+                    let _ = writer.send(Message::End(hasher.finish())).await;
                     break;
                 }
             };
             hasher.update(&part);
-            if writer.send(Frame::Data(part)).await.is_err() {
+            if writer.send(Message::Data(part.into())).await.is_err() {
                 break;
             }
         }
@@ -588,16 +589,16 @@ async fn relay_archive(
     api: &Api,
     source: &Endpoint,
     request: Request,
-    writer: &mut FrameWriter,
+    writer: &mut MessageWriter,
 ) -> Result<(), VolumeError> {
     let mut connection = source.send(&*api.deps.volumes, request).await?;
     let mut archive = ArchiveReceiver::new(&mut connection.reader);
     loop {
-        let (frame, is_last) = match archive.next().await? {
-            ArchiveItem::Part(part) => (Frame::Data(part), false),
-            ArchiveItem::End(checksum) => (Frame::Message(Message::End(checksum)), true),
+        let (message, is_last) = match archive.next().await? {
+            ArchiveItem::Part(part) => (Message::Data(part.into()), false),
+            ArchiveItem::End(checksum) => (Message::End(checksum), true),
         };
-        if writer.send(frame).await.is_err() || is_last {
+        if writer.send(message).await.is_err() || is_last {
             return Ok(());
         }
     }

@@ -11,7 +11,6 @@ mod machine;
 mod remote;
 
 pub use history::{INTERVAL, UsageHistory, UsagePoint};
-pub use remote::STREAM_KIND;
 
 use history::HistoryRecorder;
 use machine::UsageSampler;
@@ -187,8 +186,7 @@ impl NodeStats {
         })?
     }
 
-    /// Serves a request from another node. The caller has already read the first byte,
-    /// [`STREAM_KIND`].
+    /// Serves a stats stream of a full node.
     pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
         let Ok(_permit) = self.remote_requests.try_acquire() else {
             return;

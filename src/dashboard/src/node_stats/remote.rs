@@ -1,69 +1,69 @@
 //! Protocol for reading stats from another node, with one QUIC stream per request.
 //!
-//! The client sends [`STREAM_KIND`] and the request. The server sends the response and closes the
-//! stream. Both messages have a size limit.
+//! The client sends a [`StatsRequest`], and the server sends one [`StatsResponse`].
 
 use super::{MAX_PEERS, NodeStats, StatsRequest, StatsResponse};
 use peer_model::ids::NodeId;
-use peer_model::wire::codec;
-use peer_transport::Net;
+use peer_transport::stream::{Client, FrameLimits, Protocol, Server, StreamError, StreamKind};
+use peer_transport::{Net, RecvStream, SendStream};
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
-use tokio::time::timeout;
 
-/// The first byte of a stats stream. It distinguishes the stream from other stream types.
-pub const STREAM_KIND: u8 = 4;
 const MAX_REQUEST_BYTES: usize = 32;
 /// Each peer entry has an id, three durations and a flag, which fit in 64 bytes.
 const MAX_RESPONSE_BYTES: usize = 1024 + MAX_PEERS * 64;
-/// Timeout for receiving the request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the request, and for the response.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The protocol of a stats stream.
+struct StatsProtocol;
+
+impl Protocol for StatsProtocol {
+    const KIND: StreamKind = StreamKind::Stats;
+    const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: MAX_REQUEST_BYTES,
+        timeout: MESSAGE_TIMEOUT,
+    };
+    const RESPONSE_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: MAX_RESPONSE_BYTES,
+        timeout: MESSAGE_TIMEOUT,
+    };
+
+    type Request = StatsRequest;
+    type Response = StatsResponse;
+}
+
+/// Sends `request` to another node and returns its response.
 pub(super) async fn fetch(
     net: &Net,
     node: NodeId,
     addr: SocketAddr,
     request: StatsRequest,
 ) -> io::Result<StatsResponse> {
-    let (mut send, mut recv) = net
-        .open_tunnel(node, addr)
-        .await
-        .map_err(io::Error::other)?;
-    send.write_u8(STREAM_KIND).await?;
-    send.write_all(&codec::encode(&request)).await?;
-    send.finish()?;
-    let response = recv
-        .read_to_end(MAX_RESPONSE_BYTES)
-        .await
-        .map_err(io::Error::other)?;
-    if response.is_empty() {
-        return Err(io::Error::other(
+    let mut client = Client::<StatsProtocol>::open(net, node, addr).await?;
+
+    match client.request(&request).await {
+        Ok(response) => Ok(response),
+        Err(StreamError::Closed) => Err(io::Error::other(
             "the node sent an empty response: its agent is too old or too busy",
-        ));
+        )),
+        Err(error) => Err(error.into()),
     }
-    codec::decode(&response, MAX_RESPONSE_BYTES).map_err(io::Error::other)
 }
 
-pub(super) async fn serve(
-    node_stats: &NodeStats,
-    mut send: peer_transport::SendStream,
-    mut recv: peer_transport::RecvStream,
-) {
-    let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES)).await else {
-        return;
-    };
-    let Ok(request) = codec::decode::<StatsRequest>(&bytes, MAX_REQUEST_BYTES) else {
+/// Responds to one request. After a failure, it closes the stream without a response.
+pub(super) async fn serve(node_stats: &NodeStats, send: SendStream, recv: RecvStream) {
+    let mut server = Server::<StatsProtocol>::new(send, recv);
+    let Ok(request) = server.receive().await else {
         return;
     };
     let Ok(response) = node_stats.local_stats(request).await else {
         return;
     };
+
     // The client may have disconnected.
-    if send.write_all(&codec::encode(&response)).await.is_ok() {
-        let _ = send.finish();
-    }
+    let _ = server.respond(&response).await;
 }
 
 #[cfg(test)]
@@ -71,6 +71,7 @@ mod tests {
     use super::*;
     use crate::node_stats::{PeerReachability, Usage, UsageHistory, UsagePoint, Utilization};
     use peer_model::ids::PublicId;
+    use peer_model::wire::codec;
 
     #[test]
     fn largest_messages_fit_size_limits() {
@@ -136,7 +137,6 @@ mod tests {
             ),
         ];
         peer_golden::check("stats-stream.txt", |golden| {
-            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
             golden.variants("StatsRequest", &requests);
             golden.variants("StatsResponse", &responses);
         });
