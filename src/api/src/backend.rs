@@ -5,7 +5,7 @@
 
 use crate::agent_handle::AgentHandle;
 use crate::filters::Filters;
-use crate::{handlers, render};
+use crate::{attempts, caller};
 use futures_util::future::BoxFuture;
 use peer_api_types::CanaryStatus;
 use peer_core::io::{Reply, Request, RequestError};
@@ -129,7 +129,7 @@ fn find_tasks(query: Query<'_>, reference: &str) -> Vec<TaskView> {
         return exact;
     }
     query.tasks_by_id(
-        query.filter_tasks(|task, status| render::task::has_row_with_prefix(task, status, id)),
+        query.filter_tasks(|task, status| attempts::has_id_with_prefix(task, status, id)),
     )
 }
 
@@ -209,9 +209,9 @@ impl Snapshot {
                 services.extend(references.iter().flat_map(|r| query.find_services(r)))
             }
             Selection::FilteredServices(filters) => {
-                services.extend(query.filter_services(|service, spec| {
-                    handlers::service::matches(&filters, service, spec)
-                }));
+                services.extend(
+                    query.filter_services(|service, spec| filters.matches_service(service, spec)),
+                );
             }
             Selection::Nodes(references) => {
                 nodes = Some(
@@ -223,9 +223,8 @@ impl Snapshot {
             }
             Selection::Task(reference) => tasks = find_tasks(query, &reference),
             Selection::Container(prefix) => {
-                let ids = query.filter_tasks(|_, status| {
-                    render::task::has_container_with_prefix(status, &prefix)
-                });
+                let ids = query
+                    .filter_tasks(|_, status| attempts::has_container_with_prefix(status, &prefix));
                 tasks = query.tasks_by_id(ids);
             }
             Selection::Tasks(ids) => tasks = query.tasks_by_id(ids),
@@ -387,10 +386,7 @@ impl Backend for AgentHandle {
         scope: SnapshotScope,
         mut selection: Selection,
     ) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
-        let (agent_warnings, relay) = (
-            self.condition().warnings(),
-            crate::access::relaying_worker(),
-        );
+        let (agent_warnings, relay) = (self.condition().warnings(), caller::relaying_worker());
         if let (Some(worker), Selection::Nodes(references)) = (relay, &mut selection) {
             references
                 .iter_mut()

@@ -7,6 +7,8 @@
 use super::request::Query;
 use super::response::ApiError;
 use peer_api_types::ErrorCode;
+use peer_model::service::Service;
+use peer_model::spec::ServiceSpec;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,6 +124,18 @@ impl Filters {
         };
         self.values(key)
             .is_none_or(|values| values.iter().all(matches))
+    }
+
+    /// Returns whether a service passes the filters of `GET /services`.
+    pub fn matches_service(&self, service: &Service, spec: &ServiceSpec) -> bool {
+        let has_id_prefix = |prefix: &str| service.public_id().to_string().starts_with(prefix);
+        let has_mode = |modes: &BTreeSet<String>| modes.contains(spec.mode.as_str());
+
+        self.any("id", has_id_prefix)
+            && self.has_prefix("name", &service.name)
+            && self.matches_labels("label", &spec.labels)
+            && self.values("mode").is_none_or(has_mode)
+            && self.equals("runtime", "container")
     }
 
     /// Fails if a value of `key` is not in `known`, ignoring ASCII case.

@@ -8,14 +8,18 @@
 //! - Listeners: `socket`, [`read_only_socket`] and [`tls_listener`], which uses [`server_tls`] and
 //!   [`relay`]. `mode_switch` selects `standby` or `router`,
 //!   depending on whether the node is a member of a cluster.
-//! - Permissions: `access` checks every request before it is routed.
+//! - Permissions: `access` checks every request of a `caller` before it is routed.
 //! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
 //!   read their input with `request`, `filters`, `lookup` and `swarm_settings`.
 //! - Containers of tasks on any node: [`containers`].
 //! - Responses: `render` and `response`. [`request_id`] links a response to its log lines.
 //! - Data sources: `backend` and [`agent_handle`] for the core, [`events`], [`logs`],
 //!   [`network_probe`] and [`volumes`].
-//! - Diagnosis: [`doctor`] checks the machines and the cluster.
+//! - Diagnosis: [`doctor`] checks the machines and the cluster, and `network_check` the paths
+//!   between nodes.
+//!
+//! Imports go in one direction: listeners use `router`, which uses `access` and `handlers`. Those
+//! use the other modules, which never import them.
 
 #![allow(
     clippy::disallowed_methods,
@@ -25,7 +29,9 @@
 
 mod access;
 pub mod agent_handle;
+mod attempts;
 mod backend;
+mod caller;
 pub mod containers;
 pub mod doctor;
 pub mod events;
@@ -35,6 +41,7 @@ pub mod images;
 pub mod logs;
 mod lookup;
 mod mode_switch;
+mod network_check;
 pub mod network_probe;
 mod passthrough;
 pub mod read_only_socket;
@@ -159,7 +166,7 @@ async fn serve_on(
     router: axum::Router,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let service = router.into_make_service_with_connect_info::<access::Caller>();
+    let service = router.into_make_service_with_connect_info::<caller::Caller>();
     let serving = axum::serve(socket.listener, service)
         .with_graceful_shutdown(stop.clone().cancelled_owned())
         .into_future();

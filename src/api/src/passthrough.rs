@@ -253,6 +253,21 @@ where
     sender.send_request(request).await
 }
 
+/// Returns the error for a passthrough request on a node that has no Docker Engine.
+pub fn without_engine(method: &Method, segments: &[&str]) -> ApiResult {
+    match segments {
+        // On a 404 the docker CLI warns that it cannot pin the image digest, and continues.
+        ["distribution", ..] => Err(ApiError::not_found(
+            "cannot look up the image digest in the registry: this node has no Docker Engine",
+        )),
+        // `docker inspect` matches on "not supported" and then tries services and tasks.
+        _ => Err(ApiError::unsupported(format!(
+            "{method} /{} is not supported on this node: it needs a Docker Engine, but this node has none; the node, service and task endpoints are available",
+            segments.join("/")
+        ))),
+    }
+}
+
 /// Builds a request to the engine that has no body.
 pub fn empty_request(method: Method, path: &str) -> Request {
     let mut request = Request::new(Body::empty());

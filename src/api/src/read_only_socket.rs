@@ -2,7 +2,7 @@
 //!
 //! The engine driver owns each container's socket and passes the accepted connections on.
 
-use crate::access::Caller;
+use crate::caller::Caller;
 use crate::{Api, router};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, State};

@@ -19,6 +19,11 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Real tokens have up to a few kilobytes.
 const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
 
+/// First path segments that the agent handles itself. The router lists the full paths.
+const AGENT_PATHS: &[&str] = &[
+    "_ping", "configs", "info", "nodes", "peer", "secrets", "services", "swarm", "tasks", "version",
+];
+
 /// A request whose body has been read completely.
 pub struct ParsedRequest {
     /// The query parameters.
@@ -82,6 +87,21 @@ pub fn segments(uri: &Uri) -> Vec<String> {
     segments
         .map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned())
         .collect()
+}
+
+/// Returns whether the agent handles a path itself, without the engine.
+pub fn is_agent_path(segments: &[&str]) -> bool {
+    segments
+        .first()
+        .is_some_and(|first| AGENT_PATHS.contains(first))
+}
+
+/// Returns whether the engine, which decodes and cleans a path itself, leaves this segment unchanged.
+pub fn is_plain(segment: &str) -> bool {
+    !segment.starts_with('.')
+        && segment
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
 }
 
 /// Returns the API version at the start of a path, if it has one.

@@ -3,9 +3,10 @@
 //! An error is `{"message": ...}` with exactly the content type `application/json`; with a charset
 //! suffix the docker CLI prints the raw JSON. A body that clients parse is never empty.
 
+use crate::ApiVersion;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use peer_api_types::{
     CreateResponse, ErrorBody, ErrorCode, ResourceKind, UpdateResponse, Warnings,
@@ -178,6 +179,19 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
         }
     }
+}
+
+/// Adds the server identification headers that Docker sends with every response.
+pub fn add_server_headers(version: ApiVersion, agent_version: &str, headers: &mut HeaderMap) {
+    let mut set_default = |name: &'static str, value: String| {
+        if let Ok(value) = HeaderValue::try_from(value) {
+            headers.entry(name).or_insert(value);
+        }
+    };
+    set_default("api-version", version.to_string());
+    set_default("docker-experimental", "false".to_owned());
+    set_default("ostype", "linux".to_owned());
+    set_default("server", format!("peer/{agent_version} (linux)"));
 }
 
 /// Builds a 200 response with a JSON body.

@@ -6,21 +6,17 @@ use super::handlers::{
     audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
     peer, rebalance, service, standalone, swarm, system, task, token, volume,
 };
+use super::passthrough::without_engine;
 use super::request::{self, ParsedRequest};
 use super::request_id;
-use super::response::{ApiError, ApiResult};
+use super::response::{ApiError, ApiResult, add_server_headers};
 use super::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, access};
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method};
+use axum::http::Method;
 use axum::response::{IntoResponse, Response};
 use peer_model::object::ObjectKind;
 use std::sync::Arc;
 use tracing::Instrument;
-
-/// First path segments that the agent handles itself. [`route`] lists the full paths.
-pub(super) const AGENT_PATHS: &[&str] = &[
-    "_ping", "configs", "info", "nodes", "peer", "secrets", "services", "swarm", "tasks", "version",
-];
 
 /// Handles one request inside a tracing span and adds the request id to the response.
 pub async fn handle_request(State(api): State<Arc<Api>>, request: Request) -> Response {
@@ -28,20 +24,13 @@ pub async fn handle_request(State(api): State<Arc<Api>>, request: Request) -> Re
     let id = request_id::from_headers(request.headers());
     let span = request_id::span(&id, &method, &path);
     let responding = async {
-        let response = access::check_and_route(api, request).await;
+        let response = access::check_and_route(api, request, respond).await;
         tracing::debug!(status = response.status().as_u16(), "api");
         response
     };
     let mut response = responding.instrument(span).await;
     request_id::set_header(&id, response.headers_mut());
     response
-}
-
-/// Returns whether the agent handles a path itself, without the engine.
-pub(super) fn is_agent_path(segments: &[&str]) -> bool {
-    segments
-        .first()
-        .is_some_and(|first| AGENT_PATHS.contains(first))
 }
 
 /// Routes a request that has passed the permission check.
@@ -53,7 +42,7 @@ pub(super) async fn respond(api: Arc<Api>, request: Request) -> Response {
         Dispatched::Response(result) => return result.unwrap_or_else(ApiError::into_response),
         Dispatched::Local(request) => request,
     };
-    let is_agent_path = is_agent_path(&segments);
+    let is_agent_path = request::is_agent_path(&segments);
     // A worker shows only its engine's events and networks, but its containers can join cluster networks.
     let is_engine_only = api.backend.is_worker()
         && matches!(*segments, ["events" | "networks", ..])
@@ -271,36 +260,4 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
             segments.join("/")
         ))),
     }
-}
-
-/// Returns the error for a passthrough request on a node that has no Docker Engine.
-pub(super) fn without_engine(method: &Method, segments: &[&str]) -> ApiResult {
-    match segments {
-        // On a 404 the docker CLI warns that it cannot pin the image digest, and continues.
-        ["distribution", ..] => Err(ApiError::not_found(
-            "cannot look up the image digest in the registry: this node has no Docker Engine",
-        )),
-        // `docker inspect` matches on "not supported" and then tries services and tasks.
-        _ => Err(ApiError::unsupported(format!(
-            "{method} /{} is not supported on this node: it needs a Docker Engine, but this node has none; the node, service and task endpoints are available",
-            segments.join("/")
-        ))),
-    }
-}
-
-/// Adds the server identification headers that Docker sends with every response.
-pub(super) fn add_server_headers(
-    version: ApiVersion,
-    agent_version: &str,
-    headers: &mut HeaderMap,
-) {
-    let mut set_default = |name: &'static str, value: String| {
-        if let Ok(value) = HeaderValue::try_from(value) {
-            headers.entry(name).or_insert(value);
-        }
-    };
-    set_default("api-version", version.to_string());
-    set_default("docker-experimental", "false".to_owned());
-    set_default("ostype", "linux".to_owned());
-    set_default("server", format!("peer/{agent_version} (linux)"));
 }

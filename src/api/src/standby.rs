@@ -6,7 +6,7 @@
 
 use super::handlers::{autolock, swarm, system};
 use super::mode_switch::ModeSwitch;
-use super::passthrough::EngineProxy;
+use super::passthrough::{self, EngineProxy};
 use super::request::{self, ParsedRequest};
 use super::response::{self, ApiError, ApiResult};
 use super::{ApiVersion, router, swarm_settings};
@@ -84,9 +84,7 @@ pub async fn handle_request(switch: &ModeSwitch, request: Request) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let is_agent_path = segments
-        .first()
-        .is_some_and(|first| router::AGENT_PATHS.contains(first));
+    let is_agent_path = request::is_agent_path(&segments);
     let final_response = match &switch.engine {
         Some(engine) if !is_agent_path => engine
             .forward(request)
@@ -100,11 +98,11 @@ pub async fn handle_request(switch: &ModeSwitch, request: Request) -> Response {
                 match &segments[..] {
                     // There is no cluster and no engine, so there are no events.
                     ["events"] => Ok(empty_stream(switch.stop.clone())),
-                    _ => router::without_engine(&method, &segments),
+                    _ => passthrough::without_engine(&method, &segments),
                 }
             };
             let mut response = result.unwrap_or_else(ApiError::into_response);
-            router::add_server_headers(
+            response::add_server_headers(
                 api_version(switch),
                 &switch.agent_version,
                 response.headers_mut(),

@@ -5,7 +5,8 @@
 //! connections (`exec -it`). A worker passes each connection on to a full node through
 //! [`crate::relay`].
 
-use super::access::{self, Caller};
+use super::access;
+use super::caller::Caller;
 use super::handlers::cert;
 use super::passthrough::UpgradeTracker;
 use super::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};

@@ -7,73 +7,34 @@
 mod redact;
 
 use crate::agent_handle::ACTOR;
-use crate::response::ApiError;
-use crate::{Api, containers, request, router};
+use crate::caller::{Caller, RELAY};
+use crate::response::{ApiError, add_server_headers};
+use crate::{Api, containers, request};
 use axum::body::Body;
-use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::serve::IncomingStream;
 use peer_model::access::ClientRole;
 use peer_model::audit::Actor;
-use peer_model::ids::NodeId;
 use std::sync::{Arc, PoisonError};
-use tokio::net::UnixListener;
 use tokio::time::Instant;
 
 /// Docker's exact text. Scripts match on it.
 const NOT_A_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster \
                              state. Please run this command on a manager node or promote the current node to a manager.";
 
-tokio::task_local! {
-    /// The worker through which the current request was relayed.
-    static RELAY: Option<NodeId>;
-}
-
-/// The authenticated sender of a request. The listener adds it to the request as [`ConnectInfo`].
-#[derive(Debug, Clone)]
-pub struct Caller {
-    /// The client, for the audit log.
-    pub actor: Actor,
-    /// The client's permissions.
-    pub role: ClientRole,
-    /// The worker that the client connected to, if that worker relays the connection to this node.
-    pub relay: Option<NodeId>,
-}
-
-/// Every process that can open the agent's socket is an administrator.
-impl Connected<IncomingStream<'_, UnixListener>> for Caller {
-    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Self {
-        let uid = stream
-            .io()
-            .peer_cred()
-            .map_or_else(|_| "unknown".to_owned(), |peer| peer.uid().to_string());
-        let actor = Actor {
-            client: format!("uid {uid}"),
-            source: "socket".to_owned(),
-        };
-        Self {
-            actor,
-            role: ClientRole::Admin,
-            relay: None,
-        }
-    }
-}
-
-/// Returns the worker that the client of the current request connected to, if it is not this node.
-pub fn relaying_worker() -> Option<NodeId> {
-    RELAY.try_with(|relay| *relay).ok().flatten()
-}
-
 /// Returns Swarm's error for a cluster operation on a worker.
 pub fn not_a_manager() -> ApiError {
     ApiError::unavailable(NOT_A_MANAGER)
 }
 
-/// Checks a request's permissions, routes it, and removes from the response what the caller may not
-/// read.
-pub async fn check_and_route(api: Arc<Api>, request: Request) -> Response {
+/// Checks a request's permissions, passes it to `route`, and removes from the response what the
+/// caller may not read.
+pub async fn check_and_route<F: Future<Output = Response>>(
+    api: Arc<Api>,
+    request: Request,
+    route: impl FnOnce(Arc<Api>, Request) -> F,
+) -> Response {
     let Some(ConnectInfo(caller)) = request.extensions().get::<ConnectInfo<Caller>>().cloned()
     else {
         return ApiError::new(StatusCode::FORBIDDEN, "the client is not authenticated")
@@ -92,7 +53,7 @@ pub async fn check_and_route(api: Arc<Api>, request: Request) -> Response {
             log_refusal(&api, &caller.actor, &error);
             request::discard(request.into_body()).await;
             let mut response = error.into_response();
-            router::add_server_headers(
+            add_server_headers(
                 api.api_version(),
                 &api.agent_version,
                 response.headers_mut(),
@@ -112,10 +73,7 @@ pub async fn check_and_route(api: Arc<Api>, request: Request) -> Response {
         request
     };
     let response = ACTOR
-        .scope(
-            caller.actor,
-            RELAY.scope(caller.relay, router::respond(api, request)),
-        )
+        .scope(caller.actor, RELAY.scope(caller.relay, route(api, request)))
         .await;
     match filter {
         Filter::None => response,
@@ -191,17 +149,9 @@ fn authorize(
     Ok(filter)
 }
 
-/// Returns whether the engine, which decodes and cleans a path itself, leaves this segment unchanged.
-pub fn is_plain(segment: &str) -> bool {
-    !segment.starts_with('.')
-        && segment
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
-}
-
 /// Returns the filter for a route that read-only clients may use, or `None` for any other route.
 fn read_filter(method: &str, segments: &[&str]) -> Option<Filter> {
-    if !segments.iter().all(|segment| is_plain(segment)) {
+    if !segments.iter().all(|segment| request::is_plain(segment)) {
         return None;
     }
     match (method, segments) {
@@ -243,7 +193,7 @@ fn is_open_on_worker(method: &str, segments: &[&str]) -> bool {
                 "POST",
                 ["swarm", "init" | "join" | "leave" | "unlock"] | ["peer", "stop"]
             )
-    ) || !router::is_agent_path(segments)
+    ) || !request::is_agent_path(segments)
 }
 
 /// Returns whether a route has the same meaning on this node as on the worker that relays it.
@@ -251,7 +201,7 @@ fn is_relayable(segments: &[&str]) -> bool {
     match segments {
         ["swarm", "leave" | "unlock"] | ["peer", "stop" | "dashboard" | "mesh"] => false,
         ["networks" | "events" | "distribution", ..] => true,
-        _ => router::is_agent_path(segments),
+        _ => request::is_agent_path(segments),
     }
 }
 

@@ -12,18 +12,19 @@
 //!   redirect the client.
 
 mod audit;
+mod network_ids;
 mod resolve;
 mod route;
 mod stream;
 
 pub(crate) use audit::RecentReads;
+pub(crate) use network_ids::with_cluster_network_ids;
 #[cfg(test)]
 pub(crate) use stream::TaskEngine;
 pub use stream::{ConnectError, ContainerNodes, ContainerService, EngineConnection};
 
-use crate::access::{self, Caller};
 use crate::backend::{Selection, SnapshotScope};
-use crate::handlers::standalone;
+use crate::caller::{self, Caller};
 use crate::passthrough::{self, EngineProxy, FetchError};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, request};
@@ -108,7 +109,7 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], request: Request) -> 
         Ok(Some(destination)) => {
             return Dispatched::Response(forward(api, route, destination, request).await);
         }
-        Ok(None) if access::relaying_worker().is_none() => return Dispatched::Local(request),
+        Ok(None) if caller::relaying_worker().is_none() => return Dispatched::Local(request),
         Ok(None) => route.not_found(),
         Err(error) => error,
     };
@@ -208,7 +209,7 @@ async fn forward(
     };
     let response = passthrough::proxy(request, &api.stop, send).await?;
     match route.operation {
-        Operation::Inspect => standalone::with_cluster_network_ids(api, response).await,
+        Operation::Inspect => with_cluster_network_ids(api, response).await,
         Operation::CreateExec if response.status().is_success() => {
             let id = read_exec_id(response)
                 .await

@@ -53,7 +53,7 @@ impl<'a> Route<'a> {
             ("GET", "exec", "json") => Operation::InspectExec,
             _ => return None,
         };
-        crate::access::is_plain(reference).then_some(Self {
+        crate::request::is_plain(reference).then_some(Self {
             operation,
             kind,
             reference,

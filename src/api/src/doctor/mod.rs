@@ -18,7 +18,7 @@ pub use stream::{DoctorService, NodeChecks, NodeReport};
 
 use crate::Api;
 use crate::backend::SnapshotScope;
-use crate::handlers::cluster_network;
+use crate::network_check;
 use crate::response::{self, ApiResult};
 use futures_util::StreamExt;
 use peer_api_types::Diagnosis;
@@ -57,7 +57,7 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
         if machine_only {
             None
         } else {
-            Some(cluster_network::probe_all(api, &snapshot).await)
+            Some(network_check::probe_all(api, &snapshot).await)
         }
     };
     let (reports, network) = tokio::join!(reports, probing);

@@ -7,12 +7,12 @@
 use crate::backend::SnapshotScope;
 use crate::filters::Filters;
 use crate::handlers::service;
-use crate::passthrough::FetchError;
+use crate::passthrough::{self, FetchError};
 use crate::render::network::{driver, ipam_driver, network, predefined_network, requested_subnets};
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
-use crate::{Api, handlers::object, handlers::standalone, lookup, router};
+use crate::{Api, handlers::object, handlers::standalone, lookup};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -240,7 +240,7 @@ pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResul
                 ["networks", reference] if method != "POST" => {
                     Err(RequestError::not_found(ResourceKind::Network, reference).into())
                 }
-                _ => router::without_engine(&method, segments),
+                _ => passthrough::without_engine(&method, segments),
             }
         }
     }

@@ -10,8 +10,7 @@ use axum::http::StatusCode;
 use peer_api_types::{ErrorCode, Warning};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_identity::random;
-use peer_model::service::Service;
-use peer_model::spec::{CanonicalSpec, ServiceSpec, SpecError, SwarmError};
+use peer_model::spec::{CanonicalSpec, SpecError, SwarmError};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
@@ -29,7 +28,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let matching = snapshot
         .services
         .iter()
-        .filter(|view| matches(&filters, &view.service, &view.spec));
+        .filter(|view| filters.matches_service(&view.service, &view.spec));
     let (status, defaults) = (query.flag("status"), query.flag("insertDefaults"));
     let networks = NetworkIndex::new(&snapshot.networks);
     response::ok(
@@ -37,18 +36,6 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
             .map(|view| render::service::service(view, &networks, status, defaults))
             .collect::<Vec<_>>(),
     )
-}
-
-/// Returns true if a service passes the filters of `GET /services`.
-pub fn matches(filters: &Filters, service: &Service, spec: &ServiceSpec) -> bool {
-    filters.any("id", |prefix| {
-        service.public_id().to_string().starts_with(prefix)
-    }) && filters.has_prefix("name", &service.name)
-        && filters.matches_labels("label", &spec.labels)
-        && filters
-            .values("mode")
-            .is_none_or(|modes| modes.contains(spec.mode.as_str()))
-        && filters.equals("runtime", "container")
 }
 
 async fn snapshot(api: &Api, service: &str) -> Result<Snapshot, ApiError> {

@@ -7,6 +7,7 @@
 
 use crate::Api;
 use crate::backend::SnapshotScope;
+use crate::containers::with_cluster_network_ids;
 use crate::handlers::network::{PREDEFINED, forward, ingress_error};
 use crate::passthrough::EngineProxy;
 use crate::render::raw_object::RawObject;
@@ -15,11 +16,10 @@ use crate::response::{ApiError, ApiResult};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
-use axum::response::Response;
 use peer_api_types::NetworkCreateRequest;
 use peer_core::view::ObjectView;
 use peer_engine::Bridges;
-use peer_engine::docker::networks::{NetworkGuard, name_beside_swarm};
+use peer_engine::docker::networks::NetworkGuard;
 use peer_engine::docker::{NetworkRequest, dns};
 use peer_model::network::{INGRESS_NETWORK, OverlayAttachment, is_node_local};
 use peer_model::object::{ObjectKind, ResolvedNetwork};
@@ -31,8 +31,6 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Maximum size of the engine's container list, which includes all labels and ports.
-const MAX_CONTAINERS_BYTES: usize = 64 * 1024 * 1024;
 /// How long a request waits for the leader to allocate this node's addresses.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(5);
 const ALLOCATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -247,50 +245,6 @@ pub async fn forward_container_query(
     request: Request,
 ) -> ApiResult {
     with_cluster_network_ids(api, engine.forward(request).await?).await
-}
-
-/// Replaces bridge ids with cluster network ids in an engine's description of containers. Compose
-/// compares these ids and recreates a container if they differ.
-pub async fn with_cluster_network_ids(api: &Api, response: Response) -> ApiResult {
-    let cluster_networks = networks(api).await?;
-    if cluster_networks.is_empty() || response.status() != StatusCode::OK {
-        return Ok(response);
-    }
-    let (mut parts, body) = response.into_parts();
-    let bytes = axum::body::to_bytes(body, MAX_CONTAINERS_BYTES).await;
-    let bytes = bytes.map_err(|error| {
-        ApiError::unavailable(format!("cannot read the Docker Engine's response: {error}"))
-    })?;
-    let rewrite_ids = |container: &mut RawObject| {
-        container.edit_object("NetworkSettings", |settings| {
-            settings.edit_object("Networks", |networks| {
-                for ObjectView { object, .. } in &cluster_networks {
-                    for name in [&object.name, &name_beside_swarm(&object.name)] {
-                        networks.edit_object(name, |network| {
-                            network.set("NetworkID", &object.public_id().to_string())
-                        });
-                    }
-                }
-            });
-        });
-    };
-    let rewritten = match serde_json::from_slice::<Vec<RawObject>>(&bytes) {
-        Ok(mut containers) => {
-            containers.iter_mut().for_each(rewrite_ids);
-            serde_json::to_vec(&containers)
-        }
-        Err(_) => serde_json::from_slice::<RawObject>(&bytes).and_then(|mut container| {
-            rewrite_ids(&mut container);
-            serde_json::to_vec(&container)
-        }),
-    };
-    // The body has changed, so these headers are no longer valid.
-    parts.headers.remove(header::CONTENT_LENGTH);
-    parts.headers.remove(header::TRANSFER_ENCODING);
-    Ok(Response::from_parts(
-        parts,
-        rewritten.map_or(Body::from(bytes), Body::from),
-    ))
 }
 
 /// Makes the cluster networks among `endpoints` available on this node. `endpoints` maps a

@@ -7,6 +7,7 @@
 use super::network::NetworkIndex;
 use super::raw_object::RawObject;
 use super::{port_config, spec, version};
+use crate::attempts::past_id;
 use peer_api_types::{ContainerStatus, PortConfig, PortStatus, Task, TaskState, TaskStatus};
 use peer_core::view::TaskView;
 use peer_model::ids::{ServiceId, TaskId};
@@ -61,46 +62,6 @@ pub fn rows(view: &TaskView) -> Vec<TaskRow<'_>> {
     });
     rows.reverse();
     rows
-}
-
-/// Returns true if the id of one of the task's rows starts with `prefix`.
-pub fn has_row_with_prefix(
-    task: TaskId,
-    status: Option<&peer_model::task::TaskStatus>,
-    prefix: &str,
-) -> bool {
-    let past = status
-        .iter()
-        .flat_map(|status| &status.past_attempts)
-        .map(|past| past_id(task, past.attempt));
-    past.chain([task])
-        .any(|id| id.to_string().starts_with(prefix))
-}
-
-/// Returns true if the container id of one of the task's rows starts with `prefix`.
-pub fn has_container_with_prefix(
-    status: Option<&peer_model::task::TaskStatus>,
-    prefix: &str,
-) -> bool {
-    status.is_some_and(|status| {
-        let past = status
-            .past_attempts
-            .iter()
-            .flat_map(|past| &past.container_id);
-        past.chain(&status.container_id)
-            .any(|id| id.starts_with(prefix))
-    })
-}
-
-/// Derives the id of a past attempt: FNV-1a over the task id and the attempt number.
-fn past_id(task: TaskId, attempt: u32) -> TaskId {
-    const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
-    const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
-    let (id, attempt) = (task.as_u128().to_be_bytes(), attempt.to_be_bytes());
-    let hash = id.iter().chain(&attempt).fold(OFFSET, |hash, byte| {
-        (hash ^ u128::from(*byte)).wrapping_mul(PRIME)
-    });
-    TaskId::from_u128(hash)
 }
 
 impl TaskRow<'_> {

@@ -350,7 +350,8 @@ async fn stream_reaches_only_listed_routes_of_own_tasks() {
 
 #[tokio::test]
 async fn read_only_client_reaches_no_other_node() {
-    use crate::access::{Caller, check_and_route};
+    use crate::access::check_and_route;
+    use crate::caller::Caller;
     let server = start(None).await;
     for (action, status) in [
         ("json", 501),
@@ -371,7 +372,9 @@ async fn read_only_client_reaches_no_other_node() {
                 relay: None,
             }));
         assert_eq!(
-            check_and_route(server.api.clone(), request).await.status(),
+            check_and_route(server.api.clone(), request, crate::router::respond)
+                .await
+                .status(),
             status,
             "{action}"
         );

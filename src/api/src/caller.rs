@@ -1,0 +1,48 @@
+//! The authenticated sender of a request.
+
+use axum::extract::connect_info::Connected;
+use axum::serve::IncomingStream;
+use peer_model::access::ClientRole;
+use peer_model::audit::Actor;
+use peer_model::ids::NodeId;
+use tokio::net::UnixListener;
+
+tokio::task_local! {
+    /// The worker through which the current request was relayed.
+    pub static RELAY: Option<NodeId>;
+}
+
+/// The authenticated sender of a request. The listener adds it to the request as `ConnectInfo`.
+#[derive(Debug, Clone)]
+pub struct Caller {
+    /// The client, for the audit log.
+    pub actor: Actor,
+    /// The client's permissions.
+    pub role: ClientRole,
+    /// The worker that the client connected to, if that worker relays the connection to this node.
+    pub relay: Option<NodeId>,
+}
+
+/// Every process that can open the agent's socket is an administrator.
+impl Connected<IncomingStream<'_, UnixListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Self {
+        let uid = stream
+            .io()
+            .peer_cred()
+            .map_or_else(|_| "unknown".to_owned(), |peer| peer.uid().to_string());
+        let actor = Actor {
+            client: format!("uid {uid}"),
+            source: "socket".to_owned(),
+        };
+        Self {
+            actor,
+            role: ClientRole::Admin,
+            relay: None,
+        }
+    }
+}
+
+/// Returns the worker that the client of the current request connected to, if it is not this node.
+pub fn relaying_worker() -> Option<NodeId> {
+    RELAY.try_with(|relay| *relay).ok().flatten()
+}
