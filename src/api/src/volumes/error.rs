@@ -11,26 +11,26 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     #[error(
-        "volume {0} is not bound to a node, so there is no single copy of its data; see where it exists with: peer \
-         volume inspect {0}"
+        "volume {0} is not bound to a node, so there is no single copy of its data; see where it \
+         exists with: peer volume inspect {0}"
     )]
     NotBound(String),
     #[error(
-        "volume {volume} does not exist on {host}; to let its task start with an empty volume: peer volume release \
-         --force {volume}"
+        "volume {volume} does not exist on {host}; to let its task start with an empty volume: \
+         peer volume release --force {volume}"
     )]
     Missing { volume: String, host: String },
     #[error("volume {volume} on {host} is an incomplete copy; repeat the import that wrote it")]
     Incomplete { volume: String, host: String },
     #[error(
-        "{host} already has data in volume {volume}, possibly from before an earlier move; to overwrite it, add \
-         --replace"
+        "{host} already has data in volume {volume}, possibly from before an earlier move; to \
+         overwrite it, add --replace"
     )]
     Exists { volume: String, host: String },
     #[error(
-        "{host} already has data in volume {volume}; to use that data instead of the data on {from}, run `peer volume \
-         move --no-copy {volume} {host}`; to overwrite it with the data on {from}, run `peer volume move --replace \
-         {volume} {host}`"
+        "{host} already has data in volume {volume}; to use that data instead of the data on \
+         {from}, run `peer volume move --no-copy {volume} {host}`; to overwrite it with the data \
+         on {from}, run `peer volume move --replace {volume} {host}`"
     )]
     DestinationHasData {
         volume: String,
@@ -38,19 +38,21 @@ pub enum VolumeError {
         from: String,
     },
     #[error(
-        "{host} has no complete copy of volume {volume}; see where it exists with: peer volume inspect {volume}"
+        "{host} has no complete copy of volume {volume}; see where it exists with: peer volume \
+         inspect {volume}"
     )]
     NoCopy { volume: String, host: String },
     #[error(
-        "volume {volume} is on {host}, which is available, and a release can restart its task without the data; to \
-         move the data, run `peer volume move {volume} NODE`; to release it anyway, add --force"
+        "volume {volume} is on {host}, which is available, and a release can restart its task \
+         without the data; to move the data, run `peer volume move {volume} NODE`; to release it \
+         anyway, add --force"
     )]
     ReleaseOfAvailable { volume: String, host: String },
     #[error(
-        "volume {volume} also exists on {hosts}, so its task could start on outdated data; use one of these copies \
-         with `peer volume move --no-copy {volume} NODE`, restore a backup with `peer volume import --replace --node \
-         NODE {volume} FILE`, or remove the copies with `docker volume rm {volume}` on their nodes; to release it \
-         anyway, add --force"
+        "volume {volume} also exists on {hosts}, so its task could start on outdated data; use one \
+         of these copies with `peer volume move --no-copy {volume} NODE`, restore a backup with \
+         `peer volume import --replace --node NODE {volume} FILE`, or remove the copies with \
+         `docker volume rm {volume}` on their nodes; to release it anyway, add --force"
     )]
     ReleaseWithCopies { volume: String, hosts: String },
     #[error(
@@ -63,8 +65,8 @@ pub enum VolumeError {
     #[error("{0}; create an archive with `peer volume export` or `tar -C DIRECTORY -cf FILE .`")]
     InvalidArchive(ArchiveError),
     #[error(
-        "volume {volume} on {host} keeps its data outside the engine, in a host path, a device or a plugin; copy \
-         that data yourself, then run: peer volume release --force {volume}"
+        "volume {volume} on {host} keeps its data outside the engine, in a host path, a device or \
+         a plugin; copy that data yourself, then run: peer volume release --force {volume}"
     )]
     External { volume: String, host: String },
     #[error("container {container} on {host} mounts volume {volume}; remove that container first")]
@@ -76,7 +78,8 @@ pub enum VolumeError {
     #[error("another move, export or import is using volume {0}; try again when it has ended")]
     Busy(String),
     #[error(
-        "the tasks that use volume {volume} did not stop within {seconds} s; check them with: peer service ps {service}"
+        "the tasks that use volume {volume} did not stop within {seconds} s; check them with: peer \
+         service ps {service}"
     )]
     StillRunning {
         volume: String,
@@ -84,7 +87,8 @@ pub enum VolumeError {
         seconds: u64,
     },
     #[error(
-        "the binding of volume {0} changed in the meantime; check it with `peer volume ls` and repeat the command"
+        "the binding of volume {0} changed in the meantime; check it with `peer volume ls` and \
+         repeat the command"
     )]
     HoldLost(String),
     #[error("a task may still use volume {0}; repeat the command")]
@@ -92,8 +96,8 @@ pub enum VolumeError {
     #[error("a majority of the voters is not available; see which are down with: peer status")]
     NoQuorum,
     #[error(
-        "volume {volume} is copied, but its binding to {host} is pending until a majority of the voters is \
-         available; check the result with: peer volume ls"
+        "volume {volume} is copied, but its binding to {host} is pending until a majority of the \
+         voters is available; check the result with: peer volume ls"
     )]
     BindPending { volume: String, host: String },
     #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node")]
@@ -103,7 +107,8 @@ pub enum VolumeError {
         reason: String,
     },
     #[error(
-        "{host} cannot run the tasks of volume {volume}: {reason}; choose another node with --node NODE"
+        "{host} cannot run the tasks of volume {volume}: {reason}; choose another node with --node \
+         NODE"
     )]
     UnsuitableForImport {
         volume: String,
@@ -111,18 +116,20 @@ pub enum VolumeError {
         reason: String,
     },
     #[error(
-        "no other node can run the tasks of volume {0}; check the nodes' availability and the service's constraints"
+        "no other node can run the tasks of volume {0}; check the nodes' availability and the \
+         service's constraints"
     )]
     NoDestination(String),
     #[error(
-        "{host} is down, so volume {volume} cannot be read; start that node, or restore a backup with: peer volume \
-         import --replace --node NODE {volume} FILE"
+        "{host} is down, so volume {volume} cannot be read; start that node, or restore a backup \
+         with: peer volume import --replace --node NODE {volume} FILE"
     )]
     SourceDown { volume: String, host: String },
     #[error(
-        "volume {volume} is on {host}, which was removed from the cluster; use another node's copy with `peer volume \
-         move --no-copy {volume} NODE`, restore a backup with `peer volume import --replace --node NODE {volume} \
-         FILE`, or start without the data with `peer volume release {volume}`"
+        "volume {volume} is on {host}, which was removed from the cluster; use another node's copy \
+         with `peer volume move --no-copy {volume} NODE`, restore a backup with `peer volume \
+         import --replace --node NODE {volume} FILE`, or start without the data with `peer volume \
+         release {volume}`"
     )]
     SourceRemoved { volume: String, host: String },
     #[error("the checksum of the received data differs from the sender's; repeat the command")]
@@ -158,11 +165,40 @@ impl VolumeError {
             other => other,
         }
     }
+
+    /// Rewords an unsuitable destination for an import, which selects its node with a flag.
+    pub fn for_import(self) -> Self {
+        match self {
+            Self::Unsuitable {
+                volume,
+                host,
+                reason,
+            } => Self::UnsuitableForImport {
+                volume,
+                host,
+                reason,
+            },
+            other => other,
+        }
+    }
+
+    /// Rewords a destination that has data for a move from the node `source_host`.
+    pub fn for_move_from(self, source_host: &str) -> Self {
+        match self {
+            Self::Exists { volume, host } => Self::DestinationHasData {
+                volume,
+                host,
+                from: source_host.to_owned(),
+            },
+            other => other,
+        }
+    }
 }
 
 impl From<VolumeError> for ApiError {
     fn from(error: VolumeError) -> Self {
         use VolumeError::*;
+
         let status = match error {
             Request(error) => return error.into(),
             NotBound(_)
@@ -186,6 +222,7 @@ impl From<VolumeError> for ApiError {
             }
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
+
         ApiError::new(status, error.to_string())
     }
 }

@@ -33,6 +33,7 @@ pub struct Holds {
     held: BTreeMap<String, Held>,
 }
 
+/// One volume of a transfer.
 struct Held {
     /// The binding's version with this hold.
     version: Option<Hlc>,
@@ -79,13 +80,9 @@ impl Holds {
         purpose: HoldPurpose,
     ) -> Result<(), VolumeError> {
         let deadline = Instant::now() + BUSY_TIMEOUT;
-        let busy = || VolumeError::Busy(name.to_owned());
-        let guard = self
-            .api
-            .transfers
-            .lock(name, BUSY_TIMEOUT)
-            .await
-            .ok_or_else(busy)?;
+        let locked = self.api.transfers.lock(name, BUSY_TIMEOUT).await;
+        let guard = locked.ok_or_else(|| VolumeError::Busy(name.to_owned()))?;
+
         // A write that fails, for example on a full disk, can still take effect later.
         self.held.insert(
             name.to_owned(),
@@ -94,31 +91,36 @@ impl Holds {
                 _guard: guard,
             },
         );
+
         loop {
             let snapshot = self.snapshot().await?;
             let view = snapshot.volume(name);
+
             if !snapshot.cluster.has_quorum {
                 return Err(VolumeError::NoQuorum);
             }
+
             if view.map(|view| view.binding.node) != node {
                 return Err(VolumeError::HoldLost(name.to_owned()));
             }
+
             let Some(view) = view else { return Ok(()) };
-            match self
-                .update(name, Some(view.index), VolumeChange::Hold(purpose))
-                .await
-            {
+
+            let change = VolumeChange::Hold(purpose);
+            match self.update(name, Some(view.index), change).await {
                 Ok(receipt) if is_pending(&receipt) => return Err(VolumeError::NoQuorum),
                 Ok(receipt) => {
-                    self.held
-                        .entry(name.to_owned())
-                        .and_modify(|held| held.version = Some(receipt.index));
+                    if let Some(held) = self.held.get_mut(name) {
+                        held.version = Some(receipt.index);
+                    }
                     return Ok(());
                 }
+                // Another transfer has changed the binding or still holds it, so try again.
                 Err(RequestError::OutOfSequence | RequestError::VolumeHeld { .. })
                     if Instant::now() < deadline => {}
                 Err(error) => return Err(error.into()),
             }
+
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -138,11 +140,13 @@ impl Holds {
         let Some(version) = self.version(name) else {
             return Ok(());
         };
+
         let started = Instant::now();
         loop {
             let snapshot = self.api.backend.snapshot(SnapshotScope::ALL).await?;
             let view = snapshot.volume(name).filter(|view| view.index == version);
             let view = view.ok_or_else(|| VolumeError::HoldLost(name.to_owned()))?;
+
             let mut tasks = snapshot
                 .tasks
                 .iter()
@@ -150,32 +154,28 @@ impl Holds {
             let Some(task) = tasks.find(|task| task.task.node == Some(node)) else {
                 return Ok(());
             };
-            let grace = services_of(&snapshot, view)
-                .filter_map(|service| service.spec.task.container.stop_grace)
-                .max();
-            let limit = grace
-                .unwrap_or_default()
-                .saturating_add(STOP_MARGIN)
-                .min(MAX_STOP_TIMEOUT);
+
+            let limit = stop_timeout(&snapshot, view);
             if started.elapsed() >= limit {
-                let (volume, service) = (name.to_owned(), task.service_name.clone());
                 return Err(VolumeError::StillRunning {
-                    volume,
-                    service,
+                    volume: name.to_owned(),
+                    service: task.service_name.clone(),
                     seconds: limit.as_secs(),
                 });
             }
+
             on_waiting();
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Binds all held volumes to `node` in one write, so that a kill cannot separate them. Fails if a
-    /// hold has not lasted until now. Returns whether the write is acknowledged.
+    /// Binds all held volumes to `node` in one write, so that a kill cannot separate them. Fails if
+    /// a hold has not lasted until now. Returns whether the write is acknowledged.
     pub async fn bind_all(&self, node: NodeId) -> Result<bool, VolumeError> {
         let Some(first) = self.held.keys().next() else {
             return Ok(true);
         };
+
         let volumes = self
             .held
             .iter()
@@ -197,39 +197,56 @@ impl Holds {
     /// Ends the remaining holds. If that fails, it is retried in the background.
     pub async fn resume(mut self) {
         self.try_resume().await;
-        if !self.held.is_empty() {
-            tokio::spawn(self.api.stop.clone().run_until_cancelled_owned(async move {
-                while !self.held.is_empty() {
-                    sleep(RETRY_INTERVAL).await;
-                    self.try_resume().await;
-                }
-            }));
+        if self.held.is_empty() {
+            return;
         }
+
+        let stop = self.api.stop.clone();
+        tokio::spawn(stop.run_until_cancelled_owned(async move {
+            while !self.held.is_empty() {
+                sleep(RETRY_INTERVAL).await;
+                self.try_resume().await;
+            }
+        }));
     }
 
+    /// Tries to end each hold once, and keeps those that could not be ended.
     async fn try_resume(&mut self) {
         for (name, held) in std::mem::take(&mut self.held) {
-            // A pending write is enough. It can lose only to another write that ends the hold.
-            let resuming = async {
-                let snapshot = self.snapshot().await?;
-                let is_own = |view: &&VolumeView| {
-                    view.binding
-                        .hold
-                        .is_some_and(|hold| hold.node == snapshot.cluster.node)
-                };
-                match snapshot.volume(&name).filter(is_own) {
-                    Some(view) => self
-                        .update(&name, Some(view.index), VolumeChange::Resume)
-                        .await
-                        .map(drop),
-                    None => Ok(()),
-                }
-            };
-            if resuming.await.is_err() {
+            if self.resume_volume(&name).await.is_err() {
                 self.held.insert(name, held);
             }
         }
     }
+
+    /// Ends the hold on `name`, if the volume has one that belongs to this node.
+    async fn resume_volume(&self, name: &str) -> Result<(), RequestError> {
+        let snapshot = self.snapshot().await?;
+        let Some(view) = snapshot.volume(name) else {
+            return Ok(());
+        };
+        let holder = view.binding.hold.map(|hold| hold.node);
+        if holder != Some(snapshot.cluster.node) {
+            return Ok(());
+        }
+
+        // A pending write is enough. It can lose only to another write that ends the hold.
+        self.update(name, Some(view.index), VolumeChange::Resume)
+            .await?;
+        Ok(())
+    }
+}
+
+/// Returns how long the tasks that use `volume` may take to stop.
+fn stop_timeout(snapshot: &Snapshot, volume: &VolumeView) -> Duration {
+    let longest_grace = services_of(snapshot, volume)
+        .filter_map(|service| service.spec.task.container.stop_grace)
+        .max()
+        .unwrap_or_default();
+
+    longest_grace
+        .saturating_add(STOP_MARGIN)
+        .min(MAX_STOP_TIMEOUT)
 }
 
 /// Returns whether the write that ends the hold on `name` is acknowledged.

@@ -7,7 +7,9 @@ use tokio::time::timeout;
 
 /// The names that are locked. Clones share them.
 #[derive(Clone, Default)]
-pub struct NameLocks(watch::Sender<BTreeSet<String>>);
+pub struct NameLocks {
+    names: watch::Sender<BTreeSet<String>>,
+}
 
 /// Unlocks a name when it is dropped.
 pub struct NameGuard {
@@ -18,12 +20,9 @@ pub struct NameGuard {
 impl NameLocks {
     /// Locks `name`. Returns `None` if it stays locked for `max_wait`.
     pub async fn lock(&self, name: &str, max_wait: Duration) -> Option<NameGuard> {
-        let mut changes = self.0.subscribe();
+        let mut changes = self.names.subscribe();
         let locking = async {
-            while !self
-                .0
-                .send_if_modified(|names| names.insert(name.to_owned()))
-            {
+            while !self.try_lock(name) {
                 // This cannot fail, because `self` owns the sender.
                 let _ = changes.changed().await;
             }
@@ -32,14 +31,21 @@ impl NameLocks {
                 name: name.to_owned(),
             }
         };
+
         timeout(max_wait, locking).await.ok()
+    }
+
+    /// Locks `name`. Returns false if it is already locked.
+    fn try_lock(&self, name: &str) -> bool {
+        self.names
+            .send_if_modified(|names| names.insert(name.to_owned()))
     }
 }
 
 impl Drop for NameGuard {
     fn drop(&mut self) {
         self.locks
-            .0
+            .names
             .send_if_modified(|names| names.remove(&self.name));
     }
 }

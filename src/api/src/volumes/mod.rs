@@ -2,8 +2,8 @@
 //!
 //! The node that receives the API request is the *coordinator*. It changes the volume's binding
 //! through the core, and sends requests to the agents that have the data. In a move, the
-//! destination reads directly from the source. If the destination is a worker, the coordinator reads
-//! the source and passes the data on.
+//! destination reads directly from the source. If the destination is a worker, the coordinator
+//! reads the source and passes the data on.
 //!
 //! - `transfer` is the coordinator's side, `hold` stops and resumes a volume's tasks, and
 //!   `placement` selects the volumes and the destination of a move.
@@ -90,20 +90,28 @@ impl VolumeService {
             .run_until_cancelled(server::serve(self, Connection::new(recv, send)))
             .await;
     }
+
+    /// Starts to serve one request within this process, and returns the client's side.
+    fn connect_locally(&self) -> Connection {
+        let (client_reader, server_writer) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
+        let (server_reader, client_writer) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
+
+        let service = self.clone();
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            server::serve(&service, Connection::new(server_reader, server_writer)).await;
+        }));
+
+        Connection::new(client_reader, client_writer)
+    }
 }
 
 impl VolumeNodes for VolumeService {
     fn connect(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, io::Result<Connection>> {
         Box::pin(async move {
             if node == self.node {
-                let (client_reader, server_writer) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
-                let (server_reader, client_writer) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
-                let service = self.clone();
-                tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
-                    server::serve(&service, Connection::new(server_reader, server_writer)).await;
-                }));
-                return Ok(Connection::new(client_reader, client_writer));
+                return Ok(self.connect_locally());
             }
+
             let (send, recv) = stream::open(&self.net, node, addr, StreamKind::Volumes).await?;
             Ok(Connection::new(recv, send))
         })

@@ -8,6 +8,7 @@ use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::spec::MountKind;
 use peer_model::task::Slot;
+use peer_model::trust::Role;
 use peer_scheduler::{NodeInfo, PlacementRequest, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +19,7 @@ impl Endpoint {
             .description
             .as_ref()
             .filter(|_| node.liveness != Liveness::Down)?;
+
         Some(Self {
             node: node.id,
             addr: description.addr,
@@ -30,7 +32,9 @@ impl Endpoint {
         let view = snapshot
             .volume(volume)
             .ok_or_else(|| VolumeError::NotBound(volume.to_owned()))?;
-        let (volume, host) = (volume.to_owned(), view.hostname.clone());
+
+        let volume = volume.to_owned();
+        let host = view.hostname.clone();
         match snapshot.node(view.binding.node) {
             Some(node) => Self::of(node).ok_or(VolumeError::SourceDown { volume, host }),
             None => Err(VolumeError::SourceRemoved { volume, host }),
@@ -60,124 +64,164 @@ pub fn services_of<'a>(
 /// Returns `volume` and the bound volumes that must be on the same node, because a task mounts
 /// both.
 pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a VolumeView> {
-    let mut claims_by_slot = Vec::new();
-    for ServiceView { service, spec, .. } in snapshot
-        .services
-        .iter()
-        .filter(|view| view.spec.task.container.mounts.len() > 1)
-    {
-        // The first slot stands for a service that is scaled to zero.
+    let mount_sets = volumes_by_slot(snapshot);
+
+    // A breadth-first search, in which `group` is also the queue.
+    let mut group = vec![volume];
+    let mut next = 0;
+    while let Some(member) = group.get(next).copied() {
+        next += 1;
+
+        let shared = mount_sets
+            .iter()
+            .filter(|names| names.contains(&member.binding.name));
+        for name in shared.flatten() {
+            let is_new = group.iter().all(|known| known.binding.name != *name);
+            if is_new && let Some(other) = snapshot.volume(name) {
+                group.push(other);
+            }
+        }
+    }
+
+    group
+}
+
+/// Returns the names of the volumes that each slot claims, for the services with several mounts.
+fn volumes_by_slot(snapshot: &Snapshot) -> Vec<Vec<String>> {
+    let mut mount_sets = Vec::new();
+
+    for ServiceView { service, spec, .. } in &snapshot.services {
+        if spec.task.container.mounts.len() <= 1 {
+            continue;
+        }
+
         let tasks = snapshot
             .tasks
             .iter()
             .filter(|view| view.task.service == service.id);
-        let slots: BTreeSet<Slot> = tasks
-            .map(|view| view.task.slot)
-            .chain([Slot::Replica(1)])
-            .collect();
-        claims_by_slot.extend(
-            slots
-                .into_iter()
-                .map(|slot| spec.volume_claims(spec, service.public_id(), slot)),
-        );
-    }
-    let (mut group, mut next) = (vec![volume], 0);
-    while let Some(member) = group.get(next).copied() {
-        let shared = claims_by_slot
-            .iter()
-            .filter(|claims| claims.iter().any(|claim| claim.name == member.binding.name));
-        for other in shared
-            .flatten()
-            .filter_map(|claim| snapshot.volume(&claim.name))
-        {
-            if group
-                .iter()
-                .all(|known| known.binding.name != other.binding.name)
-            {
-                group.push(other);
-            }
+        let mut slots: BTreeSet<Slot> = tasks.map(|view| view.task.slot).collect();
+        // The first slot stands for a service that is scaled to zero.
+        slots.insert(Slot::Replica(1));
+
+        for slot in slots {
+            let claims = spec.volume_claims(spec, service.public_id(), slot);
+            mount_sets.push(claims.iter().map(|claim| claim.name.clone()).collect());
         }
-        next += 1;
     }
-    group
+
+    mount_sets
+}
+
+/// A node that was checked as the destination of a transfer.
+pub struct Candidate {
+    pub node: NodeId,
+    /// The node's endpoint, or the reason why the node is not suitable.
+    pub endpoint: Result<Endpoint, VolumeError>,
 }
 
 /// Checks every node for the tasks that use `volumes`, and orders the nodes by their number of
-/// tasks. Each node comes with its endpoint, or with the reason why it is not suitable.
-pub fn rank_nodes(
-    snapshot: &Snapshot,
-    volumes: &[&VolumeView],
-    name: &str,
-) -> Vec<(NodeId, Result<Endpoint, VolumeError>)> {
-    let has_workers = snapshot
-        .nodes
-        .iter()
-        .any(|node| node.role == peer_model::trust::Role::Worker);
-    let info = |node: &NodeView| {
-        let (description, spec) = (node.description.clone()?, node.spec.clone());
-        Some((
-            node.id,
-            NodeInfo {
-                id: node.id,
-                description,
-                spec,
-                liveness: node.liveness,
-                role: has_workers.then_some(node.role),
-                has_disk_pressure: node.disk_pressure.is_some(),
-            },
-        ))
-    };
-    let nodes: BTreeMap<NodeId, NodeInfo> = snapshot.nodes.iter().filter_map(info).collect();
+/// tasks. Errors refer to the volume `name`.
+pub fn rank_nodes(snapshot: &Snapshot, volumes: &[&VolumeView], name: &str) -> Vec<Candidate> {
+    let nodes = scheduler_nodes(snapshot);
+
+    // Only the tasks that stay where they are use up a node's resources.
     let mut scheduler = Scheduler::new(&nodes);
     let mut task_counts = BTreeMap::<NodeId, usize>::new();
-    for view in snapshot
-        .tasks
-        .iter()
-        .filter(|view| view.task.desired.is_live())
-    {
-        let is_moving = volumes
+    for view in &snapshot.tasks {
+        if !view.task.desired.is_live() {
+            continue;
+        }
+        if volumes
             .iter()
-            .any(|volume| volume.tasks.contains(&view.task.id));
-        if let (Some(node), Some(spec), false) = (view.task.node, &view.spec, is_moving) {
+            .any(|volume| volume.tasks.contains(&view.task.id))
+        {
+            continue;
+        }
+
+        if let (Some(node), Some(spec)) = (view.task.node, &view.spec) {
             scheduler.reserve(node, view.task.service, spec);
             *task_counts.entry(node).or_default() += 1;
         }
     }
+
     let services: Vec<&ServiceView> = volumes
         .iter()
         .flat_map(|volume| services_of(snapshot, volume))
         .collect();
-    let no_failures = BTreeMap::new();
-    let check = |node: &NodeInfo| {
-        let host = &node.description.hostname;
-        let unsuitable = |reason| VolumeError::Unsuitable {
-            volume: name.to_owned(),
-            host: host.clone(),
-            reason,
+
+    let mut candidates = Vec::new();
+    for node in nodes.values() {
+        let host = node.description.hostname.clone();
+        let endpoint = match unsuitable_reason(&scheduler, node, &services) {
+            Some(reason) => Err(VolumeError::Unsuitable {
+                volume: name.to_owned(),
+                host,
+                reason,
+            }),
+            None => Ok(Endpoint {
+                node: node.id,
+                addr: node.description.addr,
+                host,
+            }),
         };
-        for view in &services {
-            let request = PlacementRequest {
-                service: view.service.id,
-                spec: &view.spec,
-                recent_failures: &no_failures,
-                replaces: None,
-            };
-            scheduler
-                .check_new_task(node.id, &request)
-                .map_err(|error| unsuitable(error.to_string()))?;
-        }
-        if !node.is_ready() {
-            return Err(unsuitable("the node is not ready and active".to_owned()));
-        }
-        Ok(Endpoint {
+        candidates.push(Candidate {
             node: node.id,
-            addr: node.description.addr,
-            host: host.clone(),
-        })
-    };
-    let mut ranked: Vec<_> = nodes.values().map(|node| (node.id, check(node))).collect();
-    ranked.sort_by_key(|(node, _)| task_counts.get(node).copied());
-    ranked
+            endpoint,
+        });
+    }
+
+    candidates.sort_by_key(|candidate| task_counts.get(&candidate.node).copied());
+    candidates
+}
+
+/// Converts the nodes that have described themselves to the scheduler's input.
+fn scheduler_nodes(snapshot: &Snapshot) -> BTreeMap<NodeId, NodeInfo> {
+    let has_workers = snapshot.nodes.iter().any(|node| node.role == Role::Worker);
+
+    let mut nodes = BTreeMap::new();
+    for node in &snapshot.nodes {
+        let Some(description) = node.description.clone() else {
+            continue;
+        };
+
+        let info = NodeInfo {
+            id: node.id,
+            description,
+            spec: node.spec.clone(),
+            liveness: node.liveness,
+            role: has_workers.then_some(node.role),
+            has_disk_pressure: node.disk_pressure.is_some(),
+        };
+        nodes.insert(node.id, info);
+    }
+
+    nodes
+}
+
+/// Returns why `node` cannot run a new task of each of the `services`, or `None` if it can.
+fn unsuitable_reason(
+    scheduler: &Scheduler,
+    node: &NodeInfo,
+    services: &[&ServiceView],
+) -> Option<String> {
+    let no_failures = BTreeMap::new();
+    for view in services {
+        let request = PlacementRequest {
+            service: view.service.id,
+            spec: &view.spec,
+            recent_failures: &no_failures,
+            replaces: None,
+        };
+        if let Err(error) = scheduler.check_new_task(node.id, &request) {
+            return Some(error.to_string());
+        }
+    }
+
+    if !node.is_ready() {
+        return Some("the node is not ready and active".to_owned());
+    }
+
+    None
 }
 
 /// Returns the endpoint of `node`, if it can run the tasks that use `volumes`.
@@ -187,11 +231,10 @@ pub fn check_node(
     name: &str,
     node: NodeId,
 ) -> Result<Endpoint, VolumeError> {
-    let found = rank_nodes(snapshot, volumes, name)
-        .into_iter()
-        .find(|(id, _)| *id == node);
-    found.map_or_else(
-        || Err(VolumeError::NoDestination(name.to_owned())),
-        |(_, endpoint)| endpoint,
-    )
+    let mut candidates = rank_nodes(snapshot, volumes, name).into_iter();
+
+    match candidates.find(|candidate| candidate.node == node) {
+        Some(candidate) => candidate.endpoint,
+        None => Err(VolumeError::NoDestination(name.to_owned())),
+    }
 }

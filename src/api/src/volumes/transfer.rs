@@ -17,10 +17,12 @@ use axum::body::{Body, BodyDataStream, Bytes};
 use futures_util::{StreamExt, stream};
 use peer_api_types::{TransferStage, VolumeProgress};
 use peer_core::io::VolumeChange;
+use peer_core::view::VolumeView;
 use peer_engine::volumes::{
     ArchiveError, CopyState, LocalVolume, VolumeSettings, check_archive_start,
 };
 use peer_model::ids::NodeId;
+use peer_model::record::Hlc;
 use peer_model::trust::Role;
 use peer_model::volume::HoldPurpose;
 use std::collections::BTreeSet;
@@ -59,6 +61,7 @@ async fn query(
             }
         }
     };
+
     let result = timeout(QUERY_TIMEOUT, querying)
         .await
         .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
@@ -71,26 +74,25 @@ pub async fn list(api: &Api, node: &Endpoint) -> Result<Vec<LocalVolume>, Volume
 }
 
 async fn find(api: &Api, node: &Endpoint, name: &str) -> Result<Option<LocalVolume>, VolumeError> {
-    Ok(query(api, node, Request::Find(name.to_owned()))
-        .await?
-        .pop())
+    let mut found = query(api, node, Request::Find(name.to_owned())).await?;
+    Ok(found.pop())
 }
 
 /// Returns a volume that can be read once its tasks have stopped.
 async fn find_source(api: &Api, source: &Endpoint, name: &str) -> Result<LocalVolume, VolumeError> {
     let volume = check_readable(find(api, source, name).await?, name, &source.host)?;
-    match volume
-        .users
-        .iter()
-        .find(|user| user.is_running && user.service.is_none())
-    {
-        Some(user) => Err(VolumeError::Mounted {
+
+    // A hold stops only tasks, so any other container would keep writing.
+    let mut running = volume.users.iter().filter(|user| user.is_running);
+    if let Some(user) = running.find(|user| user.service.is_none()) {
+        return Err(VolumeError::Mounted {
             volume: name.to_owned(),
             host: source.host.clone(),
             container: user.container.clone(),
-        }),
-        None => Ok(volume),
+        });
     }
+
+    Ok(volume)
 }
 
 /// Checks that `node` has a complete volume `name`.
@@ -146,52 +148,33 @@ impl Transfer {
             .volume(name)
             .ok_or_else(|| VolumeError::NotBound(name.to_owned()))?;
         let volumes = group(snapshot, bound);
-        let candidates = match node {
+
+        let destinations = match node {
             Some(node) => vec![check_node(snapshot, &volumes, name, node)?],
-            None => {
-                let others = rank_nodes(snapshot, &volumes, name)
-                    .into_iter()
-                    .filter(|(id, _)| *id != bound.binding.node);
-                others
-                    .filter_map(|(_, endpoint)| endpoint.ok())
-                    .take(MAX_CANDIDATES)
-                    .collect()
-            }
+            None => rank_nodes(snapshot, &volumes, name)
+                .into_iter()
+                .filter(|candidate| candidate.node != bound.binding.node)
+                .filter_map(|candidate| candidate.endpoint.ok())
+                .take(MAX_CANDIDATES)
+                .collect(),
         };
-        let mut result = Err(VolumeError::NoDestination(name.to_owned()));
-        for destination in candidates {
-            let checking = async {
-                let mut copies = Vec::new();
-                for view in volumes
-                    .iter()
-                    .filter(|view| view.binding.node != destination.node)
-                {
-                    copies.push(
-                        PlannedCopy::for_move(
-                            api,
-                            snapshot,
-                            &view.binding.name,
-                            &destination,
-                            replace,
-                        )
-                        .await?,
-                    );
+
+        let mut last_error = VolumeError::NoDestination(name.to_owned());
+        for destination in destinations {
+            match PlannedCopy::for_group(api, snapshot, &volumes, &destination, replace).await {
+                Ok(copies) => {
+                    return Ok(Self {
+                        name: name.to_owned(),
+                        destination,
+                        replace,
+                        copies,
+                    });
                 }
-                // A common order keeps two moves of one group from blocking each other.
-                copies.sort_by(|a, b| a.name.cmp(&b.name));
-                Ok(copies)
-            };
-            result = checking.await.map(|copies| Self {
-                name: name.to_owned(),
-                destination,
-                replace,
-                copies,
-            });
-            if result.is_ok() {
-                break;
+                Err(error) => last_error = error,
             }
         }
-        result
+
+        Err(last_error)
     }
 
     /// Checks a move that binds a volume and its group to the copies that `node` already has.
@@ -205,26 +188,30 @@ impl Transfer {
             .volume(name)
             .map(|bound| group(snapshot, bound))
             .unwrap_or_default();
+
         let destination = check_node(snapshot, &volumes, name, node)?;
+
         let names: BTreeSet<&str> = volumes
             .iter()
             .map(|view| view.binding.name.as_str())
             .chain([name])
             .collect();
+
         let mut copies = Vec::new();
         for name in names {
             check_copy(api, &destination, name).await?;
+
             let bound_to = snapshot.volume(name).map(|view| view.binding.node);
             if bound_to != Some(node) {
-                let settings = VolumeSettings::default();
                 copies.push(PlannedCopy {
                     name: name.to_owned(),
-                    settings,
+                    settings: VolumeSettings::default(),
                     bound_to,
                     source: Source::Destination,
                 });
             }
         }
+
         Ok(Self {
             name: name.to_owned(),
             destination,
@@ -243,36 +230,31 @@ impl Transfer {
     ) -> Result<Self, VolumeError> {
         let view = snapshot.volume(name);
         let bound_to = view.map(|view| view.binding.node);
-        if let Some(view) = view.filter(|_| !replace) {
+        if !replace && let Some(view) = view {
             return Err(VolumeError::Exists {
                 volume: name.to_owned(),
                 host: view.hostname.clone(),
             });
         }
+
         let node = node.or(bound_to).unwrap_or(snapshot.cluster.node);
-        if let Some(view) = view.filter(|_| snapshot.node(node).is_none()) {
+        if snapshot.node(node).is_none()
+            && let Some(view) = view
+        {
             return Err(VolumeError::SourceRemoved {
                 volume: name.to_owned(),
                 host: view.hostname.clone(),
             });
         }
+
         let destination =
-            check_node(snapshot, view.as_slice(), name, node).map_err(|error| match error {
-                VolumeError::Unsuitable {
-                    volume,
-                    host,
-                    reason,
-                } => VolumeError::UnsuitableForImport {
-                    volume,
-                    host,
-                    reason,
-                },
-                other => other,
-            })?;
+            check_node(snapshot, view.as_slice(), name, node).map_err(VolumeError::for_import)?;
+
         let existing = find(api, &destination, name).await?;
-        existing.as_ref().map_or(Ok(()), |volume| {
-            check_replaceable(volume, &destination.host, replace)
-        })?;
+        if let Some(volume) = &existing {
+            check_replaceable(volume, &destination.host, replace)?;
+        }
+
         let settings = existing.map(|volume| volume.settings).unwrap_or_default();
         let copies = vec![PlannedCopy {
             name: name.to_owned(),
@@ -292,31 +274,12 @@ impl Transfer {
     /// the whole archive afterwards.
     pub async fn check_upload(&self, upload: &mut BodyDataStream) -> Result<(), VolumeError> {
         let mut start = Vec::new();
-        let reading = async {
-            while start.len() < CHECKED_UPLOAD_BYTES {
-                let Some(part) = upload.next().await else {
-                    return Ok(true);
-                };
-                start.extend_from_slice(
-                    &part.map_err(|error| VolumeError::Upload(error.to_string()))?,
-                );
-            }
-            Ok::<_, VolumeError>(false)
-        };
-        let is_complete = timeout(IDLE_TIMEOUT, reading)
+        let is_complete = timeout(IDLE_TIMEOUT, read_start(upload, &mut start))
             .await
             .map_err(|_| upload_stalled())??;
-        check_archive_start(&start, is_complete).map_err(|error| match error {
-            ArchiveError::Compressed { program } => {
-                let (replace, host) = (
-                    if self.replace { " --replace" } else { "" },
-                    &self.destination.host,
-                );
-                let command = format!("peer volume import{replace} --node {host} {} -", self.name);
-                VolumeError::Compressed { program, command }
-            }
-            other => VolumeError::InvalidArchive(other),
-        })?;
+        check_archive_start(&start, is_complete).map_err(|error| self.archive_error(error))?;
+
+        // Put the checked bytes back in front of the rest.
         let whole = if is_complete {
             Body::from(start)
         } else {
@@ -327,6 +290,33 @@ impl Transfer {
         Ok(())
     }
 
+    /// Converts the problem of an upload. For a compressed one, the error has the command to use.
+    fn archive_error(&self, error: ArchiveError) -> VolumeError {
+        let ArchiveError::Compressed { program } = error else {
+            return VolumeError::InvalidArchive(error);
+        };
+
+        let replace = if self.replace { " --replace" } else { "" };
+        let host = &self.destination.host;
+        let command = format!("peer volume import{replace} --node {host} {} -", self.name);
+        VolumeError::Compressed { program, command }
+    }
+}
+
+/// Reads the start of an upload into `start`. Returns true if the upload has ended.
+async fn read_start(upload: &mut BodyDataStream, start: &mut Vec<u8>) -> Result<bool, VolumeError> {
+    while start.len() < CHECKED_UPLOAD_BYTES {
+        match upload.next().await {
+            Some(Ok(part)) => start.extend_from_slice(&part),
+            Some(Err(error)) => return Err(VolumeError::Upload(error.to_string())),
+            None => return Ok(true),
+        }
+    }
+
+    Ok(false)
+}
+
+impl Transfer {
     /// Starts the transfer. `upload` is the archive of an import. Dropping the receiver cancels the
     /// transfer, unless all volumes are already copied.
     pub fn start(
@@ -335,32 +325,44 @@ impl Transfer {
         mut upload: Option<BodyDataStream>,
     ) -> mpsc::Receiver<VolumeProgress> {
         let (reports, receiver) = mpsc::channel(PROGRESS_CAPACITY);
+
         spawn(&api.clone(), async move {
             let mut holds = Holds::new(api.clone());
             let result = self.run(&api, &mut holds, upload.as_mut(), &reports).await;
             holds.resume().await;
-            let (volume, node) = (&self.name, &self.destination.host);
-            let last = match result {
-                Ok(()) => {
-                    tracing::info!(volume, node, "volume is copied and bound");
-                    self.report(TransferStage::Done, volume)
-                }
-                Err(error) => {
-                    tracing::warn!(volume, node, %error, "volume transfer failed");
-                    VolumeProgress {
-                        error: Some(*ApiError::from(error).body),
-                        ..self.report(TransferStage::Failed, volume)
-                    }
-                }
-            };
+
             // The client may be gone.
-            let _ = reports.send_timeout(last, IDLE_TIMEOUT).await;
+            let _ = reports
+                .send_timeout(self.conclude(result), IDLE_TIMEOUT)
+                .await;
             drop(reports);
+
             if let Some(upload) = upload {
                 discard_upload(upload).await;
             }
         });
+
         receiver
+    }
+
+    /// Logs the result, and returns the last report for the client.
+    fn conclude(&self, result: Result<(), VolumeError>) -> VolumeProgress {
+        let volume = &self.name;
+        let node = &self.destination.host;
+
+        match result {
+            Ok(()) => {
+                tracing::info!(volume, node, "volume is copied and bound");
+                self.report(TransferStage::Done, volume)
+            }
+            Err(error) => {
+                tracing::warn!(volume, node, %error, "volume transfer failed");
+                VolumeProgress {
+                    error: Some(*ApiError::from(error).body),
+                    ..self.report(TransferStage::Failed, volume)
+                }
+            }
+        }
     }
 
     fn report(&self, stage: TransferStage, volume: &str) -> VolumeProgress {
@@ -372,6 +374,7 @@ impl Transfer {
         }
     }
 
+    /// Holds all volumes, copies them, and binds them to the destination.
     async fn run(
         &self,
         api: &Api,
@@ -387,10 +390,12 @@ impl Transfer {
             };
             holds.acquire(&copy.name, copy.bound_to, purpose).await?;
         }
+
         tokio::select! {
             result = self.copy_all(api, holds, upload, reports) => result?,
             () = reports.closed() => return Err(VolumeError::Cancelled),
         }
+
         let Endpoint { node, host, .. } = &self.destination;
         if !holds.bind_all(*node).await? {
             return Err(VolumeError::BindPending {
@@ -398,6 +403,7 @@ impl Transfer {
                 host: host.clone(),
             });
         }
+
         for PlannedCopy { name, .. } in &self.copies {
             // If this fails, the destination commits the copy when the first task mounts it.
             if let Err(error) = query(api, &self.destination, Request::Commit(name.clone())).await {
@@ -414,35 +420,37 @@ impl Transfer {
         mut upload: Option<&mut BodyDataStream>,
         reports: &mpsc::Sender<VolumeProgress>,
     ) -> Result<(), VolumeError> {
-        // A report is dropped if the client is slow or gone.
-        let send = |progress| drop(reports.try_send(progress));
         let nodes = api.backend.snapshot(crate::SnapshotScope::NODES).await?;
         let is_to_worker = nodes
             .node(self.destination.node)
             .is_some_and(|node| node.role == Role::Worker);
-        for PlannedCopy {
-            name,
-            settings,
-            source,
-            ..
-        } in &self.copies
-        {
-            let source = match source {
-                Source::Node(node) => Some(node),
-                Source::Upload => None,
+
+        // A report is dropped if the client is slow or gone.
+        let send = |progress| drop(reports.try_send(progress));
+
+        for copy in &self.copies {
+            let name = &copy.name;
+            let route = match &copy.source {
+                // A worker may not read from other nodes.
+                Source::Node(source) if is_to_worker => DataRoute::Relayed(source),
+                Source::Node(source) => DataRoute::Direct(source),
+                Source::Upload => DataRoute::Upload(upload.as_deref_mut()),
                 Source::Destination => {
                     // Another transfer may have changed the copy before the hold began.
                     check_copy(api, &self.destination, name).await?;
                     continue;
                 }
             };
-            // An import does not wait for other nodes. They may be down, and their data is unused.
-            let node = source.unwrap_or(&self.destination).node;
-            holds
-                .wait_stopped(name, node, || {
-                    send(self.report(TransferStage::Stopping, name))
-                })
-                .await?;
+
+            let node_to_stop = match route {
+                DataRoute::Direct(source) | DataRoute::Relayed(source) => source.node,
+                // An import does not wait for other nodes. They may be down, and their data is
+                // unused.
+                DataRoute::Upload(_) => self.destination.node,
+            };
+            let on_waiting = || send(self.report(TransferStage::Stopping, name));
+            holds.wait_stopped(name, node_to_stop, on_waiting).await?;
+
             let on_progress = |bytes| {
                 send(VolumeProgress {
                     bytes,
@@ -450,52 +458,106 @@ impl Transfer {
                 })
             };
             on_progress(0);
-            // A worker may not read from other nodes, so the coordinator passes the archive on.
-            let relayed = source.filter(|_| is_to_worker);
-            let request = WriteRequest {
-                name: name.clone(),
-                settings: settings.clone(),
-                source: source.filter(|_| !is_to_worker).cloned(),
-                replace: self.replace,
-                hold: holds.version(name),
-            };
-            let Connection {
-                mut reader,
-                mut writer,
-            } = self
-                .destination
-                .send(&*api.deps.volumes, Request::Write(request))
+            let Checksum { bytes, sha256 } = self
+                .write_copy(api, copy, holds.version(name), route, on_progress)
                 .await?;
-            let sending = async {
-                let Some(source) = relayed else {
-                    return send_upload(upload.as_deref_mut(), &mut writer).await;
-                };
-                let read = Request::Read {
-                    name: name.clone(),
-                    hold: holds.version(name),
-                };
-                match relay_archive(api, source, read, &mut writer).await {
-                    Ok(()) => std::future::pending().await,
-                    Err(error) => error.on_node(&source.host),
-                }
-            };
-            let written = tokio::select! {
-                written = wait_written(&mut reader, on_progress) => written,
-                error = sending => Err(error),
-            };
-            let Checksum { bytes, sha256 } =
-                written.map_err(|error| error.on_node(&self.destination.host))?;
+
             send(VolumeProgress {
                 bytes,
                 sha256,
                 ..self.report(TransferStage::Copied, name)
             });
         }
+
         Ok(())
+    }
+
+    /// Makes the destination write one volume under the given `hold`, and waits for the result.
+    async fn write_copy(
+        &self,
+        api: &Api,
+        copy: &PlannedCopy,
+        hold: Option<Hlc>,
+        route: DataRoute<'_>,
+        on_progress: impl Fn(u64),
+    ) -> Result<Checksum, VolumeError> {
+        let request = Request::Write(WriteRequest {
+            name: copy.name.clone(),
+            settings: copy.settings.clone(),
+            source: match route {
+                DataRoute::Direct(source) => Some(source.clone()),
+                DataRoute::Relayed(_) | DataRoute::Upload(_) => None,
+            },
+            replace: self.replace,
+            hold,
+        });
+        let Connection {
+            mut reader,
+            mut writer,
+        } = self.destination.send(&*api.deps.volumes, request).await?;
+
+        // This completes only if the archive cannot be read. The destination's response reports
+        // every other outcome.
+        let sending = async {
+            let sent = match route {
+                DataRoute::Direct(_) | DataRoute::Upload(None) => Ok(()),
+                DataRoute::Upload(Some(upload)) => send_upload(upload, &mut writer).await,
+                DataRoute::Relayed(source) => {
+                    let read = Request::Read {
+                        name: copy.name.clone(),
+                        hold,
+                    };
+                    let relayed = relay_archive(api, source, read, &mut writer).await;
+                    relayed.map_err(|error| error.on_node(&source.host))
+                }
+            };
+            match sent {
+                Ok(()) => std::future::pending().await,
+                Err(error) => error,
+            }
+        };
+
+        let written = tokio::select! {
+            written = wait_written(&mut reader, on_progress) => written,
+            error = sending => Err(error),
+        };
+        written.map_err(|error| error.on_node(&self.destination.host))
     }
 }
 
+/// How the archive of a volume reaches the destination.
+enum DataRoute<'a> {
+    /// The destination reads it from this node.
+    Direct(&'a Endpoint),
+    /// The coordinator reads it from this node and passes it on.
+    Relayed(&'a Endpoint),
+    /// The coordinator passes the client's archive on.
+    Upload(Option<&'a mut BodyDataStream>),
+}
+
 impl PlannedCopy {
+    /// Checks the move of each of the `volumes` that is not on the destination yet.
+    async fn for_group(
+        api: &Api,
+        snapshot: &Snapshot,
+        volumes: &[&VolumeView],
+        destination: &Endpoint,
+        replace: bool,
+    ) -> Result<Vec<Self>, VolumeError> {
+        let mut copies = Vec::new();
+        for VolumeView { binding, .. } in volumes {
+            if binding.node != destination.node {
+                let copy = Self::for_move(api, snapshot, &binding.name, destination, replace);
+                copies.push(copy.await?);
+            }
+        }
+
+        // A common order keeps two moves of one group from blocking each other.
+        copies.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(copies)
+    }
+
+    /// Checks that the volume `name` can be read on its node and written on the destination.
     async fn for_move(
         api: &Api,
         snapshot: &Snapshot,
@@ -511,18 +573,12 @@ impl PlannedCopy {
                 host: source.host,
             });
         }
+
         if let Some(existing) = find(api, destination, name).await? {
-            check_replaceable(&existing, &destination.host, replace).map_err(
-                |error| match error {
-                    VolumeError::Exists { volume, host } => VolumeError::DestinationHasData {
-                        volume,
-                        host,
-                        from: source.host.clone(),
-                    },
-                    other => other,
-                },
-            )?;
+            check_replaceable(&existing, &destination.host, replace)
+                .map_err(|error| error.for_move_from(&source.host))?;
         }
+
         Ok(Self {
             name: name.to_owned(),
             settings,
@@ -532,6 +588,7 @@ impl PlannedCopy {
     }
 }
 
+/// Runs `task` in the background, with the current request's actor and span, until the API stops.
 fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
     let task = ACTOR.scope(current_actor(), task);
     tokio::spawn(
@@ -556,31 +613,30 @@ async fn wait_written(
     }
 }
 
-/// Sends the client's archive, if there is one. Completes only if that archive cannot be read. The
-/// destination's response reports every other outcome.
+/// Sends the client's archive. Fails only if that archive cannot be read. The destination's
+/// response reports every other outcome.
 async fn send_upload(
-    upload: Option<&mut BodyDataStream>,
+    upload: &mut BodyDataStream,
     writer: &mut MessageWriter,
-) -> VolumeError {
-    if let Some(upload) = upload {
-        let mut hasher = Hasher::default();
-        loop {
-            let part = match timeout(IDLE_TIMEOUT, upload.next()).await {
-                Ok(Some(Ok(part))) => part,
-                Ok(Some(Err(error))) => return VolumeError::Upload(error.to_string()),
-                Err(_) => return upload_stalled(),
-                Ok(None) => {
-                    let _ = writer.send(Message::End(hasher.finish())).await;
-                    break;
-                }
-            };
-            hasher.update(&part);
-            if writer.send(Message::Data(part.into())).await.is_err() {
-                break;
-            }
+) -> Result<(), VolumeError> {
+    let mut hasher = Hasher::default();
+
+    loop {
+        let part = match timeout(IDLE_TIMEOUT, upload.next()).await {
+            Ok(Some(Ok(part))) => part,
+            Ok(Some(Err(error))) => return Err(VolumeError::Upload(error.to_string())),
+            Ok(None) => break,
+            Err(_) => return Err(upload_stalled()),
+        };
+
+        hasher.update(&part);
+        if writer.send(Message::Data(part.into())).await.is_err() {
+            return Ok(());
         }
     }
-    std::future::pending().await
+
+    let _ = writer.send(Message::End(hasher.finish())).await;
+    Ok(())
 }
 
 /// Reads an archive from `source` and sends it to `writer`. Fails only if the source does. The
@@ -593,13 +649,18 @@ async fn relay_archive(
 ) -> Result<(), VolumeError> {
     let mut connection = source.send(&*api.deps.volumes, request).await?;
     let mut archive = ArchiveReceiver::new(&mut connection.reader);
+
     loop {
-        let (message, is_last) = match archive.next().await? {
-            ArchiveItem::Part(part) => (Message::Data(part.into()), false),
-            ArchiveItem::End(checksum) => (Message::End(checksum), true),
-        };
-        if writer.send(message).await.is_err() || is_last {
-            return Ok(());
+        match archive.next().await? {
+            ArchiveItem::Part(part) => {
+                if writer.send(Message::Data(part.into())).await.is_err() {
+                    return Ok(());
+                }
+            }
+            ArchiveItem::End(checksum) => {
+                let _ = writer.send(Message::End(checksum)).await;
+                return Ok(());
+            }
         }
     }
 }
@@ -613,10 +674,8 @@ fn upload_stalled() -> VolumeError {
 
 /// Reads the rest of an upload for a short time.
 pub async fn discard_upload(mut upload: BodyDataStream) {
-    let _ = timeout(DISCARD_TIMEOUT, async {
-        while let Some(Ok(_)) = upload.next().await {}
-    })
-    .await;
+    let discarding = async { while let Some(Ok(_)) = upload.next().await {} };
+    let _ = timeout(DISCARD_TIMEOUT, discarding).await;
 }
 
 /// An item of an export: a part of the archive, or `None` after its verified end.
@@ -634,61 +693,69 @@ pub async fn start_export(
     if !live {
         find_source(&api, &source, name).await?;
     }
+
     let (out, items) = mpsc::channel(QUEUE_CAPACITY);
     let name = name.to_owned();
     spawn(&api.clone(), async move {
         let mut holds = Holds::new(api.clone());
-        let exporting = async {
-            if live {
-                return forward_archive(
-                    &api,
-                    &source,
-                    Request::Read {
-                        name: name.clone(),
-                        hold: None,
-                    },
-                    &out,
-                )
-                .await;
-            }
-            holds
-                .acquire(&name, Some(source.node), HoldPurpose::Export)
-                .await?;
-            tokio::select! {
-                stopped = holds.wait_stopped(&name, source.node, || {}) => stopped?,
-                () = out.closed() => return Err(VolumeError::Cancelled),
-            }
-            forward_archive(
-                &api,
-                &source,
-                Request::Read {
-                    name: name.clone(),
-                    hold: holds.version(&name),
-                },
-                &out,
-            )
-            .await?;
-            holds.end(&name, VolumeChange::Resume).await.map(drop)
+        let result = if live {
+            forward_archive(&api, &source, &name, None, &out).await
+        } else {
+            export_stopped(&api, &mut holds, &source, &name, &out).await
         };
-        let result = exporting.await.map_err(|error| error.on_node(&source.host));
+        let result = result.map_err(|error| error.on_node(&source.host));
+
         holds.resume().await;
+
         if let Err(error) = &result {
             tracing::warn!(volume = name, %error, "volume export failed");
         }
+
         // The client may be gone. Without this item, it treats the archive as incomplete.
         let _ = out.send_timeout(result.map(|()| None), IDLE_TIMEOUT).await;
     });
+
     Ok(items)
 }
 
+/// Stops the volume's tasks, sends its archive, and resumes them. Fails if the hold did not last
+/// until the end, because the archive may then be inconsistent.
+async fn export_stopped(
+    api: &Api,
+    holds: &mut Holds,
+    source: &Endpoint,
+    name: &str,
+    out: &mpsc::Sender<ExportItem>,
+) -> Result<(), VolumeError> {
+    holds
+        .acquire(name, Some(source.node), HoldPurpose::Export)
+        .await?;
+    tokio::select! {
+        stopped = holds.wait_stopped(name, source.node, || {}) => stopped?,
+        () = out.closed() => return Err(VolumeError::Cancelled),
+    }
+
+    forward_archive(api, source, name, holds.version(name), out).await?;
+
+    holds.end(name, VolumeChange::Resume).await?;
+    Ok(())
+}
+
+/// Reads the archive of the volume `name` from `source`, and passes its parts to the client.
 async fn forward_archive(
     api: &Api,
     source: &Endpoint,
-    request: Request,
+    name: &str,
+    hold: Option<Hlc>,
     out: &mpsc::Sender<ExportItem>,
 ) -> Result<(), VolumeError> {
+    let request = Request::Read {
+        name: name.to_owned(),
+        hold,
+    };
     let mut connection = source.send(&*api.deps.volumes, request).await?;
     let mut archive = ArchiveReceiver::new(&mut connection.reader);
+
     loop {
         let item = tokio::select! {
             item = archive.next() => item?,
@@ -697,6 +764,7 @@ async fn forward_archive(
         let ArchiveItem::Part(part) = item else {
             return Ok(());
         };
+
         out.send_timeout(Ok(Some(part)), IDLE_TIMEOUT)
             .await
             .map_err(|_| VolumeError::Cancelled)?;
