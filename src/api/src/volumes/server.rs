@@ -3,11 +3,13 @@
 //! A request is not aborted when its client disappears. It detects that through a closed channel,
 //! and cleans up before it releases the volume's lock.
 
+use super::locks::NameGuard;
 use super::protocol::{
     ArchiveItem, ArchiveReceiver, Checksum, Connection, Hasher, Message, MessageReader,
     MessageWriter, Request, WriteRequest, unexpected_message,
 };
 use super::{VolumeError, VolumeService};
+use axum::body::Bytes;
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{CopyState, LocalVolume};
 use peer_model::record::Hlc;
@@ -30,6 +32,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Executes the request on a connection, and sends progress messages in the meantime.
 pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writer }: Connection) {
     let (out, messages) = mpsc::channel(QUEUE_CAPACITY);
     let received = AtomicU64::new(0);
@@ -38,6 +41,7 @@ pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writ
         out,
         received: &received,
     };
+
     let responding = async move {
         let response = session
             .execute(&mut reader)
@@ -77,10 +81,14 @@ pub(super) fn check_replaceable(
     host: &str,
     replace: bool,
 ) -> Result<(), VolumeError> {
-    let (name, host) = (volume.name.clone(), host.to_owned());
+    let name = volume.name.clone();
+    let host = host.to_owned();
+
     if !volume.settings.is_stored_by_engine() {
         return Err(VolumeError::External { volume: name, host });
     }
+
+    // A hold stops only tasks, so any other container would keep using the volume.
     if let Some(user) = volume.users.iter().find(|user| user.service.is_none()) {
         return Err(VolumeError::Mounted {
             volume: name,
@@ -88,11 +96,14 @@ pub(super) fn check_replaceable(
             container: user.container.clone(),
         });
     }
-    if replace || volume.copy.is_some() {
-        Ok(())
-    } else {
-        Err(VolumeError::Exists { volume: name, host })
+
+    // A copy that no task has used holds no data that could be lost.
+    let is_unused_copy = volume.copy.is_some();
+    if !is_unused_copy && !replace {
+        return Err(VolumeError::Exists { volume: name, host });
     }
+
+    Ok(())
 }
 
 /// The state of one request.
@@ -114,13 +125,7 @@ impl Session<'_> {
             .map_err(|_| VolumeError::Overloaded)?;
         let request = reader.request().await?;
         let volumes = &self.service.volumes;
-        let lock = async |name: &str| {
-            self.service
-                .locks
-                .lock(name, LOCK_TIMEOUT)
-                .await
-                .ok_or_else(|| VolumeError::Busy(name.to_owned()))
-        };
+
         match request {
             Request::Find(name)
             | Request::Commit(name)
@@ -144,14 +149,20 @@ impl Session<'_> {
                 Ok(Message::Volumes(Vec::new()))
             }
             Request::Read { name, hold } => {
-                let _guard = lock(&name).await?;
+                let _guard = self.lock(&name).await?;
                 self.read(&name, hold).await.map(Message::End)
             }
             Request::Write(request) => {
-                let _guard = lock(&request.name).await?;
+                let _guard = self.lock(&request.name).await?;
                 self.write(&request, reader).await.map(Message::End)
             }
         }
+    }
+
+    /// Waits until no other request reads or writes the volume `name`, and locks it.
+    async fn lock(&self, name: &str) -> Result<NameGuard, VolumeError> {
+        let guard = self.service.locks.lock(name, LOCK_TIMEOUT).await;
+        guard.ok_or_else(|| VolumeError::Busy(name.to_owned()))
     }
 
     /// Returns a volume once no running container mounts it.
@@ -170,12 +181,12 @@ impl Session<'_> {
             else {
                 return Ok(volume);
             };
+
             if Instant::now() >= deadline {
-                let (volume, container) = (name.to_owned(), user.container.clone());
                 return Err(VolumeError::Mounted {
-                    volume,
+                    volume: name.to_owned(),
                     host: THIS_NODE.to_owned(),
-                    container,
+                    container: user.container.clone(),
                 });
             }
             sleep(POLL_INTERVAL).await;
@@ -209,73 +220,86 @@ impl Session<'_> {
         }
     }
 
+    /// Sends the archive of a volume. Without a `hold`, the volume may be in use during the read.
     async fn read(&self, name: &str, hold: Option<Hlc>) -> Result<Checksum, VolumeError> {
         if let Some(version) = hold {
             self.wait_for_hold(name, version).await?;
         }
-        let live = hold.is_none();
+
+        let is_live = hold.is_none();
         let volumes = &self.service.volumes;
-        let found = if live {
+        let found = if is_live {
             volumes.find(name).await?
         } else {
             self.find_stopped(name, EXIT_TIMEOUT).await?
         };
         check_readable(found, name, THIS_NODE)?;
-        let (sender, mut parts) = mpsc::channel(QUEUE_CAPACITY);
-        let sending = async move {
-            let mut hasher = Hasher::default();
-            loop {
-                let part = tokio::select! {
-                    part = parts.recv() => part,
-                    () = self.out.closed() => return Err(VolumeError::Cancelled),
-                };
-                let Some(part): Option<axum::body::Bytes> = part else {
-                    return Ok(hasher.finish());
-                };
-                hasher.update(&part);
-                self.out
-                    .send(Message::Data(part.into()))
-                    .await
-                    .map_err(|_| VolumeError::Cancelled)?;
-            }
-        };
-        let (read, checksum) = tokio::join!(volumes.read(name, sender), sending);
+
+        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
+        let (read, checksum) = tokio::join!(volumes.read(name, sender), self.send_parts(parts));
         read?;
-        if !live {
+
+        if !is_live {
             // A container that is not a task may have started in the meantime.
             self.find_stopped(name, Duration::ZERO).await?;
         }
+
         checksum
     }
 
+    /// Sends the parts of an archive to the client, and returns their checksum.
+    async fn send_parts(&self, mut parts: mpsc::Receiver<Bytes>) -> Result<Checksum, VolumeError> {
+        let mut hasher = Hasher::default();
+
+        loop {
+            let part = tokio::select! {
+                part = parts.recv() => part,
+                () = self.out.closed() => return Err(VolumeError::Cancelled),
+            };
+            let Some(part) = part else {
+                return Ok(hasher.finish());
+            };
+
+            hasher.update(&part);
+            if self.out.send(Message::Data(part.into())).await.is_err() {
+                return Err(VolumeError::Cancelled);
+            }
+        }
+    }
+
+    /// Creates or replaces a volume, from the request's source or else from the client's archive.
     async fn write(
         &self,
         request: &WriteRequest,
         client: &mut MessageReader,
     ) -> Result<Checksum, VolumeError> {
-        let (name, volumes) = (request.name.as_str(), &self.service.volumes);
+        let name = request.name.as_str();
+        let volumes = &self.service.volumes;
+
         if !request.settings.is_stored_by_engine() {
             return Err(unexpected_message());
         }
-        if self.binding(name).await?.map(|view| view.index) > request.hold {
+
+        // A later version of the binding means that the coordinator's hold has ended.
+        let version = self.binding(name).await?.map(|view| view.index);
+        if version > request.hold {
             return Err(VolumeError::HoldLost(name.to_owned()));
         }
+
         let existing = self.find_stopped(name, EXIT_TIMEOUT).await?;
         if let Some(volume) = &existing {
             check_replaceable(volume, THIS_NODE, request.replace)?;
         }
+
         match (&request.source, existing) {
             (Some(source), _) => {
                 volumes.remove(name).await?;
-                let mut connection = source
-                    .send(
-                        self.service,
-                        Request::Read {
-                            name: name.to_owned(),
-                            hold: request.hold,
-                        },
-                    )
-                    .await?;
+
+                let read = Request::Read {
+                    name: name.to_owned(),
+                    hold: request.hold,
+                };
+                let mut connection = source.send(self.service, read).await?;
                 self.receive(name, request, &mut connection.reader)
                     .await
                     .map_err(|error| error.on_node(&source.host))
@@ -292,11 +316,15 @@ impl Session<'_> {
         request: &WriteRequest,
         client: &mut MessageReader,
     ) -> Result<Checksum, VolumeError> {
-        let (name, volumes) = (request.name.as_str(), &self.service.volumes);
+        let name = request.name.as_str();
+        let volumes = &self.service.volumes;
+
         let temporary = format!("peer-import.{name}");
         volumes.remove(&temporary).await?;
         let checksum = self.receive(&temporary, request, client).await?;
-        // After a failure or a crash from here on, the volume is incomplete, so no task starts on it.
+
+        // After a failure or a crash from here on, the volume is incomplete, so no task starts on
+        // it.
         volumes.remove_for_replacement(name).await?;
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
         let (read, written) = tokio::join!(
@@ -304,6 +332,7 @@ impl Session<'_> {
             volumes.write(name, &request.settings, parts)
         );
         written.and(read)?;
+
         volumes.complete_copy(name).await?;
         self.discard(&temporary).await;
         Ok(checksum)
@@ -316,43 +345,61 @@ impl Session<'_> {
         request: &WriteRequest,
         reader: &mut MessageReader,
     ) -> Result<Checksum, VolumeError> {
-        let volumes = &self.service.volumes;
-        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
-        // The result is `None` if the engine has stopped reading. Its own error has the reason.
-        let receiving = async move {
-            let mut archive = ArchiveReceiver::new(reader);
-            loop {
-                let item = tokio::select! {
-                    item = archive.next() => item?,
-                    () = sender.closed() => return Ok(None),
-                    () = self.out.closed() => return Err(VolumeError::Cancelled),
-                };
-                match item {
-                    ArchiveItem::End(checksum) => return Ok(Some(checksum)),
-                    ArchiveItem::Part(part) => {
-                        self.received
-                            .fetch_add(part.len() as u64, Ordering::Relaxed);
-                        if sender.send(part).await.is_err() {
-                            return Ok(None);
-                        }
-                    }
-                }
-            }
-        };
-        let writing = async {
-            let (received, written) =
-                tokio::join!(receiving, volumes.write(name, &request.settings, parts));
-            let checksum = received?;
-            written?;
-            let checksum = checksum.ok_or(VolumeError::Checksum)?;
-            volumes.complete_copy(name).await?;
-            Ok(checksum)
-        };
-        let result = writing.await;
+        let result = self.try_receive(name, request, reader).await;
         if result.is_err() {
             self.discard(name).await;
         }
         result
+    }
+
+    async fn try_receive(
+        &self,
+        name: &str,
+        request: &WriteRequest,
+        reader: &mut MessageReader,
+    ) -> Result<Checksum, VolumeError> {
+        let volumes = &self.service.volumes;
+        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
+        let (received, written) = tokio::join!(
+            self.receive_parts(reader, sender),
+            volumes.write(name, &request.settings, parts)
+        );
+
+        // A failed connection also makes the engine fail, so its error comes first.
+        let checksum = received?;
+        written?;
+        let checksum = checksum.ok_or(VolumeError::Checksum)?;
+
+        volumes.complete_copy(name).await?;
+        Ok(checksum)
+    }
+
+    /// Passes an archive from `reader` to the engine, and returns its verified checksum. Returns
+    /// `None` if the engine has stopped reading. The engine's own error then has the reason.
+    async fn receive_parts(
+        &self,
+        reader: &mut MessageReader,
+        to_engine: mpsc::Sender<Bytes>,
+    ) -> Result<Option<Checksum>, VolumeError> {
+        let mut archive = ArchiveReceiver::new(reader);
+
+        loop {
+            let item = tokio::select! {
+                item = archive.next() => item?,
+                () = to_engine.closed() => return Ok(None),
+                () = self.out.closed() => return Err(VolumeError::Cancelled),
+            };
+            let part = match item {
+                ArchiveItem::Part(part) => part,
+                ArchiveItem::End(checksum) => return Ok(Some(checksum)),
+            };
+
+            self.received
+                .fetch_add(part.len() as u64, Ordering::Relaxed);
+            if to_engine.send(part).await.is_err() {
+                return Ok(None);
+            }
+        }
     }
 
     /// Removes a copy that no task has used. If that fails, the next transfer replaces it.
@@ -364,6 +411,7 @@ impl Session<'_> {
                 _ => Ok(()),
             }
         };
+
         if let Err(error) = removing.await {
             tracing::warn!(volume = name, %error, "cannot remove an unused copy of a volume");
         }
@@ -379,7 +427,9 @@ pub(super) fn check_readable(
     name: &str,
     host: &str,
 ) -> Result<LocalVolume, VolumeError> {
-    let (volume, host) = (name.to_owned(), host.to_owned());
+    let volume = name.to_owned();
+    let host = host.to_owned();
+
     match found {
         None => Err(VolumeError::Missing { volume, host }),
         Some(found) if found.copy == Some(CopyState::Incomplete) => {
