@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 /// The number of nodes that are queried at once. It bounds the connections in a large cluster.
 const MAX_CANDIDATES: usize = 16;
-/// So many of them are full nodes, if the id of the image must come from one.
+/// The number of those that are full nodes, if the id of the image must come from a full node.
 const MIN_FULL_CANDIDATES: usize = 4;
 /// The number of failed transfers after which a fetch fails. The cause may be this node's engine.
 const MAX_FAILURES: usize = 4;
@@ -32,13 +32,11 @@ impl PeerImages for ImageService {
     fn pin_pushed<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
             let id = self.pushed_version(image).await?.id;
-            Some(
-                ImageRef {
-                    digest: Some(&id),
-                    ..ImageRef::parse(image)
-                }
-                .to_string(),
-            )
+            let pinned = ImageRef {
+                digest: Some(&id),
+                ..ImageRef::parse(image)
+            };
+            Some(pinned.to_string())
         })
     }
 
@@ -49,14 +47,13 @@ impl PeerImages for ImageService {
     ) -> BoxFuture<'a, Result<(), ImageError>> {
         Box::pin(async move {
             let engine = self.engine.as_ref().ok_or(ImageError::NoSource)?;
-            Fetch {
+            let fetch = Fetch {
                 service: self,
                 engine,
                 image: pinned,
                 progress,
-            }
-            .run()
-            .await
+            };
+            fetch.run().await
         })
     }
 }
@@ -81,44 +78,85 @@ struct Source {
 
 /// Selects the usable sources among the nodes that have reported the image, full nodes first.
 ///
-/// A pushed image has the id in its record. For a registry's digest, only a full node's report counts,
-/// and only for this `platform`, because a digest can stand for several platforms. A full node that
-/// reports no id is trusted with its archive instead.
+/// A pushed image has the id in its record. For a registry's digest, only a full node's report
+/// counts, and only for this `platform`, because a digest can stand for several platforms. A full
+/// node that reports no id is trusted with its archive instead.
 fn select_sources(
     reports: Vec<(Peer, ImageDetails)>,
     pushed: Option<ImageDetails>,
-    platform: &(String, String),
+    (os, arch): &(String, String),
 ) -> Vec<Source> {
-    let is_trusted = |(peer, details): &&(Peer, ImageDetails)| {
-        peer.is_full && (&details.os, &details.arch) == (&platform.0, &platform.1)
+    let is_trusted = |peer: &Peer, details: &ImageDetails| {
+        peer.is_full && details.os == *os && details.arch == *arch
     };
-    let trusted = reports
+
+    // The description against which the archive of an untrusted node can be verified.
+    let trusted_report = reports
         .iter()
-        .filter(is_trusted)
-        .map(|(_, details)| details);
-    let verifiable = pushed
+        .find(|(peer, details)| is_trusted(peer, details) && details.id.is_some());
+    let reference = pushed
         .as_ref()
-        .or(trusted.into_iter().find(|details| details.id.is_some()));
-    let select = |report: &(Peer, ImageDetails)| {
-        let (peer, details) = report;
-        let expected = match verifiable {
-            _ if pushed.is_none() && is_trusted(&report) => details,
-            Some(expected)
-                if details.arch == expected.arch
-                    && (details.id.is_none() || details.id == expected.id) =>
-            {
-                expected
-            }
-            _ => return None,
+        .or(trusted_report.map(|(_, details)| details));
+
+    let mut sources = Vec::new();
+    for (peer, details) in &reports {
+        let expected = if pushed.is_none() && is_trusted(peer, details) {
+            Some(details)
+        } else {
+            reference.filter(|reference| may_be_same_image(details, reference))
         };
-        Some(Source {
-            peer: peer.clone(),
-            expected: expected.clone(),
-        })
-    };
-    let mut sources: Vec<Source> = reports.iter().filter_map(select).collect();
+
+        if let Some(expected) = expected {
+            sources.push(Source {
+                peer: peer.clone(),
+                expected: expected.clone(),
+            });
+        }
+    }
+
     sources.sort_by_key(|source| !source.peer.is_full);
     sources
+}
+
+/// Returns whether a node's report is consistent with the image that is expected.
+fn may_be_same_image(reported: &ImageDetails, expected: &ImageDetails) -> bool {
+    reported.arch == expected.arch && (reported.id.is_none() || reported.id == expected.id)
+}
+
+/// Returns the description of a pushed image that its record gives.
+fn recorded_details(version: ImageVersion) -> ImageDetails {
+    ImageDetails {
+        id: Some(version.id),
+        size: version.size,
+        os: version.os,
+        arch: version.arch,
+    }
+}
+
+/// Moves the first `count` full nodes to the front. Keeps the order otherwise.
+fn prefer_full_nodes(peers: Vec<Peer>, count: usize) -> Vec<Peer> {
+    let mut preferred = Vec::new();
+    let mut others = Vec::new();
+
+    for peer in peers {
+        if peer.is_full && preferred.len() < count {
+            preferred.push(peer);
+        } else {
+            others.push(peer);
+        }
+    }
+
+    preferred.append(&mut others);
+    preferred
+}
+
+/// The responses to one round of [`Request::Find`].
+#[derive(Default)]
+struct SearchResult {
+    /// The nodes that have the image, each with its description of the image.
+    reports: Vec<(Peer, ImageDetails)>,
+    /// Whether a node has refused the request for a reason that may pass.
+    should_retry: bool,
 }
 
 /// The parameters of one fetch.
@@ -133,63 +171,77 @@ struct Fetch<'a> {
 impl Fetch<'_> {
     /// Repeats the search while a source is busy. The timeout of the pull limits this.
     async fn run(&self) -> Result<(), ImageError> {
-        let (started, platform) = (Instant::now(), self.engine.image_platform().await?);
-        let (mut failed, mut last_error) = (BTreeSet::new(), ImageError::NoSource);
+        let started = Instant::now();
+        let platform = self.engine.image_platform().await?;
+        let mut failed = BTreeSet::new();
+        let mut last_error = ImageError::NoSource;
+
         loop {
             let pushed = self.service.pushed_version(self.image).await;
             let candidates = self.candidates(pushed.as_ref(), failed.clone()).await;
-            let request = Request::Find(self.image.to_owned());
-            let responses = join_all(
-                candidates
-                    .iter()
-                    .map(|peer| peer.request(&self.service.net, &request)),
-            )
-            .await;
-            let (mut reports, mut should_retry) = (Vec::new(), false);
-            for (peer, response) in candidates.into_iter().zip(responses) {
-                match response {
-                    Ok((Response::Found(details), _)) => reports.push((peer, details)),
-                    // A worker could otherwise delay the failure of every pull.
-                    Ok((Response::Busy, _)) if peer.is_full => should_retry = true,
-                    Ok((Response::Busy | Response::Denied, _)) => {
-                        should_retry |= started.elapsed() < DENIAL_GRACE
-                    }
-                    // This includes an older agent, which closes the stream.
-                    Ok(_) | Err(_) => {}
-                }
-            }
-            let pushed = pushed.map(
-                |ImageVersion {
-                     id, size, os, arch, ..
-                 }| ImageDetails {
-                    id: Some(id),
-                    size,
-                    os,
-                    arch,
-                },
-            );
-            for source in select_sources(reports, pushed, &platform) {
+            let search = self.search(candidates, started).await;
+            let sources = select_sources(search.reports, pushed.map(recorded_details), &platform);
+
+            // While a source was busy or failing, other nodes may have got the image.
+            let should_retry = search.should_retry || !sources.is_empty();
+
+            for source in sources {
                 let host = &source.peer.host;
                 match self.read_from(&source).await {
                     Ok(true) => return Ok(()),
                     Ok(false) => (self.progress)(format!("waiting to fetch the image from {host}")),
                     Err(error) => {
-                        tracing::warn!(image = self.image, from = host, %error, "cannot fetch an image");
+                        tracing::warn!(
+                            image = self.image,
+                            from = host,
+                            %error,
+                            "cannot fetch an image"
+                        );
                         last_error = ImageError::Transfer(format!("from {host}: {error}"));
                         failed.insert(source.peer.node);
                     }
                 }
+
                 if failed.len() >= MAX_FAILURES {
                     return Err(last_error);
                 }
-                // After a failure, other nodes may have got the image in the meantime.
-                should_retry = true;
             }
+
             if !should_retry {
                 return Err(last_error);
             }
             sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Queries all `candidates` for the image at the same time. The fetch began at `started`.
+    async fn search(&self, candidates: Vec<Peer>, started: Instant) -> SearchResult {
+        let request = Request::Find(self.image.to_owned());
+        let requests = candidates
+            .iter()
+            .map(|peer| peer.request(&self.service.net, &request));
+        let responses = join_all(requests).await;
+
+        let mut result = SearchResult::default();
+        for (peer, response) in candidates.into_iter().zip(responses) {
+            // This includes an older agent, which closes the stream.
+            let Ok((response, _)) = response else {
+                continue;
+            };
+
+            match response {
+                Response::Found(details) => result.reports.push((peer, details)),
+                // Only a full node may keep the fetch waiting. A worker could otherwise delay the
+                // failure of every pull.
+                Response::Busy if peer.is_full => result.should_retry = true,
+                Response::Busy | Response::Denied if started.elapsed() < DENIAL_GRACE => {
+                    result.should_retry = true
+                }
+                _ => {}
+            }
+        }
+
+        result
     }
 
     /// Returns the nodes to query: those that have had the image, and then others, in random order.
@@ -198,32 +250,28 @@ impl Fetch<'_> {
         pushed: Option<&ImageVersion>,
         excluded: BTreeSet<NodeId>,
     ) -> Vec<Peer> {
-        let (image, copies) = (
-            self.image.to_owned(),
-            pushed.map(|version| version.nodes.clone()),
-        );
+        let image = self.image.to_owned();
+        let copies = pushed
+            .map(|version| version.nodes.clone())
+            .unwrap_or_default();
+        // Without a record, the id of the image must come from a full node.
+        let min_full_nodes = if pushed.is_some() {
+            0
+        } else {
+            MIN_FULL_CANDIDATES
+        };
+
         let candidates = self.service.agent.query(move |core| {
-            let (mut likely, random) = (
-                core.query().nodes_that_ran_image(&image),
-                RandomState::new(),
-            );
-            let mut spare_full_nodes = if copies.is_some() {
-                0
-            } else {
-                MIN_FULL_CANDIDATES
-            };
-            likely.extend(copies.into_iter().flatten());
+            let mut likely = core.query().nodes_that_ran_image(&image);
+            likely.extend(copies);
+
+            let random = RandomState::new();
             let mut peers = available_peers(core.query(), |node| {
                 (!likely.contains(&node.id), random.hash_one(node.id))
             });
             peers.retain(|peer| !excluded.contains(&peer.node));
-            let (mut selected, others): (Vec<Peer>, Vec<Peer>) =
-                peers.into_iter().partition(|peer| {
-                    let is_needed = peer.is_full && spare_full_nodes > 0;
-                    spare_full_nodes -= usize::from(is_needed);
-                    is_needed
-                });
-            selected.extend(others);
+
+            let mut selected = prefer_full_nodes(peers, min_full_nodes);
             selected.truncate(MAX_CANDIDATES);
             selected
         });
@@ -238,20 +286,15 @@ impl Fetch<'_> {
             (Response::Busy, _) => return Ok(false),
             (other, _) => return Err(other.into_error()),
         };
-        let (started, size, mut received) = (Instant::now(), expected.size, 0);
-        // Steps of 10% limit the number of status records.
-        let report = |received: u64| {
-            let percent = (received * 10 / size.max(1)).min(10) * 10;
-            (self.progress)(format!(
-                "fetching the image from {}: {percent}% of {}",
-                peer.host,
-                format_size(size)
-            ));
-        };
-        report(0);
+
+        let started = Instant::now();
+        let size = expected.size;
+        let mut received = 0;
+        self.report_progress(peer, received, size);
+
         let archive = receive_archive(stream, size).inspect_ok(|part| {
             received += part.len() as u64;
-            report(received);
+            self.report_progress(peer, received, size);
         });
         self.engine
             .load_image(
@@ -261,6 +304,7 @@ impl Fetch<'_> {
                 max_archive_bytes(size),
             )
             .await?;
+
         tracing::info!(
             image = self.image,
             from = peer.host,
@@ -268,6 +312,18 @@ impl Fetch<'_> {
             "fetched an image"
         );
         Ok(true)
+    }
+
+    /// Reports that `received` of `size` bytes have arrived from `peer`.
+    fn report_progress(&self, peer: &Peer, received: u64, size: u64) {
+        // Steps of 10% limit the number of status records.
+        let percent = (received * 10 / size.max(1)).min(10) * 10;
+
+        (self.progress)(format!(
+            "fetching the image from {}: {percent}% of {}",
+            peer.host,
+            format_size(size)
+        ));
     }
 }
 

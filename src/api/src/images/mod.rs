@@ -42,8 +42,8 @@ pub struct ImageService {
 }
 
 impl ImageService {
-    /// Creates the service of the local node `node`, and lets the engine's pulls use it. Its requests
-    /// end when `stop` is cancelled.
+    /// Creates the service of the local node `node`, and lets the engine's pulls use it. Its
+    /// requests end when `stop` is cancelled.
     pub fn new(
         node: NodeId,
         engine: Option<DockerEngine>,
@@ -59,9 +59,11 @@ impl ImageService {
             limits: server::Limits::default(),
             stop,
         });
+
         if let Some(engine) = &service.engine {
             engine.use_peer_images(Arc::<Self>::downgrade(&service));
         }
+
         service
     }
 }
@@ -71,17 +73,24 @@ fn available_peers<K: Ord>(query: Query<'_>, key: impl FnMut(&NodeView) -> K) ->
     let mut nodes = query.nodes();
     nodes.retain(|node| !node.is_self && !node.spec.removed && node.liveness <= Liveness::Suspect);
     nodes.sort_by_cached_key(key);
-    let to_peer = |node: NodeView| {
-        let host = node
-            .description
-            .filter(|description| description.engine == EngineState::Ready)?
-            .hostname;
-        Some(Peer {
-            node: node.id,
-            addr: query.member_address(node.id)?,
-            host,
-            is_full: node.role == Role::Full,
-        })
-    };
-    nodes.into_iter().filter_map(to_peer).collect()
+
+    nodes
+        .into_iter()
+        .filter_map(|node| ready_peer(query, node))
+        .collect()
+}
+
+/// Returns `node` as a peer, if its engine is ready and its address is known.
+fn ready_peer(query: Query<'_>, node: NodeView) -> Option<Peer> {
+    let description = node.description?;
+    if description.engine != EngineState::Ready {
+        return None;
+    }
+
+    Some(Peer {
+        node: node.id,
+        addr: query.member_address(node.id)?,
+        host: description.hostname,
+        is_full: node.role == Role::Full,
+    })
 }

@@ -52,9 +52,9 @@ pub(super) enum Request {
     Find(String),
     /// Requests [`Response::Ready`] and the image's archive.
     Read(String),
-    /// Offers an image whose digest is its id. After [`Response::Ready`], the client sends the archive.
-    /// The last response is [`Response::Stored`]. The server then keeps the image until the client
-    /// closes the stream. Only a full node may send this.
+    /// Offers an image whose digest is its id. After [`Response::Ready`], the client sends the
+    /// archive. The last response is [`Response::Stored`]. The server then keeps the image until
+    /// the client closes the stream. Only a full node may send this.
     Write { image: String, size: u64 },
 }
 
@@ -157,21 +157,32 @@ pub(super) fn receive_archive<'a>(
     size: u64,
 ) -> ImageArchive<'a> {
     let deadline = Instant::now() + transfer_timeout(size);
-    let parts = stream::try_unfold(
-        (reader, engine_timeout(size)),
-        move |(mut reader, max_wait)| async move {
-            let mut part = Vec::with_capacity(PART_BYTES);
-            let reading = timeout_at(
-                deadline.min(Instant::now() + max_wait),
-                reader.read_buf(&mut part),
-            );
-            let too_slow =
-                |_| ImageError::Transfer("the transfer has stalled or is too slow".to_owned());
-            let length = reading.await.map_err(too_slow)?.map_err(connection_error)?;
-            Ok((length > 0).then(|| (Bytes::from(part), (reader, RECEIVE_TIMEOUT))))
-        },
-    );
+
+    // The first part takes longer, because the sender's engine must save the image first.
+    let start = (reader, engine_timeout(size));
+    let parts = stream::try_unfold(start, move |(mut reader, max_wait)| async move {
+        let part_deadline = deadline.min(Instant::now() + max_wait);
+        let part = receive_part(&mut reader, part_deadline).await?;
+        Ok(part.map(|part| (part, (reader, RECEIVE_TIMEOUT))))
+    });
     parts.boxed()
+}
+
+/// Returns the next part of an archive, or `None` at the end of the stream.
+async fn receive_part(
+    reader: &mut (impl AsyncRead + Unpin),
+    deadline: Instant,
+) -> Result<Option<Bytes>, ImageError> {
+    let mut part = Vec::with_capacity(PART_BYTES);
+
+    match timeout_at(deadline, reader.read_buf(&mut part)).await {
+        Ok(Ok(0)) => Ok(None),
+        Ok(Ok(_)) => Ok(Some(part.into())),
+        Ok(Err(error)) => Err(connection_error(error)),
+        Err(_) => Err(ImageError::Transfer(
+            "the transfer has stalled or is too slow".to_owned(),
+        )),
+    }
 }
 
 #[cfg(test)]

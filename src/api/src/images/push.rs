@@ -1,7 +1,7 @@
 //! Pushes an image: stores it on this node, copies it to a few others, and writes its record.
 //!
-//! The record is written last, so a failed or interrupted push changes no name. The copies that it has
-//! already made are unused images, which the cleanup removes.
+//! The record is written last, so a failed or interrupted push changes no name. The copies that it
+//! has already made are unused images, which the cleanup removes.
 
 use super::protocol::{
     ImageProtocol, Peer, RECEIVE_TIMEOUT, RESPONSE_TIMEOUT, Request, Response, connection_error,
@@ -16,6 +16,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use peer_api_types::{PushProgress, PushResult, Warnings};
 use peer_core::io::Request as CoreRequest;
+use peer_core::view::NodeView;
 use peer_engine::DockerEngine;
 use peer_engine::images::{ImageArchive, ImageDetails, ImageError};
 use peer_model::engine::OpError;
@@ -50,23 +51,24 @@ impl From<ImageError> for ApiError {
             }
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
+
         Self::new(status, error.to_string())
     }
 }
 
 /// Returns the client's archive. The client's engine may take long to produce the first part.
 fn upload_archive(upload: Upload) -> ImageArchive<'static> {
-    let parts = stream::try_unfold(
-        (upload, peer_model::limits::PULL_TIMEOUT),
-        |(mut upload, max_wait)| async move {
-            let part = timeout(max_wait, upload.try_next())
-                .await
-                .unwrap_or_else(|elapsed| Err(axum::Error::new(elapsed)));
-            let part =
-                part.map_err(|error| ImageError::Transfer(format!("the upload failed: {error}")))?;
-            Ok(part.map(|part| (part, (upload, RECEIVE_TIMEOUT))))
-        },
-    );
+    let start = (upload, peer_model::limits::PULL_TIMEOUT);
+    let parts = stream::try_unfold(start, |(mut upload, max_wait)| async move {
+        let received = match timeout(max_wait, upload.try_next()).await {
+            Ok(received) => received,
+            Err(elapsed) => Err(axum::Error::new(elapsed)),
+        };
+
+        let part = received
+            .map_err(|error| ImageError::Transfer(format!("the upload failed: {error}")))?;
+        Ok(part.map(|part| (part, (upload, RECEIVE_TIMEOUT))))
+    });
     parts.boxed()
 }
 
@@ -124,9 +126,12 @@ impl Destination {
 impl ImageService {
     /// Returns this node's engine, after checking that the cluster can accept a push.
     pub(crate) async fn engine_for_push(&self) -> Result<&DockerEngine, ApiError> {
-        let no_engine =
-            || ApiError::unsupported("cannot push an image: this node has no Docker Engine");
-        let engine = self.engine.as_ref().ok_or_else(no_engine)?;
+        let Some(engine) = &self.engine else {
+            return Err(ApiError::unsupported(
+                "cannot push an image: this node has no Docker Engine",
+            ));
+        };
+
         self.agent
             .query(|core| core.query().check_image_push())
             .await??;
@@ -141,6 +146,7 @@ impl ImageService {
         progress: &watch::Sender<PushProgress>,
     ) -> Result<PushResult, ApiError> {
         let engine = self.engine_for_push().await?;
+
         let node = self.node;
         let host = self
             .agent
@@ -148,14 +154,11 @@ impl ImageService {
             .await?;
         let host = host.unwrap_or_else(|| node.to_string());
         progress.send_modify(|progress| progress.nodes = vec![host.clone()]);
+
         let id = store_locally(engine, name, source, progress).await?;
         let reference = format!("{name}@{id}");
-        engine
-            .keep_image_during(
-                &reference,
-                self.copy_and_record(engine, name, id, host, progress),
-            )
-            .await
+        let completing = self.copy_and_record(engine, name, id, host, progress);
+        engine.keep_image_during(&reference, completing).await
     }
 
     /// Completes a push whose image is stored on this node, which has the hostname `host`.
@@ -168,19 +171,23 @@ impl ImageService {
         progress: &watch::Sender<PushProgress>,
     ) -> Result<PushResult, ApiError> {
         let reference = format!("{name}@{id}");
-        let removed =
-            || ImageError::Transfer(format!("the image was removed from {host} during the push"));
-        let (engine_id, details) = engine
+        let found = engine
             .find_image(&reference)
             .await
-            .map_err(ImageError::from)?
-            .ok_or_else(removed)?;
+            .map_err(ImageError::from)?;
+        let Some((engine_id, details)) = found else {
+            let reason = format!("the image was removed from {host} during the push");
+            return Err(ImageError::Transfer(reason).into());
+        };
 
+        // The streams stay open until the record is written, so that the nodes keep their copies.
         let destinations = self
-            .copy(engine, &reference, (&engine_id, details.size), progress)
+            .copy(engine, &reference, &engine_id, details.size, progress)
             .await?;
-        let (mut nodes, mut hosts, mut failed_copies) = (vec![self.node], vec![host], Vec::new());
-        // The streams stay open until the record is written.
+
+        let mut nodes = vec![self.node];
+        let mut hosts = vec![host];
+        let mut failed_copies = Vec::new();
         for Destination { peer, state } in &destinations {
             match state {
                 Ok(_) => {
@@ -190,6 +197,7 @@ impl ImageService {
                 Err(error) => failed_copies.push(format!("{}: {error}", peer.host)),
             }
         }
+
         if nodes.len() == 1 && !failed_copies.is_empty() {
             return Err(ApiError::unavailable(format!(
                 "no other node got a copy ({})",
@@ -207,6 +215,7 @@ impl ImageService {
             pushed: crate::wall_time(),
             nodes: nodes.into_iter().collect(),
         };
+
         let receipt = self
             .agent
             .request(CoreRequest::PushImage {
@@ -214,6 +223,7 @@ impl ImageService {
                 version,
             })
             .await?;
+
         Ok(PushResult {
             reference,
             nodes: hosts,
@@ -227,21 +237,13 @@ impl ImageService {
         &self,
         engine: &DockerEngine,
         reference: &str,
-        (engine_id, size): (&str, u64),
+        engine_id: &str,
+        size: u64,
         progress: &watch::Sender<PushProgress>,
     ) -> Result<Vec<Destination>, ApiError> {
-        let peers = self.agent.query(|core| {
-            available_peers(core.query(), |node| {
-                let is_active = node.spec.availability == Availability::Active;
-                (
-                    node.liveness,
-                    node.disk_pressure.is_some(),
-                    !is_active,
-                    node.role != Role::Full,
-                    node.id,
-                )
-            })
-        });
+        let peers = self
+            .agent
+            .query(|core| available_peers(core.query(), destination_rank));
         let request = &Request::Write {
             image: reference.to_owned(),
             size,
@@ -249,46 +251,30 @@ impl ImageService {
         let peers = peers.await?.into_iter().take(MAX_COPIES);
         let mut destinations = join_all(peers.map(|peer| self.offer(peer, request))).await;
 
-        let report = |destinations: &[Destination], bytes| {
-            let receiving = destinations
-                .iter()
-                .filter(|destination| destination.is_receiving());
-            let nodes = receiving
-                .map(|destination| destination.peer.host.clone())
-                .collect();
-            progress.send_replace(PushProgress {
-                nodes,
-                bytes,
-                ..PushProgress::default()
-            });
-        };
-        let (mut archive, mut bytes) = (engine.save_image(engine_id).map_err(ImageError::from)?, 0);
-        report(&destinations, bytes);
+        let mut archive = engine.save_image(engine_id).map_err(ImageError::from)?;
+        let mut sent_bytes = 0;
+        report_copies(progress, &destinations, sent_bytes);
+
         while destinations.iter().any(Destination::is_receiving) {
-            let stalled = |_| {
-                ImageError::Transfer("this node's engine has stopped sending the image".to_owned())
+            let Ok(saved) = timeout(engine_timeout(size), archive.try_next()).await else {
+                let reason = "this node's engine has stopped sending the image";
+                return Err(ImageError::Transfer(reason.to_owned()).into());
             };
-            let Some(part) = timeout(engine_timeout(size), archive.try_next())
-                .await
-                .map_err(stalled)??
-            else {
-                break;
-            };
-            join_all(
-                destinations
-                    .iter_mut()
-                    .map(|destination| destination.send(&part)),
-            )
-            .await;
-            bytes += part.len() as u64;
-            report(&destinations, bytes);
-        }
-        join_all(
-            destinations
+            let Some(part) = saved? else { break };
+
+            let sends = destinations
                 .iter_mut()
-                .map(|destination| destination.wait_until_stored(engine_timeout(size))),
-        )
-        .await;
+                .map(|destination| destination.send(&part));
+            join_all(sends).await;
+
+            sent_bytes += part.len() as u64;
+            report_copies(progress, &destinations, sent_bytes);
+        }
+
+        let loads = destinations
+            .iter_mut()
+            .map(|destination| destination.wait_until_stored(engine_timeout(size)));
+        join_all(loads).await;
         Ok(destinations)
     }
 
@@ -310,6 +296,37 @@ impl ImageService {
     }
 }
 
+/// Orders the nodes by how suitable they are for a copy, best first: alive, without disk pressure,
+/// active, and full.
+fn destination_rank(node: &NodeView) -> impl Ord + use<> {
+    let has_disk_pressure = node.disk_pressure.is_some();
+    let is_inactive = node.spec.availability != Availability::Active;
+    let is_worker = node.role != Role::Full;
+
+    (
+        node.liveness,
+        has_disk_pressure,
+        is_inactive,
+        is_worker,
+        node.id,
+    )
+}
+
+/// Reports that `bytes` were sent to the destinations that are still receiving.
+fn report_copies(progress: &watch::Sender<PushProgress>, destinations: &[Destination], bytes: u64) {
+    let nodes = destinations
+        .iter()
+        .filter(|destination| destination.is_receiving())
+        .map(|destination| destination.peer.host.clone())
+        .collect();
+
+    progress.send_replace(PushProgress {
+        nodes,
+        bytes,
+        ..PushProgress::default()
+    });
+}
+
 /// Gives the image its local tag in this node's engine, and returns its id.
 async fn store_locally(
     engine: &DockerEngine,
@@ -326,6 +343,7 @@ async fn store_locally(
         PushSource::Engine(engine_id, _) => engine.save_image(&engine_id)?,
         PushSource::Upload(upload) => upload_archive(upload),
     };
+
     let archive = archive
         .inspect_ok(|part| progress.send_modify(|progress| progress.bytes += part.len() as u64));
     engine

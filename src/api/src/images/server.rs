@@ -15,7 +15,7 @@ use peer_model::image::ImageRef;
 use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -34,33 +34,40 @@ pub(super) struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        let (from_full_nodes, from_workers) =
-            (Semaphore::new(MAX_REQUESTS), Semaphore::new(MAX_REQUESTS));
         Self {
-            from_full_nodes,
-            from_workers,
+            from_full_nodes: Semaphore::new(MAX_REQUESTS),
+            from_workers: Semaphore::new(MAX_REQUESTS),
             readers: Mutex::default(),
         }
     }
 }
 
 /// The right of a node to read one image. A node has at most one, so it cannot exclude the others.
-struct ReadPermit<'a>(&'a Limits, NodeId);
+struct ReadPermit<'a> {
+    limits: &'a Limits,
+    node: NodeId,
+}
 
 impl Limits {
+    fn lock_readers(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a permit, unless too many nodes are reading or `node` already has one.
     fn try_read(&self, node: NodeId) -> Option<ReadPermit<'_>> {
-        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
-        (readers.len() < MAX_READERS && readers.insert(node)).then(|| ReadPermit(self, node))
+        let mut readers = self.lock_readers();
+        if readers.len() >= MAX_READERS || readers.contains(&node) {
+            return None;
+        }
+
+        readers.insert(node);
+        Some(ReadPermit { limits: self, node })
     }
 }
 
 impl Drop for ReadPermit<'_> {
     fn drop(&mut self) {
-        self.0
-            .readers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&self.1);
+        self.limits.lock_readers().remove(&self.node);
     }
 }
 
@@ -109,15 +116,23 @@ impl ImageService {
         }
     }
 
+    /// Returns whether the node `from` may send `request`.
     async fn is_permitted(&self, from: NodeId, is_full: bool, request: &Request) -> bool {
         let (Request::Find(image) | Request::Read(image) | Request::Write { image, .. }) = request;
+
         // The reference becomes part of the path of a request to the engine.
         let reference = ImageRef::parse(image);
         if reference.validate().is_err() || reference.local_tag().is_none() {
             return false;
         }
-        if is_full || matches!(request, Request::Write { .. }) {
-            return is_full;
+
+        if is_full {
+            return true;
+        }
+
+        // A worker may write no image, and may get only the images of its own tasks.
+        if matches!(request, Request::Write { .. }) {
+            return false;
         }
         let image = image.clone();
         self.agent
