@@ -13,8 +13,10 @@ use tokio::sync::{mpsc, watch};
 /// How often a `follow` request checks for new attempts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Starts one reader for each task of `request`, and returns their merged output.
 pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest) -> LogStream {
     let (list_sender, list_receiver) = watch::channel(ContainerList::Pending);
+
     let mut streams = Vec::with_capacity(request.tasks.len());
     for task in request.tasks.clone() {
         let (out, stream) = mpsc::channel(LINE_QUEUE_CAPACITY);
@@ -28,10 +30,13 @@ pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest
             out,
         ));
     }
+
     tokio::spawn(poll_containers(engine, owner, request.follow, list_sender));
+
     if streams.len() == 1 {
         return streams.remove(0);
     }
+
     let (_, no_new_streams) = mpsc::unbounded_channel();
     let (out, merged) = mpsc::channel(LINE_QUEUE_CAPACITY);
     tokio::spawn(merge(streams, no_new_streams, out));
@@ -62,11 +67,16 @@ async fn poll_containers(
             }
             // The engine may recover before the next poll.
             Err(_) if has_listed => Ok(()),
-            Err(error) => return drop(list_sender.send(ContainerList::Error(error.to_string()))),
+            Err(error) => {
+                let _ = list_sender.send(ContainerList::Error(error.to_string()));
+                return;
+            }
         };
+
         if sent.is_err() || !follow {
             return;
         }
+
         tokio::select! {
             () = list_sender.closed() => return,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -74,6 +84,8 @@ async fn poll_containers(
     }
 }
 
+/// Reads the logs of a task's containers in the order of their attempts, each time that the
+/// container list changes.
 async fn read_task_logs(
     engine: AnyEngine,
     owner: ContainerOwner,
@@ -85,6 +97,7 @@ async fn read_task_logs(
     let mut finished = BTreeSet::new();
     // Containers whose log stream failed, with the time of the failure.
     let mut interrupted: BTreeMap<String, u64> = BTreeMap::new();
+
     loop {
         tokio::select! {
             () = out.closed() => return,
@@ -92,6 +105,7 @@ async fn read_task_logs(
                 return; // Polling has ended.
             }
         }
+
         let latest = list_receiver.borrow_and_update().clone();
         let containers = match latest {
             ContainerList::Pending => continue,
@@ -103,43 +117,60 @@ async fn read_task_logs(
                 return;
             }
         };
-        // Skip containers that have not started. They have no logs and the engine would end the
-        // stream immediately. A later poll picks them up.
-        let is_new = |c: &&ObservedContainer| {
-            c.task == task && c.state != ContainerState::Created && !finished.contains(&c.name)
-        };
-        let mut unread: Vec<ObservedContainer> =
-            containers.iter().filter(is_new).cloned().collect();
-        unread.sort_by_key(|container| container.attempt);
-        for container in unread {
-            let since = interrupted.remove(&container.name);
-            let resumed = since.map(|at| LogRequest {
-                since_ns: at.max(request.since_ns),
-                tail: None,
-                ..request.clone()
-            });
-            if let Err(error) = engine
-                .container_logs(
-                    owner,
-                    &container,
-                    resumed.as_ref().unwrap_or(&request),
-                    &out,
-                )
+
+        for container in unread_containers(&containers, task, &finished) {
+            // Continue after the failure, so that no line is sent twice.
+            let resumed = interrupted
+                .remove(&container.name)
+                .map(|failed_at| LogRequest {
+                    since_ns: failed_at.max(request.since_ns),
+                    tail: None,
+                    ..request.clone()
+                });
+            let request = resumed.as_ref().unwrap_or(&request);
+
+            let Err(error) = engine
+                .container_logs(owner, &container, request, &out)
                 .await
-            {
-                let reason = format!(
-                    "cannot read the log of container {}: {error}",
-                    container.name
-                );
-                let _ = out.send(LogItem::Error { task, reason }).await;
-                if !matches!(error, OpError::Refused(_)) {
-                    interrupted.insert(container.name, wall().0.saturating_mul(1_000_000));
-                    continue;
-                }
+            else {
+                finished.insert(container.name);
+                continue;
+            };
+
+            let reason = format!(
+                "cannot read the log of container {}: {error}",
+                container.name
+            );
+            let _ = out.send(LogItem::Error { task, reason }).await;
+
+            // The engine would refuse the next request too. Any other failure may pass.
+            if matches!(error, OpError::Refused(_)) {
+                finished.insert(container.name);
+            } else {
+                interrupted.insert(container.name, wall().0.saturating_mul(1_000_000));
             }
-            finished.insert(container.name);
         }
+
         // `tail` does not apply to containers that start later.
         request.tail = None;
     }
+}
+
+/// Returns the containers of `task` whose names are not in `finished`, oldest first.
+fn unread_containers(
+    containers: &[ObservedContainer],
+    task: TaskId,
+    finished: &BTreeSet<String>,
+) -> Vec<ObservedContainer> {
+    let mut unread: Vec<ObservedContainer> = containers
+        .iter()
+        .filter(|container| container.task == task && !finished.contains(&container.name))
+        // A container that has not started has no logs, and the engine would end the stream
+        // immediately. A later poll picks it up.
+        .filter(|container| container.state != ContainerState::Created)
+        .cloned()
+        .collect();
+
+    unread.sort_by_key(|container| container.attempt);
+    unread
 }

@@ -16,8 +16,10 @@ const FIRST_ITEM_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for each later item.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// One input of the merge.
 struct Source {
     stream: LogStream,
+    /// The next item, which was taken from the stream but not sent yet.
     head: Option<LogItem>,
     has_produced: bool,
     /// The stream has timed out, so the merge does not wait for it.
@@ -36,13 +38,19 @@ impl Source {
         }
     }
 
+    /// Stores what the stream has returned. `None` is its end.
     fn store(&mut self, item: Option<LogItem>) {
         match item {
-            Some(item) => (self.head, self.has_produced, self.idle) = (Some(item), true, false),
+            Some(item) => {
+                self.head = Some(item);
+                self.has_produced = true;
+                self.idle = false;
+            }
             None => self.ended = true,
         }
     }
 
+    /// Takes the next item if one is needed and available.
     fn try_fill(&mut self) {
         if self.head.is_none() && !self.ended {
             match self.stream.try_recv() {
@@ -53,10 +61,12 @@ impl Source {
         }
     }
 
+    /// Like [`Self::try_fill`], but registers the waker. Returns true if the source has changed.
     fn poll(&mut self, context: &mut Context<'_>) -> bool {
         if self.head.is_some() || self.ended {
             return false;
         }
+
         match self.stream.poll_recv(context) {
             Poll::Ready(item) => {
                 self.store(item);
@@ -66,6 +76,7 @@ impl Source {
         }
     }
 
+    /// Returns whether the merge must wait for this source, whose next item may be the oldest.
     fn is_awaited(&self) -> bool {
         self.head.is_none() && !self.idle
     }
@@ -88,23 +99,26 @@ pub async fn merge(
 ) {
     let mut sources: Vec<Source> = sources.into_iter().map(Source::new).collect();
     let mut accepts_new_streams = true;
+
     loop {
-        sources.iter_mut().for_each(Source::try_fill);
+        for source in &mut sources {
+            source.try_fill();
+        }
         sources.retain(|source| source.head.is_some() || !source.ended);
         if sources.is_empty() && !accepts_new_streams {
             return;
         }
-        let ready = sources.iter().any(|source| source.head.is_some());
-        if ready && !sources.iter().any(Source::is_awaited) {
-            let with_items = sources.iter_mut().filter(|source| source.head.is_some());
-            let first = with_items.min_by_key(|source| source.head.as_ref().map(timestamp));
-            if let Some(item) = first.and_then(|source| source.head.take())
+
+        let has_item = sources.iter().any(|source| source.head.is_some());
+        if has_item && !sources.iter().any(Source::is_awaited) {
+            if let Some(item) = take_oldest(&mut sources)
                 && out.send(item).await.is_err()
             {
                 return;
             }
             continue;
         }
+
         let awaits_first_item = sources
             .iter()
             .any(|source| source.is_awaited() && !source.has_produced);
@@ -113,6 +127,7 @@ pub async fn merge(
         } else {
             IDLE_TIMEOUT
         };
+
         tokio::select! {
             () = out.closed() => return,
             stream = new_streams.recv(), if accepts_new_streams => match stream {
@@ -120,21 +135,37 @@ pub async fn merge(
                 None => accepts_new_streams = false,
             },
             () = wait_for_any(&mut sources) => {}
-            () = tokio::time::sleep(wait), if ready => {
-                sources.iter_mut().filter(|source| source.head.is_none()).for_each(|source| source.idle = true);
-            }
+            () = tokio::time::sleep(wait), if has_item => stop_waiting(&mut sources),
         }
     }
 }
 
+/// Removes the oldest of the sources' next items.
+fn take_oldest(sources: &mut [Source]) -> Option<LogItem> {
+    let with_items = sources.iter_mut().filter(|source| source.head.is_some());
+    let oldest = with_items.min_by_key(|source| source.head.as_ref().map(timestamp))?;
+    oldest.head.take()
+}
+
+/// Marks the sources that have no item as idle.
+fn stop_waiting(sources: &mut [Source]) {
+    for source in sources {
+        if source.head.is_none() {
+            source.idle = true;
+        }
+    }
+}
+
+/// Waits until a source that has no item receives one or ends.
 async fn wait_for_any(sources: &mut [Source]) {
     poll_fn(|context| {
         // Poll every source, so that each one registers the waker.
-        let ready_count = sources
-            .iter_mut()
-            .filter_map(|source| source.poll(context).then_some(()))
-            .count();
-        if ready_count > 0 {
+        let mut has_changed = false;
+        for source in sources.iter_mut() {
+            has_changed |= source.poll(context);
+        }
+
+        if has_changed {
             Poll::Ready(())
         } else {
             Poll::Pending

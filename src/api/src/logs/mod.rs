@@ -78,6 +78,7 @@ impl LogService {
         let Ok(_permit) = self.remote_readers.try_acquire() else {
             return;
         };
+
         tokio::select! {
             () = remote::serve(self, send, recv) => {}
             () = self.stop.cancelled() => {}
@@ -94,11 +95,14 @@ impl LogSource for LogService {
         if node == self.owner.node {
             return self.open_local(request);
         }
+
         let (out, stream) = mpsc::channel(LINE_QUEUE_CAPACITY);
-        let (net, stop) = (self.net.clone(), self.stop.clone());
+        let net = self.net.clone();
+        let stop = self.stop.clone();
         tokio::spawn(stop.run_until_cancelled_owned(async move {
             remote::fetch(&net, node, addr, request, out).await;
         }));
+
         stream
     }
 }

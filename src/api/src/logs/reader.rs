@@ -36,15 +36,13 @@ pub async fn read_service(
     let snapshot = agent
         .select(SnapshotScope::ALL, Selection::service(service))
         .await?;
-    let view = snapshot
-        .services
-        .iter()
-        .find(|view| view.service.id == service);
-    let id = view
-        .ok_or_else(|| ApiError::not_found(format!("service {service} not found")))?
-        .service
-        .public_id();
-    let reader = LogReader::new(LogTarget::Service(id), request, Arc::new(agent), source);
+    let mut services = snapshot.services.iter();
+    let Some(view) = services.find(|view| view.service.id == service) else {
+        return Err(ApiError::not_found(format!("service {service} not found")));
+    };
+
+    let target = LogTarget::Service(view.service.public_id());
+    let reader = LogReader::new(target, request, Arc::new(agent), source);
     Ok(reader.spawn(snapshot, |item, _, _| item, CancellationToken::new()))
 }
 
@@ -74,8 +72,22 @@ pub(crate) struct LogReader {
     backend: Arc<dyn Backend>,
     source: Arc<dyn LogSource>,
     nodes: BTreeMap<NodeId, NodeStreamState>,
-    /// The tasks whose logs were already requested, with their node and service.
-    tasks: BTreeMap<TaskId, (NodeId, PublicId)>,
+    /// The tasks whose logs were already requested.
+    tasks: BTreeMap<TaskId, TaskOrigin>,
+}
+
+/// The node and the service of a task.
+#[derive(Clone, Copy)]
+struct TaskOrigin {
+    node: NodeId,
+    service: PublicId,
+}
+
+/// A request that is about to be sent to one node.
+struct NodeRequest {
+    request: LogRequest,
+    /// Whether it replaces a stream that has failed.
+    is_retry: bool,
 }
 
 /// The state of the log streams from one node.
@@ -89,6 +101,20 @@ struct NodeStreamState {
     retry_at: Option<Instant>,
     /// Has strong references while a stream from this node is open.
     open: Weak<()>,
+}
+
+impl NodeStreamState {
+    /// Returns whether the retry delay after a failure has passed, and all streams have ended.
+    fn is_retry_due(&self) -> bool {
+        self.retry_at.is_some_and(|at| at <= Instant::now()) && self.open.strong_count() == 0
+    }
+
+    /// Returns a reference that a new stream holds for as long as it is open.
+    fn mark_open(&mut self) -> Arc<()> {
+        let open = self.open.upgrade().unwrap_or_default();
+        self.open = Arc::downgrade(&open);
+        open
+    }
 }
 
 impl LogReader {
@@ -136,34 +162,35 @@ impl LogReader {
         let initial_streams = self.open_streams(&snapshot, true);
         drop(snapshot);
         tokio::spawn(merge(initial_streams, new_stream_receiver, out));
+
+        // The merge ends when its streams have ended and this sender is dropped.
         let mut new_streams = Some(new_streams).filter(|_| self.request.follow);
         let mut next_poll = Instant::now() + POLL_INTERVAL;
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = frames.closed() => return,
-                item = items.recv() => match item {
-                    None => return,
-                    Some(item) => {
-                        if let Some((node, service)) = self.record(&item)
-                            && frames.send(encode(item, node, service)).await.is_err()
-                        {
-                            return;
-                        }
+                item = items.recv() => {
+                    let Some(item) = item else { return };
+                    let Some(origin) = self.record(&item) else { continue };
+
+                    let frame = encode(item, origin.node, origin.service);
+                    if frames.send(frame).await.is_err() {
+                        return;
                     }
-                },
+                }
                 () = tokio::time::sleep_until(next_poll), if new_streams.is_some() => {
                     next_poll = Instant::now() + POLL_INTERVAL;
-                    match self.poll_tasks().await {
-                        None => new_streams = None,
-                        Some(streams) => {
-                            for stream in streams {
-                                if let Some(new_streams) = &new_streams
-                                    && new_streams.send(stream).is_err()
-                                {
-                                    return;
-                                }
-                            }
+                    let polled = self.poll_tasks().await;
+                    let (Some(streams), Some(to_merge)) = (polled, &new_streams) else {
+                        new_streams = None;
+                        continue;
+                    };
+
+                    for stream in streams {
+                        if to_merge.send(stream).is_err() {
+                            return;
                         }
                     }
                 }
@@ -183,6 +210,7 @@ impl LogReader {
             .select(SnapshotScope::ALL, selection)
             .await
             .ok()?;
+
         let exists = match self.target {
             LogTarget::Service(id) => snapshot
                 .services
@@ -190,99 +218,113 @@ impl LogReader {
                 .any(|view| view.service.public_id() == id),
             LogTarget::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == id),
         };
-        exists.then(|| self.open_streams(&snapshot, false))
+        if !exists {
+            return None;
+        }
+
+        Some(self.open_streams(&snapshot, false))
     }
 
     /// Opens streams for the tasks that were not requested yet, and retries failed nodes that are
     /// alive.
     fn open_streams(&mut self, snapshot: &Snapshot, is_initial: bool) -> Vec<LogStream> {
-        // For each node: the request, and whether it is a retry after a failure.
-        let mut requests: BTreeMap<NodeId, (LogRequest, bool)> = BTreeMap::new();
-        let target = self.target;
-        for view in snapshot.tasks.iter().filter(|view| target.includes(view)) {
-            // An unassigned task has no logs.
-            let Some(node) = view.task.node else { continue };
-            let state = self.nodes.entry(node).or_default();
-            let retry = state.retry_at.is_some_and(|at| at <= Instant::now())
-                && state.open.strong_count() == 0
-                && snapshot
-                    .node(node)
-                    .is_some_and(|node| node.liveness == Liveness::Alive);
-            let known = self
-                .tasks
-                .insert(view.task.id, (node, view.service_id))
-                .is_some();
-            if known && !retry {
-                continue;
-            }
-            let (request, _) = requests
-                .entry(node)
-                .or_insert_with(|| (self.request.clone(), retry));
-            request.tasks.push(view.task.id);
-        }
         let mut streams = Vec::new();
-        for (node, (mut request, retry)) in requests {
+
+        for (
+            node,
+            NodeRequest {
+                mut request,
+                is_retry,
+            },
+        ) in self.collect_requests(snapshot)
+        {
             let state = self.nodes.entry(node).or_default();
-            if retry {
+            if is_retry {
                 state.retry_at = None;
             }
-            if retry && state.last_line_ns > 0 {
+
+            let is_resumed = is_retry && state.last_line_ns > 0;
+            if is_resumed {
                 request.since_ns = request.since_ns.max(state.last_line_ns + 1);
             }
+
             // `tail` applies only to lines from before the request. New tasks and resumed streams
             // return all lines.
-            if !is_initial && (!retry || state.last_line_ns > 0) {
+            if !is_initial && (!is_retry || is_resumed) {
                 request.tail = None;
             }
-            let open = match state.open.upgrade() {
-                Some(open) => open,
-                None => {
-                    let open = Arc::new(());
-                    state.open = Arc::downgrade(&open);
-                    open
-                }
-            };
-            streams.push(hold_while_open(
-                self.open_node_stream(snapshot.node(node), node, request),
-                open,
-            ));
+
+            let open = state.mark_open();
+            let stream = self.open_node_stream(snapshot.node(node), node, request);
+            streams.push(hold_while_open(stream, open));
         }
+
         streams
     }
 
+    /// Groups by node the tasks that are new, or whose node is due for a retry. Records the new
+    /// ones as requested.
+    fn collect_requests(&mut self, snapshot: &Snapshot) -> BTreeMap<NodeId, NodeRequest> {
+        let mut requests = BTreeMap::new();
+        let target = self.target;
+
+        for view in snapshot.tasks.iter().filter(|view| target.includes(view)) {
+            // An unassigned task has no logs.
+            let Some(node) = view.task.node else { continue };
+
+            let state = self.nodes.entry(node).or_default();
+            let is_alive = |node: &NodeView| node.liveness == Liveness::Alive;
+            let is_retry = state.is_retry_due() && snapshot.node(node).is_some_and(is_alive);
+
+            let origin = TaskOrigin {
+                node,
+                service: view.service_id,
+            };
+            let previous = self.tasks.insert(view.task.id, origin);
+            if previous.is_some() && !is_retry {
+                continue;
+            }
+
+            let entry = requests.entry(node).or_insert_with(|| NodeRequest {
+                request: self.request.clone(),
+                is_retry,
+            });
+            entry.request.tasks.push(view.task.id);
+        }
+
+        requests
+    }
+
+    /// Opens a stream from `node`. If the node is down, the stream has only an error.
     fn open_node_stream(
         &self,
         view: Option<&NodeView>,
         node: NodeId,
         request: LogRequest,
     ) -> LogStream {
-        let addr = view
-            .and_then(|view| view.description.as_ref())
-            .map(|description| description.addr);
-        match addr
-            .filter(|_| view.is_some_and(|view| view.is_self || view.liveness != Liveness::Down))
-        {
-            Some(addr) => self.source.open(node, addr, request),
-            None => {
-                let (out, stream) = mpsc::channel(1);
-                if let Some(task) = request.tasks.first() {
-                    // This cannot fail: the new channel has capacity for one item.
-                    let _ = out.try_send(LogItem::Error {
-                        task: *task,
-                        reason: "the node is down".to_owned(),
-                    });
-                }
-                stream
-            }
+        let reachable = view.filter(|view| view.is_self || view.liveness != Liveness::Down);
+        if let Some(description) = reachable.and_then(|view| view.description.as_ref()) {
+            return self.source.open(node, description.addr, request);
         }
+
+        let (out, stream) = mpsc::channel(1);
+        if let Some(task) = request.tasks.first() {
+            // This cannot fail: the new channel has capacity for one item.
+            let _ = out.try_send(LogItem::Error {
+                task: *task,
+                reason: "the node is down".to_owned(),
+            });
+        }
+        stream
     }
 
-    /// Updates the state of the item's node, and returns that node and the service. Returns `None`
-    /// for a repeated error or an unknown task.
-    fn record(&mut self, item: &LogItem) -> Option<(NodeId, PublicId)> {
+    /// Updates the state of the item's node, and returns the item's origin. Returns `None` for a
+    /// repeated error or an unknown task.
+    fn record(&mut self, item: &LogItem) -> Option<TaskOrigin> {
         let (LogItem::Line(LogLine { task, .. }) | LogItem::Error { task, .. }) = item;
-        let (node, service) = *self.tasks.get(task)?;
-        let state = self.nodes.entry(node).or_default();
+        let origin = *self.tasks.get(task)?;
+
+        let state = self.nodes.entry(origin.node).or_default();
         match item {
             LogItem::Line(line) => state.last_line_ns = state.last_line_ns.max(line.at_ns),
             LogItem::Error { reason, .. } => {
@@ -293,13 +335,15 @@ impl LogReader {
                 state.last_error.clone_from(reason);
             }
         }
-        Some((node, service))
+
+        Some(origin)
     }
 }
 
 /// Forwards `stream` and holds `open` until the stream ends.
 fn hold_while_open(mut stream: LogStream, open: Arc<()>) -> LogStream {
     let (out, forwarded) = mpsc::channel(QUEUE_CAPACITY);
+
     tokio::spawn(async move {
         let _open = open;
         loop {
@@ -308,10 +352,12 @@ fn hold_while_open(mut stream: LogStream, open: Arc<()>) -> LogStream {
                 () = out.closed() => return,
             };
             let Some(item) = item else { return };
+
             if out.send(item).await.is_err() {
                 return;
             }
         }
     });
+
     forwarded
 }

@@ -38,6 +38,7 @@ enum LogResponse {
     End,
 }
 
+/// Passes the logs of another node to `out`. A failure becomes the last item.
 pub(super) async fn fetch(
     net: &Net,
     node: NodeId,
@@ -48,6 +49,7 @@ pub(super) async fn fetch(
     let Some(task) = request.tasks.first().copied() else {
         return;
     };
+
     let reason = tokio::select! {
         () = out.closed() => return,
         result = receive_items(net, node, addr, &request, &out) => match result {
@@ -55,6 +57,7 @@ pub(super) async fn fetch(
             Err(error) => error.to_string(),
         },
     };
+
     // The client may have disconnected.
     let _ = out.send(LogItem::Error { task, reason }).await;
 }
@@ -115,6 +118,7 @@ pub(super) async fn serve(logs: &LogService, send: SendStream, recv: RecvStream)
     let _ = server.respond(&LogResponse::End).await;
 }
 
+/// Shortens an item so that it fits into a frame.
 fn truncated(mut item: LogItem) -> LogItem {
     match &mut item {
         LogItem::Line(line) => line.text.truncate(MAX_LINE_BYTES),
