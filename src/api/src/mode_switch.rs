@@ -49,7 +49,9 @@ impl ModeSwitch {
             .engine
             .map(|path| EngineProxy::new(path, stop.clone()));
         EngineProxy::negotiate(engine.as_ref()).await;
+
         let socket = socket::bind(&config.socket).await?;
+
         let (requests, request_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let switch = Arc::new(Self {
             member: watch::Sender::new(None),
@@ -60,6 +62,7 @@ impl ModeSwitch {
             requests,
             stop: stop.clone(),
         });
+
         let router = axum::Router::new()
             .fallback(handle_request)
             .with_state(switch.clone());
@@ -98,14 +101,17 @@ async fn handle_request(State(switch): State<Arc<ModeSwitch>>, request: Request)
     let Some(member) = switch.member() else {
         return standby::handle_request(&switch, request).await;
     };
+
     let is_leave =
         request.method() == "POST" && request::segments(request.uri()) == ["swarm", "leave"];
     let response = router::handle_request(State(member), request).await;
+
     if is_leave && response.status().is_success() {
         let mut member = switch.member.subscribe();
         // Wait for standby, because the client may run `docker swarm join` next. The sender is
         // still alive here, so only the timeout can fail.
         let _ = tokio::time::timeout(LEAVE_TIMEOUT, member.wait_for(Option::is_none)).await;
     }
+
     response
 }

@@ -19,22 +19,19 @@ use tokio::sync::mpsc;
 /// Serves `connections` with the permissions of [`ClientRole::Read`] until the API stops.
 pub async fn serve(api: Arc<Api>, mut connections: mpsc::Receiver<TaskConnection>) {
     while let Some(Some(connection)) = api.stop.run_until_cancelled(connections.recv()).await {
-        tokio::spawn(
-            api.stop
-                .clone()
-                .run_until_cancelled_owned(serve_connection(api.clone(), connection)),
-        );
+        let serving = serve_connection(api.clone(), connection);
+        tokio::spawn(api.stop.clone().run_until_cancelled_owned(serving));
     }
 }
 
-async fn serve_connection(
-    api: Arc<Api>,
-    TaskConnection {
+async fn serve_connection(api: Arc<Api>, connection: TaskConnection) {
+    // The permit counts this connection against the container's limit until it ends.
+    let TaskConnection {
         container,
         stream,
         permit: _permit,
-    }: TaskConnection,
-) {
+    } = connection;
+
     let actor = Actor {
         client: format!("task {container}"),
         source: "read-only socket".to_owned(),
@@ -44,11 +41,14 @@ async fn serve_connection(
         role: ClientRole::Read,
         relay: None,
     };
+
     let service = service_fn(|request: hyper::Request<Incoming>| {
-        let (api, mut request) = (api.clone(), request.map(Body::new));
+        let api = api.clone();
+        let mut request = request.map(Body::new);
         request.extensions_mut().insert(ConnectInfo(caller.clone()));
         async move { Ok::<_, Infallible>(router::handle_request(State(api), request).await) }
     });
+
     // Client disconnects are normal and are not logged.
     let _ = hyper::server::conn::http1::Builder::new()
         .serve_connection(TokioIo::new(stream), service)

@@ -89,25 +89,31 @@ impl Relay {
         let (_, mut stream) = self.open(&RelayRequest::Client { source, names }).await?;
         let (mut from_client, mut to_client) = client.split();
         let (mut from_node, mut to_node) = tokio::io::split(&mut stream);
+
         let uploading = async {
             tokio::io::copy(&mut from_client, &mut to_node).await?;
             to_node.shutdown().await?;
             std::future::pending::<io::Result<()>>().await
         };
+
         // The full node ends the connection. Otherwise a silent client could keep it open forever.
         // The download continues after a failed upload, because it may contain the reason.
         let downloading = tokio::io::copy(&mut from_node, &mut to_client);
         tokio::pin!(downloading);
         tokio::select! {
             _ = &mut downloading => {}
-            _ = uploading => drop(timeout(RESPONSE_TIMEOUT, downloading).await),
+            _ = uploading => {
+                let _ = timeout(RESPONSE_TIMEOUT, downloading).await;
+            }
         }
+
         Ok(())
     }
 
     /// Gets a certificate for this node's dashboard from a full node.
     pub(crate) async fn dashboard_certificate(&self) -> io::Result<CertifiedKey> {
-        match self.open(&RelayRequest::DashboardCertificate).await?.0 {
+        let (response, _) = self.open(&RelayRequest::DashboardCertificate).await?;
+        match response {
             RelayResponse::Certificate(certified) => Ok(certified),
             RelayResponse::Ready => Err(io::Error::other("the full node sent no certificate")),
         }
@@ -155,10 +161,12 @@ impl Relay {
                 is_up && !node.is_self && query.role(node.id) == Role::Full
             });
             nodes.sort_by_key(|node| (node.liveness, !node.is_leader, node.id));
-            let with_addr = nodes
+
+            nodes
                 .iter()
-                .filter_map(|node| Some((node.id, query.member_address(node.id)?)));
-            with_addr.take(MAX_CANDIDATES).collect()
+                .filter_map(|node| Some((node.id, query.member_address(node.id)?)))
+                .take(MAX_CANDIDATES)
+                .collect()
         });
         candidates.await.map_err(io::Error::other)
     }

@@ -30,24 +30,26 @@ pub(crate) fn api_config(certified: &CertifiedKey) -> anyhow::Result<Arc<ServerC
     config(certified, Arc::new(KeyPossession(algorithms)))
 }
 
-/// As between nodes, session resumption is disabled, so every client proves that it has its key.
+/// Builds a TLS 1.3 configuration that checks clients with the verifier `clients`.
 fn config(
     certified: &CertifiedKey,
     clients: Arc<dyn ClientCertVerifier>,
 ) -> anyhow::Result<Arc<ServerConfig>> {
     let chain =
         CertificateDer::pem_slice_iter(certified.chain_pem.as_bytes()).collect::<Result<_, _>>()?;
-    let mut tls =
-        ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_client_cert_verifier(clients)
-            .with_single_cert(
-                chain,
-                PrivateKeyDer::from_pem_slice(certified.key_pem.as_bytes())?,
-            )?;
+    let key = PrivateKeyDer::from_pem_slice(certified.key_pem.as_bytes())?;
+
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut tls = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_client_cert_verifier(clients)
+        .with_single_cert(chain, key)?;
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+
+    // As between nodes, session resumption is disabled, so every client proves that it has its key.
     tls.send_tls13_tickets = 0;
     tls.session_storage = Arc::new(NoServerSessionStorage {});
+
     Ok(Arc::new(tls))
 }
 
@@ -102,6 +104,7 @@ pub struct DashboardTls {
     current: Mutex<Option<Current>>,
 }
 
+/// The certificate that the dashboard currently uses.
 struct Current {
     config: Arc<ServerConfig>,
     /// The cluster's CA when a certificate was last requested.
@@ -128,25 +131,26 @@ impl DashboardTls {
             .agent
             .query(|core| core.query().cluster().trust_root)
             .await?;
+
         let mut current = self.current.lock().await;
-        if let Some(current) = current
-            .as_ref()
-            .filter(|c| c.trust_root == trust_root && Instant::now() < c.renew_at)
+        if let Some(current) = current.as_ref()
+            && current.trust_root == trust_root
+            && Instant::now() < current.renew_at
         {
             return Ok(current.config.clone());
         }
-        let build = |certified| config(&certified, Arc::new(NoClientAuth));
-        let (config, valid_for) = match (self.issue().await.and_then(build), current.take()) {
+
+        let issued = self.issue().await.and_then(dashboard_config);
+        let (config, valid_for) = match (issued, current.take()) {
             (Ok(config), _) => (config, RENEWAL_AGE),
             (Err(_), Some(previous)) => (previous.config, RETRY_DELAY),
             (Err(error), None) => {
                 tracing::warn!("the dashboard uses a self-signed certificate for now: {error:#}");
-                (
-                    build(certs::issue_server(None, self.names.clone(), wall_time())?)?,
-                    RETRY_DELAY,
-                )
+                let self_signed = certs::issue_server(None, self.names.clone(), wall_time())?;
+                (dashboard_config(self_signed)?, RETRY_DELAY)
             }
         };
+
         *current = Some(Current {
             config: config.clone(),
             trust_root,
@@ -155,19 +159,24 @@ impl DashboardTls {
         Ok(config)
     }
 
+    /// Issues a certificate with this node's copy of the CA, or else requests one from a full node.
     async fn issue(&self) -> anyhow::Result<CertifiedKey> {
-        match self
-            .agent
-            .query(|core| core.query().api_ca())
-            .await?
-            .filter(|_| !self.agent.is_worker())
+        let ca = self.agent.query(|core| core.query().api_ca()).await?;
+        if let Some(ca) = ca
+            && !self.agent.is_worker()
         {
-            Some(ca) => Ok(certs::issue_server(
+            return Ok(certs::issue_server(
                 Some(&ca),
                 self.names.clone(),
                 wall_time(),
-            )?),
-            None => Ok(self.relay.dashboard_certificate().await?),
+            )?);
         }
+
+        Ok(self.relay.dashboard_certificate().await?)
     }
+}
+
+/// Builds the dashboard's configuration, which requires no client certificate.
+fn dashboard_config(certified: CertifiedKey) -> anyhow::Result<Arc<ServerConfig>> {
+    config(&certified, Arc::new(NoClientAuth))
 }

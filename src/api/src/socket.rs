@@ -19,11 +19,19 @@ pub struct Socket {
     pub file: SocketFile,
 }
 
-/// The socket file, identified by device, inode and ctime. The ctime is needed because inode
-/// numbers are reused.
+/// The socket file that this agent has created.
 pub struct SocketFile {
     path: PathBuf,
-    identity: Option<[u64; 4]>,
+    identity: Option<FileIdentity>,
+}
+
+/// Identifies a file. The ctime is needed because inode numbers are reused.
+#[derive(PartialEq)]
+struct FileIdentity {
+    device: u64,
+    inode: u64,
+    ctime_seconds: i64,
+    ctime_nanos: i64,
 }
 
 impl SocketFile {
@@ -35,14 +43,14 @@ impl SocketFile {
     }
 }
 
-fn identity(path: &Path) -> Option<[u64; 4]> {
+fn identity(path: &Path) -> Option<FileIdentity> {
     let meta = std::fs::symlink_metadata(path).ok()?;
-    Some([
-        meta.dev(),
-        meta.ino(),
-        meta.ctime().cast_unsigned(),
-        meta.ctime_nsec().cast_unsigned(),
-    ])
+    Some(FileIdentity {
+        device: meta.dev(),
+        inode: meta.ino(),
+        ctime_seconds: meta.ctime(),
+        ctime_nanos: meta.ctime_nsec(),
+    })
 }
 
 /// Creates the socket and its directory. Fails if another agent listens on `path`, or `path` is not
@@ -58,13 +66,16 @@ pub async fn bind(path: &Path) -> anyhow::Result<Socket> {
             .create(parent)
             .with_context(|| format!("creating {} for the API's socket", parent.display()))?;
     }
+
     clear_stale(path).await?;
     let listener =
         UnixListener::bind(path).with_context(|| format!("listening on {}", path.display()))?;
+
     // Set the group before the mode, so that the wrong group never gets access.
     set_group(path);
     std::fs::set_permissions(path, Permissions::from_mode(MODE))
         .with_context(|| format!("setting the mode of {}", path.display()))?;
+
     let file = SocketFile {
         path: path.to_owned(),
         identity: identity(path),
@@ -82,12 +93,14 @@ async fn clear_stale(path: &Path) -> anyhow::Result<()> {
                 .with_context(|| format!("reading the metadata of {}", path.display()));
         }
     };
+
     if !meta.file_type().is_socket() {
         bail!(
             "{} exists and is not a socket: move it or choose another path for the API socket",
             path.display()
         );
     }
+
     match UnixStream::connect(path).await {
         Ok(_) => bail!(
             "--socket {}: another agent is listening on this socket: choose another path",
@@ -103,6 +116,7 @@ async fn clear_stale(path: &Path) -> anyhow::Result<()> {
     }
 }
 
+/// Gives the socket to the group `peer`, if this machine has that group.
 fn set_group(path: &Path) {
     let Some(gid) = std::fs::read_to_string("/etc/group")
         .ok()
@@ -110,8 +124,13 @@ fn set_group(path: &Path) {
     else {
         return;
     };
+
     if let Err(error) = std::os::unix::fs::chown(path, None, Some(gid)) {
-        tracing::warn!(socket = %path.display(), %error, "cannot set the group of the API socket to {GROUP}");
+        tracing::warn!(
+            socket = %path.display(),
+            %error,
+            "cannot set the group of the API socket to {GROUP}"
+        );
     }
 }
 
@@ -122,6 +141,8 @@ fn group_id(text: &str, name: &str) -> Option<u32> {
         if fields.next() != Some(name) {
             return None;
         }
+
+        // The password comes next, and then the id.
         fields.nth(1)?.parse().ok()
     })
 }

@@ -17,7 +17,7 @@ use anyhow::{Context, anyhow};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -26,7 +26,7 @@ use peer_identity::certs::{self, ClientIdentity};
 use peer_io_util::accept_loop;
 use peer_io_util::conn_limit::{ConnectionLimiter, ConnectionSlot};
 use peer_io_util::log_throttle::LogThrottle;
-use peer_model::access::ClientRole;
+use peer_model::access::{ClientRole, UnsealedApiCa};
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
 use peer_transport::stream::Server;
@@ -37,7 +37,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::LazyConfigAcceptor;
@@ -110,18 +110,35 @@ impl TlsServer {
                 self.log_rejection(source, "too many handshakes in progress");
                 continue;
             };
-            let (server, names, relay) = (self.clone(), names.clone(), relay.clone());
-            tokio::spawn(self.api.stop.clone().run_until_cancelled_owned(async move {
-                if !server.api.backend.is_worker() {
-                    return server.serve_connection(stream, source, names, slot).await;
+
+            let serving =
+                self.clone()
+                    .serve_or_forward(stream, addr, names.clone(), relay.clone(), slot);
+            tokio::spawn(self.api.stop.clone().run_until_cancelled_owned(serving));
+        }
+    }
+
+    /// Serves a TCP connection on a full node. On a worker, passes it on to a full node.
+    async fn serve_or_forward(
+        self: Arc<Self>,
+        stream: TcpStream,
+        addr: SocketAddr,
+        names: Vec<String>,
+        relay: Relay,
+        slot: ConnectionSlot,
+    ) {
+        let source = Source { addr, relay: None };
+        if !self.api.backend.is_worker() {
+            return self.serve_connection(stream, source, names, slot).await;
+        }
+
+        tokio::select! {
+            () = slot.evicted() => self.log_rejection(source, "evicted by newer connections"),
+            result = relay.forward(stream, addr, names) => {
+                if let Err(error) = result {
+                    self.log_rejection(source, error);
                 }
-                tokio::select! {
-                    () = slot.evicted() => server.log_rejection(source, "evicted by newer connections"),
-                    result = relay.forward(stream, addr, names) => if let Err(error) = result {
-                        server.log_rejection(source, error);
-                    },
-                }
-            }));
+            }
         }
     }
 
@@ -133,32 +150,20 @@ impl TlsServer {
         send: SendStream,
         recv: RecvStream,
     ) {
-        let Some(slot) = self
-            .handshakes
-            .try_acquire(ip)
-            .filter(|_| !self.api.backend.is_worker())
-        else {
+        let Some(slot) = self.handshakes.try_acquire(ip) else {
             return;
         };
-        let mut server = Server::<RelayProtocol>::new(send, recv);
-        let responding = async {
-            let request = server.receive().await?;
-            let ca = cert::current_ca(&self.api)
-                .await
-                .map_err(|error| anyhow!(error.body.message))?;
-            let response = match request {
-                RelayRequest::Client { .. } => RelayResponse::Ready,
-                RelayRequest::DashboardCertificate => RelayResponse::Certificate(
-                    certs::issue_server(Some(&ca), vec![DASHBOARD_NAME.to_owned()], wall_time())?,
-                ),
-            };
-            server.respond(&response).await?;
-            anyhow::Ok(request)
-        };
+        if self.api.backend.is_worker() {
+            return;
+        }
+
+        let mut server = Server::new(send, recv);
         let request = tokio::select! {
             () = slot.evicted() => return,
-            request = timeout(HANDSHAKE_TIMEOUT, responding) => request,
+            request = timeout(HANDSHAKE_TIMEOUT, self.respond_to_worker(&mut server)) => request,
         };
+
+        // Only the request for a client is followed by a TLS connection.
         if let Ok(Ok(RelayRequest::Client { source, names })) = request {
             let source = Source {
                 addr: source,
@@ -169,6 +174,34 @@ impl TlsServer {
         }
     }
 
+    /// Receives a worker's request, responds to it, and returns it. Fails without a response if
+    /// this node lacks the CA, so that the worker tries another node.
+    async fn respond_to_worker(
+        &self,
+        server: &mut Server<RelayProtocol>,
+    ) -> anyhow::Result<RelayRequest> {
+        let request = server.receive().await?;
+        let ca = self.current_ca().await?;
+
+        let response = match request {
+            RelayRequest::Client { .. } => RelayResponse::Ready,
+            RelayRequest::DashboardCertificate => {
+                let names = vec![DASHBOARD_NAME.to_owned()];
+                RelayResponse::Certificate(certs::issue_server(Some(&ca), names, wall_time())?)
+            }
+        };
+        server.respond(&response).await?;
+
+        Ok(request)
+    }
+
+    async fn current_ca(&self) -> anyhow::Result<UnsealedApiCa> {
+        cert::current_ca(&self.api)
+            .await
+            .map_err(|error| anyhow!(error.body.message))
+    }
+
+    /// Authenticates a client and serves it. `slot` is held only during the handshake.
     async fn serve_connection<S>(
         &self,
         stream: S,
@@ -179,7 +212,9 @@ impl TlsServer {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let authenticated = tokio::select! {
-            () = slot.evicted() => return self.log_rejection(source, "handshake evicted by newer connections"),
+            () = slot.evicted() => {
+                return self.log_rejection(source, "handshake evicted by newer connections");
+            }
             result = timeout(HANDSHAKE_TIMEOUT, self.authenticate(stream, names)) => result,
         };
         let (tls, client) = match authenticated {
@@ -187,12 +222,14 @@ impl TlsServer {
             Ok(Err(error)) => return self.log_rejection(source, error),
             Err(_) => return self.log_rejection(source, "handshake timed out"),
         };
+
         drop(slot);
         let Ok(_permit) = self.authenticated.try_acquire() else {
             let reason =
                 format!("{MAX_CONNECTIONS} client connections are already open (MAX_CONNECTIONS)");
             return self.log_rejection(source, reason);
         };
+
         tracing::debug!(from = %source, client = client.name, "API client connected");
         serve_client(
             self.api.clone(),
@@ -215,44 +252,58 @@ impl TlsServer {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+
         // A certificate costs about as much as the handshake, so each connection gets a new one. It
         // is therefore never expired, and always from the current CA.
-        let ca = cert::current_ca(&self.api)
-            .await
-            .map_err(|error| anyhow!(error.body.message))?;
-        let config = server_tls::api_config(&certs::issue_server(Some(&ca), names, wall_time())?)?;
-        let tls = hello.into_stream(config).await?;
-        let chain = tls.get_ref().1.peer_certificates();
+        let ca = self.current_ca().await?;
+        let certified = certs::issue_server(Some(&ca), names, wall_time())?;
+        let tls = hello
+            .into_stream(server_tls::api_config(&certified)?)
+            .await?;
+
+        let (_, session) = tls.get_ref();
+        let chain = session.peer_certificates();
         let client = chain.and_then(|chain| ClientIdentity::from_cert(chain.first()?));
         let client = client.context("not a client certificate")?;
-        let Err(error) = cert::role_of(&self.api, &client).await else {
-            return Ok((tls, client));
-        };
-        let refuse = service_fn(|request: hyper::Request<Incoming>| {
-            let error = error.clone();
-            async move {
-                request::discard(Body::new(request.into_body())).await;
-                Ok::<_, Infallible>(error.into_response())
-            }
-        });
-        // The client may be gone.
-        let _ = http1::Builder::new()
-            .keep_alive(false)
-            .serve_connection(TokioIo::new(tls), refuse)
-            .await;
-        Err(anyhow!(error.body.message))
+
+        if let Err(error) = cert::role_of(&self.api, &client).await {
+            refuse_first_request(tls, &error).await;
+            return Err(anyhow!(error.body.message));
+        }
+
+        Ok((tls, client))
     }
 
     fn log_rejection(&self, source: Source, reason: impl Display) {
-        if self
+        let is_due = self
             .log_throttle
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .allow(Instant::now())
-        {
+            .allow(Instant::now());
+        if is_due {
             tracing::info!(from = %source, "rejected an API connection: {reason}");
         }
     }
+}
+
+/// Responds to one request with `error`, and closes the connection.
+async fn refuse_first_request<S>(stream: S, error: &ApiError)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let refuse = service_fn(|request: hyper::Request<Incoming>| {
+        let error = error.clone();
+        async move {
+            request::discard(Body::new(request.into_body())).await;
+            Ok::<_, Infallible>(error.into_response())
+        }
+    });
+
+    // The client may be gone.
+    let _ = http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), refuse)
+        .await;
 }
 
 /// Returns the client's current role. A node that was demoted serves no client itself.
@@ -261,6 +312,38 @@ async fn current_role(api: &Api, client: &ClientIdentity) -> Result<ClientRole, 
         Err(access::not_a_manager())
     } else {
         cert::role_of(api, client).await
+    }
+}
+
+/// What the requests of one authenticated connection share.
+#[derive(Clone)]
+struct ClientContext {
+    api: Arc<Api>,
+    client: Arc<ClientIdentity>,
+    source: Source,
+    upgrades: UpgradeTracker,
+}
+
+impl ClientContext {
+    /// Routes one request, with the role that the client has at this moment.
+    async fn respond(self, mut request: Request) -> Response {
+        let role = match current_role(&self.api, &self.client).await {
+            Ok(role) => role,
+            Err(error) => return error.into_response(),
+        };
+
+        let caller = Caller {
+            actor: Actor {
+                client: self.client.name.clone(),
+                source: self.source.to_string(),
+            },
+            role,
+            relay: self.source.relay,
+        };
+        request.extensions_mut().insert(self.upgrades);
+        request.extensions_mut().insert(ConnectInfo(caller));
+
+        router::handle_request(State(self.api), request).await
     }
 }
 
@@ -278,28 +361,18 @@ pub(super) async fn serve_client<S>(
     let client = Arc::new(client);
     let (upgrades, mut all_closed) = UpgradeTracker::new();
     let cancel_upgrades = upgrades.cancel.clone();
-    let context = (api.clone(), client.clone(), upgrades);
+
+    let context = ClientContext {
+        api: api.clone(),
+        client: client.clone(),
+        source,
+        upgrades,
+    };
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        let (api, client, upgrades) = context.clone();
-        async move {
-            let role = match current_role(&api, &client).await {
-                Ok(role) => role,
-                Err(failure) => return Ok::<_, Infallible>(failure.into_response()),
-            };
-            let actor = Actor {
-                client: client.name.clone(),
-                source: source.to_string(),
-            };
-            let mut request: Request = request.map(Body::new);
-            request.extensions_mut().insert(upgrades);
-            request.extensions_mut().insert(ConnectInfo(Caller {
-                actor,
-                role,
-                relay: source.relay,
-            }));
-            Ok(router::handle_request(State(api), request).await)
-        }
+        let responding = context.clone().respond(request.map(Body::new));
+        async move { Ok::<_, Infallible>(responding.await) }
     });
+
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())
@@ -312,9 +385,11 @@ pub(super) async fn serve_client<S>(
         {
             tracing::debug!(client = client.name, %error, "API connection failed");
         }
+
         // Upgraded streams run in their own tasks. Each holds a clone of the tracker until it ends.
         all_closed.recv().await;
     };
+
     tokio::select! {
         () = serving => {}
         reason = wait_for_loss_of_access(&api, &client, check_interval) => {
@@ -332,14 +407,14 @@ async fn wait_for_loss_of_access(
 ) -> &'static str {
     loop {
         tokio::time::sleep(check_interval).await;
+
         if api.backend.is_worker() {
             return "this node is now a worker";
         }
-        if let Err(ApiError {
-            status: StatusCode::FORBIDDEN,
-            ..
-        }) = cert::role_of(api, client).await
-        {
+
+        // Any other error is a failure of this node, and not a decision about the client.
+        let role = cert::role_of(api, client).await;
+        if role.is_err_and(|error| error.status == StatusCode::FORBIDDEN) {
             return "the client certificate was revoked or has expired";
         }
     }
