@@ -67,6 +67,7 @@ use crate::logs::LogSource;
 use crate::network_probe::Routers;
 use crate::volumes::{NameLocks, VolumeNodes};
 pub use access::not_a_manager;
+use axum::response::Response;
 use backend::Backend;
 pub use backend::{Selection, Snapshot, SnapshotScope};
 pub use mode_switch::ModeSwitch;
@@ -151,16 +152,13 @@ pub async fn bind(
 
 async fn serve(socket: socket::Socket, api: Arc<Api>) -> anyhow::Result<()> {
     let stop = api.stop.clone();
-    serve_on(
-        socket,
-        axum::Router::new()
-            .fallback(router::handle_request)
-            .with_state(api),
-        stop,
-    )
-    .await
+    let router = axum::Router::new()
+        .fallback(router::handle_request)
+        .with_state(api);
+    serve_on(socket, router, stop).await
 }
 
+/// Serves `router` until shortly after `stop` is cancelled, and then removes the socket file.
 async fn serve_on(
     socket: socket::Socket,
     router: axum::Router,
@@ -170,10 +168,16 @@ async fn serve_on(
     let serving = axum::serve(socket.listener, service)
         .with_graceful_shutdown(stop.clone().cancelled_owned())
         .into_future();
+    let grace_ended = async {
+        stop.cancelled().await;
+        tokio::time::sleep(STOP_GRACE).await;
+    };
+
     let result = tokio::select! {
         result = serving => result,
-        () = async { stop.cancelled().await; tokio::time::sleep(STOP_GRACE).await } => Ok(()),
+        () = grace_ended => Ok(()),
     };
+
     socket.file.remove();
     Ok(result?)
 }
@@ -186,7 +190,9 @@ pub struct Api {
     pub(crate) agent_version: String,
     /// The volumes whose transfer this node is coordinating.
     pub(crate) transfers: NameLocks,
+    /// The reads of containers that already have an audit entry.
     pub(crate) recent_reads: RecentReads,
+    /// Limits the warnings about refused requests.
     pub(crate) refusal_log: std::sync::Mutex<peer_io_util::log_throttle::LogThrottle>,
     pub(crate) stop: CancellationToken,
 }
@@ -235,6 +241,16 @@ impl Api {
             refusal_log: Default::default(),
             stop: self.stop.clone(),
         })
+    }
+
+    /// Adds the headers that identify the server, unless the response already has them.
+    pub(crate) fn with_server_headers(&self, mut response: Response) -> Response {
+        response::add_server_headers(
+            self.api_version(),
+            &self.agent_version,
+            response.headers_mut(),
+        );
+        response
     }
 
     /// Returns the API version to advertise.

@@ -6,13 +6,13 @@ use super::handlers::{
     audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
     peer, rebalance, service, standalone, swarm, system, task, token, volume,
 };
-use super::passthrough::without_engine;
+use super::passthrough::{EngineProxy, without_engine};
 use super::request::{self, ParsedRequest};
 use super::request_id;
-use super::response::{ApiError, ApiResult, add_server_headers};
+use super::response::{self, ApiError, ApiResult};
 use super::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, access};
 use axum::extract::{Request, State};
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use peer_model::object::ObjectKind;
 use std::sync::Arc;
@@ -20,117 +20,107 @@ use tracing::Instrument;
 
 /// Handles one request inside a tracing span and adds the request id to the response.
 pub async fn handle_request(State(api): State<Arc<Api>>, request: Request) -> Response {
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let path = request.uri().path();
     let id = request_id::from_headers(request.headers());
-    let span = request_id::span(&id, &method, &path);
+    let span = request_id::span(&id, request.method(), path);
+
     let responding = async {
         let response = access::check_and_route(api, request, respond).await;
         tracing::debug!(status = response.status().as_u16(), "api");
         response
     };
     let mut response = responding.instrument(span).await;
+
     request_id::set_header(&id, response.headers_mut());
     response
 }
 
 /// Routes a request that has passed the permission check.
 pub(super) async fn respond(api: Arc<Api>, request: Request) -> Response {
-    let method = request.method().clone();
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let request = match containers::dispatch(&api, &segments, request).await {
-        Dispatched::Response(result) => return result.unwrap_or_else(ApiError::into_response),
-        Dispatched::Local(request) => request,
+
+    let result = match containers::dispatch(&api, &segments, request).await {
+        Dispatched::Response(result) => result,
+        Dispatched::Local(request) => respond_locally(&api, &segments, request).await,
     };
-    let is_agent_path = request::is_agent_path(&segments);
-    // A worker shows only its engine's events and networks, but its containers can join cluster networks.
-    let is_engine_only = api.backend.is_worker()
-        && matches!(*segments, ["events" | "networks", ..])
-        && !matches!(*segments, ["networks", _, "connect" | "disconnect"]);
+    result.into_response()
+}
+
+/// Passes a request to one of the agent's handlers, or to the local engine. The agent's responses
+/// get its server headers, and those that are only passed on keep the engine's.
+async fn respond_locally(api: &Arc<Api>, segments: &[&str], request: Request) -> ApiResult {
+    let method = request.method().clone();
+    let is_engine_only = api.backend.is_worker() && is_engine_only_on_worker(segments);
+
     if method == Method::GET
-        && let Some(pushed) = image::inspect_pushed(&api, &segments).await
+        && let Some(pushed) = image::inspect_pushed(api, segments).await
     {
-        let mut response = super::response::json(axum::http::StatusCode::OK, &pushed);
-        add_server_headers(
-            api.api_version(),
-            &api.agent_version,
-            response.headers_mut(),
-        );
-        return response;
+        return Ok(api.with_server_headers(response::json(StatusCode::OK, &pushed)));
     }
-    match &api.engine {
-        _ if is_engine_only => network::forward(&api, &segments, request)
-            .await
-            .unwrap_or_else(ApiError::into_response),
+
+    if is_engine_only {
+        return network::forward(api, segments, request).await;
+    }
+
+    let result = if segments.first() == Some(&"networks") {
         // A network belongs either to the cluster or to the engine, so the handler decides.
-        _ if segments.first() == Some(&"networks") => {
-            let mut response = network::route(&api, &segments, request)
-                .await
-                .unwrap_or_else(ApiError::into_response);
-            add_server_headers(
-                api.api_version(),
-                &api.agent_version,
-                response.headers_mut(),
-            );
-            response
-        }
-        Some(engine) if method == Method::POST && segments == ["containers", "create"] => {
-            standalone::create_container(&api, engine, request)
-                .await
-                .unwrap_or_else(ApiError::into_response)
-        }
-        Some(engine)
-            if method == Method::GET
-                && matches!(
-                    *segments,
-                    ["containers", "json"] | ["containers", _, "json"]
-                ) =>
-        {
-            standalone::forward_container_query(&api, engine, request)
-                .await
-                .unwrap_or_else(ApiError::into_response)
-        }
-        _ if method == Method::GET && segments == ["events"] => {
-            let mut response = events::stream(&api, request)
-                .await
-                .unwrap_or_else(ApiError::into_response);
-            add_server_headers(
-                api.api_version(),
-                &api.agent_version,
-                response.headers_mut(),
-            );
-            response
-        }
-        Some(engine) if !is_agent_path => engine
-            .forward(request)
-            .await
-            .unwrap_or_else(ApiError::into_response),
-        _ => {
-            let result = if is_agent_path {
-                handle_agent_path(&api, &segments, request).await
-            } else {
-                request::discard(request.into_body()).await;
-                without_engine(&method, &segments)
-            };
-            let mut response = result.unwrap_or_else(ApiError::into_response);
-            add_server_headers(
-                api.api_version(),
-                &api.agent_version,
-                response.headers_mut(),
-            );
-            response
-        }
+        network::route(api, segments, request).await
+    } else if method == Method::GET && segments == ["events"] {
+        events::stream(api, request).await
+    } else if request::is_agent_path(segments) {
+        handle_agent_path(api, segments, request).await
+    } else if let Some(engine) = &api.engine {
+        return forward_to_engine(api, engine, segments, request).await;
+    } else {
+        request::discard(request.into_body()).await;
+        without_engine(&method, segments)
+    };
+
+    Ok(api.with_server_headers(result.into_response()))
+}
+
+/// Returns whether a worker passes a path to its engine although a full node handles it. A worker
+/// shows only its engine's events and networks, but its containers can join cluster networks.
+fn is_engine_only_on_worker(segments: &[&str]) -> bool {
+    match segments {
+        ["networks", _, "connect" | "disconnect"] => false,
+        ["events" | "networks", ..] => true,
+        _ => false,
     }
 }
 
+/// Forwards a request to the engine. Those that create or describe a container may refer to cluster
+/// networks, which the engine knows under other ids.
+async fn forward_to_engine(
+    api: &Api,
+    engine: &EngineProxy,
+    segments: &[&str],
+    request: Request,
+) -> ApiResult {
+    match segments {
+        ["containers", "create"] if request.method() == Method::POST => {
+            standalone::create_container(api, engine, request).await
+        }
+        ["containers", "json"] | ["containers", _, "json"] if request.method() == Method::GET => {
+            standalone::forward_container_query(api, engine, request).await
+        }
+        _ => engine.forward(request).await,
+    }
+}
+
+/// Handles a path that belongs to the agent.
 async fn handle_agent_path(api: &Arc<Api>, segments: &[&str], request: Request) -> ApiResult {
     let method = request.method().clone();
+
+    // These handlers stream a body of any size.
     if let ("POST", ["peer", "volumes", name, "import"]) = (method.as_str(), segments) {
         return volume::import(api, name, request).await;
     }
     if let ("POST", ["peer", "images", "upload"]) = (method.as_str(), segments) {
         return image::upload(api, request).await;
     }
+
     // Read the whole body even if it is unused. Responding while the client is still sending breaks
     // its connection.
     let call = ParsedRequest::read(request).await?;
@@ -139,20 +129,22 @@ async fn handle_agent_path(api: &Arc<Api>, segments: &[&str], request: Request) 
 }
 
 /// Rejects unsupported API versions with Docker's error texts. The engine checks passthrough
-/// requests itself. Some clients retry with the version in the error, so it is the `advertised` one.
+/// requests itself. Some clients retry with the version in the error, so it is the `advertised`
+/// one.
 pub(super) fn check_version(call: &ParsedRequest, advertised: ApiVersion) -> Result<(), ApiError> {
     match call.version {
         Some(version) if version > API_VERSION => Err(ApiError::invalid(format!(
             "client version {version} is too new. Maximum supported API version is {advertised}"
         ))),
         Some(version) if version < MIN_API_VERSION => Err(ApiError::invalid(format!(
-            "client version {version} is too old. Minimum supported API version is {MIN_API_VERSION}, please upgrade \
-             your client to a newer version"
+            "client version {version} is too old. Minimum supported API version is \
+             {MIN_API_VERSION}, please upgrade your client to a newer version"
         ))),
         _ => Ok(()),
     }
 }
 
+/// The table of the agent's routes.
 async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedRequest) -> ApiResult {
     match (method, segments) {
         ("GET" | "HEAD", ["_ping"]) => {

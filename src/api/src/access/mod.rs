@@ -8,7 +8,7 @@ mod redact;
 
 use crate::agent_handle::ACTOR;
 use crate::caller::{Caller, RELAY};
-use crate::response::{ApiError, add_server_headers};
+use crate::response::ApiError;
 use crate::{Api, containers, request};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
@@ -20,8 +20,9 @@ use std::sync::{Arc, PoisonError};
 use tokio::time::Instant;
 
 /// Docker's exact text. Scripts match on it.
-const NOT_A_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster \
-                             state. Please run this command on a manager node or promote the current node to a manager.";
+const NOT_A_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view \
+    or modify cluster state. Please run this command on a manager node or promote the current node \
+    to a manager.";
 
 /// Returns Swarm's error for a cluster operation on a worker.
 pub fn not_a_manager() -> ApiError {
@@ -40,41 +41,39 @@ pub async fn check_and_route<F: Future<Output = Response>>(
         return ApiError::new(StatusCode::FORBIDDEN, "the client is not authenticated")
             .into_response();
     };
+
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let filter = match authorize(
-        &caller,
-        api.backend.is_worker(),
-        request.method().as_str(),
-        &segments,
-    ) {
+
+    let method = request.method().as_str();
+    let filter = match authorize(&caller, api.backend.is_worker(), method, &segments) {
         Ok(filter) => filter,
         Err(error) => {
             log_refusal(&api, &caller.actor, &error);
             request::discard(request.into_body()).await;
-            let mut response = error.into_response();
-            add_server_headers(
-                api.api_version(),
-                &api.agent_version,
-                response.headers_mut(),
-            );
-            return response;
+            return api.with_server_headers(error.into_response());
         }
     };
-    // A lookup in a registry is the only use of the engine that is the same on every machine.
-    let api = if caller.relay.is_some() && segments.first() != Some(&"distribution") {
+
+    // A relayed client must not reach this node's engine in place of the worker's. A lookup in a
+    // registry is the only use of the engine that is the same on every machine.
+    let is_registry_lookup = segments.first() == Some(&"distribution");
+    let api = if caller.relay.is_some() && !is_registry_lookup {
         api.without_engine()
     } else {
         api
     };
+
     let request = if caller.role == ClientRole::Read {
         request_line_only(&request)
     } else {
         request
     };
+
     let response = ACTOR
         .scope(caller.actor, RELAY.scope(caller.relay, route(api, request)))
         .await;
+
     match filter {
         Filter::None => response,
         Filter::Redact => redact::response(response)
@@ -83,14 +82,15 @@ pub async fn check_and_route<F: Future<Output = Response>>(
     }
 }
 
+/// Logs a refused request. Repeated refusals are logged only at the debug level.
 fn log_refusal(api: &Api, Actor { client, source }: &Actor, error: &ApiError) {
-    let (status, is_due) = (
-        error.status.as_u16(),
-        api.refusal_log
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .allow(Instant::now()),
-    );
+    let status = error.status.as_u16();
+    let is_due = api
+        .refusal_log
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .allow(Instant::now());
+
     if is_due {
         tracing::warn!(client, source, status, "refused an API request");
     } else {
@@ -118,6 +118,8 @@ enum Filter {
     Redact,
 }
 
+/// Checks the caller's role, this node's role, and whether a relayed request can be served here.
+/// Returns the filter for the response.
 fn authorize(
     caller: &Caller,
     is_worker: bool,
@@ -125,35 +127,43 @@ fn authorize(
     segments: &[&str],
 ) -> Result<Filter, ApiError> {
     let route = || format!("{method} /{}", segments.join("/"));
+
     let filter = match caller.role {
-        ClientRole::Admin => Filter::None,
-        ClientRole::Read => read_filter(method, segments).ok_or_else(|| {
-            let reason = format!(
-                "{} is not permitted: this client has read-only access",
-                route()
-            );
-            ApiError::new(StatusCode::FORBIDDEN, reason)
-        })?,
+        ClientRole::Admin => Some(Filter::None),
+        ClientRole::Read => read_filter(method, segments),
     };
+    let Some(filter) = filter else {
+        let reason = format!(
+            "{} is not permitted: this client has read-only access",
+            route()
+        );
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    };
+
     if is_worker && !is_open_on_worker(method, segments) {
         return Err(not_a_manager());
     }
+
     let may_reach_task = caller.role == ClientRole::Admin && containers::is_route(method, segments);
     if caller.relay.is_some() && !is_relayable(segments) && !may_reach_task {
         // `docker inspect` matches on "not supported" and then tries services and tasks.
         return Err(ApiError::unsupported(format!(
-            "{} is not supported on the TCP API of a worker, which serves only cluster commands: use the worker's socket",
+            "{} is not supported on the TCP API of a worker, which serves only cluster commands: \
+             use the worker's socket",
             route()
         )));
     }
+
     Ok(filter)
 }
 
 /// Returns the filter for a route that read-only clients may use, or `None` for any other route.
 fn read_filter(method: &str, segments: &[&str]) -> Option<Filter> {
+    // The engine could turn any other path into a route that is not listed here.
     if !segments.iter().all(|segment| request::is_plain(segment)) {
         return None;
     }
+
     match (method, segments) {
         ("GET" | "HEAD", ["_ping"]) | ("GET", ["events"] | ["containers", _, "stats"]) => {
             Some(Filter::None)
@@ -182,6 +192,10 @@ fn read_filter(method: &str, segments: &[&str]) -> Option<Filter> {
 
 /// Returns whether a worker serves a route itself. These routes concern only the worker's machine.
 fn is_open_on_worker(method: &str, segments: &[&str]) -> bool {
+    if !request::is_agent_path(segments) {
+        return true;
+    }
+
     matches!(
         (method, segments),
         ("GET" | "HEAD", ["_ping"])
@@ -193,7 +207,7 @@ fn is_open_on_worker(method: &str, segments: &[&str]) -> bool {
                 "POST",
                 ["swarm", "init" | "join" | "leave" | "unlock"] | ["peer", "stop"]
             )
-    ) || !request::is_agent_path(segments)
+    )
 }
 
 /// Returns whether a route has the same meaning on this node as on the worker that relays it.

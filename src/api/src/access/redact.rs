@@ -20,35 +20,42 @@ pub async fn response(response: Response) -> ApiResult {
     if !response.status().is_success() {
         return Ok(response);
     }
+
     let (mut parts, body) = response.into_parts();
-    let failed = |error: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!("cannot read the response: {error}"))
-    };
     let bytes = axum::body::to_bytes(body, MAX_RESPONSE_BYTES)
         .await
-        .map_err(|error| failed(&error))?;
-    let redacted = document(&bytes).map_err(|error| failed(&error))?;
+        .map_err(unreadable)?;
+    let redacted = document(&bytes).map_err(unreadable)?;
+
+    // The body has changed, so these headers are no longer valid.
     parts.headers.remove(CONTENT_LENGTH);
     parts.headers.remove(TRANSFER_ENCODING);
     Ok(Response::from_parts(parts, Body::from(redacted)))
 }
 
+fn unreadable(error: impl std::fmt::Display) -> ApiError {
+    ApiError::unavailable(format!("cannot read the response: {error}"))
+}
+
+/// Redacts a JSON document.
 fn document(bytes: &[u8]) -> serde_json::Result<Vec<u8>> {
-    let redacted = |raw: &RawValue| {
-        let mut value = serde_json::from_str(raw.get())?;
-        redact("", &mut value);
-        serde_json::value::to_raw_value(&value)
+    let Ok(items) = serde_json::from_slice::<Vec<&RawValue>>(bytes) else {
+        let whole = serde_json::from_slice(bytes)?;
+        return serde_json::to_vec(&redact_raw(whole)?);
     };
+
     // A list is parsed one element at a time, because a parsed value is many times larger.
-    match serde_json::from_slice::<Vec<&RawValue>>(bytes) {
-        Ok(items) => serde_json::to_vec(
-            &items
-                .into_iter()
-                .map(redacted)
-                .collect::<Result<Vec<_>, _>>()?,
-        ),
-        Err(_) => serde_json::to_vec(&redacted(serde_json::from_slice(bytes)?)?),
-    }
+    let redacted: Vec<_> = items
+        .into_iter()
+        .map(redact_raw)
+        .collect::<Result<_, _>>()?;
+    serde_json::to_vec(&redacted)
+}
+
+fn redact_raw(raw: &RawValue) -> serde_json::Result<Box<RawValue>> {
+    let mut value = serde_json::from_str(raw.get())?;
+    redact("", &mut value);
+    serde_json::value::to_raw_value(&value)
 }
 
 /// Redacts the value of the field `name`, which is in lowercase.
@@ -56,29 +63,40 @@ fn redact(name: &str, value: &mut Value) {
     match value {
         // Operators choose these keys.
         _ if name == "labels" => {}
-        Value::Array(items) => items.iter_mut().for_each(|item| redact(name, item)),
+        Value::Array(items) => {
+            for item in items {
+                redact(name, item);
+            }
+        }
         Value::String(entry) if name == "env" => {
             if let Some((variable, _)) = entry.split_once('=') {
                 *entry = format!("{variable}={PLACEHOLDER}");
             }
         }
         Value::Object(tokens) if name == "jointokens" => {
-            tokens.values_mut().for_each(|token| *token = "".into())
+            for token in tokens.values_mut() {
+                *token = "".into();
+            }
         }
-        Value::Object(fields) => fields.retain(|key, value| {
-            let key = key.to_ascii_lowercase();
-            let is_sensitive = match (name, key.as_str()) {
-                ("spec", "data") => true,
-                // The options of volume and log drivers often contain passwords.
-                ("driverconfig" | "logdriver", "options") | ("logconfig", "config") => true,
-                // The output of health checks.
-                ("health", "log") => true,
-                _ => false,
-            };
-            redact(&key, value);
-            !is_sensitive
-        }),
+        Value::Object(fields) => {
+            fields.retain(|key, _| !is_sensitive(name, &key.to_ascii_lowercase()));
+            for (key, value) in fields {
+                redact(&key.to_ascii_lowercase(), value);
+            }
+        }
         _ => {}
+    }
+}
+
+/// Returns whether the field `key` of the object `parent` must be removed. Both are in lowercase.
+fn is_sensitive(parent: &str, key: &str) -> bool {
+    match (parent, key) {
+        ("spec", "data") => true,
+        // The options of volume and log drivers often contain passwords.
+        ("driverconfig" | "logdriver", "options") | ("logconfig", "config") => true,
+        // The output of health checks.
+        ("health", "log") => true,
+        _ => false,
     }
 }
 
