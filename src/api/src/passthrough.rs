@@ -13,7 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use peer_model::limits::MAX_API_BODY_BYTES;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -32,13 +32,11 @@ impl UpgradeTracker {
     /// Returns a tracker and a receiver that closes when the last clone of the tracker is dropped.
     pub fn new() -> (Self, mpsc::Receiver<()>) {
         let (open, all_closed) = mpsc::channel(1);
-        (
-            Self {
-                cancel: CancellationToken::new(),
-                _open: open,
-            },
-            all_closed,
-        )
+        let tracker = Self {
+            cancel: CancellationToken::new(),
+            _open: open,
+        };
+        (tracker, all_closed)
     }
 }
 
@@ -48,7 +46,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 const INPUT_BUFFER_BYTES: usize = 32 * 1024;
 
-type EngineResponse = hyper::Response<hyper::body::Incoming>;
+/// A response of an engine, whose body has not been read yet.
+pub type EngineResponse = hyper::Response<hyper::body::Incoming>;
 
 /// Client and reverse proxy for the local Docker Engine.
 pub struct EngineProxy {
@@ -91,17 +90,18 @@ impl EngineProxy {
     /// Returns the API version that a node with this engine advertises. It never exceeds the
     /// engine's version, because passthrough requests use it too.
     pub fn advertised_version(engine: Option<&Self>) -> ApiVersion {
-        engine.map_or(API_VERSION, |engine| {
-            engine
-                .api_version()
-                .unwrap_or(FALLBACK_API_VERSION)
-                .min(API_VERSION)
-        })
+        let Some(engine) = engine else {
+            return API_VERSION;
+        };
+
+        let engine_version = engine.api_version().unwrap_or(FALLBACK_API_VERSION);
+        engine_version.min(API_VERSION)
     }
 
     /// Reads the engine's API version, so that the agent's first response already advertises it.
     pub async fn negotiate(engine: Option<&Self>) {
         let Some(engine) = engine else { return };
+
         // If this fails, the first later response of the engine sets the version.
         let _ = engine
             .fetch_body(empty_request(Method::HEAD, "/_ping"), REQUEST_TIMEOUT)
@@ -110,15 +110,15 @@ impl EngineProxy {
 
     /// Takes over the API version that `other` has read from the same engine.
     pub fn inherit_version(&self, other: &Self) {
-        *self
-            .api_version
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = other.api_version();
+        *self.lock_version() = other.api_version();
     }
 
     fn api_version(&self) -> Option<ApiVersion> {
-        *self
-            .api_version
+        *self.lock_version()
+    }
+
+    fn lock_version(&self) -> MutexGuard<'_, Option<ApiVersion>> {
+        self.api_version
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
@@ -152,9 +152,11 @@ impl EngineProxy {
             if response.status() != StatusCode::OK {
                 return Err(FetchError::Status(response.status()));
             }
+
             let body = Body::new(response.into_body());
             Ok(axum::body::to_bytes(body, MAX_API_BODY_BYTES).await?)
         };
+
         tokio::time::timeout(limit, sending)
             .await
             .unwrap_or(Err(FetchError::Timeout(limit)))
@@ -173,12 +175,14 @@ impl EngineProxy {
                 self.socket.display()
             ))
         };
+
         let stream = UnixStream::connect(&self.socket)
             .await
             .map_err(|error| unavailable(&error))?;
         let response = send_on(stream, request)
             .await
             .map_err(|error| unavailable(&error))?;
+
         self.record_api_version(response.headers());
         Ok(response)
     }
@@ -188,17 +192,15 @@ impl EngineProxy {
             .get("api-version")
             .and_then(|value| value.to_str().ok())
             .and_then(ApiVersion::parse);
+
         if version.is_some() {
-            *self
-                .api_version
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner) = version;
+            *self.lock_version() = version;
         }
     }
 }
 
-/// Passes a request to `send` and streams the response back. After a protocol upgrade, relays data in
-/// both directions. Open streams end when `stop` is cancelled.
+/// Passes a request to `send` and streams the response back. After a protocol upgrade, relays data
+/// in both directions. Open streams end when `stop` is cancelled.
 pub async fn proxy<F>(
     mut request: Request,
     stop: &CancellationToken,
@@ -211,6 +213,7 @@ where
     let upgrades = request.extensions_mut().remove::<UpgradeTracker>();
     *request.uri_mut() = origin_form(request.uri());
     let mut response = send(request).await?;
+
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let engine = response.extensions_mut().remove::<OnUpgrade>();
         if let Some((client, engine)) = client.zip(engine) {
@@ -218,24 +221,31 @@ where
         }
         return Ok(response.map(|_| Body::empty()));
     }
-    // Log and event streams are endless and must not block shutdown. End them with an error, so
-    // that the client does not mistake a truncated body for a complete one.
-    let shutdown_error = stop
-        .clone()
+
+    Ok(response.map(|body| abort_on_stop(Body::new(body), stop.clone())))
+}
+
+/// Returns `body`, but ends it with an error when `stop` is cancelled.
+///
+/// Log and event streams are endless and must not block shutdown. The error keeps the client from
+/// mistaking a truncated body for a complete one.
+fn abort_on_stop(body: Body, stop: CancellationToken) -> Body {
+    let stop_error = stop
         .cancelled_owned()
-        .map(|()| Err(axum::Error::new("the agent is stopping")));
-    Ok(response.map(|body| {
-        let chunks = Body::new(body)
-            .into_data_stream()
-            .map(Some)
-            .chain(stream::once(async { None }));
-        let ended = stream::select(chunks, shutdown_error.into_stream().map(Some));
-        Body::from_stream(
-            ended
-                .take_while(|part| future::ready(part.is_some()))
-                .filter_map(future::ready),
-        )
-    }))
+        .map(|()| Some(Err(axum::Error::new("the agent is stopping"))));
+
+    // `None` marks the end of the body. Without it, the merged stream would wait for the stop.
+    let chunks = body
+        .into_data_stream()
+        .map(Some)
+        .chain(stream::once(async { None }));
+
+    let merged = stream::select(chunks, stop_error.into_stream());
+    Body::from_stream(
+        merged
+            .take_while(|part| future::ready(part.is_some()))
+            .filter_map(future::ready),
+    )
 }
 
 /// Sends one request on a new connection to an engine.
@@ -245,11 +255,13 @@ where
 {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "connection to the engine ended");
         }
     });
+
     sender.send_request(request).await
 }
 
@@ -262,7 +274,8 @@ pub fn without_engine(method: &Method, segments: &[&str]) -> ApiResult {
         )),
         // `docker inspect` matches on "not supported" and then tries services and tasks.
         _ => Err(ApiError::unsupported(format!(
-            "{method} /{} is not supported on this node: it needs a Docker Engine, but this node has none; the node, service and task endpoints are available",
+            "{method} /{} is not supported on this node: it needs a Docker Engine, but this node \
+             has none; the node, service and task endpoints are available",
             segments.join("/")
         ))),
     }
@@ -299,6 +312,7 @@ async fn relay(
         .as_ref()
         .map(|upgrades| upgrades.cancel.clone())
         .unwrap_or_default();
+
     let copying = async {
         let (client, engine) = tokio::try_join!(client, engine).map_err(std::io::Error::other)?;
         let (from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
@@ -309,6 +323,7 @@ async fn relay(
         };
         tokio::try_join!(copy_input(from_client, to_engine), output)
     };
+
     tokio::select! {
         result = copying => if let Err(error) = result {
             tracing::debug!(%error, "upgraded connection failed");
@@ -326,13 +341,17 @@ async fn copy_input(
 ) -> std::io::Result<()> {
     let mut buffer = Vec::with_capacity(INPUT_BUFFER_BYTES);
     while client.read_buf(&mut buffer).await? > 0 {
-        if engine.write_all(&buffer).await.is_err() || engine.flush().await.is_err() {
-            return tokio::io::copy(&mut client, &mut tokio::io::sink())
-                .await
-                .map(drop);
+        let writing = async {
+            engine.write_all(&buffer).await?;
+            engine.flush().await
+        };
+        if writing.await.is_err() {
+            tokio::io::copy(&mut client, &mut tokio::io::sink()).await?;
+            return Ok(());
         }
         buffer.clear();
     }
+
     // This fails if the engine has already closed the connection.
     let _ = engine.shutdown().await;
     Ok(())

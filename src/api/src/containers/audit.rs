@@ -45,8 +45,8 @@ impl RecentReads {
     }
 }
 
-/// Records the current client's access to the task `task_name`. This needs no quorum, but it fails if
-/// the local disk does.
+/// Records the current client's access to the task `task_name`. This needs no quorum, but it fails
+/// if the local disk does.
 pub async fn record(api: &Api, operation: Operation, task_name: &str) -> Result<(), ApiError> {
     let access = match operation {
         Operation::Inspect | Operation::Top | Operation::StatPath => ContainerAccess::Inspect,
@@ -59,28 +59,30 @@ pub async fn record(api: &Api, operation: Operation, task_name: &str) -> Result<
         | Operation::ResizeExec
         | Operation::InspectExec => return Ok(()),
     };
+
+    // A task's name is its slot, a dot and its id.
     let slot = task_name
         .rsplit_once('.')
         .map_or(task_name, |(slot, _)| slot)
         .to_owned();
+
     let read = access
         .is_polled()
         .then(|| (current_actor().client, access, slot.clone()));
-    if read
-        .as_ref()
-        .is_some_and(|read| api.recent_reads.contains(read))
+    if let Some(read) = &read
+        && api.recent_reads.contains(read)
     {
         return Ok(());
     }
-    let recorded = api
-        .backend
-        .request(Request::RecordContainerAccess { access, slot })
-        .await;
-    recorded.map_err(|error| {
+
+    let request = Request::RecordContainerAccess { access, slot };
+    api.backend.request(request).await.map_err(|error| {
         ApiError::unavailable(format!("cannot add this access to the audit log: {error}"))
     })?;
-    read.into_iter()
-        .for_each(|read| api.recent_reads.insert(read));
+
+    if let Some(read) = read {
+        api.recent_reads.insert(read);
+    }
     Ok(())
 }
 

@@ -1,7 +1,9 @@
-//! Access to the container of any task from any full node: `docker exec`, `logs`, `cp` and `inspect`.
+//! Access to the container of any task from any full node: `docker exec`, `logs`, `cp` and
+//! `inspect`.
 //!
 //! `route` lists the engine's routes that work across nodes. `resolve` finds the task that a
-//! reference means, and `audit` records the access. `stream` carries the request to the task's node.
+//! reference means, and `audit` records the access. `stream` carries the request to the task's
+//! node.
 //!
 //! Invariants:
 //!
@@ -25,7 +27,7 @@ pub use stream::{ConnectError, ContainerNodes, ContainerService, EngineConnectio
 
 use crate::backend::{Selection, SnapshotScope};
 use crate::caller::{self, Caller};
-use crate::passthrough::{self, EngineProxy, FetchError};
+use crate::passthrough::{self, EngineProxy, EngineResponse, FetchError};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, request};
 use axum::body::Body;
@@ -40,6 +42,7 @@ use route::{Operation, Route};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -96,23 +99,28 @@ pub(crate) fn is_route(method: &str, segments: &[&str]) -> bool {
     Route::parse(method, segments).is_some()
 }
 
-/// Audits a request for a task's container, and forwards it unless the local engine has that container.
+/// Audits a request for a task's container, and forwards it unless the local engine has that
+/// container.
 pub(crate) async fn dispatch(api: &Api, segments: &[&str], request: Request) -> Dispatched {
     let caller = request.extensions().get::<ConnectInfo<Caller>>();
-    let is_permitted =
-        caller.is_some_and(|caller| caller.role == ClientRole::Admin) && !api.backend.is_worker();
-    let Some(route) = Route::parse(request.method().as_str(), segments).filter(|_| is_permitted)
-    else {
+    let is_admin = caller.is_some_and(|caller| caller.role == ClientRole::Admin);
+    if !is_admin || api.backend.is_worker() {
+        return Dispatched::Local(request);
+    }
+    let Some(route) = Route::parse(request.method().as_str(), segments) else {
         return Dispatched::Local(request);
     };
+
     let error = match locate(api, route).await {
         Ok(Some(destination)) => {
             return Dispatched::Response(forward(api, route, destination, request).await);
         }
         Ok(None) if caller::relaying_worker().is_none() => return Dispatched::Local(request),
+        // A relayed client has no access to this node's engine.
         Ok(None) => route.not_found(),
         Err(error) => error,
     };
+
     request::discard(request.into_body()).await;
     Dispatched::Response(Err(error))
 }
@@ -120,26 +128,13 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], request: Request) -> 
 /// Returns the destination of a request, or `None` if it is for the local engine.
 async fn locate(api: &Api, route: Route<'_>) -> Result<Option<Destination>, ApiError> {
     if route.is_exec_instance() {
-        let Some((id, node)) = route.reference.split_once('-') else {
-            return Ok(None);
-        };
-        return Ok(node.parse().ok().map(|node| Destination {
-            node,
-            id: id.to_owned(),
-            task_name: None,
-        }));
+        return Ok(locate_exec_instance(route.reference));
     }
+
     if let Some(engine) = &api.engine {
         match inspect::<InspectedContainer>(engine, "containers", route.reference).await {
             Ok(container) => {
-                // A failing disk must not prevent the repair of this machine.
-                if let Some(name) = container
-                    .label(LABEL_TASK)
-                    .and(container.label(TASK_NAME_LABEL))
-                    && let Err(error) = audit::record(api, route.operation, name).await
-                {
-                    tracing::warn!(task = name, "{}", error.body.message);
-                }
+                audit_local_access(api, route, &container).await;
                 return Ok(None);
             }
             Err(error @ FetchError::Timeout(_)) => {
@@ -149,7 +144,33 @@ async fn locate(api: &Api, route: Route<'_>) -> Result<Option<Destination>, ApiE
             Err(_) => {}
         }
     }
+
     resolve::find(api, route).await
+}
+
+/// Parses `ID-NODE`, the id that [`forward`] gives to an exec instance of another node.
+fn locate_exec_instance(reference: &str) -> Option<Destination> {
+    let (id, node) = reference.split_once('-')?;
+    Some(Destination {
+        node: node.parse().ok()?,
+        id: id.to_owned(),
+        task_name: None,
+    })
+}
+
+/// Records the access to a container of the local engine, if it belongs to a task.
+async fn audit_local_access(api: &Api, route: Route<'_>, container: &InspectedContainer) {
+    if container.label(LABEL_TASK).is_none() {
+        return;
+    }
+    let Some(name) = container.label(TASK_NAME_LABEL) else {
+        return;
+    };
+
+    // A failing disk must not prevent the repair of this machine.
+    if let Err(error) = audit::record(api, route.operation, name).await {
+        tracing::warn!(task = name, "{}", error.body.message);
+    }
 }
 
 /// Inspects a container or an exec instance.
@@ -158,15 +179,14 @@ async fn inspect<T: DeserializeOwned>(
     kind: &str,
     reference: &str,
 ) -> Result<T, FetchError> {
-    let request = passthrough::empty_request(
-        axum::http::Method::GET,
-        &format!("/{kind}/{reference}/json"),
-    );
-    Ok(serde_json::from_slice(
-        &engine.fetch_body(request, RESPONSE_TIMEOUT).await?,
-    )?)
+    let path = format!("/{kind}/{reference}/json");
+    let request = passthrough::empty_request(axum::http::Method::GET, &path);
+
+    let body = engine.fetch_body(request, RESPONSE_TIMEOUT).await?;
+    Ok(serde_json::from_slice(&body)?)
 }
 
+/// Sends a request to the engine of the task's node, and adapts the response for the client.
 async fn forward(
     api: &Api,
     route: Route<'_>,
@@ -180,50 +200,63 @@ async fn forward(
             return Err(error);
         }
     };
+
     let version = request::version_prefix(request.uri());
-    Route {
+    let remote_route = Route {
         reference: &destination.id,
         ..route
-    }
-    .rewrite(version, &mut request)?;
-    let failed = |error: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!("node {hostname} failed: {error}"))
     };
-    let limit = if route.operation == Operation::CopyIn {
+    remote_route.rewrite(version, &mut request)?;
+
+    let send = |request| send_to_node(connection, request, route.operation, &hostname);
+    let response = passthrough::proxy(request, &api.stop, send).await?;
+
+    match route.operation {
+        Operation::Inspect => with_cluster_network_ids(api, response).await,
+        Operation::CreateExec if response.status().is_success() => {
+            let Some(id) = read_exec_id(response).await else {
+                return Err(node_failed(&hostname, "it returned no valid exec id"));
+            };
+
+            // The id names its node, so any full node can route the next requests without state.
+            let id = format!("{id}-{}", destination.node);
+            Ok(response::json(StatusCode::CREATED, &CreatedExec { id }))
+        }
+        _ => Ok(response),
+    }
+}
+
+/// Sends a request to the node `hostname`, and returns its response unless that is unsafe to pass
+/// on.
+async fn send_to_node(
+    connection: EngineConnection,
+    request: Request,
+    operation: Operation,
+    hostname: &str,
+) -> Result<EngineResponse, ApiError> {
+    // The response to an upload comes only after the whole archive.
+    let limit = if operation == Operation::CopyIn {
         Duration::MAX
     } else {
         RESPONSE_TIMEOUT
     };
-    let send = |request| async move {
-        let response = timeout(limit, passthrough::send_on(connection, request)).await;
-        let response = response
-            .map_err(|_| failed(&FetchError::Timeout(limit)))?
-            .map_err(|error| failed(&error))?;
-        let status = response.status();
-        if status.is_redirection()
-            || (status.is_informational() && route.operation != Operation::StartExec)
-        {
-            return Err(failed(&FetchError::Status(status)));
-        }
-        Ok(response)
-    };
-    let response = passthrough::proxy(request, &api.stop, send).await?;
-    match route.operation {
-        Operation::Inspect => with_cluster_network_ids(api, response).await,
-        Operation::CreateExec if response.status().is_success() => {
-            let id = read_exec_id(response)
-                .await
-                .ok_or_else(|| failed(&"it returned no valid exec id"))?;
-            // The id names its node, so any full node can route the next requests without state.
-            Ok(response::json(
-                StatusCode::CREATED,
-                &CreatedExec {
-                    id: format!("{id}-{}", destination.node),
-                },
-            ))
-        }
-        _ => Ok(response),
+    let response = timeout(limit, passthrough::send_on(connection, request))
+        .await
+        .map_err(|_| node_failed(hostname, FetchError::Timeout(limit)))?
+        .map_err(|error| node_failed(hostname, error))?;
+
+    // A hostile node must not redirect the client, or upgrade a connection that needs no upgrade.
+    let status = response.status();
+    let is_unexpected_upgrade = status.is_informational() && operation != Operation::StartExec;
+    if status.is_redirection() || is_unexpected_upgrade {
+        return Err(node_failed(hostname, FetchError::Status(status)));
     }
+
+    Ok(response)
+}
+
+fn node_failed(hostname: &str, error: impl Display) -> ApiError {
+    ApiError::unavailable(format!("node {hostname} failed: {error}"))
 }
 
 /// Connects to the destination and audits the access. Also returns the node's hostname.
@@ -233,58 +266,51 @@ async fn connect(
     destination: &Destination,
 ) -> Result<(String, EngineConnection), ApiError> {
     let node = destination.node;
+
     // A name is useful in an error, but an id may be one that the user has never seen.
     let reference = if route.reference.contains('.') {
         route.reference
     } else {
         "the container"
     };
+
     let snapshot = api
         .backend
         .select(SnapshotScope::NODES, Selection::node(&node.to_string()))
         .await?;
     let hostname = snapshot.hostname(node);
-    let message = |reason: &dyn std::fmt::Display| {
-        format!("{reference} is on node {hostname}, which {reason}")
+    let message =
+        |reason: &dyn Display| format!("{reference} is on node {hostname}, which {reason}");
+
+    let view = snapshot.node(node);
+    let Some(description) = view.and_then(|view| view.description.as_ref()) else {
+        let reason = "is not a member of the cluster";
+        return Err(ApiError::not_found(message(&reason)));
     };
-    let Some((description, liveness)) = snapshot
-        .node(node)
-        .and_then(|view| Some((view.description.as_ref()?, view.liveness)))
-    else {
-        return Err(ApiError::not_found(message(
-            &"is not a member of the cluster",
-        )));
-    };
-    if liveness == Liveness::Down {
+    if view.is_some_and(|view| view.liveness == Liveness::Down) {
         return Err(ApiError::unavailable(message(&"is down: see peer node ls")));
     }
-    let connection = api
-        .deps
-        .containers
-        .connect(node, description.addr)
-        .await
-        .map_err(|error| match error {
-            // `docker inspect` matches on "not supported" and then tries services and tasks.
-            ConnectError::NoEngine | ConnectError::Closed => ApiError::unsupported(message(&error)),
-            ConnectError::Busy | ConnectError::Unreachable(_) => {
-                ApiError::unavailable(message(&error))
-            }
-        })?;
+
+    let connected = api.deps.containers.connect(node, description.addr).await;
+    let connection = connected.map_err(|error| match error {
+        // `docker inspect` matches on "not supported" and then tries services and tasks.
+        ConnectError::NoEngine | ConnectError::Closed => ApiError::unsupported(message(&error)),
+        ConnectError::Busy | ConnectError::Unreachable(_) => ApiError::unavailable(message(&error)),
+    })?;
+
     if let Some(name) = &destination.task_name {
         audit::record(api, route.operation, name).await?;
     }
+
     Ok((hostname, connection))
 }
 
+/// Returns the id in the response to a created exec instance, if it has the engine's form.
 async fn read_exec_id(response: Response) -> Option<String> {
     let body: Body = response.into_body();
-    let bytes = timeout(
-        RESPONSE_TIMEOUT,
-        axum::body::to_bytes(body, MAX_CREATED_EXEC_BYTES),
-    )
-    .await
-    .ok()?
-    .ok()?;
+    let reading = axum::body::to_bytes(body, MAX_CREATED_EXEC_BYTES);
+    let bytes = timeout(RESPONSE_TIMEOUT, reading).await.ok()?.ok()?;
+
     let CreatedExec { id } = serde_json::from_slice(&bytes).ok()?;
     route::is_hex(&id).then_some(id)
 }

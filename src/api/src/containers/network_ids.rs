@@ -20,34 +20,15 @@ pub async fn with_cluster_network_ids(api: &Api, response: Response) -> ApiResul
     if cluster_networks.is_empty() || response.status() != StatusCode::OK {
         return Ok(response);
     }
+
     let (mut parts, body) = response.into_parts();
     let bytes = axum::body::to_bytes(body, MAX_CONTAINERS_BYTES).await;
     let bytes = bytes.map_err(|error| {
         ApiError::unavailable(format!("cannot read the Docker Engine's response: {error}"))
     })?;
-    let rewrite_ids = |container: &mut RawObject| {
-        container.edit_object("NetworkSettings", |settings| {
-            settings.edit_object("Networks", |networks| {
-                for ObjectView { object, .. } in &cluster_networks {
-                    for name in [&object.name, &name_beside_swarm(&object.name)] {
-                        networks.edit_object(name, |network| {
-                            network.set("NetworkID", &object.public_id().to_string())
-                        });
-                    }
-                }
-            });
-        });
-    };
-    let rewritten = match serde_json::from_slice::<Vec<RawObject>>(&bytes) {
-        Ok(mut containers) => {
-            containers.iter_mut().for_each(rewrite_ids);
-            serde_json::to_vec(&containers)
-        }
-        Err(_) => serde_json::from_slice::<RawObject>(&bytes).and_then(|mut container| {
-            rewrite_ids(&mut container);
-            serde_json::to_vec(&container)
-        }),
-    };
+
+    let rewritten = rewrite_document(&bytes, &cluster_networks);
+
     // The body has changed, so these headers are no longer valid.
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.remove(header::TRANSFER_ENCODING);
@@ -55,4 +36,33 @@ pub async fn with_cluster_network_ids(api: &Api, response: Response) -> ApiResul
         parts,
         rewritten.map_or(Body::from(bytes), Body::from),
     ))
+}
+
+/// Replaces the ids in a list of containers, or in the description of one container.
+fn rewrite_document(json: &[u8], cluster_networks: &[ObjectView]) -> serde_json::Result<Vec<u8>> {
+    if let Ok(mut containers) = serde_json::from_slice::<Vec<RawObject>>(json) {
+        for container in &mut containers {
+            rewrite_container(container, cluster_networks);
+        }
+        return serde_json::to_vec(&containers);
+    }
+
+    let mut container = serde_json::from_slice(json)?;
+    rewrite_container(&mut container, cluster_networks);
+    serde_json::to_vec(&container)
+}
+
+/// Sets `NetworkSettings.Networks.NAME.NetworkID` for each cluster network that a container uses.
+fn rewrite_container(container: &mut RawObject, cluster_networks: &[ObjectView]) {
+    container.edit_object("NetworkSettings", |settings| {
+        settings.edit_object("Networks", |networks| {
+            for ObjectView { object, .. } in cluster_networks {
+                for name in [&object.name, &name_beside_swarm(&object.name)] {
+                    networks.edit_object(name, |network| {
+                        network.set("NetworkID", &object.public_id().to_string())
+                    });
+                }
+            }
+        });
+    });
 }

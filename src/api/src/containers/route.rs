@@ -1,4 +1,5 @@
-//! The engine's routes that work across nodes. Both ends of a stream check requests against this list.
+//! The engine's routes that work across nodes. Both ends of a stream check requests against this
+//! list.
 
 use crate::ApiVersion;
 use crate::response::ApiError;
@@ -39,6 +40,7 @@ impl<'a> Route<'a> {
         let [kind, reference, action] = *segments else {
             return None;
         };
+
         let operation = match (method, kind, action) {
             ("GET", "containers", "json") => Operation::Inspect,
             ("GET", "containers", "top") => Operation::Top,
@@ -53,7 +55,11 @@ impl<'a> Route<'a> {
             ("GET", "exec", "json") => Operation::InspectExec,
             _ => return None,
         };
-        crate::request::is_plain(reference).then_some(Self {
+
+        if !crate::request::is_plain(reference) {
+            return None;
+        }
+        Some(Self {
             operation,
             kind,
             reference,
@@ -89,9 +95,11 @@ impl<'a> Route<'a> {
             reference,
             action,
         } = self;
+
         if !is_hex(reference) {
             return Err(self.not_found());
         }
+
         let version = version
             .map(|version| format!("/v{version}"))
             .unwrap_or_default();
@@ -103,21 +111,20 @@ impl<'a> Route<'a> {
         let uri = format!("{version}/{kind}/{reference}/{action}{query}").parse();
         *request.uri_mut() =
             uri.map_err(|error| ApiError::invalid(format!("invalid request path: {error}")))?;
+
         let mut headers = HeaderMap::new();
         headers.insert(header::HOST, HeaderValue::from_static("docker"));
         for name in [header::CONTENT_TYPE, header::CONTENT_LENGTH] {
-            headers.extend(
-                request
-                    .headers()
-                    .get(&name)
-                    .cloned()
-                    .map(|value| (name, value)),
-            );
+            if let Some(value) = request.headers().get(&name) {
+                headers.insert(name, value.clone());
+            }
         }
+
         if operation == Operation::StartExec && request.headers().contains_key(header::UPGRADE) {
             headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
             headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
         }
+
         *request.headers_mut() = headers;
         Ok(())
     }

@@ -179,10 +179,9 @@ impl ContainerService {
     async fn wait_for_demotion(&self, node: NodeId) {
         loop {
             tokio::time::sleep(ROLE_CHECK_INTERVAL).await;
-            if !matches!(
-                self.agent.query(move |core| core.query().role(node)).await,
-                Ok(Role::Full)
-            ) {
+
+            let role = self.agent.query(move |core| core.query().role(node)).await;
+            if !matches!(role, Ok(Role::Full)) {
                 return;
             }
         }
@@ -208,12 +207,10 @@ impl ContainerNodes for ContainerService {
     ) -> BoxFuture<'_, Result<EngineConnection, ConnectError>> {
         Box::pin(async move {
             if node == self.node {
-                return self
-                    .engine
-                    .clone()
-                    .map(TaskEngine::connect)
-                    .ok_or(ConnectError::NoEngine);
+                let engine = self.engine.clone().ok_or(ConnectError::NoEngine)?;
+                return Ok(engine.connect());
             }
+
             timeout(CONNECT_TIMEOUT, self.open(node, addr))
                 .await
                 .map_err(|elapsed| ConnectError::Unreachable(elapsed.into()))?
@@ -249,36 +246,34 @@ impl TaskEngine {
         Box::new(client)
     }
 
-    /// Serves a connection until it has ended, also after an upgrade. Dropping the future closes it.
+    /// Serves a connection until it has ended, also after an upgrade. Dropping the future closes
+    /// it.
     async fn serve(self: Arc<Self>, connection: EngineConnection) {
         let (upgrades, mut all_closed) = UpgradeTracker::new();
         let _close_upgrades = upgrades.cancel.clone().drop_guard();
+
         let service = service_fn(move |request: hyper::Request<Incoming>| {
-            let (server, mut request) = (self.clone(), request.map(Body::new));
+            let server = self.clone();
+            let mut request = request.map(Body::new);
             request.extensions_mut().insert(upgrades.clone());
-            async move {
-                Ok::<_, Infallible>(
-                    server
-                        .respond(request)
-                        .await
-                        .unwrap_or_else(ApiError::into_response),
-                )
-            }
+            async move { Ok::<_, Infallible>(server.respond(request).await.into_response()) }
         });
+
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(RESPONSE_TIMEOUT);
-        if let Err(error) = builder
-            .serve_connection(TokioIo::new(connection), service)
-            .with_upgrades()
-            .await
-        {
+        let serving = builder.serve_connection(TokioIo::new(connection), service);
+        if let Err(error) = serving.with_upgrades().await {
             tracing::debug!(%error, "container stream failed");
         }
+
+        // Upgraded streams run in their own tasks. Each holds a clone of the tracker until it ends.
         all_closed.recv().await;
     }
 
+    /// Forwards a request to the engine, if its route is listed and concerns one of this node's
+    /// tasks.
     async fn respond(&self, mut request: Request) -> ApiResult {
         let segments = request::segments(request.uri());
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
@@ -288,6 +283,7 @@ impl TaskEngine {
                 "this route is not available to other nodes",
             ));
         };
+
         match self.is_own_task(route).await {
             Ok(true) => {}
             Ok(false) | Err(FetchError::Status(StatusCode::NOT_FOUND)) => {
@@ -299,15 +295,16 @@ impl TaskEngine {
                 )));
             }
         }
+
         // The client has negotiated its version with another engine, which may be newer.
         let newest = EngineProxy::advertised_version(Some(&self.engine));
-        route.rewrite(
-            request::version_prefix(request.uri()).map(|version| version.min(newest)),
-            &mut request,
-        )?;
+        let version = request::version_prefix(request.uri()).map(|version| version.min(newest));
+        route.rewrite(version, &mut request)?;
         self.engine.forward(request).await
     }
 
+    /// Returns whether the route's container has the labels of a task of this cluster and this
+    /// node.
     async fn is_own_task(&self, route: Route<'_>) -> Result<bool, FetchError> {
         let mut id = route.reference.to_owned();
         if route.is_exec_instance() {
@@ -315,6 +312,7 @@ impl TaskEngine {
                 .await?
                 .container;
         }
+
         let container: InspectedContainer = inspect(&self.engine, "containers", &id).await?;
         Ok(container.label(LABEL_TASK).is_some()
             && container.label(LABEL_CLUSTER) == Some(&self.owner.cluster.to_string())
