@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default, Clone)]
 pub struct Filters(BTreeMap<String, BTreeSet<String>>);
 
+/// The two forms in which clients send the values of a key.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Values {
@@ -26,16 +27,18 @@ enum Values {
 impl Filters {
     /// Parses the `filters` parameter. Fails on invalid JSON or on a key that is not in `accepted`.
     pub fn from_query(query: &Query, accepted: &[&str]) -> Result<Self, ApiError> {
-        query
-            .text("filters")
-            .map_or_else(|| Ok(Self::default()), |text| Self::parse(text, accepted))
+        match query.text("filters") {
+            Some(text) => Self::parse(text, accepted),
+            None => Ok(Self::default()),
+        }
     }
 
     /// Parses the `filters` parameter and accepts every key.
     pub fn with_any_keys(query: &Query) -> Result<Self, ApiError> {
-        query
-            .text("filters")
-            .map_or_else(|| Ok(Self::default()), Self::parse_json)
+        match query.text("filters") {
+            Some(text) => Self::parse_json(text),
+            None => Ok(Self::default()),
+        }
     }
 
     fn parse(text: &str, accepted: &[&str]) -> Result<Self, ApiError> {
@@ -47,6 +50,7 @@ impl Filters {
         else {
             return Ok(filters);
         };
+
         // Keys that start with `_` are internal to Docker, so the error does not list them.
         let known: Vec<&str> = accepted
             .iter()
@@ -63,15 +67,16 @@ impl Filters {
     fn parse_json(text: &str) -> Result<Self, ApiError> {
         let keys: BTreeMap<String, Values> = serde_json::from_str(text)
             .map_err(|error| ApiError::invalid(format!("invalid filters: {error}")))?;
-        let values = |values| match values {
-            Values::Map(map) => map.into_keys().collect(),
-            Values::List(list) => list.into_iter().collect(),
-        };
-        Ok(Self(
-            keys.into_iter()
-                .map(|(key, raw)| (key, values(raw)))
-                .collect(),
-        ))
+
+        let mut filters = BTreeMap::new();
+        for (key, values) in keys {
+            let values = match values {
+                Values::Map(map) => map.into_keys().collect(),
+                Values::List(list) => list.into_iter().collect(),
+            };
+            filters.insert(key, values);
+        }
+        Ok(Self(filters))
     }
 
     /// Returns the values of `key`, or `None` if it has none.
@@ -98,6 +103,7 @@ impl Filters {
             let rest = from_start.unwrap_or(value);
             let to_end = rest.strip_suffix('$');
             let part = to_end.unwrap_or(rest);
+
             match (from_start.is_some(), to_end.is_some()) {
                 (false, false) => text.contains(part),
                 (true, false) => text.starts_with(part),
@@ -115,15 +121,8 @@ impl Filters {
     /// Returns whether `labels` satisfies all values of `key`. A value is either `name` or
     /// `name=value`.
     pub fn matches_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
-        let matches = |selector: &String| match selector.split_once('=') {
-            Some((name, value)) if !value.is_empty() => {
-                labels.get(name).is_some_and(|actual| actual == value)
-            }
-            Some((name, _)) => labels.contains_key(name),
-            None => labels.contains_key(selector),
-        };
-        self.values(key)
-            .is_none_or(|values| values.iter().all(matches))
+        let mut selectors = self.values(key).into_iter().flatten();
+        selectors.all(|selector| has_label(labels, selector))
     }
 
     /// Returns whether a service passes the filters of `GET /services`.
@@ -140,17 +139,25 @@ impl Filters {
 
     /// Fails if a value of `key` is not in `known`, ignoring ASCII case.
     pub fn validate(&self, key: &str, known: &[&str]) -> Result<(), ApiError> {
-        let unknown = self.values(key).and_then(|values| {
-            values
-                .iter()
-                .find(|v| !known.iter().any(|k| v.eq_ignore_ascii_case(k)))
-        });
-        unknown.map_or(Ok(()), |value| {
-            Err(ApiError::invalid(format!(
-                "invalid {key} filter: '{value}' (expected one of: {})",
-                known.join(", ")
-            )))
-        })
+        for value in self.values(key).into_iter().flatten() {
+            if !known.iter().any(|known| value.eq_ignore_ascii_case(known)) {
+                return Err(ApiError::invalid(format!(
+                    "invalid {key} filter: '{value}' (expected one of: {})",
+                    known.join(", ")
+                )));
+            }
+        }
+
+        Ok(())
+    }
+}
+
+/// Returns whether `labels` satisfies `name=value`. `name` and `name=` accept any value.
+fn has_label(labels: &BTreeMap<String, String>, selector: &str) -> bool {
+    match selector.split_once('=') {
+        Some((name, "")) => labels.contains_key(name),
+        Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
+        None => labels.contains_key(selector),
     }
 }
 

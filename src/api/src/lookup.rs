@@ -21,6 +21,7 @@ pub fn find<'a, T>(
     if let Some(item) = items.iter().find(|item| id(item) == reference) {
         return Ok(item);
     }
+
     let mut matches: Vec<&T> = items.iter().filter(|item| has_name(item)).collect();
     if matches.is_empty() && !reference.is_empty() {
         matches = items
@@ -28,6 +29,7 @@ pub fn find<'a, T>(
             .filter(|item| id(item).starts_with(reference))
             .collect();
     }
+
     match matches.as_slice() {
         [only] => Ok(only),
         [] => Err(RequestError::not_found(kind, reference).into()),
@@ -52,8 +54,8 @@ pub fn service<'a>(snapshot: &'a Snapshot, reference: &str) -> Result<&'a Servic
         &snapshot.services,
         ResourceKind::Service,
         reference,
-        |s| s.service.public_id().to_string(),
-        |s| s.service.name == reference,
+        |view| view.service.public_id().to_string(),
+        |view| view.service.name == reference,
     )
 }
 
@@ -64,6 +66,7 @@ pub fn node<'a>(snapshot: &'a Snapshot, reference: &str) -> Result<&'a NodeView,
     {
         return Ok(node);
     }
+
     let has_name = |node: &NodeView| {
         node.description
             .as_ref()

@@ -41,6 +41,7 @@ impl ParsedRequest {
     pub async fn read(request: Request) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
         let body = read_body(body).await?;
+
         let version = version_prefix(&parts.uri);
         Ok(Self {
             query: Query::from_uri(&parts.uri)?,
@@ -66,10 +67,12 @@ impl ParsedRequest {
         else {
             return Ok(None);
         };
+
         match value.to_str() {
             Ok(text) if text.len() <= MAX_REGISTRY_AUTH_BYTES => Ok(Some(text.to_owned())),
             Ok(_) => Err(ApiError::invalid(format!(
-                "X-Registry-Auth is longer than {MAX_REGISTRY_AUTH_BYTES} bytes (MAX_REGISTRY_AUTH_BYTES)"
+                "X-Registry-Auth is longer than {MAX_REGISTRY_AUTH_BYTES} bytes \
+                 (MAX_REGISTRY_AUTH_BYTES)"
             ))),
             Err(_) => Err(ApiError::invalid("X-Registry-Auth is not valid base64")),
         }
@@ -83,7 +86,13 @@ pub fn segments(uri: &Uri) -> Vec<String> {
         .split('/')
         .filter(|segment| !segment.is_empty())
         .peekable();
-    segments.next_if(|first| version(first).is_some());
+    if segments
+        .peek()
+        .is_some_and(|first| version(first).is_some())
+    {
+        segments.next();
+    }
+
     segments
         .map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned())
         .collect()
@@ -96,7 +105,8 @@ pub fn is_agent_path(segments: &[&str]) -> bool {
         .is_some_and(|first| AGENT_PATHS.contains(first))
 }
 
-/// Returns whether the engine, which decodes and cleans a path itself, leaves this segment unchanged.
+/// Returns whether the engine, which decodes and cleans a path itself, leaves this segment
+/// unchanged.
 pub fn is_plain(segment: &str) -> bool {
     !segment.starts_with('.')
         && segment
@@ -156,11 +166,11 @@ impl Query {
                 "invalid {kind} version '{text}': expected the object's Version.Index"
             ))
         })?;
-        Ok(if rounded_by_javascript(text, version, current.0) {
-            current
-        } else {
-            Hlc(version)
-        })
+
+        if rounded_by_javascript(text, version, current.0) {
+            return Ok(current);
+        }
+        Ok(Hlc(version))
     }
 
     /// Like [`Self::version`], but returns `None` if the parameter is absent. The write is then
@@ -179,25 +189,39 @@ impl Query {
 /// double as `current` and `text` is how JavaScript prints that double. At worst, such a client
 /// overwrites another write from the same millisecond.
 fn rounded_by_javascript(text: &str, version: u64, current: u64) -> bool {
-    let (sent, real) = (version as f64, current as f64);
-    version != current && sent.to_bits() == real.to_bits() && format!("{sent}") == text
+    if version == current {
+        return false;
+    }
+
+    let sent = version as f64;
+    let real = current as f64;
+    sent.to_bits() == real.to_bits() && format!("{sent}") == text
 }
 
 /// Reads the whole body, up to [`MAX_API_BODY_BYTES`].
 async fn read_body(body: Body) -> Result<String, ApiError> {
     let reading = axum::body::to_bytes(body, MAX_API_BODY_BYTES);
-    let bytes = tokio::time::timeout(BODY_TIMEOUT, reading)
-        .await
-        .map_err(|_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body"))?
-        .map_err(|error| match std::error::Error::source(&error) {
-            Some(source) if source.is::<http_body_util::LengthLimitError>() => ApiError::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                format!("the request body is larger than {MAX_API_BODY_BYTES} bytes (MAX_API_BODY_BYTES)"),
-            ),
-            _ => ApiError::invalid(format!("cannot read the request body: {error}")),
-        })?;
+    let Ok(result) = tokio::time::timeout(BODY_TIMEOUT, reading).await else {
+        let reason = "timed out reading the request body";
+        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, reason));
+    };
+    let bytes = result.map_err(body_error)?;
+
     String::from_utf8(bytes.into())
         .map_err(|error| ApiError::invalid(format!("the request body is not valid UTF-8: {error}")))
+}
+
+/// Converts a failure to read a body. One that is too large has its own status.
+fn body_error(error: axum::Error) -> ApiError {
+    let source = std::error::Error::source(&error);
+    if source.is_some_and(|source| source.is::<http_body_util::LengthLimitError>()) {
+        let reason = format!(
+            "the request body is larger than {MAX_API_BODY_BYTES} bytes (MAX_API_BODY_BYTES)"
+        );
+        return ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason);
+    }
+
+    ApiError::invalid(format!("cannot read the request body: {error}"))
 }
 
 /// Parses a request body. As in Docker, its keys match in any case.

@@ -15,16 +15,20 @@ const MAX_CHARS: usize = 64;
 /// Returns the client's request id if it is valid, or a random id.
 pub fn from_headers(headers: &HeaderMap) -> String {
     let given = headers.get(HEADER).and_then(|value| value.to_str().ok());
-    let is_valid = |id: &&str| {
-        !id.is_empty()
-            && id.len() <= MAX_CHARS
-            && id
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b))
-    };
+    if let Some(id) = given
+        && is_safe_to_log(id)
+    {
+        return id.to_owned();
+    }
+
     // If the random source fails, all ids are the same, but the request still succeeds.
-    let generated = || format!("{:016x}", random::number().unwrap_or_default());
-    given.filter(is_valid).map_or_else(generated, str::to_owned)
+    format!("{:016x}", random::number().unwrap_or_default())
+}
+
+/// Returns whether an id is short, and has no character that could forge a part of a log line.
+fn is_safe_to_log(id: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
+    (1..=MAX_CHARS).contains(&id.len()) && id.bytes().all(is_plain)
 }
 
 /// Creates the span that covers all of this node's log lines for a request.

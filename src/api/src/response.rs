@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, stream};
 use peer_api_types::{
     CreateResponse, ErrorBody, ErrorCode, ResourceKind, UpdateResponse, Warnings,
 };
@@ -15,6 +16,7 @@ use peer_core::io::{RequestError, WriteReceipt};
 use peer_model::network::NetworkSpecError;
 use peer_model::node::ParseAvailabilityError;
 use serde::Serialize;
+use tokio::sync::mpsc;
 
 /// The start of Swarm's error for an object that is in the wrong state for the request.
 pub const FAILED_PRECONDITION: &str = "rpc error: code = FailedPrecondition desc = ";
@@ -58,6 +60,7 @@ impl ApiError {
     pub fn after_swarm_text(mut self, text: &str) -> Self {
         let detail = self.body.plain_message().to_owned();
         let separator = if text.ends_with('.') { " " } else { ": " };
+
         self.body.message = format!("{text}{separator}{detail}");
         self.body.detail = Some(detail);
         self
@@ -112,7 +115,9 @@ impl From<RequestError> for ApiError {
             ErrorCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
-        let (prefix, text) = (docker_prefix(&error), error.to_string());
+
+        let prefix = docker_prefix(&error);
+        let text = error.to_string();
         let body = ErrorBody {
             message: format!("{prefix}{text}"),
             code: Some(code),
@@ -167,6 +172,7 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
     match serde_json::to_vec(value) {
         Ok(mut body) => {
             body.push(b'\n');
+
             let mut response = Response::new(Body::from(body));
             *response.status_mut() = status;
             response
@@ -199,15 +205,22 @@ pub fn ok(value: &impl Serialize) -> ApiResult {
     Ok(json(StatusCode::OK, value))
 }
 
+/// Builds a 200 response that streams the received values, with one JSON object per line.
+pub fn json_lines<T: Serialize + Send + 'static>(mut values: mpsc::Receiver<T>) -> Response {
+    let lines = stream::poll_fn(move |context| values.poll_recv(context))
+        .map(|value| serde_json::to_string(&value).map(|line| line + "\n"));
+
+    let headers = [(CONTENT_TYPE, "application/x-ndjson")];
+    (headers, Body::from_stream(lines)).into_response()
+}
+
 /// Builds Docker's 201 response for a created object.
 pub fn created(receipt: WriteReceipt) -> ApiResult {
-    Ok(json(
-        StatusCode::CREATED,
-        &CreateResponse {
-            id: receipt.id,
-            warnings: Warnings::new(receipt.warnings),
-        },
-    ))
+    let body = CreateResponse {
+        id: receipt.id,
+        warnings: Warnings::new(receipt.warnings),
+    };
+    Ok(json(StatusCode::CREATED, &body))
 }
 
 /// Builds Docker's 200 response for an update.

@@ -6,11 +6,9 @@ use crate::images::{ImageService, PushSource};
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::volumes::transfer::discard_upload;
-use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::{CONTENT_TYPE, EXPECT};
-use axum::response::IntoResponse;
-use futures_util::{StreamExt, stream};
+use axum::http::header::EXPECT;
+use futures_util::StreamExt;
 use peer_api_types::{ClusterImage, DistributionInspect, OciDescriptor, OciPlatform, PushProgress};
 use peer_core::io::Request as CoreRequest;
 use peer_engine::images::ImageError;
@@ -36,30 +34,28 @@ fn service(api: &Api) -> Result<&Arc<ImageService>, ApiError> {
 /// Handles `GET /peer/images`.
 pub async fn list(api: &Api) -> ApiResult {
     let images = service(api)?.agent.query(|core| {
-        let render = |image: PushedImage| ClusterImage {
-            services: core.query().services_using_image(&image),
-            name: image.name,
-            id: image.current.id,
-            size: image.current.size,
-            platform: format!("{}/{}", image.current.os, image.current.arch),
-            pushed_at: image.current.pushed.rfc3339(),
-        };
-        core.query()
-            .pushed_images()
-            .into_iter()
-            .map(render)
-            .collect::<Vec<_>>()
+        let query = core.query();
+        let images = query.pushed_images().into_iter();
+        images.map(|image| render(query, image)).collect::<Vec<_>>()
     });
     response::ok(&images.await?)
 }
 
+fn render(query: peer_core::Query<'_>, image: PushedImage) -> ClusterImage {
+    ClusterImage {
+        services: query.services_using_image(&image),
+        name: image.name,
+        id: image.current.id,
+        size: image.current.size,
+        platform: format!("{}/{}", image.current.os, image.current.arch),
+        pushed_at: image.current.pushed.rfc3339(),
+    }
+}
+
 /// Handles `DELETE /peer/images/NAME`.
 pub async fn remove(api: &Api, name: &str) -> ApiResult {
-    response::updated(
-        api.backend
-            .request(CoreRequest::RemoveImage(parse_name(name)?))
-            .await?,
-    )
+    let request = CoreRequest::RemoveImage(parse_name(name)?);
+    response::updated(api.backend.request(request).await?)
 }
 
 /// Returns the response to `GET /distribution/NAME/json` if the path has a pushed image.
@@ -67,12 +63,9 @@ pub async fn inspect_pushed(api: &Api, segments: &[&str]) -> Option<Distribution
     let ["distribution", name @ .., "json"] = segments else {
         return None;
     };
-    let version = api
-        .deps
-        .images
-        .as_ref()?
-        .pushed_version(&name.join("/"))
-        .await?;
+    let images = api.deps.images.as_ref()?;
+    let version = images.pushed_version(&name.join("/")).await?;
+
     Some(DistributionInspect {
         descriptor: OciDescriptor { digest: version.id },
         platforms: vec![OciPlatform {
@@ -82,6 +75,7 @@ pub async fn inspect_pushed(api: &Api, segments: &[&str]) -> Option<Distribution
     })
 }
 
+/// Validates and normalizes the name of a pushed image.
 fn parse_name(text: &str) -> Result<String, ApiError> {
     let image = ImageRef::parse(text);
     image
@@ -93,6 +87,7 @@ fn parse_name(text: &str) -> Result<String, ApiError> {
             "expected a name and a tag, without a digest",
         ));
     }
+
     Ok(normalize_name(text))
 }
 
@@ -107,14 +102,13 @@ pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
             "expected an image ID like sha256:<hex>",
         ));
     }
-    let found = service(api)?
-        .engine_for_push()
-        .await?
-        .find_image(&pinned)
-        .await
-        .map_err(ImageError::from)?;
-    let (engine_id, details) =
-        found.ok_or_else(|| ApiError::not_found(format!("No such image: {id}")))?;
+
+    let engine = service(api)?.engine_for_push().await?;
+    let found = engine.find_image(&pinned).await.map_err(ImageError::from)?;
+    let Some((engine_id, details)) = found else {
+        return Err(ApiError::not_found(format!("No such image: {id}")));
+    };
+
     start_push(api, name, PushSource::Engine(engine_id, details))
 }
 
@@ -123,60 +117,66 @@ pub async fn upload(api: &Api, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
     let checking = async {
         service(api)?.engine_for_push().await?;
-        parse_name(
-            Query::from_uri(&parts.uri)?
-                .text("name")
-                .unwrap_or_default(),
-        )
+        let query = Query::from_uri(&parts.uri)?;
+        parse_name(query.text("name").unwrap_or_default())
     };
-    match checking.await {
-        Ok(name) => {
-            let mut upload = Box::pin(body.into_data_stream().peekable());
-            // Reading sends `100 Continue`. A client such as curl sends no body without it.
-            if parts.headers.contains_key(EXPECT) {
-                let _ = tokio::time::timeout(CONTINUE_TIMEOUT, upload.as_mut().peek()).await;
-            }
-            start_push(api, name, PushSource::Upload(upload))
-        }
+    let name = match checking.await {
+        Ok(name) => name,
         Err(error) => {
             tokio::spawn(discard_upload(body.into_data_stream()));
-            Err(error)
+            return Err(error);
         }
+    };
+
+    // Reading sends `100 Continue`. A client such as curl sends no body without it.
+    let mut upload = Box::pin(body.into_data_stream().peekable());
+    if parts.headers.contains_key(EXPECT) {
+        let _ = tokio::time::timeout(CONTINUE_TIMEOUT, upload.as_mut().peek()).await;
     }
+
+    start_push(api, name, PushSource::Upload(upload))
 }
 
 /// Runs a push for as long as the client reads its response, which has one JSON object per line.
 fn start_push(api: &Api, name: String, source: PushSource) -> ApiResult {
-    let (service, (out, mut lines)) = (service(api)?.clone(), mpsc::channel(1));
-    let running = async move {
-        let progress = watch::Sender::new(PushProgress::default());
-        let reporting = async {
-            loop {
-                tokio::time::sleep(PROGRESS_INTERVAL).await;
-                let line = progress.borrow().clone();
-                // A line is skipped while the client has not read the previous one.
-                let _ = out.try_send(line);
-            }
-        };
-        let last = tokio::select! {
-            biased;
-            () = out.closed() => return,
-            result = service.push(&name, source, &progress) => match result {
-                Ok(result) => PushProgress { result: Some(result), ..PushProgress::default() },
-                Err(error) => PushProgress { error: Some(*error.body), ..PushProgress::default() },
-            },
-            () = reporting => return,
-        };
-        // The client may be gone.
-        let _ = out.send(last).await;
-    };
+    let (out, lines) = mpsc::channel(1);
+
+    let running = run_push(service(api)?.clone(), name, source, out);
     let running = ACTOR.scope(current_actor(), running).in_current_span();
     tokio::spawn(api.stop.clone().run_until_cancelled_owned(running));
-    let lines = stream::poll_fn(move |context| lines.poll_recv(context));
-    let lines = lines.map(|progress| serde_json::to_string(&progress).map(|line| line + "\n"));
-    Ok((
-        [(CONTENT_TYPE, "application/x-ndjson")],
-        Body::from_stream(lines),
-    )
-        .into_response())
+
+    Ok(response::json_lines(lines))
+}
+
+/// Pushes an image, and sends its progress and then its result to `out`.
+async fn run_push(
+    service: Arc<ImageService>,
+    name: String,
+    source: PushSource,
+    out: mpsc::Sender<PushProgress>,
+) {
+    let progress = watch::Sender::new(PushProgress::default());
+    let reporting = async {
+        loop {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            let line = progress.borrow().clone();
+            // A line is skipped while the client has not read the previous one.
+            let _ = out.try_send(line);
+        }
+    };
+
+    let result = tokio::select! {
+        biased;
+        () = out.closed() => return,
+        result = service.push(&name, source, &progress) => result,
+        () = reporting => return,
+    };
+
+    let mut last = PushProgress::default();
+    match result {
+        Ok(result) => last.result = Some(result),
+        Err(error) => last.error = Some(*error.body),
+    }
+    // The client may be gone.
+    let _ = out.send(last).await;
 }

@@ -3,26 +3,24 @@
 use crate::backend::SnapshotScope;
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
-use crate::volumes::transfer::{self, Transfer};
+use crate::volumes::transfer::{self, ExportItem, Transfer};
 use crate::volumes::{Endpoint, VolumeError, mounted_names};
 use crate::{Api, Snapshot, lookup};
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use futures_util::{StreamExt, stream};
 use peer_api_types::{TransferStage, Volume, VolumeCopy, VolumeList, VolumeProgress, VolumeState};
 use peer_core::io::{Request as CoreRequest, RequestError, ResourceKind, VolumeChange};
 use peer_core::view::{NodeView, VolumeView};
-use peer_engine::volumes::CopyState;
+use peer_engine::volumes::{CopyState, LocalVolume};
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
 use peer_model::volume::is_valid_volume_name;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 /// The number of nodes that are queried at the same time.
@@ -36,6 +34,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let Some(node) = node_parameter(&snapshot, &call.query, "node")? else {
         return response::ok(&collect(api, &snapshot).await);
     };
+
     let bound = snapshot
         .volumes
         .iter()
@@ -49,12 +48,16 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
 /// Handles `GET /peer/volumes/NAME`.
 pub async fn inspect(api: &Api, name: &str) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
-    let volume = collect(api, &snapshot)
-        .await
-        .volumes
-        .into_iter()
-        .find(|volume| volume.name == name);
-    response::ok(&volume.ok_or_else(|| RequestError::not_found(ResourceKind::Volume, name))?)
+    match find_listed(api, &snapshot, name).await {
+        Some(volume) => response::ok(&volume),
+        None => Err(RequestError::not_found(ResourceKind::Volume, name).into()),
+    }
+}
+
+/// Returns the entry for the volume `name` in the list of all nodes' volumes.
+async fn find_listed(api: &Api, snapshot: &Snapshot, name: &str) -> Option<Volume> {
+    let list = collect(api, snapshot).await;
+    list.volumes.into_iter().find(|volume| volume.name == name)
 }
 
 fn render(view: &VolumeView) -> Volume {
@@ -84,24 +87,15 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
         .iter()
         .map(|view| (view.binding.name.clone(), render(view)))
         .collect();
+
     let deadline = Instant::now() + LIST_TIMEOUT;
-    let query = |node: &NodeView| {
-        let (id, endpoint) = (node.id, Endpoint::of(node));
-        async move {
-            (
-                id,
-                async {
-                    timeout_at(deadline, transfer::list(api, &endpoint?))
-                        .await
-                        .ok()?
-                        .ok()
-                }
-                .await,
-            )
-        }
-    };
-    let queries: Vec<_> = snapshot.nodes.iter().map(query).collect();
+    let queries: Vec<_> = snapshot
+        .nodes
+        .iter()
+        .map(|node| async move { (node.id, list_node(api, node, deadline).await) })
+        .collect();
     let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
+
     let mut unreachable = Vec::new();
     while let Some((node, listed)) = responses.next().await {
         let hostname = snapshot.hostname(node);
@@ -110,62 +104,83 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
             continue;
         };
         for local in listed {
-            let volume = volumes.entry(local.name.clone()).or_insert_with(|| Volume {
-                name: local.name,
-                state: VolumeState::Unbound,
-                ..Volume::default()
-            });
-            volume.copies.push(VolumeCopy {
-                node_id: node.to_string(),
-                hostname: hostname.clone(),
-                driver: local.settings.driver,
-                in_use: local.users.iter().any(|user| user.is_running),
-                incomplete: local.copy == Some(CopyState::Incomplete),
-            });
-            volume.services.extend(
-                local
-                    .users
-                    .into_iter()
-                    .filter(|user| user.is_running)
-                    .filter_map(|user| user.service),
-            );
+            add_copy(&mut volumes, local, node, &hostname);
         }
-    }
-    for service in &snapshot.services {
-        for name in mounted_names(service) {
-            volumes
-                .entry(name.to_owned())
-                .and_modify(|volume| volume.services.push(service.service.name.clone()));
-        }
-    }
-    let mut volumes: Vec<Volume> = volumes.into_values().collect();
-    volumes.retain(|volume| {
-        volume.state != VolumeState::Unbound
-            || !volume.services.is_empty()
-            || volume.copies.iter().any(|copy| copy.incomplete)
-    });
-    for volume in &mut volumes {
-        volume.services = BTreeSet::from_iter(volume.services.drain(..))
-            .into_iter()
-            .collect();
-        volume.copies.sort_by(|a, b| a.hostname.cmp(&b.hostname));
     }
     unreachable.sort();
+
+    for service in &snapshot.services {
+        for name in mounted_names(service) {
+            if let Some(volume) = volumes.get_mut(name) {
+                volume.services.push(service.service.name.clone());
+            }
+        }
+    }
+
+    let mut volumes: Vec<Volume> = volumes.into_values().filter(concerns_cluster).collect();
+    for volume in &mut volumes {
+        volume.services.sort();
+        volume.services.dedup();
+        volume.copies.sort_by(|a, b| a.hostname.cmp(&b.hostname));
+    }
+
     VolumeList {
         volumes,
         unreachable,
     }
 }
 
+/// Returns the volumes on a node's engine, or `None` if the node does not respond by `deadline`.
+async fn list_node(api: &Api, node: &NodeView, deadline: Instant) -> Option<Vec<LocalVolume>> {
+    let endpoint = Endpoint::of(node)?;
+    let listing = transfer::list(api, &endpoint);
+    timeout_at(deadline, listing).await.ok()?.ok()
+}
+
+/// Adds one node's copy of a volume, and the services whose containers run on it.
+fn add_copy(
+    volumes: &mut BTreeMap<String, Volume>,
+    local: LocalVolume,
+    node: NodeId,
+    hostname: &str,
+) {
+    let volume = volumes.entry(local.name.clone()).or_insert_with(|| Volume {
+        name: local.name,
+        state: VolumeState::Unbound,
+        ..Volume::default()
+    });
+
+    volume.copies.push(VolumeCopy {
+        node_id: node.to_string(),
+        hostname: hostname.to_owned(),
+        driver: local.settings.driver,
+        in_use: local.users.iter().any(|user| user.is_running),
+        incomplete: local.copy == Some(CopyState::Incomplete),
+    });
+
+    let running = local.users.into_iter().filter(|user| user.is_running);
+    volume
+        .services
+        .extend(running.filter_map(|user| user.service));
+}
+
+/// Returns whether a volume is bound, is used by a service, or was left behind by a transfer.
+fn concerns_cluster(volume: &Volume) -> bool {
+    volume.state != VolumeState::Unbound
+        || !volume.services.is_empty()
+        || volume.copies.iter().any(|copy| copy.incomplete)
+}
+
+/// Resolves the query parameter `key` as a node, if it is present.
 fn node_parameter(
     snapshot: &Snapshot,
     query: &Query,
     key: &str,
 ) -> Result<Option<NodeId>, ApiError> {
-    query
-        .text(key)
-        .map(|reference| Ok(lookup::node(snapshot, reference)?.id))
-        .transpose()
+    match query.text(key) {
+        Some(reference) => Ok(Some(lookup::node(snapshot, reference)?.id)),
+        None => Ok(None),
+    }
 }
 
 /// Returns the binding of a volume. The error distinguishes an unbound volume from an unknown one.
@@ -177,12 +192,8 @@ async fn binding<'a>(
     if let Some(view) = snapshot.volume(name) {
         return Ok(view);
     }
-    if collect(api, snapshot)
-        .await
-        .volumes
-        .iter()
-        .any(|volume| volume.name == name)
-    {
+
+    if find_listed(api, snapshot, name).await.is_some() {
         return Err(VolumeError::NotBound(name.to_owned()).into());
     }
     Err(RequestError::not_found(ResourceKind::Volume, name).into())
@@ -194,34 +205,34 @@ async fn check_release(
     snapshot: &Snapshot,
     view: &VolumeView,
 ) -> Result<(), VolumeError> {
-    let (volume, node) = (view.binding.name.clone(), view.binding.node);
-    if view.is_available
-        && snapshot
-            .node(node)
-            .is_some_and(|node| node.spec.availability != Availability::Drain)
-    {
+    let volume = view.binding.name.clone();
+    let node = view.binding.node;
+
+    let is_not_drained = snapshot
+        .node(node)
+        .is_some_and(|node| node.spec.availability != Availability::Drain);
+    if view.is_available && is_not_drained {
         return Err(VolumeError::ReleaseOfAvailable {
             volume,
             host: view.hostname.clone(),
         });
     }
-    let listed = collect(api, snapshot)
-        .await
-        .volumes
+
+    let listed = find_listed(api, snapshot, &volume).await;
+    let other_hosts: Vec<String> = listed
         .into_iter()
-        .filter(|listed| listed.name == volume);
-    let others = listed
         .flat_map(|listed| listed.copies)
-        .filter(|copy| !copy.incomplete && copy.node_id != node.to_string());
-    let hosts: Vec<String> = others.map(|copy| copy.hostname).collect();
-    if hosts.is_empty() {
-        Ok(())
-    } else {
-        Err(VolumeError::ReleaseWithCopies {
+        .filter(|copy| !copy.incomplete && copy.node_id != node.to_string())
+        .map(|copy| copy.hostname)
+        .collect();
+    if !other_hosts.is_empty() {
+        return Err(VolumeError::ReleaseWithCopies {
             volume,
-            hosts: hosts.join(", "),
-        })
+            hosts: other_hosts.join(", "),
+        });
     }
+
+    Ok(())
 }
 
 /// Handles `POST /peer/volumes/NAME/release`.
@@ -231,6 +242,7 @@ pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     if !call.query.flag("force") {
         check_release(api, &snapshot, view).await?;
     }
+
     let request = CoreRequest::UpdateVolumes {
         volumes: vec![(name.to_owned(), Some(view.index))],
         change: VolumeChange::Release,
@@ -241,33 +253,43 @@ pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
 /// Handles `POST /peer/volumes/NAME/move`.
 pub async fn move_to_node(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+
+    // With `from`, a volume that is no longer on that node needs no move.
+    let from = node_parameter(&snapshot, &call.query, "from")?;
     let bound_to = snapshot.volume(name).map(|view| view.binding.node);
-    if let (Some(from), Some(node)) = (node_parameter(&snapshot, &call.query, "from")?, bound_to)
+    if let (Some(from), Some(node)) = (from, bound_to)
         && from != node
     {
-        let (volume, hostname) = (name.to_owned(), snapshot.hostname(node));
         return response::ok(&VolumeProgress {
             stage: TransferStage::Done,
-            volume,
-            hostname,
+            volume: name.to_owned(),
+            hostname: snapshot.hostname(node),
             ..Default::default()
         });
     }
-    let (replace, no_copy) = (call.query.flag("replace"), call.query.flag("no-copy"));
+
     // `no-copy` accepts an unbound volume, so that a release can be undone.
+    let no_copy = call.query.flag("no-copy");
     if !no_copy {
         binding(api, &snapshot, name).await?;
     }
-    let invalid = |message: &str| Err(ApiError::new(StatusCode::BAD_REQUEST, message.to_owned()));
-    let transfer = match node_parameter(&snapshot, &call.query, "node")? {
-        _ if replace && no_copy => return invalid("replace and no-copy cannot be combined"),
-        None if replace || no_copy => {
-            return invalid("replace and no-copy require the parameter node");
-        }
+
+    let replace = call.query.flag("replace");
+    let node = node_parameter(&snapshot, &call.query, "node")?;
+    if replace && no_copy {
+        return Err(ApiError::invalid("replace and no-copy cannot be combined"));
+    }
+    if node.is_none() && (replace || no_copy) {
+        return Err(ApiError::invalid(
+            "replace and no-copy require the parameter node",
+        ));
+    }
+
+    let transfer = match node {
         Some(node) if no_copy => Transfer::plan_rebind(api, &snapshot, name, node).await?,
         node => Transfer::plan_move(api, &snapshot, name, node, replace).await?,
     };
-    stream_progress(transfer.start(api.clone(), None))
+    Ok(response::json_lines(transfer.start(api.clone(), None)))
 }
 
 /// Handles `POST /peer/volumes/NAME/import`. The body is a tar archive of any size.
@@ -278,6 +300,7 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
         if !is_valid_volume_name(name) {
             return Err(ApiError::from(RequestError::InvalidVolumeName));
         }
+
         let query = Query::from_uri(&parts.uri)?;
         let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
         let node = node_parameter(&snapshot, &query, "node")?;
@@ -286,8 +309,12 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
         transfer.check_upload(&mut upload).await?;
         Ok(transfer)
     };
+
     match planning.await {
-        Ok(transfer) => stream_progress(transfer.start(api.clone(), Some(upload))),
+        Ok(transfer) => {
+            let reports = transfer.start(api.clone(), Some(upload));
+            Ok(response::json_lines(reports))
+        }
         Err(error) => {
             tokio::spawn(transfer::discard_upload(upload));
             Err(error)
@@ -295,26 +322,15 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
     }
 }
 
-/// Builds a response with one JSON object per line.
-fn stream_progress(mut reports: mpsc::Receiver<VolumeProgress>) -> ApiResult {
-    let lines = stream::poll_fn(move |context| reports.poll_recv(context));
-    let lines = lines.map(|progress| serde_json::to_string(&progress).map(|line| line + "\n"));
-    Ok((
-        [(CONTENT_TYPE, "application/x-ndjson")],
-        Body::from_stream(lines),
-    )
-        .into_response())
-}
-
 /// Handles `POST /peer/volumes/NAME/export`. After a failure, the response ends with an error of
 /// the connection, so that a client cannot mistake it for a complete archive.
 pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     binding(api, &snapshot, name).await?;
+
     let mut items =
         transfer::start_export(api.clone(), &snapshot, name, call.query.flag("live")).await?;
-    let or_stopped =
-        |item: Option<_>| item.unwrap_or(Err(VolumeError::Request(RequestError::Stopping)));
+
     // An error before the first part can still become an error response.
     let first = or_stopped(items.recv().await)?;
     let rest = stream::poll_fn(move |context| {
@@ -328,4 +344,9 @@ pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResu
         Body::from_stream(parts),
     )
         .into_response())
+}
+
+/// Converts the end of an export's channel to an error. A complete export ends with its own item.
+fn or_stopped(item: Option<ExportItem>) -> ExportItem {
+    item.unwrap_or(Err(VolumeError::Request(RequestError::Stopping)))
 }
