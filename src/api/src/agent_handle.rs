@@ -12,8 +12,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
 
 /// Limits the queries whose results have not been received yet. The loop has its own thread, so it
-/// could otherwise copy the cluster's state for every client before the first handler has run. Those
-/// handlers would then all be queued ahead of the data plane.
+/// could otherwise copy the cluster's state for every client before the first handler has run.
+/// Those handlers would then all be queued ahead of the data plane.
 const MAX_CONCURRENT_QUERIES: usize = 4;
 /// How long a request waits for a rotation of the cluster key. It covers an election, because the
 /// removed node may have been the leader.
@@ -21,8 +21,8 @@ const KEY_WAIT: Duration = Duration::from_secs(5);
 const KEY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
-    /// The client whose HTTP request the current task handles. [`AgentHandle::request`] passes it to
-    /// the audit log. A spawned task does not inherit it.
+    /// The client whose HTTP request the current task handles. [`AgentHandle::request`] passes it
+    /// to the audit log. A spawned task does not inherit it.
     pub static ACTOR: Actor;
 }
 
@@ -38,7 +38,8 @@ pub type CoreQuery = Box<dyn FnOnce(&Core) + Send>;
 
 /// A message to the agent loop.
 pub enum Command {
-    /// A write request, its client, the tracing span for logging its outcome, and the reply channel.
+    /// A write request, its client, the tracing span for logging its outcome, and the reply
+    /// channel.
     Request(Box<Request>, Actor, Span, oneshot::Sender<Reply>),
     /// A read-only query.
     Query(CoreQuery),
@@ -127,13 +128,9 @@ impl AgentHandle {
 
     async fn request_once(&self, request: Request) -> Reply {
         let (reply, receiver) = oneshot::channel();
-        self.send(Command::Request(
-            Box::new(request),
-            current_actor(),
-            Span::current(),
-            reply,
-        ))
-        .await?;
+        let command = Command::Request(Box::new(request), current_actor(), Span::current(), reply);
+
+        self.send(command).await?;
         receiver.await.map_err(|_| self.failure())?
     }
 
@@ -149,6 +146,7 @@ impl AgentHandle {
                 let _ = reply.send(query(core));
             }
         });
+
         // A separate task holds the slot, because a caller with a slow client may stop polling.
         let handle = self.clone();
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -156,6 +154,7 @@ impl AgentHandle {
             handle.send(Command::Query(query)).await.ok()?;
             receiver.await.ok()
         }));
+
         task.await.ok().flatten().ok_or_else(|| self.failure())
     }
 
@@ -166,6 +165,7 @@ impl AgentHandle {
             .map_err(|_| self.failure())
     }
 
+    /// Returns the error of a command that the loop has dropped.
     fn failure(&self) -> RequestError {
         self.condition
             .failure

@@ -128,6 +128,7 @@ fn find_tasks(query: Query<'_>, reference: &str) -> Vec<TaskView> {
     if !exact.is_empty() {
         return exact;
     }
+
     query.tasks_by_id(
         query.filter_tasks(|task, status| attempts::has_id_with_prefix(task, status, id)),
     )
@@ -195,6 +196,7 @@ impl Snapshot {
             network_status: core.query().network_status(),
             agent_warnings: Vec::new(),
         };
+
         snapshot.nodes.retain(|node| !node.spec.removed);
         snapshot
     }
@@ -202,24 +204,28 @@ impl Snapshot {
     /// Like [`Snapshot::capture`], but copies only the selected objects.
     pub fn capture_selection(core: &Core, scope: SnapshotScope, selection: Selection) -> Self {
         let query = core.query();
-        let (mut services, mut nodes, mut tasks) = (BTreeSet::new(), None, Vec::new());
+        let mut service_ids = BTreeSet::new();
+        // `None` selects all nodes.
+        let mut node_ids: Option<BTreeSet<NodeId>> = None;
+        let mut tasks = Vec::new();
+
         match selection {
             Selection::All => return Self::capture(core, scope),
             Selection::Services(references) => {
-                services.extend(references.iter().flat_map(|r| query.find_services(r)))
+                for reference in &references {
+                    service_ids.extend(query.find_services(reference));
+                }
             }
             Selection::FilteredServices(filters) => {
-                services.extend(
-                    query.filter_services(|service, spec| filters.matches_service(service, spec)),
-                );
+                let matching =
+                    query.filter_services(|service, spec| filters.matches_service(service, spec));
+                service_ids.extend(matching);
             }
             Selection::Nodes(references) => {
-                nodes = Some(
-                    references
-                        .iter()
-                        .flat_map(|r| query.find_nodes(r))
-                        .collect::<BTreeSet<_>>(),
-                );
+                let matching = references
+                    .iter()
+                    .flat_map(|reference| query.find_nodes(reference));
+                node_ids = Some(matching.collect());
             }
             Selection::Task(reference) => tasks = find_tasks(query, &reference),
             Selection::Container(prefix) => {
@@ -229,34 +235,39 @@ impl Snapshot {
             }
             Selection::Tasks(ids) => tasks = query.tasks_by_id(ids),
         }
+
+        // Selected services and nodes include their tasks, and tasks include their services.
         if scope.tasks && tasks.is_empty() {
-            let of_services = services
-                .iter()
-                .flat_map(|service| query.task_ids_of(*service));
-            let on_nodes = nodes
-                .iter()
-                .flatten()
-                .flat_map(|node| query.task_ids_on(*node));
-            tasks = query.tasks_by_id(of_services.chain(on_nodes).collect::<BTreeSet<_>>());
+            let mut task_ids = BTreeSet::new();
+            for service in &service_ids {
+                task_ids.extend(query.task_ids_of(*service));
+            }
+            for node in node_ids.iter().flatten() {
+                task_ids.extend(query.task_ids_on(*node));
+            }
+            tasks = query.tasks_by_id(task_ids);
         }
-        services.extend(tasks.iter().map(|view| view.task.service));
-        let services = services.into_iter().filter(|_| scope.services);
-        let services: Vec<_> = services.filter_map(|id| query.service(id)).collect();
-        let nodes = scope
-            .nodes
-            .then(|| nodes.map_or_else(|| query.nodes(), |ids| query.nodes_by_id(ids)));
-        let networks = if scope.networks {
-            query.networks_of(&services, &tasks)
-        } else {
-            Vec::new()
-        };
-        Self {
-            services,
-            tasks,
-            nodes: nodes.unwrap_or_default(),
-            networks,
-            ..Self::capture(core, SnapshotScope::CLUSTER)
+        service_ids.extend(tasks.iter().map(|view| view.task.service));
+
+        let mut snapshot = Self::capture(core, SnapshotScope::CLUSTER);
+        snapshot.tasks = tasks;
+        if scope.services {
+            snapshot.services = service_ids
+                .into_iter()
+                .filter_map(|id| query.service(id))
+                .collect();
         }
+        if scope.nodes {
+            snapshot.nodes = match node_ids {
+                Some(ids) => query.nodes_by_id(ids),
+                None => query.nodes(),
+            };
+        }
+        if scope.networks {
+            snapshot.networks = query.networks_of(&snapshot.services, &snapshot.tasks);
+        }
+
+        snapshot
     }
 
     /// Returns the node with this id.
@@ -285,24 +296,21 @@ impl Snapshot {
         self.networks.iter().find(|network| network.object.id == id)
     }
 
-    /// Returns the name of the service behind each ingress port, or behind the range that it starts.
+    /// Returns the name of the service behind each ingress port, or behind the range that it
+    /// starts.
     pub fn port_owners(&self) -> BTreeMap<(Protocol, u16), &str> {
         let mut owners = BTreeMap::new();
+
         for view in self.services.iter().rev() {
-            let ports = view
-                .spec
-                .port_groups(&view.service.ports)
-                .into_iter()
-                .map(|group| group.first);
-            let ports = ports
-                .filter(|port| port.mode == PublishMode::Ingress)
-                .map(|port| (port.protocol, port.published));
-            owners.extend(
-                ports
-                    .filter(|port| !view.port_conflicts.contains_key(port))
-                    .map(|port| (port, view.service.name.as_str())),
-            );
+            for group in view.spec.port_groups(&view.service.ports) {
+                let port = (group.first.protocol, group.first.published);
+                let is_ingress = group.first.mode == PublishMode::Ingress;
+                if is_ingress && !view.port_conflicts.contains_key(&port) {
+                    owners.insert(port, view.service.name.as_str());
+                }
+            }
         }
+
         owners
     }
 
@@ -321,61 +329,78 @@ pub trait Backend: Send + Sync + 'static {
     fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
         self.select(scope, Selection::All)
     }
+
     /// Returns a snapshot whose lists contain at least the selected objects.
     fn select(
         &self,
         scope: SnapshotScope,
         selection: Selection,
     ) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
+
     /// Returns the retained revisions of a service, oldest first.
     fn revisions(
         &self,
         service: ServiceId,
     ) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>>;
+
     /// Returns a service's latest canary release, with its samples.
     fn canary(
         &self,
         service: ServiceId,
     ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>>;
+
     /// Plans the rebalancing of these services.
     fn rebalance_plan(
         &self,
         services: Vec<ServiceId>,
     ) -> BoxFuture<'_, Result<RebalancePlan, RequestError>>;
+
     /// Returns how a standalone container joins `network`, once this node has its addresses there.
     fn standalone_attachment(
         &self,
         network: ObjectId,
     ) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>>;
+
     /// Returns the most specific entry of this node's network table that covers `address`.
     fn network_address(
         &self,
         address: Ipv4Addr,
     ) -> BoxFuture<'_, Result<Option<Address>, RequestError>>;
+
     /// Returns all objects of one kind, ordered by id.
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>>;
+
     /// Returns the client of the TCP API with this name, or all clients, sorted by name.
     fn api_clients(
         &self,
         name: Option<String>,
     ) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>>;
+
     /// Returns the API's CA, if this node has it and can unseal its key.
     fn api_ca(&self) -> BoxFuture<'_, Result<Option<UnsealedApiCa>, RequestError>>;
+
     /// Returns whether this node is a worker.
     fn is_worker(&self) -> bool;
+
     /// Returns the audit log from the time `since` on, oldest entry first.
     fn audit_log(&self, since: WallTime) -> BoxFuture<'_, Result<Vec<AuditEntry>, RequestError>>;
+
     /// Returns everything that operators have defined, in plaintext.
     fn backup(&self) -> BoxFuture<'_, Result<Backup, RequestError>>;
+
     /// Returns the token for `/metrics`. Fails on a worker.
     fn metrics_token(&self) -> BoxFuture<'_, Result<String, RequestError>>;
+
     /// Returns the issued join tokens with their states, oldest first.
     fn join_tokens(&self) -> BoxFuture<'_, Result<Vec<(JoinToken, TokenState)>, RequestError>>;
-    /// Returns the secret of a role's standing token, or `None` while the cluster key is unavailable.
+
+    /// Returns the secret of a role's standing token, or `None` while the cluster key is
+    /// unavailable.
     fn standing_token(
         &self,
         role: Role,
     ) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>>;
+
     /// Submits a write request and waits for the result.
     fn request(&self, request: Request) -> BoxFuture<'_, Reply>;
 }
@@ -386,26 +411,29 @@ impl Backend for AgentHandle {
         scope: SnapshotScope,
         mut selection: Selection,
     ) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
-        let (agent_warnings, relay) = (self.condition().warnings(), caller::relaying_worker());
+        let agent_warnings = self.condition().warnings();
+
+        // For a relayed client, the local node (`self`) is the worker that it connected to.
+        let relay = caller::relaying_worker();
         if let (Some(worker), Selection::Nodes(references)) = (relay, &mut selection) {
-            references
-                .iter_mut()
-                .filter(|reference| *reference == "self")
-                .for_each(|r| *r = worker.to_string());
+            for reference in references {
+                if reference == "self" {
+                    *reference = worker.to_string();
+                }
+            }
         }
+
         Box::pin(self.query(move |core| {
-            let mut snapshot = Snapshot {
-                agent_warnings,
-                ..Snapshot::capture_selection(core, scope, selection)
-            };
-            // For a relayed client, the local node (`self`) is the worker that it connected to.
+            let mut snapshot = Snapshot::capture_selection(core, scope, selection);
+            snapshot.agent_warnings = agent_warnings;
+
             if let Some(worker) = relay {
                 snapshot.cluster.node = worker;
-                snapshot
-                    .nodes
-                    .iter_mut()
-                    .for_each(|node| node.is_self = node.id == worker);
+                for node in &mut snapshot.nodes {
+                    node.is_self = node.id == worker;
+                }
             }
+
             snapshot
         }))
     }

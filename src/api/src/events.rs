@@ -10,7 +10,7 @@
 use peer_api_types::{Actor, Event, Scope, StringMap};
 use peer_core::cluster_events::ClusterEvent;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// Number of events retained. Each takes about 400 bytes.
@@ -42,15 +42,12 @@ impl RecordedEvent {
             .iter()
             .map(|(key, value)| ((*key).to_owned(), value.clone()))
             .collect();
-        message(
-            kind.as_str(),
-            action,
-            Actor {
-                id: id.clone(),
-                attributes,
-            },
-            self.time_nano,
-        )
+        let actor = Actor {
+            id: id.clone(),
+            attributes,
+        };
+
+        message(kind.as_str(), action, actor, self.time_nano)
     }
 }
 
@@ -92,6 +89,24 @@ impl EventBuffer {
     fn first_sequence(&self) -> u64 {
         self.count - self.events.len() as u64
     }
+
+    /// Appends an event with a unique timestamp. Evicts the oldest event if the buffer is full.
+    fn push(&mut self, cluster_event: ClusterEvent) {
+        // The wall clock has millisecond resolution and can go backwards.
+        let wall_nano = cluster_event.at.0.saturating_mul(1_000_000);
+        let time_nano = wall_nano.max(self.last_nano + 1);
+        self.last_nano = time_nano;
+        self.count += 1;
+
+        if self.events.len() == MAX_RETAINED_EVENTS {
+            let evicted = self.events.pop_front();
+            self.evicted_nano = evicted.map(|event| event.time_nano);
+        }
+        self.events.push_back(Arc::new(RecordedEvent {
+            time_nano,
+            cluster_event,
+        }));
+    }
 }
 
 /// The next events for one listener.
@@ -109,104 +124,92 @@ impl EventBatch {
     /// Returns the events that pass `filter` as Docker messages. If events were lost, a `lost`
     /// message comes first.
     pub fn messages(&self, filter: impl Fn(&RecordedEvent) -> bool) -> Vec<Event> {
-        let at = self
-            .events
-            .first()
-            .map_or(0, |event| event.time_nano.saturating_sub(1));
-        let lost = (self.lost > 0 || self.is_truncated).then(|| {
-            let count = (!self.is_truncated).then(|| ("count".to_owned(), self.lost.to_string()));
-            let attributes: StringMap = count.into_iter().collect();
-            message(
-                "events",
-                "lost",
-                Actor {
-                    id: String::new(),
-                    attributes,
-                },
-                at,
-            )
-        });
-        let events = self
+        let matching = self
             .events
             .iter()
             .filter(|event| filter(event))
             .map(|event| event.to_api());
-        lost.into_iter().chain(events).collect()
+
+        self.lost_message().into_iter().chain(matching).collect()
+    }
+
+    /// Returns the message that reports lost events, with their number if that is known.
+    fn lost_message(&self) -> Option<Event> {
+        if self.lost == 0 && !self.is_truncated {
+            return None;
+        }
+
+        let mut attributes = StringMap::new();
+        if !self.is_truncated {
+            attributes.insert("count".to_owned(), self.lost.to_string());
+        }
+        let actor = Actor {
+            id: String::new(),
+            attributes,
+        };
+
+        // The message sorts just before the first event that was not lost.
+        let time_nano = self
+            .events
+            .first()
+            .map_or(0, |event| event.time_nano.saturating_sub(1));
+        Some(message("events", "lost", actor, time_nano))
     }
 }
 
 impl EventLog {
     /// Appends events and wakes the listeners. Evicts the oldest events when the log is full.
     pub fn add(&self, events: impl IntoIterator<Item = ClusterEvent>) {
-        let mut buffer = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = buffer.count;
+        let mut buffer = self.lock();
+        let count_before = buffer.count;
+
         for cluster_event in events {
-            // The wall clock has millisecond resolution and can go backwards.
-            let time_nano = cluster_event
-                .at
-                .0
-                .saturating_mul(1_000_000)
-                .max(buffer.last_nano + 1);
-            buffer.last_nano = time_nano;
-            buffer.count += 1;
-            if buffer.events.len() == MAX_RETAINED_EVENTS {
-                buffer.evicted_nano = buffer.events.pop_front().map(|event| event.time_nano);
-            }
-            buffer.events.push_back(Arc::new(RecordedEvent {
-                time_nano,
-                cluster_event,
-            }));
+            buffer.push(cluster_event);
         }
-        if buffer.count > before {
+
+        if buffer.count > count_before {
             self.0.count.send_replace(buffer.count);
         }
     }
 
     /// Returns a listener for future events.
     pub fn listen(&self) -> EventListener {
-        let next = self
-            .0
-            .buffer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .count;
-        EventListener {
-            events: self.clone(),
-            next,
-            is_truncated: false,
-            count: self.0.count.subscribe(),
-        }
+        let next = self.lock().count;
+        self.listen_at(next)
     }
 
     /// Returns a listener that starts with the retained events at or after `nano`.
     pub fn listen_since(&self, nano: u64) -> EventListener {
-        let buffer = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let buffer = self.lock();
         let earlier = buffer
             .events
             .partition_point(|event| event.time_nano < nano);
-        let next = buffer.first_sequence() + earlier as u64;
-        let is_truncated = buffer.evicted_nano.is_some_and(|evicted| evicted >= nano);
+
         EventListener {
-            events: self.clone(),
-            next,
-            is_truncated,
-            count: self.0.count.subscribe(),
+            is_truncated: buffer.evicted_nano.is_some_and(|evicted| evicted >= nano),
+            ..self.listen_at(buffer.first_sequence() + earlier as u64)
         }
     }
 
     /// Returns a listener that starts with the last `count` retained events.
     pub fn listen_from_last(&self, count: u64) -> EventListener {
-        let buffer = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = buffer
-            .count
-            .saturating_sub(count)
-            .max(buffer.first_sequence());
+        let buffer = self.lock();
+        let requested = buffer.count.saturating_sub(count);
+        self.listen_at(requested.max(buffer.first_sequence()))
+    }
+
+    /// Returns a listener that starts at the sequence number `next`.
+    fn listen_at(&self, next: u64) -> EventListener {
         EventListener {
             events: self.clone(),
             next,
             is_truncated: false,
             count: self.0.count.subscribe(),
         }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, EventBuffer> {
+        self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -223,12 +226,7 @@ pub struct EventListener {
 impl EventListener {
     /// Returns the next batch without waiting. It may be empty.
     pub fn take(&mut self) -> EventBatch {
-        let buffer = self
-            .events
-            .0
-            .buffer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let buffer = self.events.lock();
         let lost = buffer.first_sequence().saturating_sub(self.next);
         let from = (self.next + lost - buffer.first_sequence()) as usize;
         let events: Vec<_> = buffer
@@ -238,6 +236,7 @@ impl EventListener {
             .take(MAX_BATCH)
             .cloned()
             .collect();
+
         self.next += lost + events.len() as u64;
         EventBatch {
             lost,
@@ -254,6 +253,7 @@ impl EventListener {
             if !batch.events.is_empty() {
                 return batch;
             }
+
             // This cannot fail, because `self.events` owns the sender.
             if self.count.changed().await.is_err() {
                 return batch;
