@@ -29,16 +29,18 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 /// Docker's exact text. Scripts match on it.
-const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect \
-                        this node to swarm and try again.";
+const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \
+    \"docker swarm join\" to connect this node to swarm and try again.";
 const NOT_IN_SWARM: &str = "This node is not part of a swarm";
-const ON_STANDBY: &str = "this node is on standby: it is in no cluster; create one with `docker swarm init`, or join \
-                          one with `docker swarm join --token TOKEN HOST` (run `peer token` on a member to get the \
-                          token)";
+const ON_STANDBY: &str = "this node is on standby: it is in no cluster; create one with `docker \
+    swarm init`, or join one with `docker swarm join --token TOKEN HOST` (run `peer token` on a \
+    member to get the token)";
 /// Docker's exact text.
-const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.";
-const LOCKED_LEAVE: &str = "Swarm is encrypted and locked. Please unlock it first. If the key is lost, remove this \
-                            node with `docker node rm` on another node, stop its agent and delete its data directory.";
+const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please \
+    use \"docker swarm unlock\" to unlock it.";
+const LOCKED_LEAVE: &str = "Swarm is encrypted and locked. Please unlock it first. If the key is \
+    lost, remove this node with `docker node rm` on another node, stop its agent and delete its \
+    data directory.";
 const SWARM_PORT: u16 = 2377;
 /// The mask length that the docker CLI sends by default.
 pub const SWARM_SUBNET_SIZE: u8 = 24;
@@ -81,37 +83,41 @@ pub struct BootstrapParams {
 
 /// Handles one request on a node on standby.
 pub async fn handle_request(switch: &ModeSwitch, request: Request) -> Response {
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
+
+    let response = respond(switch, request).await;
+
+    tracing::debug!(%method, path, status = response.status().as_u16(), "api, on standby");
+    response
+}
+
+/// Passes a request to the agent's handlers, or to the local engine.
+async fn respond(switch: &ModeSwitch, request: Request) -> Response {
+    let method = request.method().clone();
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let is_agent_path = request::is_agent_path(&segments);
-    let final_response = match &switch.engine {
-        Some(engine) if !is_agent_path => engine
-            .forward(request)
-            .await
-            .unwrap_or_else(ApiError::into_response),
-        _ => {
-            let result = if is_agent_path {
-                handle_agent_path(switch, &segments, request).await
-            } else {
-                request::discard(request.into_body()).await;
-                match &segments[..] {
-                    // There is no cluster and no engine, so there are no events.
-                    ["events"] => Ok(empty_stream(switch.stop.clone())),
-                    _ => passthrough::without_engine(&method, &segments),
-                }
-            };
-            let mut response = result.unwrap_or_else(ApiError::into_response);
-            response::add_server_headers(
-                api_version(switch),
-                &switch.agent_version,
-                response.headers_mut(),
-            );
-            response
+
+    let result = if request::is_agent_path(&segments) {
+        handle_agent_path(switch, &segments, request).await
+    } else if let Some(engine) = &switch.engine {
+        return engine.forward(request).await.into_response();
+    } else {
+        request::discard(request.into_body()).await;
+        match &segments[..] {
+            // There is no cluster and no engine, so there are no events.
+            ["events"] => Ok(empty_stream(switch.stop.clone())),
+            _ => passthrough::without_engine(&method, &segments),
         }
     };
-    tracing::debug!(%method, path, status = final_response.status().as_u16(), "api, on standby");
-    final_response
+
+    let mut response = result.into_response();
+    response::add_server_headers(
+        api_version(switch),
+        &switch.agent_version,
+        response.headers_mut(),
+    );
+    response
 }
 
 /// Returns a response that stays open and empty until `stop` is cancelled.
@@ -129,19 +135,18 @@ async fn handle_agent_path(switch: &ModeSwitch, segments: &[&str], request: Requ
     let method = request.method().clone();
     let call = ParsedRequest::read(request).await?;
     router::check_version(&call, api_version(switch))?;
+
     let is_locked = switch.is_locked();
     let state = if is_locked {
         LocalNodeState::Locked
     } else {
         LocalNodeState::Inactive
     };
+
     match (method.as_str(), segments) {
         ("GET" | "HEAD", ["_ping"]) => {
-            system::ping(
-                switch.engine.as_ref(),
-                if is_locked { "locked" } else { "inactive" },
-            )
-            .await
+            let swarm = if is_locked { "locked" } else { "inactive" };
+            system::ping(switch.engine.as_ref(), swarm).await
         }
         ("GET", ["version"]) => {
             system::version(switch.engine.as_ref(), &switch.agent_version, || {
@@ -185,6 +190,7 @@ async fn unlock(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
     let body: api::UnlockRequest = request::json(&call.body)?;
     let key =
         UnlockKey::parse(&body.unlock_key).map_err(|error| ApiError::invalid(error.to_string()))?;
+
     match send_command(switch, StandbyCommand::Unlock(key)).await {
         Ok(Ok(_)) => response::ok(&EmptyResponse {}),
         Ok(Err(error)) if error.is::<UnlockError>() => Err(ApiError::invalid(error.to_string())),
@@ -213,20 +219,20 @@ async fn init_or_join(switch: &ModeSwitch, params: BootstrapParams) -> Result<No
     }
 }
 
+/// Sends a command to the agent. The outer error means that the agent did not take it, and the
+/// inner one that it failed.
 async fn send_command(
     switch: &ModeSwitch,
     command: StandbyCommand,
 ) -> Result<anyhow::Result<NodeId>, ApiError> {
     let (reply, receiver) = oneshot::channel();
-    if switch
-        .requests
-        .try_send(StandbyRequest { command, reply })
-        .is_err()
-    {
+    let queued = switch.requests.try_send(StandbyRequest { command, reply });
+    if queued.is_err() {
         return Err(ApiError::unavailable(
             "this node is about to become part of a swarm: try again in a moment",
         ));
     }
+
     // The sender is dropped if another init or join succeeded first, or the agent is stopping.
     receiver
         .await
@@ -240,17 +246,22 @@ async fn init(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
     let port = body.data_path_port;
     let (params, spec) = parse_init(body)?;
     let node = init_or_join(switch, params).await?;
+
     if port != 0 || spec != swarm_settings::defaults(DEFAULT_TASK_HISTORY) {
         let api = switch.member().ok_or_else(|| standby_error(NOT_IN_SWARM))?;
-        api.backend.request(swarm_settings::write(&spec, port, None, [].into())).await.map_err(|error| {
+        let write = swarm_settings::write(&spec, port, None, [].into());
+        api.backend.request(write).await.map_err(|error| {
             ApiError::unavailable(format!(
-                "the cluster was created with the default settings: {error}; set yours with `docker swarm update`"
+                "the cluster was created with the default settings: {error}; set yours with \
+                 `docker swarm update`"
             ))
         })?;
-        swarm_settings::warnings(&spec, port)
-            .iter()
-            .for_each(|warning| tracing::warn!("{}", warning.message));
+
+        for warning in swarm_settings::warnings(&spec, port) {
+            tracing::warn!("{}", warning.message);
+        }
     }
+
     response::ok(&node.to_string())
 }
 
@@ -258,43 +269,48 @@ fn parse_init(body: InitRequest) -> Result<(BootstrapParams, SwarmSpec), ApiErro
     if body.force_new_cluster {
         return Err(ApiError::unsupported_field(
             "ForceNewCluster",
-            "this node is not in a cluster; if a cluster has permanently lost a majority of its voters, run `peer cluster recover` on one of its members",
+            "this node is not in a cluster; if a cluster has permanently lost a majority of its \
+             voters, run `peer cluster recover` on one of its members",
         ));
     }
+
     let mut spec = body.spec.unwrap_or_default();
     spec.encryption_config.auto_lock_managers |= body.auto_lock_managers;
     let spec = swarm_settings::for_init(spec)?;
+
     let default_addr_pool = body.default_addr_pool.filter(|pools| !pools.is_empty());
     // Without a pool, Docker's default mask length does not override the agent's options.
-    let is_chosen = |size: &u32| {
-        *size != 0 && (*size != u32::from(SWARM_SUBNET_SIZE) || default_addr_pool.is_some())
+    let subnet_size = match body.subnet_size {
+        0 => None,
+        size if size == u32::from(SWARM_SUBNET_SIZE) && default_addr_pool.is_none() => None,
+        size => Some(size),
     };
-    let subnet_size = Some(body.subnet_size).filter(is_chosen);
     let network = NetworkSettingsChange::parse(&ClusterNetworkSettings {
         default_addr_pool,
         subnet_size,
         ..Default::default()
     })?;
+
     warn_about_data_path(body.data_path_addr.as_deref());
     let params = parse_params(
         body.listen_addr.as_deref(),
         body.advertise_addr.as_deref(),
         body.availability.as_ref().map(api::Availability::as_str),
     )?;
-    Ok((
-        BootstrapParams {
-            network,
-            autolock: spec.encryption_config.auto_lock_managers,
-            ..params
-        },
-        spec,
-    ))
+
+    let params = BootstrapParams {
+        network,
+        autolock: spec.encryption_config.auto_lock_managers,
+        ..params
+    };
+    Ok((params, spec))
 }
 
 fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     let body: JoinRequest = request::json(&call.body)?;
     let remotes = body.remote_addrs;
     let token = body.join_token.unwrap_or_default();
+
     if remotes.is_empty() || remotes.iter().any(|addr| addr.trim().is_empty()) {
         return Err(ApiError::invalid_field(
             "RemoteAddrs",
@@ -307,16 +323,18 @@ fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
             format!("{} addresses, at most {MAX_REMOTES}", remotes.len()),
         ));
     }
+
     // Never include the token in responses or logs.
     if token.starts_with("SWMTKN-") {
         return Err(ApiError::invalid(
-            "invalid join token: this is a Docker Swarm token; run `docker swarm join-token manager` or `peer token` \
-                 on a node of the peer cluster to get its token",
+            "invalid join token: this is a Docker Swarm token; run `docker swarm join-token \
+             manager` or `peer token` on a node of the peer cluster to get its token",
         ));
     }
     if token.trim().is_empty() {
         return Err(ApiError::invalid("invalid join token: it is empty"));
     }
+
     warn_about_data_path(body.data_path_addr.as_deref());
     let params = parse_params(
         body.listen_addr.as_deref(),
@@ -337,6 +355,7 @@ fn warn_about_data_path(addr: Option<&str>) {
     }
 }
 
+/// Parses the parameters that `swarm init` and `swarm join` share. An empty one counts as unset.
 fn parse_params(
     listen: Option<&str>,
     advertise: Option<&str>,
@@ -348,18 +367,22 @@ fn parse_params(
         Some(text) => Some(listen_addr(text)?).filter(|addr| *addr != swarm_default),
         None => None,
     };
+
     let advertise = advertise
         .filter(|text| !text.is_empty())
         .map(advertise_addr)
         .transpose()?;
+
     if let (None, Some((_, Some(port)))) = (listen, advertise) {
         // As in Swarm, listen on the advertised port unless a listen address is given.
         listen = Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
     }
+
     let availability = match availability.filter(|text| !text.is_empty()) {
         Some(text) => Some(text.to_ascii_lowercase().parse()?),
         None => None,
     };
+
     Ok(BootstrapParams {
         join: None,
         listen,
@@ -369,6 +392,7 @@ fn parse_params(
     })
 }
 
+/// Parses `:PORT`, or an IP address or an interface name with an optional port.
 fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
     let bare_port = text.strip_prefix(':').and_then(|port| port.parse().ok());
     let addr = match bare_port {
@@ -379,6 +403,7 @@ fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
             SocketAddr::new(ip, port.unwrap_or(SWARM_PORT))
         }
     };
+
     if addr.port() == 0 {
         return Err(invalid_addr("listen", text, "the port cannot be 0"));
     }
@@ -388,9 +413,11 @@ fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
 fn advertise_addr(text: &str) -> Result<(IpAddr, Option<u16>), ApiError> {
     let (ip, port) = parse_ip_and_port(text)
         .map_err(|reason| invalid_addr("advertise", text, &reason.to_string()))?;
+
     if ip.is_unspecified() || ip.is_multicast() || port == Some(0) {
         return Err(ApiError::invalid(
-            "advertise address must be a non-zero IP address or network interface (with optional port number)",
+            "advertise address must be a non-zero IP address or network interface (with optional \
+             port number)",
         ));
     }
     Ok((ip, port))

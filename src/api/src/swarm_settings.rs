@@ -7,7 +7,6 @@
 use crate::response::ApiError;
 use peer_api_types::{
     CaConfig, DispatcherConfig, OrchestrationConfig, RaftConfig, SwarmSpec, Warning, WarningCode,
-    omit_empty,
 };
 use peer_core::io::Request as CoreRequest;
 use peer_core::view::ClusterView;
@@ -52,6 +51,7 @@ pub fn current(cluster: &ClusterView) -> SwarmSpec {
         .as_ref()
         .and_then(|settings| serde_json::from_str(&settings.spec_json).ok());
     let mut spec = stored.unwrap_or_else(|| defaults(cluster.task_history));
+
     // The unlock key has its own record, which `peer` commands change without the spec.
     spec.encryption_config.auto_lock_managers = cluster.autolock.is_on();
     spec
@@ -65,9 +65,16 @@ pub fn data_path_port(cluster: &ClusterView) -> u32 {
         .map_or(0, |settings| settings.data_path_port)
 }
 
-/// The settings that [`for_init`] and [`warnings`] treat alike, with their JSON paths.
-fn tuning(spec: &mut SwarmSpec) -> [(&'static str, &mut u64); 7] {
-    [
+/// A numeric setting of Swarm that has no effect in a peer cluster.
+struct Tuning<'a> {
+    /// The JSON path.
+    field: &'static str,
+    value: &'a mut u64,
+}
+
+/// Returns the settings that [`for_init`] and [`warnings`] treat alike, always in the same order.
+fn tuning(spec: &mut SwarmSpec) -> [Tuning<'_>; 7] {
+    let settings = [
         ("Raft.SnapshotInterval", &mut spec.raft.snapshot_interval),
         ("Raft.KeepOldSnapshots", &mut spec.raft.keep_old_snapshots),
         (
@@ -84,15 +91,19 @@ fn tuning(spec: &mut SwarmSpec) -> [(&'static str, &mut u64); 7] {
             "CAConfig.NodeCertExpiry",
             &mut spec.ca_config.node_cert_expiry,
         ),
-    ]
+    ];
+    settings.map(|(field, value)| Tuning { field, value })
 }
 
 /// Validates the spec of a new cluster. Absent settings get their defaults.
 pub fn for_init(mut spec: SwarmSpec) -> Result<SwarmSpec, ApiError> {
     let mut defaults = defaults(DEFAULT_TASK_HISTORY);
-    for ((_, value), (_, default)) in tuning(&mut spec).into_iter().zip(tuning(&mut defaults)) {
-        *value = omit_empty(*value).unwrap_or(*default);
+    for (setting, default) in tuning(&mut spec).into_iter().zip(tuning(&mut defaults)) {
+        if *setting.value == 0 {
+            *setting.value = *default.value;
+        }
     }
+
     let limit = &mut spec.orchestration.task_history_retention_limit;
     *limit = limit.or(defaults.orchestration.task_history_retention_limit);
     for_update(spec)
@@ -101,22 +112,27 @@ pub fn for_init(mut spec: SwarmSpec) -> Result<SwarmSpec, ApiError> {
 /// Validates the spec of an update. As in Swarm, absent settings become zero.
 pub fn for_update(mut spec: SwarmSpec) -> Result<SwarmSpec, ApiError> {
     let ca = &spec.ca_config;
+
     if !["", NAME].contains(&spec.name.as_str()) {
         return Err(ApiError::invalid(format!(
             "swarm spec must be named {NAME:?}"
         )));
     }
+
     if !ca.external_cas.is_empty() {
         let reason = "a peer cluster does not support external CAs, and nothing was changed";
         return Err(ApiError::unsupported_field("CAConfig.ExternalCAs", reason));
     }
+
     if !ca.signing_ca_cert.is_empty() || !ca.signing_ca_key.is_empty() {
-        let reason = "a peer cluster creates its own CA, and nothing was changed: rotate it without --ca-cert and --ca-key";
+        let reason = "a peer cluster creates its own CA, and nothing was changed: rotate it \
+            without --ca-cert and --ca-key";
         return Err(ApiError::unsupported_field(
             "CAConfig.SigningCACert",
             reason,
         ));
     }
+
     NAME.clone_into(&mut spec.name);
     spec.orchestration
         .task_history_retention_limit
@@ -149,35 +165,20 @@ fn task_history(spec: &SwarmSpec) -> usize {
         .orchestration
         .task_history_retention_limit
         .unwrap_or_default();
+
+    // As in Swarm, a negative limit keeps all tasks.
     usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_sub(1))
 }
 
 /// Returns a warning for each setting that differs from its default and does not have Swarm's
 /// effect.
 pub fn warnings(spec: &SwarmSpec, data_path_port: u32) -> Vec<Warning> {
-    let (mut copy, mut defaults) = (spec.clone(), defaults(DEFAULT_TASK_HISTORY));
-    let tuned = tuning(&mut copy).into_iter().zip(tuning(&mut defaults));
-    let tuned = tuned
-        .filter(|((_, value), (_, default))| ![0, **default].contains(value))
-        .map(|((field, _), _)| field);
-    let others = [
-        spec.task_defaults
-            .log_driver
-            .is_some()
-            .then_some("TaskDefaults.LogDriver"),
-        (data_path_port != 0).then_some("DataPathPort"),
-    ];
-    let warn = |field| {
-        Warning::for_field(
-            WarningCode::NoEffect,
-            field,
-            "stored, but has no effect in a peer cluster",
-        )
-    };
-    let mut warnings: Vec<Warning> = tuned
-        .chain(others.into_iter().flatten())
-        .map(warn)
+    let reason = "stored, but has no effect in a peer cluster";
+    let mut warnings: Vec<Warning> = ineffective_fields(spec, data_path_port)
+        .into_iter()
+        .map(|field| Warning::for_field(WarningCode::NoEffect, field, reason))
         .collect();
+
     if task_history(spec) > MAX_TASK_HISTORY {
         let reason = format!(
             "a peer cluster keeps at most {} tasks per replica",
@@ -189,7 +190,30 @@ pub fn warnings(spec: &SwarmSpec, data_path_port: u32) -> Vec<Warning> {
             &reason,
         ));
     }
+
     warnings
+}
+
+/// Returns the JSON paths of the settings that were changed, but have no effect.
+fn ineffective_fields(spec: &SwarmSpec, data_path_port: u32) -> Vec<&'static str> {
+    let mut fields = Vec::new();
+
+    let mut copy = spec.clone();
+    let mut defaults = defaults(DEFAULT_TASK_HISTORY);
+    for (setting, default) in tuning(&mut copy).into_iter().zip(tuning(&mut defaults)) {
+        if *setting.value != 0 && setting.value != default.value {
+            fields.push(setting.field);
+        }
+    }
+
+    if spec.task_defaults.log_driver.is_some() {
+        fields.push("TaskDefaults.LogDriver");
+    }
+    if data_path_port != 0 {
+        fields.push("DataPathPort");
+    }
+
+    fields
 }
 
 #[cfg(test)]
