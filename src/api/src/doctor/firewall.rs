@@ -24,16 +24,16 @@ pub async fn check(addr: SocketAddr) -> Option<Finding> {
     } else {
         ("ip6tables", "ip6")
     };
+
     // A tool that is missing or needs root lists nothing.
     let (iptables, nft) = tokio::join!(
         run(tool, &["-w", "5", "-S"], ""),
         run("nft", &["-j", "list", "ruleset"], "")
     );
-    let (iptables, nft, port) = (
-        iptables.unwrap_or_default(),
-        nft.unwrap_or_default(),
-        addr.port(),
-    );
+    let iptables = iptables.unwrap_or_default();
+    let nft = nft.unwrap_or_default();
+    let port = addr.port();
+
     let fix = iptables_fix(tool, &iptables, port).or_else(|| nftables_fix(family, &nft, port))?;
     let problem = format!(
         "this machine's firewall drops incoming packets to UDP port {port}, which other nodes use"
@@ -68,6 +68,7 @@ impl Match {
     }
 }
 
+/// What a rule does with a packet that matches it.
 #[derive(Debug)]
 enum Verdict {
     Accept,
@@ -105,9 +106,12 @@ impl Table {
         !outcomes.accepts && (policy_drops || !outcomes.returns)
     }
 
+    /// Follows the packet through `chain`. `steps` is the number of rules that may still be
+    /// visited.
     fn evaluate(&self, chain: &str, depth: usize, steps: &mut usize) -> Outcomes {
         let mut outcomes = Outcomes::default();
         for (matches, verdict) in self.0.get(chain).into_iter().flatten() {
+            // A rule set that is too complex counts as open.
             if depth > MAX_DEPTH || *steps == 0 {
                 return Outcomes {
                     accepts: true,
@@ -115,6 +119,7 @@ impl Table {
                 };
             }
             *steps -= 1;
+
             let rule = match verdict {
                 Verdict::Accept => Outcomes {
                     accepts: true,
@@ -129,14 +134,18 @@ impl Table {
                     self.evaluate(target, depth + 1, steps)
                 }
             };
+
             // After a jump, the packet returns to this chain and not to its caller.
             let continues = rule.returns && matches!(verdict, Verdict::Jump(_));
             outcomes.accepts |= rule.accepts;
             outcomes.returns |= rule.returns && !continues;
+
+            // A rule that certainly matches hides the rules after it.
             if *matches == Match::Yes && !continues {
                 return outcomes;
             }
         }
+
         Outcomes {
             returns: true,
             ..outcomes
@@ -154,63 +163,100 @@ fn iptables_fix(tool: &str, listing: &str, port: u16) -> Option<String> {
             table.push(chain, matches, verdict);
         }
     }
+
     let policy_drops = listing.lines().any(|line| line == "-P INPUT DROP");
-    table.drops("INPUT", policy_drops).then(|| {
-        if policy_drops && listing.contains("-user-input") {
-            format!("run `ufw allow {port}/udp`")
-        } else {
-            format!("run `{tool} -I INPUT -p udp --dport {port} -j ACCEPT`, and add that rule to the saved rules")
-        }
-    })
+    if !table.drops("INPUT", policy_drops) {
+        return None;
+    }
+
+    let is_ufw = policy_drops && listing.contains("-user-input");
+    if is_ufw {
+        return Some(format!("run `ufw allow {port}/udp`"));
+    }
+    Some(format!(
+        "run `{tool} -I INPUT -p udp --dport {port} -j ACCEPT`, and add that rule to the saved \
+         rules"
+    ))
 }
 
 /// Splits a rule into words. A quoted text, such as a comment, becomes one empty word.
 fn words(line: &str) -> Vec<&str> {
-    let parts = line.split('"').enumerate();
-    parts
-        .flat_map(|(n, part)| {
-            if n % 2 == 0 {
-                part.split_whitespace().collect()
-            } else {
-                vec![""]
-            }
-        })
-        .collect()
+    let mut words = Vec::new();
+
+    for (index, part) in line.split('"').enumerate() {
+        let is_quoted = index % 2 == 1;
+        if is_quoted {
+            words.push("");
+        } else {
+            words.extend(part.split_whitespace());
+        }
+    }
+
+    words
 }
 
+/// Evaluates the words of one rule, after its chain. Returns `None` if the rule has no target.
 fn iptables_rule(words: &[&str], port: u16) -> Option<(Match, Verdict)> {
     let mut matches = Match::Yes;
-    for (n, option) in words
-        .iter()
-        .enumerate()
-        .filter(|(_, word)| word.starts_with('-'))
-    {
-        let value = words.get(n + 1).copied().unwrap_or_default();
-        let has = |wanted: &str| Match::of(value.split(',').any(|item| item == wanted));
-        let has_port = |range: &str| {
-            let (first, last) = range.split_once(':').unwrap_or((range, range));
-            matches!((first.parse::<u16>(), last.parse::<u16>()), (Ok(first), Ok(last)) if (first..=last).contains(&port))
-        };
-        let condition = match (*option, value) {
-            ("-j", "ACCEPT" | "NFQUEUE" | "QUEUE") => return Some((matches, Verdict::Accept)),
-            ("-j", "DROP" | "REJECT") => return Some((matches, Verdict::Drop)),
-            ("-j", "RETURN") => return Some((matches, Verdict::Return)),
-            // A target such as LOG acts like an empty chain.
-            ("-j", chain) => return Some((matches, Verdict::Jump(chain.to_owned()))),
-            ("-g", chain) => return Some((matches, Verdict::Goto(chain.to_owned()))),
-            ("-m", "udp" | "multiport" | "comment" | "conntrack" | "state" | "addrtype")
-            | ("--comment", _) => Match::Yes,
-            ("-p", _) => has("udp"),
-            ("--dport" | "--dports", _) => Match::of(value.split(',').any(has_port)),
-            ("--ctstate" | "--state", _) => has("NEW"),
-            ("--dst-type", _) => has("LOCAL"),
-            ("-i", _) => Match::unless(value == "lo"),
-            ("-s" | "-d", _) => Match::unless(value.starts_with("127.")),
-            _ => Match::Maybe,
-        };
-        matches = matches.min(condition.negated_if(n > 0 && words[n - 1] == "!"));
+
+    for (index, option) in words.iter().enumerate() {
+        if !option.starts_with('-') {
+            continue;
+        }
+
+        let value = words.get(index + 1).copied().unwrap_or_default();
+        if let Some(verdict) = iptables_verdict(option, value) {
+            return Some((matches, verdict));
+        }
+
+        let is_negated = index > 0 && words[index - 1] == "!";
+        let condition = iptables_condition(option, value, port);
+        matches = matches.min(condition.negated_if(is_negated));
     }
+
     None
+}
+
+/// Returns the verdict of an option, or `None` if the option is a condition.
+fn iptables_verdict(option: &str, value: &str) -> Option<Verdict> {
+    match (option, value) {
+        ("-j", "ACCEPT" | "NFQUEUE" | "QUEUE") => Some(Verdict::Accept),
+        ("-j", "DROP" | "REJECT") => Some(Verdict::Drop),
+        ("-j", "RETURN") => Some(Verdict::Return),
+        // A target such as LOG acts like an empty chain.
+        ("-j", chain) => Some(Verdict::Jump(chain.to_owned())),
+        ("-g", chain) => Some(Verdict::Goto(chain.to_owned())),
+        _ => None,
+    }
+}
+
+/// Returns whether an option matches a new UDP packet from another node to `port`.
+fn iptables_condition(option: &str, value: &str, port: u16) -> Match {
+    let lists = |wanted: &str| Match::of(value.split(',').any(|item| item == wanted));
+
+    match (option, value) {
+        ("-m", "udp" | "multiport" | "comment" | "conntrack" | "state" | "addrtype")
+        | ("--comment", _) => Match::Yes,
+        ("-p", _) => lists("udp"),
+        ("--dport" | "--dports", _) => {
+            Match::of(value.split(',').any(|range| range_contains(range, port)))
+        }
+        ("--ctstate" | "--state", _) => lists("NEW"),
+        ("--dst-type", _) => lists("LOCAL"),
+        ("-i", _) => Match::unless(value == "lo"),
+        ("-s" | "-d", _) => Match::unless(value.starts_with("127.")),
+        _ => Match::Maybe,
+    }
+}
+
+/// Returns whether `PORT` or `FIRST:LAST` includes `port`.
+fn range_contains(range: &str, port: u16) -> bool {
+    let (first, last) = range.split_once(':').unwrap_or((range, range));
+
+    match (first.parse::<u16>(), last.parse::<u16>()) {
+        (Ok(first), Ok(last)) => (first..=last).contains(&port),
+        _ => false,
+    }
 }
 
 /// The output of `nft -j list ruleset`.
@@ -243,9 +289,11 @@ struct NftRule {
     expr: Vec<BTreeMap<String, Value>>,
 }
 
-/// Returns how to open `port`, if an input chain of `family` or `inet` in the JSON ruleset blocks it.
+/// Returns how to open `port`, if an input chain of `family` or `inet` in the JSON ruleset blocks
+/// it.
 fn nftables_fix(family: &str, json: &str, port: u16) -> Option<String> {
     let objects = serde_json::from_str::<NftListing>(json).ok()?.nftables;
+
     let mut tables: BTreeMap<(&str, &str), Table> = BTreeMap::new();
     for rule in objects.iter().filter_map(|object| object.rule.as_ref()) {
         if let Some((matches, verdict)) = nft_rule(&rule.expr, port) {
@@ -256,31 +304,50 @@ fn nftables_fix(family: &str, json: &str, port: u16) -> Option<String> {
             );
         }
     }
-    let blocks = |chain: &&NftChain| {
-        let is_input = chain.hook.as_deref() == Some("input")
-            && (chain.family == family || chain.family == "inet");
+
+    let chains = objects.iter().filter_map(|object| object.chain.as_ref());
+    for chain in chains.filter(|chain| chain.filters_input_of(family)) {
         let policy_drops = chain.policy.as_deref() == Some("drop");
-        let table = tables.get(&(chain.family.as_str(), chain.table.as_str()));
-        is_input && table.map_or(policy_drops, |table| table.drops(&chain.name, policy_drops))
-    };
-    let NftChain {
-        family,
-        table,
-        name,
-        ..
-    } = objects
-        .iter()
-        .filter_map(|object| object.chain.as_ref())
-        .find(blocks)?;
-    Some(if table == "firewalld" {
-        format!("run `firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload`")
-    } else {
-        format!(
-            "run `nft insert rule {family} {table} {name} udp dport {port} accept`, and add that rule to /etc/nftables.conf"
-        )
-    })
+        let drops = match tables.get(&(chain.family.as_str(), chain.table.as_str())) {
+            Some(table) => table.drops(&chain.name, policy_drops),
+            None => policy_drops,
+        };
+        if drops {
+            return Some(chain.fix(port));
+        }
+    }
+
+    None
 }
 
+impl NftChain {
+    /// Returns whether this is a base chain for the incoming packets of an address family.
+    fn filters_input_of(&self, family: &str) -> bool {
+        self.hook.as_deref() == Some("input") && (self.family == family || self.family == "inet")
+    }
+
+    /// Returns how to open `port` in this chain.
+    fn fix(&self, port: u16) -> String {
+        let Self {
+            family,
+            table,
+            name,
+            ..
+        } = self;
+        if table == "firewalld" {
+            return format!(
+                "run `firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload`"
+            );
+        }
+
+        format!(
+            "run `nft insert rule {family} {table} {name} udp dport {port} accept`, and add that \
+             rule to /etc/nftables.conf"
+        )
+    }
+}
+
+/// Evaluates the statements of one rule. Returns `None` if the rule has no verdict.
 fn nft_rule(statements: &[BTreeMap<String, Value>], port: u16) -> Option<(Match, Verdict)> {
     let mut matches = Match::Yes;
     for (kind, body) in statements.iter().flatten() {
@@ -291,16 +358,7 @@ fn nft_rule(statements: &[BTreeMap<String, Value>], port: u16) -> Option<(Match,
             "return" => return Some((matches, Verdict::Return)),
             "jump" => return Some((matches, Verdict::Jump(target()?))),
             "goto" => return Some((matches, Verdict::Goto(target()?))),
-            "vmap" => {
-                // A verdict map may accept the packet, unless it lists only other connection states.
-                let entries = body["data"]["set"]
-                    .as_array()
-                    .filter(|_| body["key"]["ct"]["key"] == "state");
-                let is_other =
-                    |entry: &Value| entry[0].as_str().is_some_and(|state| state != "new");
-                let is_ruled_out = entries.is_some_and(|entries| entries.iter().all(is_other));
-                return Some((matches.min(Match::unless(is_ruled_out)), Verdict::Accept));
-            }
+            "vmap" => return Some((matches.min(verdict_map_applies(body)), Verdict::Accept)),
             "match" => matches = matches.min(nft_condition(body, port)),
             "counter" | "log" | "comment" => {}
             _ => matches = matches.min(Match::Maybe),
@@ -309,55 +367,83 @@ fn nft_rule(statements: &[BTreeMap<String, Value>], port: u16) -> Option<(Match,
     None
 }
 
+/// A verdict map may accept the packet, unless it lists only other connection states than `new`.
+fn verdict_map_applies(map: &Value) -> Match {
+    if map["key"]["ct"]["key"] != "state" {
+        return Match::Maybe;
+    }
+    let Some(entries) = map["data"]["set"].as_array() else {
+        return Match::Maybe;
+    };
+
+    let is_other_state = |entry: &Value| entry[0].as_str().is_some_and(|state| state != "new");
+    Match::unless(entries.iter().all(is_other_state))
+}
+
+/// Returns whether a comparison matches a new UDP packet from another node to `port`.
 fn nft_condition(condition: &Value, port: u16) -> Match {
-    let (left, right) = (&condition["left"], &condition["right"]);
     let is_negated = match condition["op"].as_str() {
         Some("==" | "in") => false,
         Some("!=") => true,
         _ => return Match::Maybe,
     };
-    let items = right["set"]
-        .as_array()
-        .or(right.as_array())
-        .map_or(std::slice::from_ref(right), Vec::as_slice);
-    let any = |test: &dyn Fn(&Value) -> Match| items.iter().map(test).max().unwrap_or(Match::No);
-    // A name that starts with `@` refers to a set, whose elements are not read.
-    let has_name = |wanted: &str| {
-        any(&|item| {
-            item.as_str()
-                .filter(|name| !name.starts_with('@'))
-                .map_or(Match::Maybe, |name| Match::of(name == wanted))
-        })
-    };
-    let has_port = |item: &Value| match (
-        item.as_u64(),
-        item["range"][0].as_u64(),
-        item["range"][1].as_u64(),
-    ) {
-        (Some(only), ..) => Match::of(only == u64::from(port)),
-        (_, Some(first), Some(last)) => Match::of((first..=last).contains(&u64::from(port))),
-        _ => Match::Maybe,
-    };
-    let field = match (
-        left["payload"]["protocol"].as_str(),
-        left["payload"]["field"].as_str(),
-    ) {
-        (Some(protocol), Some(field)) => (protocol, field),
-        _ if left["ct"].is_object() => ("ct", left["ct"]["key"].as_str().unwrap_or_default()),
-        _ => ("meta", left["meta"]["key"].as_str().unwrap_or_default()),
-    };
-    let matches = match field {
+
+    let right = &condition["right"];
+    let matches = match compared_field(&condition["left"]) {
         // A match on another protocol's header fails even if it is negated.
         ("tcp" | "icmp" | "icmpv6" | "igmp" | "sctp", _) => return Match::No,
-        ("udp" | "th", "dport") => any(&has_port),
-        ("meta", "l4proto") | ("ip", "protocol") => has_name("udp"),
-        ("ip6", "nexthdr") => has_name("udp").min(Match::Maybe),
-        ("ct", "state") => has_name("new"),
+        ("udp" | "th", "dport") => any_item(right, |item| has_port(item, port)),
+        ("meta", "l4proto") | ("ip", "protocol") => lists_name(right, "udp"),
+        ("ip6", "nexthdr") => lists_name(right, "udp").min(Match::Maybe),
+        ("ct", "state") => lists_name(right, "new"),
         ("ct", "status") => Match::unless(right == "dnat"),
         ("meta", "iif" | "iifname") => Match::unless(right == "lo"),
         _ => Match::Maybe,
     };
+
     matches.negated_if(is_negated)
+}
+
+/// Returns the left side of a comparison as `nft` prints it, such as `("udp", "dport")`.
+fn compared_field(left: &Value) -> (&str, &str) {
+    let payload = &left["payload"];
+    if let (Some(protocol), Some(field)) = (payload["protocol"].as_str(), payload["field"].as_str())
+    {
+        return (protocol, field);
+    }
+
+    let source = if left["ct"].is_object() { "ct" } else { "meta" };
+    (source, left[source]["key"].as_str().unwrap_or_default())
+}
+
+/// Returns the best result of `test` for the right side of a comparison, which is a set, a list or
+/// a single item.
+fn any_item(right: &Value, test: impl Fn(&Value) -> Match) -> Match {
+    match right["set"].as_array().or(right.as_array()) {
+        Some(items) => items.iter().map(test).max().unwrap_or(Match::No),
+        None => test(right),
+    }
+}
+
+fn lists_name(right: &Value, wanted: &str) -> Match {
+    any_item(right, |item| match item.as_str() {
+        // A name that starts with `@` refers to a set, whose elements are not read.
+        Some(name) if !name.starts_with('@') => Match::of(name == wanted),
+        _ => Match::Maybe,
+    })
+}
+
+/// Returns whether a number or a range includes `port`.
+fn has_port(item: &Value, port: u16) -> Match {
+    let port = u64::from(port);
+    if let Some(only) = item.as_u64() {
+        return Match::of(only == port);
+    }
+
+    match (item["range"][0].as_u64(), item["range"][1].as_u64()) {
+        (Some(first), Some(last)) => Match::of((first..=last).contains(&port)),
+        _ => Match::Maybe,
+    }
 }
 
 #[cfg(test)]
