@@ -36,36 +36,34 @@ pub fn supports_checks(node: &NodeView) -> bool {
 
 /// Returns the warnings of `peer status` that only the local node can see.
 pub fn agent_findings(snapshot: &Snapshot) -> Vec<Finding> {
-    let (cluster, network) = (&snapshot.cluster, &snapshot.network_status);
-    let fix = format!("follow the advice in this message, or {READ_LOG}");
-    let mut findings: Vec<_> = snapshot
-        .agent_warnings
-        .iter()
-        .map(|text| Finding::warning(Check::Agent, text, &fix))
-        .collect();
-    findings.extend(cluster.disk_error.iter().map(|reason| {
-        let fix = "free space on the disk of the data directory, or repair it; the agent then recovers by itself";
-        Finding::error(Check::Disk, format!("the agent cannot write to its disk: {reason}"), fix)
-    }));
-    findings.extend(network.failure.iter().map(|reason| {
-        Finding::error(
-            Check::Kernel,
-            format!("the agent cannot configure the cluster network: {reason}"),
-            READ_LOG,
-        )
-    }));
-    findings.extend(
-        network
-            .direct_port_warnings
-            .iter()
-            .map(|text| from_warning(Check::Ports, text, ": ")),
-    );
-    findings.extend(
-        cluster
-            .conflicts
-            .iter()
-            .map(|text| from_warning(Check::Cluster, text, ": ")),
-    );
+    let cluster = &snapshot.cluster;
+    let network = &snapshot.network_status;
+    let mut findings = Vec::new();
+
+    for text in &snapshot.agent_warnings {
+        let fix = format!("follow the advice in this message, or {READ_LOG}");
+        findings.push(Finding::warning(Check::Agent, text, fix));
+    }
+    if let Some(reason) = &cluster.disk_error {
+        findings.push(Finding::error(
+            Check::Disk,
+            format!("the agent cannot write to its disk: {reason}"),
+            "free space on the disk of the data directory, or repair it; the agent then recovers \
+             by itself",
+        ));
+    }
+    if let Some(reason) = &network.failure {
+        let problem = format!("the agent cannot configure the cluster network: {reason}");
+        findings.push(Finding::error(Check::Kernel, problem, READ_LOG));
+    }
+
+    for text in &network.direct_port_warnings {
+        findings.push(from_warning(Check::Ports, text, ": "));
+    }
+    for text in &cluster.conflicts {
+        findings.push(from_warning(Check::Cluster, text, ": "));
+    }
+
     findings
 }
 
@@ -84,12 +82,15 @@ pub fn node_findings(snapshot: &Snapshot, reports: &Reports) -> Vec<Finding> {
             Some(None) => vec![unresponsive(node)],
             None => continue,
         };
+
         let hostname = snapshot.hostname(node.id);
         findings.extend(own.into_iter().map(|finding| finding.on(&hostname)));
     }
+
     findings
 }
 
+/// Explains why a node did not respond to the checks.
 fn unresponsive(node: &NodeView) -> Finding {
     let (problem, fix) = match node.liveness {
         Liveness::Away => (
@@ -99,8 +100,8 @@ fn unresponsive(node: &NodeView) -> Finding {
         Liveness::Down => (
             "the node is down, locked or cut off",
             format!(
-                "start it, allow UDP port {} between the nodes, and run `peer doctor` there; if it will not return, \
-                 run `peer node rm NODE`",
+                "start it, allow UDP port {} between the nodes, and run `peer doctor` there; if it \
+                 will not return, run `peer node rm NODE`",
                 port(node)
             ),
         ),
@@ -136,18 +137,24 @@ pub fn quorum(snapshot: &Snapshot) -> Option<Finding> {
         .filter(is_missing)
         .map(|id| snapshot.hostname(*id))
         .collect();
-    let (total, alive, names) = (voters.len(), voters.len() - missing.len(), join(&missing));
+    let total = voters.len();
+    let alive = total - missing.len();
+    let names = join(&missing);
+
     if !snapshot.cluster.has_quorum {
         return Some(Finding::error(
             Check::Quorum,
             format!(
-                "the quorum is lost: {alive} of {total} voters are reachable, so changes stay pending"
+                "the quorum is lost: {alive} of {total} voters are reachable, so changes stay \
+                 pending"
             ),
             format!(
-                "start or reconnect {names}; if they are permanently lost, run `peer cluster recover` on one node"
+                "start or reconnect {names}; if they are permanently lost, run `peer cluster \
+                 recover` on one node"
             ),
         ));
     }
+
     if snapshot.cluster.leader.is_none() {
         let fix =
             format!("an election takes a few seconds; if this persists, {READ_LOG} on the voters");
@@ -157,15 +164,18 @@ pub fn quorum(snapshot: &Snapshot) -> Option<Finding> {
             fix,
         ));
     }
-    (!missing.is_empty() && alive.saturating_sub(1) * 2 <= total).then(|| {
-        Finding::warning(
-            Check::Quorum,
-            format!(
-                "only {alive} of {total} voters are reachable, so one more failure loses the quorum"
-            ),
-            format!("start or reconnect {names}, or add a full node"),
-        )
-    })
+
+    let survives_failure = alive.saturating_sub(1) * 2 > total;
+    if missing.is_empty() || survives_failure {
+        return None;
+    }
+    Some(Finding::warning(
+        Check::Quorum,
+        format!(
+            "only {alive} of {total} voters are reachable, so one more failure loses the quorum"
+        ),
+        format!("start or reconnect {names}, or add a full node"),
+    ))
 }
 
 /// Returns the findings that need the view of a full node.
@@ -180,39 +190,48 @@ pub fn cluster_findings(
         if !reports.contains_key(&node.id) {
             findings.push(unchecked(node).on(&hostname));
         }
-        let description = node
-            .description
-            .iter()
-            .filter(|_| node.liveness != Liveness::Down);
-        for (port, reason) in description.flat_map(|description| &description.blocked_ports) {
-            let fix = format!(
-                "find the process that uses it with `ss -tulpn 'sport = :{port}'`, or publish another port"
-            );
-            let problem = format!("published port {port} cannot be opened: {reason}");
-            findings.push(Finding::error(Check::Ports, problem, fix).on(&hostname));
-        }
+        findings.extend(blocked_ports(node, &hostname));
     }
+
     findings.extend(paths(snapshot, network));
     findings.extend(incomplete_probes(reports, network));
     findings.extend(clocks(snapshot, reports));
-    findings.extend(versions(snapshot));
-    findings.extend(
-        snapshot
-            .cluster
-            .role_warning
-            .iter()
-            .map(|text| from_warning(Check::Quorum, text, "; ")),
-    );
-    let volumes = render::cluster::volume_warnings(snapshot);
-    findings.extend(
-        volumes
-            .iter()
-            .map(|text| from_warning(Check::Cluster, text, "; ")),
-    );
+    if let Some(finding) = versions(snapshot) {
+        findings.push(finding);
+    }
+
+    if let Some(text) = &snapshot.cluster.role_warning {
+        findings.push(from_warning(Check::Quorum, text, "; "));
+    }
+    for text in render::cluster::volume_warnings(snapshot) {
+        findings.push(from_warning(Check::Cluster, &text, "; "));
+    }
+
     findings
 }
 
-/// Explains why a node was not asked to run its checks.
+/// Reports the published ports that a node cannot open, unless the node is down.
+fn blocked_ports(node: &NodeView, hostname: &str) -> Vec<Finding> {
+    let Some(description) = &node.description else {
+        return Vec::new();
+    };
+    if node.liveness == Liveness::Down {
+        return Vec::new();
+    }
+
+    let mut findings = Vec::new();
+    for (port, reason) in &description.blocked_ports {
+        let problem = format!("published port {port} cannot be opened: {reason}");
+        let fix = format!(
+            "find the process that uses it with `ss -tulpn 'sport = :{port}'`, or publish another \
+             port"
+        );
+        findings.push(Finding::error(Check::Ports, problem, fix).on(hostname));
+    }
+    findings
+}
+
+/// Explains why a node has not run its checks.
 fn unchecked(node: &NodeView) -> Finding {
     if node.liveness >= Liveness::Away {
         unresponsive(node)
@@ -233,73 +252,109 @@ fn unchecked(node: &NodeView) -> Finding {
 
 /// Reports blocked paths and reduced MTUs. Paths to a node that is down add nothing to its finding.
 fn paths(snapshot: &Snapshot, network: &NetworkCheck) -> Vec<Finding> {
-    let live = snapshot
-        .nodes
-        .iter()
-        .filter(|node| node.liveness < Liveness::Away);
-    let live: BTreeMap<String, &NodeView> = live.map(|node| (node.id.to_string(), node)).collect();
-    let names = |ids: BTreeSet<&String>| -> Vec<String> {
-        let names = ids
-            .into_iter()
-            .filter_map(|id| live.get(id))
-            .map(|node| snapshot.hostname(node.id));
-        names.collect::<BTreeSet<_>>().into_iter().collect()
-    };
+    let live = LiveNodes::new(snapshot);
     let mut findings = Vec::new();
+
     for state in PathState::ALL {
-        let is_relevant = |path: &&CheckedPath| {
-            path.state == *state && path.node_ids.iter().all(|id| live.contains_key(id))
-        };
-        let mut remaining: Vec<&CheckedPath> = network.paths.iter().filter(is_relevant).collect();
-        for n in 1..=MAX_PATH_FINDINGS {
+        let mut remaining: Vec<&CheckedPath> = network
+            .paths
+            .iter()
+            .filter(|path| path.state == *state && live.contains_both_ends(path))
+            .collect();
+
+        for number in 1..=MAX_PATH_FINDINGS {
             // The node with the most faulty paths is their most likely cause.
             let Some(suspect) = most_frequent_node(&remaining) else {
                 break;
             };
-            let is_summary = n == MAX_PATH_FINDINGS;
+
+            // The last finding has no suspect, and covers all remaining paths.
+            let suspect = (number < MAX_PATH_FINDINGS).then_some(suspect);
             let (group, rest): (Vec<_>, Vec<_>) = remaining
                 .into_iter()
-                .partition(|path| is_summary || path.node_ids.contains(suspect));
+                .partition(|path| suspect.is_none_or(|id| path.node_ids.contains(id)));
             remaining = rest;
-            let mut ids: BTreeSet<&String> = group.iter().flat_map(|path| &path.node_ids).collect();
-            let ports: BTreeSet<u16> = ids
-                .iter()
-                .filter_map(|id| live.get(*id))
-                .map(|node| port(node))
-                .collect();
-            let (nodes, others) = if is_summary {
-                (
-                    names(ids),
-                    "some other nodes (`peer network check` lists them)".to_owned(),
-                )
-            } else {
-                ids.remove(suspect);
-                (names([suspect].into()), join(&names(ids)))
-            };
-            let mtu = group.iter().filter_map(|path| path.mtu).min();
-            let ports = join(&ports.iter().map(u16::to_string).collect::<Vec<_>>());
-            findings.push(Finding {
-                nodes,
-                ..path_finding(state, &others, &ports, mtu, network.encrypted)
-            });
+
+            findings.push(live.describe_paths(state, &group, suspect, network.encrypted));
         }
     }
+
     findings
 }
 
-fn most_frequent_node<'a>(paths: &[&'a CheckedPath]) -> Option<&'a String> {
-    let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
-    for path in paths {
-        path.node_ids
-            .iter()
-            .for_each(|id| *counts.entry(id).or_default() += 1);
-    }
-    counts
-        .into_iter()
-        .max_by_key(|(_, count)| *count)
-        .map(|(id, _)| id)
+/// The nodes that are neither away nor down, by the text of their id.
+struct LiveNodes<'a> {
+    snapshot: &'a Snapshot,
+    by_id: BTreeMap<String, &'a NodeView>,
 }
 
+impl<'a> LiveNodes<'a> {
+    fn new(snapshot: &'a Snapshot) -> Self {
+        let by_id = snapshot
+            .nodes
+            .iter()
+            .filter(|node| node.liveness < Liveness::Away)
+            .map(|node| (node.id.to_string(), node))
+            .collect();
+        Self { snapshot, by_id }
+    }
+
+    fn contains_both_ends(&self, path: &CheckedPath) -> bool {
+        path.node_ids.iter().all(|id| self.by_id.contains_key(id))
+    }
+
+    /// Returns the distinct hostnames of these nodes, in alphabetical order.
+    fn hostnames(&self, ids: BTreeSet<&String>) -> Vec<String> {
+        let nodes = ids.into_iter().filter_map(|id| self.by_id.get(id));
+        let names: BTreeSet<String> = nodes.map(|node| self.snapshot.hostname(node.id)).collect();
+        names.into_iter().collect()
+    }
+
+    /// Returns one finding for paths in the same `state`. It belongs to the node `suspect`, which
+    /// is an end of each path, or else to all of their nodes.
+    fn describe_paths(
+        &self,
+        state: &PathState,
+        paths: &[&CheckedPath],
+        suspect: Option<&String>,
+        is_encrypted: bool,
+    ) -> Finding {
+        let ids: BTreeSet<&String> = paths.iter().flat_map(|path| &path.node_ids).collect();
+        let mtu = paths.iter().filter_map(|path| path.mtu).min();
+
+        let nodes = ids.iter().filter_map(|id| self.by_id.get(*id));
+        let ports: BTreeSet<u16> = nodes.map(|node| port(node)).collect();
+        let ports = join(&ports.iter().map(u16::to_string).collect::<Vec<_>>());
+
+        let Some(suspect) = suspect else {
+            let others = "some other nodes (`peer network check` lists them)";
+            return Finding {
+                nodes: self.hostnames(ids),
+                ..path_finding(state, others, &ports, mtu, is_encrypted)
+            };
+        };
+
+        let other_ids = ids.into_iter().filter(|id| *id != suspect).collect();
+        let others = join(&self.hostnames(other_ids));
+        Finding {
+            nodes: self.hostnames([suspect].into()),
+            ..path_finding(state, &others, &ports, mtu, is_encrypted)
+        }
+    }
+}
+
+/// Returns the id of the node that is an end of the most `paths`.
+fn most_frequent_node<'a>(paths: &[&'a CheckedPath]) -> Option<&'a String> {
+    let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+    for id in paths.iter().flat_map(|path| &path.node_ids) {
+        *counts.entry(id).or_default() += 1;
+    }
+
+    let (id, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+    Some(id)
+}
+
+/// Words the problem of the paths to the nodes `others`, which use the UDP `ports`.
 fn path_finding(
     state: &PathState,
     others: &str,
@@ -311,10 +366,12 @@ fn path_finding(
         (_, Some(mtu)) => Finding::warning(
             Check::Mtu,
             format!(
-                "the tunnel to {others} carries packets of only {mtu} bytes instead of {NETWORK_MTU}"
+                "the tunnel to {others} carries packets of only {mtu} bytes instead of \
+                 {NETWORK_MTU}"
             ),
-            "raise the MTU of every link on that path to 1500, for example with `ip link set DEVICE mtu 1500`; if \
-             the network does not allow that, no action is needed, because the nodes send smaller packets",
+            "raise the MTU of every link on that path to 1500, for example with `ip link set \
+             DEVICE mtu 1500`; if the network does not allow that, no action is needed, because \
+             the nodes send smaller packets",
         ),
         (PathState::TunnelBlocked, None) => Finding::error(
             Check::Ports,
@@ -342,6 +399,7 @@ fn incomplete_probes(reports: &Reports, network: &NetworkCheck) -> Vec<Finding> 
         .filter(|(_, report)| report.is_some())
         .map(|(id, _)| id.to_string())
         .collect();
+
     if network.untested_pairs > 0 && network.nodes.iter().all(|node| node.error.is_none()) {
         return vec![Finding::warning(
             Check::Ports,
@@ -349,62 +407,82 @@ fn incomplete_probes(reports: &Reports, network: &NetworkCheck) -> Vec<Finding> 
             fix,
         )];
     }
-    let nodes = network
-        .nodes
-        .iter()
-        .filter(|node| responded.contains(&node.id));
-    let failures = nodes.filter_map(|node| Some((&node.hostname, node.error.as_ref()?)));
-    let finding = |(hostname, error): (&String, &String)| {
-        let error = super::stream::clean_text(error);
-        Finding::warning(
-            Check::Ports,
-            format!("the node did not probe its paths: {error}"),
-            fix,
-        )
-        .on(hostname)
-    };
-    failures.map(finding).collect()
+
+    let mut findings = Vec::new();
+    for node in &network.nodes {
+        if let Some(error) = &node.error
+            && responded.contains(&node.id)
+        {
+            let error = super::stream::clean_text(error);
+            let problem = format!("the node did not probe its paths: {error}");
+            findings.push(Finding::warning(Check::Ports, problem, fix).on(&node.hostname));
+        }
+    }
+    findings
 }
 
 /// Compares each clock with the median, so that the node that coordinates can be the wrong one.
 fn clocks(snapshot: &Snapshot, reports: &Reports) -> Vec<Finding> {
-    let offsets = reports
+    let mut clocks: Vec<(i64, NodeId)> = reports
         .iter()
-        .filter_map(|(id, report)| Some((report.as_ref()?.clock_offset_ms, *id)));
-    let offsets: Vec<(i64, NodeId)> = offsets.collect::<BTreeSet<_>>().into_iter().collect();
-    // Of two middle values, take the one that is closer to the local clock.
-    let middle = [offsets.len().saturating_sub(1) / 2, offsets.len() / 2];
-    let middle = middle.iter().filter_map(|n| Some(offsets.get(*n)?.0));
-    let median = middle
-        .min_by_key(|offset| offset.unsigned_abs())
-        .unwrap_or_default();
-    let finding = |&(offset, id): &(i64, NodeId)| {
-        let skew = Duration::from_millis(offset.abs_diff(median));
-        let direction = if offset > median {
-            "ahead of"
-        } else {
-            "behind"
-        };
-        let (severity, effect) = if skew > MAX_CLOCK_DRIFT {
-            (Severity::Error, "nodes reject each other's records")
-        } else {
-            (
-                Severity::Warning,
-                "times in logs and the expiry of tokens are wrong",
-            )
-        };
-        let problem = format!(
-            "the clock is {} {direction} the other nodes, so {effect}",
-            approximate(skew)
-        );
-        let fix = "synchronize it with `timedatectl set-ntp true`";
-        let finding = Finding {
-            severity,
-            ..Finding::warning(Check::Clock, problem, fix)
-        };
-        (skew > CLOCK_TOLERANCE).then(|| finding.on(snapshot.hostname(id)))
+        .filter_map(|(id, report)| Some((report.as_ref()?.clock_offset_ms, *id)))
+        .collect();
+    clocks.sort();
+
+    let offsets: Vec<i64> = clocks.iter().map(|(offset, _)| *offset).collect();
+    let median = median_offset(&offsets);
+
+    let mut findings = Vec::new();
+    for (offset, node) in clocks {
+        if let Some(finding) = clock_finding(offset, median) {
+            findings.push(finding.on(snapshot.hostname(node)));
+        }
+    }
+    findings
+}
+
+/// Returns the median of sorted offsets. Of two middle values, it takes the one that is closer to
+/// the local clock.
+fn median_offset(offsets: &[i64]) -> i64 {
+    if offsets.is_empty() {
+        return 0;
+    }
+
+    let lower = offsets[(offsets.len() - 1) / 2];
+    let upper = offsets[offsets.len() / 2];
+    std::cmp::min_by_key(lower, upper, |offset| offset.unsigned_abs())
+}
+
+/// Reports a clock whose offset is too far from the median. Both are in milliseconds.
+fn clock_finding(offset: i64, median: i64) -> Option<Finding> {
+    let skew = Duration::from_millis(offset.abs_diff(median));
+    if skew <= CLOCK_TOLERANCE {
+        return None;
+    }
+
+    let direction = if offset > median {
+        "ahead of"
+    } else {
+        "behind"
     };
-    offsets.iter().filter_map(finding).collect()
+    let (severity, effect) = if skew > MAX_CLOCK_DRIFT {
+        (Severity::Error, "nodes reject each other's records")
+    } else {
+        (
+            Severity::Warning,
+            "times in logs and the expiry of tokens are wrong",
+        )
+    };
+
+    let problem = format!(
+        "the clock is {} {direction} the other nodes, so {effect}",
+        approximate(skew)
+    );
+    let fix = "synchronize it with `timedatectl set-ntp true`";
+    Some(Finding {
+        severity,
+        ..Finding::warning(Check::Clock, problem, fix)
+    })
 }
 
 /// Rounds a duration to the largest unit that fits into it at least twice.
@@ -418,6 +496,7 @@ fn approximate(duration: Duration) -> String {
     format!("{} {unit}", (seconds + size / 2) / size)
 }
 
+/// Reports agents of different versions.
 fn versions(snapshot: &Snapshot) -> Option<Finding> {
     let mut by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for description in snapshot
@@ -430,23 +509,23 @@ fn versions(snapshot: &Snapshot) -> Option<Finding> {
             .or_default()
             .push(description.hostname.clone());
     }
+    if by_version.len() <= 1 {
+        return None;
+    }
+
     let versions: Vec<_> = by_version
         .iter()
         .map(|(version, names)| format!("{version} ({})", join(names)))
         .collect();
-    (versions.len() > 1).then(|| {
-        Finding::warning(
-            Check::Versions,
-            format!("the agents have different versions: {}", join(&versions)),
-            UPGRADE,
-        )
-    })
+    let problem = format!("the agents have different versions: {}", join(&versions));
+    Some(Finding::warning(Check::Versions, problem, UPGRADE))
 }
 
 /// Lists the first few names in alphabetical order, and counts the others.
 fn join(names: &[String]) -> String {
     let mut names = names.to_vec();
     names.sort();
+
     match names.split_at_checked(MAX_NAMES) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
         _ => names.join(", "),

@@ -1,6 +1,7 @@
 //! The checks of `peer doctor`. No check changes anything.
 //!
-//! - `machine` checks one machine, with or without an agent. `firewall` evaluates its packet filter.
+//! - `machine` checks one machine, with or without an agent. `firewall` evaluates its packet
+//!   filter.
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes and the quorum.
 
@@ -17,12 +18,11 @@ pub use peer_api_types::{Check, Finding};
 pub use stream::{DoctorService, NodeChecks, NodeReport};
 
 use crate::Api;
-use crate::backend::SnapshotScope;
+use crate::backend::{Snapshot, SnapshotScope};
 use crate::network_check;
 use crate::response::{self, ApiResult};
 use futures_util::StreamExt;
 use peer_api_types::Diagnosis;
-use peer_core::view::NodeView;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -35,24 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn diagnose(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     let machine_only = api.backend.is_worker();
-    let is_target = |node: &&NodeView| {
-        if machine_only {
-            node.is_self
-        } else {
-            cluster::supports_checks(node)
-        }
-    };
-    let targets = snapshot.nodes.iter().filter(is_target);
-    let targets: Vec<_> = targets
-        .filter_map(|node| Some((node.id, node.description.as_ref()?.addr)))
-        .collect();
-    let check = |(node, addr)| async move { (node, api.deps.doctor.check(node, addr).await) };
-    let reports = futures_util::stream::iter(targets)
-        .map(check)
-        .buffer_unordered(MAX_CONCURRENT_NODES);
-    let reports = reports
-        .take_until(tokio::time::sleep(TIMEOUT))
-        .collect::<BTreeMap<_, _>>();
+
     let probing = async {
         if machine_only {
             None
@@ -60,18 +43,44 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
             Some(network_check::probe_all(api, &snapshot).await)
         }
     };
-    let (reports, network) = tokio::join!(reports, probing);
+    let (reports, network) = tokio::join!(check_nodes(api, &snapshot, machine_only), probing);
+
     let mut findings = cluster::node_findings(&snapshot, &reports);
-    findings.extend(cluster::quorum(&snapshot));
+    if let Some(finding) = cluster::quorum(&snapshot) {
+        findings.push(finding);
+    }
     if let Some(network) = &network {
         findings.extend(cluster::cluster_findings(&snapshot, &reports, network));
     }
+
     let checked_nodes = reports.values().flatten().count();
     response::ok(&Diagnosis {
         machine_only,
         checked_nodes,
         findings: group(findings),
     })
+}
+
+/// Runs the checks on this node if `machine_only` is set, and else on all nodes that support them.
+async fn check_nodes(api: &Api, snapshot: &Snapshot, machine_only: bool) -> cluster::Reports {
+    let mut targets = Vec::new();
+    for node in &snapshot.nodes {
+        let is_target = if machine_only {
+            node.is_self
+        } else {
+            cluster::supports_checks(node)
+        };
+        if is_target && let Some(description) = &node.description {
+            targets.push((node.id, description.addr));
+        }
+    }
+
+    futures_util::stream::iter(targets)
+        .map(|(node, addr)| async move { (node, api.deps.doctor.check(node, addr).await) })
+        .buffer_unordered(MAX_CONCURRENT_NODES)
+        .take_until(tokio::time::sleep(TIMEOUT))
+        .collect()
+        .await
 }
 
 /// Merges the findings that differ only in their nodes, and sorts them with errors first.
@@ -81,10 +90,12 @@ fn group(findings: Vec<Finding>) -> Vec<Finding> {
         let nodes = std::mem::take(&mut finding.nodes);
         groups.entry(finding).or_default().extend(nodes);
     }
-    let merge = |(finding, mut nodes): (Finding, Vec<String>)| {
+
+    let mut merged = Vec::new();
+    for (finding, mut nodes) in groups {
         nodes.sort();
         nodes.dedup();
-        Finding { nodes, ..finding }
-    };
-    groups.into_iter().map(merge).collect()
+        merged.push(Finding { nodes, ..finding });
+    }
+    merged
 }

@@ -114,26 +114,28 @@ impl DoctorService {
         let _ = timeout(CHECK_TIMEOUT, Box::pin(serving)).await;
     }
 
+    /// Runs the checks of this node. Returns `None` if the agent has stopped.
     async fn check_locally(&self) -> Option<Vec<Finding>> {
         let _permit = self.running.acquire().await.ok()?;
+
+        let this_node = Selection::node(&self.node.to_string());
         let snapshot = self
             .agent
-            .select(
-                SnapshotScope::NODES,
-                Selection::node(&self.node.to_string()),
-            )
+            .select(SnapshotScope::NODES, this_node)
             .await
             .ok()?;
         let has_disk_pressure = snapshot
             .node(self.node)
             .is_some_and(|node| node.disk_pressure.is_some());
         let mut findings = self.machine.check(has_disk_pressure).await;
+
         // The agent selects its features only at its start, so it can lack one that works now.
+        let has_kernel_finding = findings
+            .iter()
+            .any(|finding| finding.check == Check::Kernel);
         if let NetworkSupport::Unavailable(reason) = &snapshot.network_status.support
             && self.machine.uses_network()
-            && findings
-                .iter()
-                .all(|finding| finding.check != Check::Kernel)
+            && !has_kernel_finding
         {
             findings.push(Finding::warning(
                 Check::Kernel,
@@ -141,6 +143,7 @@ impl DoctorService {
                 "remove the cause, and then run `systemctl restart peer`",
             ));
         }
+
         findings.extend(cluster::agent_findings(&snapshot));
         Some(clean(findings))
     }
@@ -176,6 +179,7 @@ impl NodeChecks for DoctorService {
             if node != self.node {
                 return self.request(node, addr).await;
             }
+
             let findings = timeout(CHECK_TIMEOUT, self.check_locally()).await.ok()??;
             Some(NodeReport {
                 clock_offset_ms: 0,
@@ -188,29 +192,40 @@ impl NodeChecks for DoctorService {
 /// Returns the smallest offset that explains a clock reading of `remote` between the local times
 /// `sent` and `received`. A slow response therefore never looks like a wrong clock.
 fn clock_offset_ms(sent: u64, remote: u64, received: u64) -> i64 {
-    let excess =
-        |later: u64, earlier: u64| i64::try_from(later.saturating_sub(earlier)).unwrap_or(i64::MAX);
-    excess(remote, received) - excess(sent, remote)
+    let ahead = i64::try_from(remote.saturating_sub(received)).unwrap_or(i64::MAX);
+    let behind = i64::try_from(sent.saturating_sub(remote)).unwrap_or(i64::MAX);
+    ahead - behind
 }
 
 /// Limits the number and the length of findings, and removes node names and control characters.
 fn clean(findings: Vec<Finding>) -> Vec<Finding> {
-    let clean = |finding: Finding| Finding {
-        severity: if finding.severity == Severity::Error {
-            Severity::Error
-        } else {
-            Severity::Warning
-        },
-        check: if Check::ALL.contains(&finding.check) {
-            finding.check
-        } else {
-            Check::Cluster
-        },
+    findings
+        .into_iter()
+        .take(MAX_FINDINGS)
+        .map(clean_finding)
+        .collect()
+}
+
+/// Cleans the texts of a finding, and replaces a severity or a check that this release lacks.
+fn clean_finding(finding: Finding) -> Finding {
+    let severity = if finding.severity == Severity::Error {
+        Severity::Error
+    } else {
+        Severity::Warning
+    };
+    let check = if Check::ALL.contains(&finding.check) {
+        finding.check
+    } else {
+        Check::Cluster
+    };
+
+    Finding {
+        severity,
+        check,
         problem: clean_text(&finding.problem),
         fix: clean_text(&finding.fix),
         nodes: Vec::new(),
-    };
-    findings.into_iter().take(MAX_FINDINGS).map(clean).collect()
+    }
 }
 
 /// Shortens a text from another node, and removes its control characters.
