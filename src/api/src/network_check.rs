@@ -26,14 +26,14 @@ pub async fn probe_all(api: &Api, snapshot: &Snapshot) -> NetworkCheck {
         .iter()
         .filter_map(|node| Some((node.id, router_addr(node)?)))
         .collect();
-    let probe = |(node, addr)| async move { (node, api.deps.routers.probe(node, addr).await) };
+
     let reports = stream::iter(targets)
-        .map(probe)
-        .buffer_unordered(MAX_CONCURRENT_NODES);
-    let reports = reports
+        .map(|(node, addr)| async move { (node, api.deps.routers.probe(node, addr).await) })
+        .buffer_unordered(MAX_CONCURRENT_NODES)
         .take_until(tokio::time::sleep(CHECK_TIMEOUT))
         .collect()
         .await;
+
     let encrypted = snapshot.network_status.settings.encrypted;
     NetworkCheck {
         encrypted,
@@ -43,10 +43,9 @@ pub async fn probe_all(api: &Api, snapshot: &Snapshot) -> NetworkCheck {
 
 /// Returns the node's address if it takes part in the cluster network.
 fn router_addr(node: &NodeView) -> Option<SocketAddr> {
-    node.description
-        .as_ref()
-        .filter(|description| description.network.available().is_some())
-        .map(|d| d.addr)
+    let description = node.description.as_ref()?;
+    let has_router = description.network.available().is_some();
+    has_router.then_some(description.addr)
 }
 
 /// Combines the nodes' reports. A pair of nodes gets the worse result of its two directions.
@@ -59,48 +58,72 @@ fn summarize(nodes: &[NodeView], reports: &BTreeMap<NodeId, ProbeReport>) -> Net
         nodes: nodes_checked,
         ..NetworkCheck::default()
     };
+
     let probe = |from: &NodeId, to: &NodeId| reports.get(from)?.as_ref().ok()?.get(to);
     let routers: Vec<NodeId> = nodes
         .iter()
         .filter(|node| router_addr(node).is_some())
         .map(|node| node.id)
         .collect();
+
     let mut problems = Vec::new();
-    for (a, b) in routers
-        .iter()
-        .enumerate()
-        .flat_map(|(n, a)| routers[n + 1..].iter().map(move |b| (a, b)))
-    {
-        let probes = [probe(a, b), probe(b, a)];
-        for probe in probes {
-            if let Some(PathProbe::Works { round_trip, .. }) = probe {
-                check.max_round_trip = check
-                    .max_round_trip
-                    .max(round_trip.as_nanos().try_into().unwrap_or(u64::MAX));
+    for (index, first) in routers.iter().enumerate() {
+        for second in &routers[index + 1..] {
+            let probes = [probe(first, second), probe(second, first)];
+            if let Some((state, mtu)) = count_pair(&mut check, probes) {
+                problems.push(PathProblem {
+                    state,
+                    nodes: [*first, *second],
+                    mtu,
+                });
             }
         }
-        let worst = probes.into_iter().flatten().filter_map(problem).min();
-        match worst {
-            Some((PathState::Blocked | PathState::TunnelBlocked, _)) => check.blocked_pairs += 1,
-            _ if probes == [None, None] => check.untested_pairs += 1,
-            _ => check.working_pairs += 1,
-        }
-        problems.extend(worst.map(|(state, mtu)| (state, a, b, mtu)));
     }
+
     problems.sort();
-    for (state, a, b, mtu) in problems.into_iter().take(MAX_LISTED_PATHS) {
+    for problem in problems.into_iter().take(MAX_LISTED_PATHS) {
         check.paths.push(CheckedPath {
-            node_ids: [a.to_string(), b.to_string()],
-            state,
-            mtu,
+            node_ids: problem.nodes.map(|node| node.to_string()),
+            state: problem.state,
+            mtu: problem.mtu,
         });
     }
-    check.healthy = check.blocked_pairs + check.untested_pairs == 0
-        && check
-            .nodes
-            .iter()
-            .all(|node| node.unavailable.is_none() && node.error.is_none());
+
+    let all_probed = check
+        .nodes
+        .iter()
+        .all(|node| node.unavailable.is_none() && node.error.is_none());
+    check.healthy = all_probed && check.blocked_pairs == 0 && check.untested_pairs == 0;
     check
+}
+
+/// A faulty path between two nodes. Worse problems sort first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PathProblem {
+    state: PathState,
+    nodes: [NodeId; 2],
+    mtu: Option<u16>,
+}
+
+/// Adds the probes of both directions of one path to the totals. Returns the worse [`problem`].
+fn count_pair(
+    check: &mut NetworkCheck,
+    probes: [Option<&PathProbe>; 2],
+) -> Option<(PathState, Option<u16>)> {
+    for probe in probes {
+        if let Some(PathProbe::Works { round_trip, .. }) = probe {
+            let nanos = round_trip.as_nanos().try_into().unwrap_or(u64::MAX);
+            check.max_round_trip = check.max_round_trip.max(nanos);
+        }
+    }
+
+    let worst = probes.into_iter().flatten().filter_map(problem).min();
+    match worst {
+        Some((PathState::Blocked | PathState::TunnelBlocked, _)) => check.blocked_pairs += 1,
+        _ if probes == [None, None] => check.untested_pairs += 1,
+        _ => check.working_pairs += 1,
+    }
+    worst
 }
 
 /// Returns what is wrong with a path, and its MTU if that is reduced. Worse results sort first.
@@ -108,12 +131,14 @@ fn problem(probe: &PathProbe) -> Option<(PathState, Option<u16>)> {
     match probe {
         PathProbe::Blocked => Some((PathState::Blocked, None)),
         PathProbe::TunnelBlocked => Some((PathState::TunnelBlocked, None)),
-        PathProbe::Works { mtu, .. } => mtu
-            .is_some_and(|mtu| mtu < NETWORK_MTU)
-            .then_some((PathState::ReducedMtu, *mtu)),
+        PathProbe::Works { mtu: Some(mtu), .. } if *mtu < NETWORK_MTU => {
+            Some((PathState::ReducedMtu, Some(*mtu)))
+        }
+        PathProbe::Works { .. } => None,
     }
 }
 
+/// Describes a node, with the reason why it has no router or did not run its probes.
 fn checked_node(node: &NodeView, report: Option<&ProbeReport>) -> CheckedNode {
     let description = node.description.as_ref();
     let (unavailable, error) = match (description.map(|description| &description.network), report) {
@@ -121,6 +146,7 @@ fn checked_node(node: &NodeView, report: Option<&ProbeReport>) -> CheckedNode {
         (_, Some(report)) => (None, report.as_ref().err().map(ToString::to_string)),
         (_, None) => (None, Some(ProbeError::NoResponse.to_string())),
     };
+
     CheckedNode {
         id: node.id.to_string(),
         hostname: description

@@ -144,31 +144,39 @@ impl ProbeService {
         client.request(&request).await
     }
 
+    /// Makes this node's router probe all other nodes.
     async fn probe_locally(&self) -> ProbeReport {
         let _permit = self.running.try_acquire().map_err(|_| ProbeError::Busy)?;
-        let router = self
-            .router
-            .as_ref()
-            .ok_or_else(|| ProbeError::Router("it has no router".to_owned()))?;
+        let Some(router) = &self.router else {
+            return Err(ProbeError::Router("it has no router".to_owned()));
+        };
+
         let results = router
             .probe()
             .await
             .map_err(|error| ProbeError::Router(error.to_string()))?;
-        let classify = |(node, result): (NodeId, ProbeResult)| async move {
-            let probe = match result.round_trip {
-                Some(round_trip) => PathProbe::Works {
-                    round_trip,
-                    mtu: result.mtu,
-                },
-                None if self.ping(node).await => PathProbe::TunnelBlocked,
-                None => PathProbe::Blocked,
-            };
-            (node, probe)
-        };
-        Ok(join_all(results.into_iter().map(classify))
-            .await
+
+        let classifying = results
             .into_iter()
-            .collect())
+            .map(|(node, result)| async move { (node, self.classify(node, result).await) });
+        Ok(join_all(classifying).await.into_iter().collect())
+    }
+
+    /// Converts the router's result for `node`. If the tunnel fails, a ping of the node's agent
+    /// shows whether only the tunnel is blocked.
+    async fn classify(&self, node: NodeId, result: ProbeResult) -> PathProbe {
+        if let Some(round_trip) = result.round_trip {
+            return PathProbe::Works {
+                round_trip,
+                mtu: result.mtu,
+            };
+        }
+
+        if self.ping(node).await {
+            PathProbe::TunnelBlocked
+        } else {
+            PathProbe::Blocked
+        }
     }
 
     /// Returns whether the agent of `node` responds.
@@ -178,20 +186,17 @@ impl ProbeService {
             .query(move |core| Some(core.query().node(node)?.description?.addr))
             .await;
         let Ok(Some(addr)) = addr else { return false };
-        matches!(
-            timeout(SHORT_TIMEOUT, self.request(node, addr, ProbeRequest::Ping)).await,
-            Ok(Ok(ProbeResponse::Pong))
-        )
+
+        let response = timeout(SHORT_TIMEOUT, self.request(node, addr, ProbeRequest::Ping)).await;
+        matches!(response, Ok(Ok(ProbeResponse::Pong)))
     }
 }
 
 impl Routers for ProbeService {
     fn local_stats(&self) -> BoxFuture<'_, Option<RouterStats>> {
         Box::pin(async {
-            timeout(SHORT_TIMEOUT, self.router.as_ref()?.stats())
-                .await
-                .ok()?
-                .ok()
+            let router = self.router.as_ref()?;
+            timeout(SHORT_TIMEOUT, router.stats()).await.ok()?.ok()
         })
     }
 
@@ -205,6 +210,7 @@ impl Routers for ProbeService {
                 Ok(ProbeResponse::Pong) | Err(_) => Err(ProbeError::NoResponse),
             }
         };
+
         Box::pin(async {
             timeout(PROBE_TIMEOUT, probing)
                 .await

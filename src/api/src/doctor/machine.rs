@@ -53,6 +53,7 @@ impl Machine {
                 .await
                 .unwrap_or_else(|finding| vec![finding])
         };
+
         let (engine, network, disk) = tokio::join!(
             engine,
             self.check_network(),
@@ -71,6 +72,7 @@ impl Machine {
         if !self.uses_network() {
             return Vec::new();
         }
+
         let (features, firewall) = tokio::join!(
             kernel::check_features(self),
             super::firewall::check(self.addr)
@@ -94,40 +96,23 @@ impl Machine {
 
 /// Checks the engine and its disk. Fails if the engine cannot be used at all.
 async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Finding>, Finding> {
-    let path = socket.display();
     if let Err(error) = tokio::net::UnixStream::connect(socket).await {
-        let fix = match error.kind() {
-            ErrorKind::PermissionDenied => "run peer as root, or as a member of the group docker",
-            _ => {
-                "install Docker and run `systemctl enable --now docker`, or select another socket with \
-                 `peer start --engine unix:///PATH`"
-            }
-        };
-        let reason = if error.kind() == ErrorKind::NotFound {
-            "no such socket".to_owned()
-        } else {
-            error.to_string()
-        };
-        return Err(Finding::error(
-            Check::Engine,
-            format!("cannot connect to the Docker Engine at {path}: {reason}"),
-            fix,
-        ));
+        return Err(connection_finding(socket, &error));
     }
+
     let engine = EngineProxy::new(socket.to_owned(), CancellationToken::new());
-    let (version, info) = tokio::try_join!(
+    let responses = tokio::try_join!(
         get::<SystemVersion>(&engine, "/version"),
         get::<EngineInfo>(&engine, "/info")
-    )
-    .map_err(|error| {
-        let fix =
-            "read its log with `journalctl -u docker`, and then run `systemctl restart docker`";
+    );
+    let (version, info) = responses.map_err(|error| {
         Finding::error(
             Check::Engine,
             format!("the Docker Engine does not work: {error}"),
-            fix,
+            "read its log with `journalctl -u docker`, and then run `systemctl restart docker`",
         )
     })?;
+
     let mut findings = Vec::new();
     if let Some(version) = version.api_version.as_deref().and_then(ApiVersion::parse)
         && version < FALLBACK_API_VERSION
@@ -140,6 +125,7 @@ async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Find
             "upgrade Docker to version 20.10 or later",
         ));
     }
+
     if info.memory_limit == Some(false) {
         findings.push(Finding::warning(
             Check::Kernel,
@@ -147,6 +133,7 @@ async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Find
             "add `cgroup_enable=memory` to the kernel's command line, and reboot",
         ));
     }
+
     // An engine in a virtual machine has a disk that cannot be measured.
     if let Ok(Ok(space)) =
         tokio::time::timeout(ENGINE_TIMEOUT, DockerEngine::new(socket).disk_space()).await
@@ -155,18 +142,37 @@ async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Find
         findings.push(Finding::error(
             Check::Disk,
             format!("the node is {}", space.describe_pressure()),
-            "see what uses the space with `docker system df`, and free it, for example with `docker image prune -a`",
+            "see what uses the space with `docker system df`, and free it, for example with \
+             `docker image prune -a`",
         ));
     }
+
     Ok(findings)
 }
 
+/// Explains why the engine's socket refuses a connection.
+fn connection_finding(socket: &Path, error: &std::io::Error) -> Finding {
+    let reason = match error.kind() {
+        ErrorKind::NotFound => "no such socket".to_owned(),
+        _ => error.to_string(),
+    };
+    let fix = match error.kind() {
+        ErrorKind::PermissionDenied => "run peer as root, or as a member of the group docker",
+        _ => {
+            "install Docker and run `systemctl enable --now docker`, or select another socket with \
+             `peer start --engine unix:///PATH`"
+        }
+    };
+
+    let path = socket.display();
+    let problem = format!("cannot connect to the Docker Engine at {path}: {reason}");
+    Finding::error(Check::Engine, problem, fix)
+}
+
 async fn get<T: DeserializeOwned>(engine: &EngineProxy, path: &str) -> Result<T, FetchError> {
-    Ok(serde_json::from_slice(
-        &engine
-            .fetch_body(empty_request(Method::GET, path), ENGINE_TIMEOUT)
-            .await?,
-    )?)
+    let request = empty_request(Method::GET, path);
+    let body = engine.fetch_body(request, ENGINE_TIMEOUT).await?;
+    Ok(serde_json::from_slice(&body)?)
 }
 
 /// Checks the file system of the data directory, or of its closest ancestor that exists.
@@ -176,27 +182,37 @@ async fn check_data_disk(data_dir: &Path) -> Option<Finding> {
         path.ancestors()
             .find_map(|dir| rustix::fs::statvfs(dir).ok())
     });
-    let (stats, path) = (measuring.await.ok()??, data_dir.display());
+    let stats = measuring.await.ok()??;
+    let path = data_dir.display();
+
     if stats.f_flag.contains(StatVfsMountFlags::RDONLY) {
-        let fix = "look for disk errors with `dmesg` and remount it, or choose another `peer start --data-dir`";
+        let fix = "look for disk errors with `dmesg` and remount it, or choose another `peer start \
+            --data-dir`";
         return Some(Finding::error(
             Check::Disk,
             format!("the file system of {path} is read-only"),
             fix,
         ));
     }
+
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
     let space = DiskSpace {
         available_bytes: bytes(stats.f_bavail),
         total_bytes: bytes(stats.f_blocks),
     };
-    space.is_under_pressure(false).then(|| {
-        Finding::warning(
-            Check::Disk,
-            format!("the file system of {path} is nearly full, and an agent that cannot write starts no tasks"),
-            format!("delete files until `df -h {path}` shows {} free", format_size(space.required_bytes())),
-        )
-    })
+    if !space.is_under_pressure(false) {
+        return None;
+    }
+
+    let required = format_size(space.required_bytes());
+    Some(Finding::warning(
+        Check::Disk,
+        format!(
+            "the file system of {path} is nearly full, and an agent that cannot write starts no \
+             tasks"
+        ),
+        format!("delete files until `df -h {path}` shows {required} free"),
+    ))
 }
 
 #[cfg(target_os = "linux")]
@@ -207,34 +223,16 @@ mod kernel {
 
     /// The share of the connection tracking table, in percent, from which it counts as nearly full.
     const CONNTRACK_PERCENT: u64 = 90;
-    const UPGRADE: &str = "run `modprobe -a nf_tables nf_conntrack nf_nat`, or upgrade the kernel and the nftables \
-                           package, and then start the agent again";
+    const UPGRADE: &str = "run `modprobe -a nf_tables nf_conntrack nf_nat`, or upgrade the kernel \
+        and the nftables package, and then start the agent again";
 
     /// Runs the capability checks of the router and of the kernel data plane. They share most of
     /// their requirements, so only the first failure is reported.
     pub async fn check_features(machine: &Machine) -> Option<Finding> {
         if let Err(reason) = peer_netd::check_support().await {
-            let (cause, fix) = match reason {
-                Unavailable::NotPrivileged => (
-                    "this process lacks CAP_NET_ADMIN or CAP_SYS_ADMIN".to_owned(),
-                    "run the agent as root; without an agent, repeat this check with `sudo peer doctor`",
-                ),
-                Unavailable::NftNotInstalled => (
-                    "nft is not installed".to_owned(),
-                    "install it with `apt-get install nftables`, and then start the agent again",
-                ),
-                Unavailable::RulesRejected(error) => (
-                    format!("nftables rejects the router's rules ({error})"),
-                    UPGRADE,
-                ),
-                other => (other.to_string(), UPGRADE),
-            };
-            return Some(Finding::warning(
-                Check::Kernel,
-                format!("networks cannot span nodes: {cause}"),
-                fix,
-            ));
+            return Some(router_finding(reason));
         }
+
         if !machine.wants_kernel_mesh {
             return None;
         }
@@ -243,21 +241,47 @@ mod kernel {
             round_robin_offset: 0,
         };
         let reason = peer_mesh::kernel::check_support(&config).await.err()?;
+        Some(data_plane_finding(reason))
+    }
+
+    /// Explains why the router cannot run on this machine.
+    fn router_finding(reason: Unavailable) -> Finding {
+        let (cause, fix) = match reason {
+            Unavailable::NotPrivileged => (
+                "this process lacks CAP_NET_ADMIN or CAP_SYS_ADMIN".to_owned(),
+                "run the agent as root; without an agent, repeat this check with `sudo peer \
+                 doctor`",
+            ),
+            Unavailable::NftNotInstalled => (
+                "nft is not installed".to_owned(),
+                "install it with `apt-get install nftables`, and then start the agent again",
+            ),
+            Unavailable::RulesRejected(error) => (
+                format!("nftables rejects the router's rules ({error})"),
+                UPGRADE,
+            ),
+            other => (other.to_string(), UPGRADE),
+        };
+
+        let problem = format!("networks cannot span nodes: {cause}");
+        Finding::warning(Check::Kernel, problem, fix)
+    }
+
+    /// Explains why the kernel data plane cannot run on this machine.
+    fn data_plane_finding(reason: AcquireError) -> Finding {
         let fix = match reason {
             AcquireError::Iptables(_) => {
                 "install it with `apt-get install iptables`, and then start the agent again"
             }
             AcquireError::DockerUsesNftables => {
-                "set \"firewall-backend\": \"iptables\" in /etc/docker/daemon.json, or accept the proxy with \
-                 `peer start --mesh userspace`"
+                "set \"firewall-backend\": \"iptables\" in /etc/docker/daemon.json, or accept the \
+                 proxy with `peer start --mesh userspace`"
             }
             _ => UPGRADE,
         };
-        Some(Finding::warning(
-            Check::Kernel,
-            format!("published ports need the slower userspace proxy: {reason}"),
-            fix,
-        ))
+
+        let problem = format!("published ports need the slower userspace proxy: {reason}");
+        Finding::warning(Check::Kernel, problem, fix)
     }
 
     /// Checks that the kernel has WireGuard, or the TUN device for the userspace tunnel.
@@ -265,31 +289,39 @@ mod kernel {
         let is_supported = ["/sys/module/wireguard", "/dev/net/tun"]
             .iter()
             .any(|path| Path::new(path).exists());
-        (!is_supported).then(|| {
-            Finding::warning(
-                Check::Kernel,
-                "the encrypted tunnel needs the WireGuard module or /dev/net/tun, and neither is present",
-                "run `modprobe wireguard` or `modprobe tun`; in a container, pass /dev/net/tun to it",
-            )
-        })
+        if is_supported {
+            return None;
+        }
+
+        Some(Finding::warning(
+            Check::Kernel,
+            "the encrypted tunnel needs the WireGuard module or /dev/net/tun, and neither is \
+             present",
+            "run `modprobe wireguard` or `modprobe tun`; in a container, pass /dev/net/tun to it",
+        ))
     }
 
     /// Checks that the connection tracking table has room for new connections.
     pub fn check_conntrack() -> Option<Finding> {
-        let read = |name: &str| -> Option<u64> {
-            std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"))
-                .ok()?
-                .trim()
-                .parse()
-                .ok()
-        };
-        let (count, max) = (read("count")?, read("max")?);
-        (max > 0 && count * 100 >= max * CONNTRACK_PERCENT).then(|| {
-            Finding::warning(
-                Check::Kernel,
-                "the connection tracking table is nearly full, and a full table drops new connections",
-                format!("run `sysctl net.netfilter.nf_conntrack_max={}`, and save it in /etc/sysctl.d", max * 2),
-            )
-        })
+        let count = read_conntrack("count")?;
+        let max = read_conntrack("max")?;
+        if max == 0 || count * 100 < max * CONNTRACK_PERCENT {
+            return None;
+        }
+
+        Some(Finding::warning(
+            Check::Kernel,
+            "the connection tracking table is nearly full, and a full table drops new connections",
+            format!(
+                "run `sysctl net.netfilter.nf_conntrack_max={}`, and save it in /etc/sysctl.d",
+                max * 2
+            ),
+        ))
+    }
+
+    /// Reads the kernel parameter `nf_conntrack_NAME`.
+    fn read_conntrack(name: &str) -> Option<u64> {
+        let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
+        std::fs::read_to_string(path).ok()?.trim().parse().ok()
     }
 }

@@ -10,20 +10,12 @@ use peer_model::network::NetworkSettingsChange;
 
 /// Handles `GET /peer/network/settings`.
 pub async fn settings(api: &Api) -> ApiResult {
-    let settings = api
-        .backend
-        .snapshot(SnapshotScope::CLUSTER)
-        .await?
-        .network_status
-        .settings;
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let settings = snapshot.network_status.settings;
+
+    let pools = settings.address_pools.iter().map(ToString::to_string);
     response::ok(&ClusterNetworkSettings {
-        default_addr_pool: Some(
-            settings
-                .address_pools
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-        ),
+        default_addr_pool: Some(pools.collect()),
         subnet_size: Some(settings.subnet_prefix_len.into()),
         encrypted: Some(settings.encrypted),
         direct_ports: Some(settings.direct_ports),
@@ -33,17 +25,12 @@ pub async fn settings(api: &Api) -> ApiResult {
 /// Handles `POST /peer/network/settings`. Existing networks keep their subnets.
 pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     let change = NetworkSettingsChange::parse(&request::json(&call.body)?)?;
-    let current = api
-        .backend
-        .snapshot(SnapshotScope::CLUSTER)
-        .await?
-        .network_status
-        .settings;
-    response::updated(
-        api.backend
-            .request(CoreRequest::SetNetworkSettings(change.apply_to(current)?))
-            .await?,
-    )
+
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let settings = change.apply_to(snapshot.network_status.settings)?;
+
+    let request = CoreRequest::SetNetworkSettings(settings);
+    response::updated(api.backend.request(request).await?)
 }
 
 /// Handles `GET /peer/network/check`: makes every node probe all others.
