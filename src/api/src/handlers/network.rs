@@ -19,7 +19,7 @@ use axum::http::StatusCode;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, civil};
 use peer_api_types::{
-    ErrorBody, ErrorCode, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse,
+    ErrorBody, ErrorCode, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse,
     NetworkPeer, NetworkPruneResponse, ResourceKind, Scope, Warning, WarningCode,
 };
 use peer_core::io::{Request as CoreRequest, RequestError};
@@ -41,6 +41,8 @@ const SUBNET_TIMEOUT: Duration = Duration::from_secs(2);
 const SUBNET_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The smallest MTU that IPv4 allows.
 const MIN_MTU: u16 = 68;
+const ENCRYPTION_IS_OFF: &str = "option encrypted has no effect: this cluster does not encrypt \
+    traffic between nodes; to encrypt all networks, run `peer network settings --encryption on`";
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 /// Docker's predefined network names. A cluster network cannot use them.
 pub const PREDEFINED: &[&str] = &[
@@ -87,20 +89,19 @@ pub fn ingress_error() -> ApiError {
     ApiError::new(StatusCode::FORBIDDEN, reason)
 }
 
+/// Removes a cluster network, and its bridge on this node.
 async fn remove(api: &Api, view: &NetworkView) -> Result<(), RequestError> {
     if view.is_ingress {
-        return api
-            .backend
-            .request(CoreRequest::RemoveIngress)
-            .await
-            .map(drop);
+        api.backend.request(CoreRequest::RemoveIngress).await?;
+        return Ok(());
     }
-    api.backend
-        .request(CoreRequest::RemoveObject {
-            kind: ObjectKind::Network,
-            id: view.object.id,
-        })
-        .await?;
+
+    let request = CoreRequest::RemoveObject {
+        kind: ObjectKind::Network,
+        id: view.object.id,
+    };
+    api.backend.request(request).await?;
+
     if let Some(bridges) = &api.deps.bridges {
         bridges.remove_if_unused(&view.object.name).await;
     }
@@ -110,29 +111,30 @@ async fn remove(api: &Api, view: &NetworkView) -> Result<(), RequestError> {
 /// Adds Swarm's text to the error for a network that is in use.
 async fn removal_error(api: &Api, view: &NetworkView, error: RequestError) -> ApiError {
     let user = match &error {
-        RequestError::ObjectInUse { services, .. } => {
-            let all = api
-                .backend
-                .snapshot(SnapshotScope::SERVICES)
-                .await
-                .map(|all| all.services)
-                .unwrap_or_default();
-            let first = all
-                .iter()
-                .find(|view| services.contains(&view.service.name));
-            first.map_or_else(
-                || "service".to_owned(),
-                |view| format!("service {}", view.service.public_id()),
-            )
-        }
+        RequestError::ObjectInUse { services, .. } => describe_first_service(api, services).await,
         // Swarm represents a standalone container as a task.
         RequestError::NetworkInUse { container, .. } => format!("task {container}"),
         _ => return error.into(),
     };
+
     ApiError::from(error).after_swarm_text(&format!(
         "{FAILED_PRECONDITION}network {} is in use by {user}",
         view.object.public_id()
     ))
+}
+
+/// Returns `service ID` for one of the services with these names.
+async fn describe_first_service(api: &Api, names: &[String]) -> String {
+    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await;
+    let services = snapshot.map(|all| all.services).unwrap_or_default();
+
+    match services
+        .iter()
+        .find(|view| names.contains(&view.service.name))
+    {
+        Some(view) => format!("service {}", view.service.public_id()),
+        None => "service".to_owned(),
+    }
 }
 
 /// Removes the engine's unused networks, and then the cluster's.
@@ -146,6 +148,7 @@ async fn prune(api: &Api, request: Request) -> ApiResult {
         .and_then(BTreeSet::first)
         .map(|text| parse_until(text))
         .transpose()?;
+
     let cluster_networks = networks(api).await?;
     let mut deleted = Vec::new();
     if let Some(engine) = &api.engine {
@@ -157,29 +160,22 @@ async fn prune(api: &Api, request: Request) -> ApiResult {
             .await
             .unwrap_or_default();
         let report: NetworkPruneResponse = serde_json::from_slice(&body).unwrap_or_default();
+
+        // The engine also reports the bridges of cluster networks, which still exist.
         let is_bridge = |name: &String| {
             cluster_networks
                 .iter()
                 .any(|view| view.object.name == *name)
         };
-        deleted.extend(
-            report
-                .networks_deleted
-                .into_iter()
-                .flatten()
-                .filter(|name| !is_bridge(name)),
-        );
+        deleted = report.networks_deleted.unwrap_or_default();
+        deleted.retain(|name| !is_bridge(name));
     }
-    for view in cluster_networks.iter().filter(|view| !view.is_ingress) {
-        let labels = &view.object.labels;
-        let is_selected = has_labels(&filters, "label", labels)
-            && (filters.values("label!").is_none() || !has_labels(&filters, "label!", labels))
-            && until.is_none_or(|until| {
-                i128::from(view.object.created.0) <= until.as_millisecond().into()
-            });
-        if !is_selected {
+
+    for view in &cluster_networks {
+        if !is_selected_for_pruning(view, &filters, until) {
             continue;
         }
+
         match remove(api, view).await {
             Ok(()) => deleted.push(view.object.name.clone()),
             Err(error) if error.code() == ErrorCode::Unavailable => return Err(error.into()),
@@ -187,34 +183,61 @@ async fn prune(api: &Api, request: Request) -> ApiResult {
             Err(_) => {}
         }
     }
+
     response::ok(&NetworkPruneResponse {
         networks_deleted: peer_api_types::omit_empty(deleted),
     })
 }
 
+/// Returns whether `docker network prune` applies to a cluster network, if it is unused.
+fn is_selected_for_pruning(
+    view: &NetworkView,
+    filters: &Filters,
+    until: Option<Timestamp>,
+) -> bool {
+    if view.is_ingress {
+        return false;
+    }
+
+    let created_ms = i128::from(view.object.created.0);
+    if until.is_some_and(|until| created_ms > until.as_millisecond().into()) {
+        return false;
+    }
+
+    let labels = &view.object.labels;
+    let is_excluded = filters.values("label!").is_some() && has_labels(filters, "label!", labels);
+    has_labels(filters, "label", labels) && !is_excluded
+}
+
 /// Parses the `until` filter: a duration before now, a Unix time, or a date with an optional time.
 /// A time without an offset is in UTC.
 fn parse_until(text: &str) -> Result<Timestamp, ApiError> {
-    let ago = || {
-        Timestamp::now()
-            .checked_sub(text.parse::<SignedDuration>().ok()?)
-            .ok()
-    };
-    let unix = || Timestamp::from_second(text.split('.').next()?.parse().ok()?).ok();
-    let utc = || {
-        TimeZone::UTC
-            .to_timestamp(text.parse::<civil::DateTime>().ok()?)
-            .ok()
-    };
-    ago()
-        .or_else(unix)
-        .or_else(|| text.parse().ok())
-        .or_else(utc)
-        .ok_or_else(|| {
-            ApiError::invalid(format!(
-                "invalid until filter {text:?}: expected a duration such as 24h, or a timestamp"
-            ))
-        })
+    if let Ok(age) = text.parse::<SignedDuration>()
+        && let Ok(time) = Timestamp::now().checked_sub(age)
+    {
+        return Ok(time);
+    }
+
+    let whole_seconds = text.split('.').next().unwrap_or(text);
+    if let Ok(seconds) = whole_seconds.parse()
+        && let Ok(time) = Timestamp::from_second(seconds)
+    {
+        return Ok(time);
+    }
+
+    if let Ok(time) = text.parse() {
+        return Ok(time);
+    }
+
+    if let Ok(civil) = text.parse::<civil::DateTime>()
+        && let Ok(time) = TimeZone::UTC.to_timestamp(civil)
+    {
+        return Ok(time);
+    }
+
+    Err(ApiError::invalid(format!(
+        "invalid until filter {text:?}: expected a duration such as 24h, or a timestamp"
+    )))
 }
 
 /// Applies a label filter as the engine does: `name=` selects an empty value.
@@ -231,18 +254,17 @@ fn has_labels(filters: &Filters, key: &str, labels: &BTreeMap<String, String>) -
 
 /// Forwards a request to the engine, if this node has one.
 pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResult {
-    match &api.engine {
-        Some(engine) => engine.forward(request).await,
-        None => {
-            let method = request.method().clone();
-            request::discard(request.into_body()).await;
-            match segments {
-                ["networks", reference] if method != "POST" => {
-                    Err(RequestError::not_found(ResourceKind::Network, reference).into())
-                }
-                _ => passthrough::without_engine(&method, segments),
-            }
+    if let Some(engine) = &api.engine {
+        return engine.forward(request).await;
+    }
+
+    let method = request.method().clone();
+    request::discard(request.into_body()).await;
+    match segments {
+        ["networks", reference] if method != "POST" => {
+            Err(RequestError::not_found(ResourceKind::Network, reference).into())
         }
+        _ => passthrough::without_engine(&method, segments),
     }
 }
 
@@ -258,24 +280,25 @@ async fn networks(api: &Api) -> Result<Vec<NetworkView>, ApiError> {
 async fn find(api: &Api, reference: &str) -> Result<Option<NetworkView>, ApiError> {
     let cluster_networks = networks(api).await?;
     let id = |view: &NetworkView| view.object.public_id().to_string();
-    match lookup::find(
+    let has_name = |view: &NetworkView| view.object.name == reference;
+
+    let view = match lookup::find(
         &cluster_networks,
         ResourceKind::Network,
         reference,
         id,
-        |view| view.object.name == reference,
+        has_name,
     ) {
-        Ok(view)
-            if id(view) != reference
-                && view.object.name != reference
-                && engine_has_network(api, reference).await =>
-        {
-            Ok(None)
-        }
-        Ok(view) => Ok(Some(view.clone())),
-        Err(failure) if failure.status == StatusCode::NOT_FOUND => Ok(None),
-        Err(failure) => Err(failure),
+        Ok(view) => view,
+        Err(failure) if failure.status == StatusCode::NOT_FOUND => return Ok(None),
+        Err(failure) => return Err(failure),
+    };
+
+    let is_only_prefix = id(view) != reference && !has_name(view);
+    if is_only_prefix && engine_has_network(api, reference).await {
+        return Ok(None);
     }
+    Ok(Some(view.clone()))
 }
 
 /// Returns whether the engine has a network with exactly this name. Such a name takes priority over
@@ -298,10 +321,12 @@ enum ListedNetwork {
     Engine(RawObject),
 }
 
+/// Lists the cluster's networks, and then the engine's.
 async fn list(api: &Api, request: Request) -> ApiResult {
     let query = Query::from_uri(request.uri())?;
     let filters = Filters::from_query(&query, FILTERS)?;
     let cluster_networks = networks(api).await?;
+
     let ids: BTreeSet<String> = cluster_networks
         .iter()
         .map(|view| view.object.id.to_string())
@@ -313,6 +338,7 @@ async fn list(api: &Api, request: Request) -> ApiResult {
     {
         listed.push(ListedNetwork::Cluster(Box::new(network(view))));
     }
+
     if let Some(engine) = &api.engine {
         let path = request
             .uri()
@@ -329,21 +355,29 @@ async fn list(api: &Api, request: Request) -> ApiResult {
                 return Err(ApiError::unavailable(reason));
             }
         };
-        let is_cluster_bridge = |network: &RawObject| {
-            let labels = network.object("Labels").unwrap_or_default();
-            let id: Option<String> = labels
-                .get(LABEL_NETWORK)
-                .and_then(|text| serde_json::from_str(text).ok());
-            id.is_some_and(|id| ids.contains(&id))
-        };
-        // The engine may be in a Swarm. Clients would take its networks for this cluster's.
-        let is_swarm_network = |network: &RawObject| network.get("Scope") == Some(r#""swarm""#);
+
         let local = engine_networks
             .into_iter()
-            .filter(|n| !is_cluster_bridge(n) && !is_swarm_network(n));
+            .filter(|network| !is_hidden(network, &ids));
         listed.extend(local.map(ListedNetwork::Engine));
     }
+
     response::ok(&listed)
+}
+
+/// Returns whether lists omit a network of the engine.
+fn is_hidden(network: &RawObject, cluster_ids: &BTreeSet<String>) -> bool {
+    // The engine may be in a Swarm. Clients would take its networks for this cluster's.
+    if network.get("Scope") == Some(r#""swarm""#) {
+        return true;
+    }
+
+    // The bridge of a cluster network has that network's id as a label.
+    let labels = network.object("Labels").unwrap_or_default();
+    let id: Option<String> = labels
+        .get(LABEL_NETWORK)
+        .and_then(|text| serde_json::from_str(text).ok());
+    id.is_some_and(|id| cluster_ids.contains(&id))
 }
 
 /// Applies the filters as the engine does: names and ids match by substring. As in Swarm, every
@@ -366,100 +400,110 @@ async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request
     {
         return response::ok(&detailed_network(api, &view).await?);
     }
+
     if scope == Some("swarm") {
         return match reference {
             HOST_NETWORK | BRIDGE_NETWORK => response::ok(&predefined_network(reference)),
             _ => Err(RequestError::not_found(ResourceKind::Network, reference).into()),
         };
     }
+
     forward(api, segments, request).await
 }
 
 /// Renders a network. As in Swarm, it has `Containers` and `Peers` only if this node uses it.
 async fn detailed_network(api: &Api, view: &NetworkView) -> Result<Network, ApiError> {
     let rendered = network(view);
-    let Some(engine) = api.engine.as_ref().filter(|_| !view.is_ingress) else {
+    let Some(bridge) = local_bridge(api, view).await else {
         return Ok(rendered);
     };
-    let name = match &api.deps.bridges {
-        Some(bridges) => bridges.engine_name(&rendered.name).await,
-        None => rendered.name.clone(),
-    };
-    let bridge = engine
-        .get_json::<Network>(&format!("/networks/{name}"))
-        .await
-        .ok();
-    let Some(bridge) = bridge
-        .filter(|bridge| bridge.labels.get(LABEL_NETWORK) == Some(&view.object.id.to_string()))
-    else {
-        return Ok(rendered);
-    };
+
+    // Each node has its own settings for a node-local network.
     if is_node_local(&view.object.spec_json) {
-        let Network {
-            containers,
-            ipam,
-            options,
-            enable_ipv6,
-            ..
-        } = bridge;
         return Ok(Network {
-            containers,
-            ipam,
-            options,
-            enable_ipv6,
+            containers: bridge.containers,
+            ipam: bridge.ipam,
+            options: bridge.options,
+            enable_ipv6: bridge.enable_ipv6,
             ..rendered
         });
     }
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotScope {
-            tasks: true,
-            ..SnapshotScope::NODES
-        })
-        .await?;
-    let tasks = snapshot
-        .tasks
-        .iter()
-        .filter(|task| task.is_running() && task.task.addresses.contains_key(&view.object.id));
-    let users: BTreeSet<NodeId> = tasks
-        .filter_map(|task| task.task.node)
-        .chain([snapshot.cluster.node])
-        .collect();
-    let nodes = snapshot
-        .nodes
-        .iter()
-        .filter(|node| users.contains(&node.id))
-        .filter_map(|node| node.description.as_ref());
-    let peers = nodes
-        .map(|node| NetworkPeer {
-            name: node.hostname.clone(),
-            ip: node.addr.ip().to_string(),
-        })
-        .collect();
+
     Ok(Network {
         containers: bridge.containers,
-        peers,
+        peers: peers(api, view.object.id).await?,
         ..rendered
     })
 }
 
+/// Returns the engine's network that implements a cluster network on this node, if there is one.
+async fn local_bridge(api: &Api, view: &NetworkView) -> Option<Network> {
+    let engine = api.engine.as_ref()?;
+    if view.is_ingress {
+        return None;
+    }
+
+    let name = match &api.deps.bridges {
+        Some(bridges) => bridges.engine_name(&view.object.name).await,
+        None => view.object.name.clone(),
+    };
+    let bridge: Network = engine.get_json(&format!("/networks/{name}")).await.ok()?;
+
+    let is_own = bridge.labels.get(LABEL_NETWORK) == Some(&view.object.id.to_string());
+    is_own.then_some(bridge)
+}
+
+/// Returns this node and the nodes that run a task on `network`.
+async fn peers(api: &Api, network: ObjectId) -> Result<Vec<NetworkPeer>, ApiError> {
+    let scope = SnapshotScope {
+        tasks: true,
+        ..SnapshotScope::NODES
+    };
+    let snapshot = api.backend.snapshot(scope).await?;
+
+    let users: BTreeSet<NodeId> = snapshot
+        .tasks
+        .iter()
+        .filter(|view| view.is_running() && view.task.addresses.contains_key(&network))
+        .filter_map(|view| view.task.node)
+        .chain([snapshot.cluster.node])
+        .collect();
+
+    let peers = snapshot
+        .nodes
+        .iter()
+        .filter(|node| users.contains(&node.id))
+        .filter_map(|node| node.description.as_ref())
+        .map(|node| NetworkPeer {
+            name: node.hostname.clone(),
+            ip: node.addr.ip().to_string(),
+        });
+    Ok(peers.collect())
+}
+
 /// Rejects settings that conflict with `ConfigFrom`, as the engine does.
 fn check_config_from(spec: &NetworkCreateRequest) -> Result<(), ApiError> {
-    let is_set =
-        |map: &Option<BTreeMap<String, String>>| map.as_ref().is_some_and(|map| !map.is_empty());
-    let settings = if !has_config_from(spec) {
+    if !has_config_from(spec) {
         return Ok(());
-    } else if has_ipam_settings(spec) || spec.enable_ipv6 == Some(true) || is_set(&spec.labels) {
-        "user specified configurations"
-    } else if is_set(&spec.options) {
-        "network driver options"
-    } else {
-        return Ok(());
-    };
+    }
+
+    let settings =
+        if has_ipam_settings(spec) || spec.enable_ipv6 == Some(true) || is_set(&spec.labels) {
+            "user specified configurations"
+        } else if is_set(&spec.options) {
+            "network driver options"
+        } else {
+            return Ok(());
+        };
     let reason = format!(
-        "{settings} are not supported if the network depends on a configuration network: set them on that network"
+        "{settings} are not supported if the network depends on a configuration network: set them \
+         on that network"
     );
     Err(ApiError::new(StatusCode::FORBIDDEN, reason))
+}
+
+fn is_set(map: &Option<BTreeMap<String, String>>) -> bool {
+    map.as_ref().is_some_and(|map| !map.is_empty())
 }
 
 fn has_config_from(spec: &NetworkCreateRequest) -> bool {
@@ -483,15 +527,14 @@ fn validate_node_local(spec: &NetworkCreateRequest) -> Result<Vec<Warning>, ApiE
         let reason = "Ingress network can only be global scope network: use the overlay driver";
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
-    let has_settings = has_ipam_settings(spec)
-        || spec
-            .options
-            .as_ref()
-            .is_some_and(|options| !options.is_empty());
-    let message = "address settings and driver options have no effect on a node-local network: set them on each node with `docker network create --config-only`, and create this network with --config-from";
-    Ok(Vec::from_iter(has_settings.then(|| {
-        Warning::new(WarningCode::NoEffect, message.to_owned())
-    })))
+
+    if !has_ipam_settings(spec) && !is_set(&spec.options) {
+        return Ok(Vec::new());
+    }
+    let message = "address settings and driver options have no effect on a node-local network: set \
+        them on each node with `docker network create --config-only`, and create this network with \
+        --config-from";
+    Ok(vec![Warning::new(WarningCode::NoEffect, message)])
 }
 
 /// Rejects settings that would otherwise fail only when a task uses the overlay. Returns warnings
@@ -500,44 +543,17 @@ fn validate_overlay(
     spec: &NetworkCreateRequest,
     is_encrypted: bool,
 ) -> Result<Vec<Warning>, ApiError> {
-    let default_ipam = Ipam::default();
-    let ipam = spec.ipam.as_ref().unwrap_or(&default_ipam);
-    let mut messages = Vec::new();
-    if ipam_driver(spec) != "default" {
-        messages.push(format!(
-            "IPAM driver {} has no effect: the cluster allocates the addresses itself",
-            ipam_driver(spec)
-        ));
-    }
-    if has_config_from(spec) {
-        messages
-            .push("the configuration network has no effect: an overlay has the same settings on every node".to_owned());
-    }
-    let (ipv6, ipv4): (Vec<_>, Vec<_>) = requested_subnets(spec)
-        .into_iter()
-        .partition(IpamConfig::is_ipv6);
-    for configs in [ipv4, ipv6] {
-        let mut subnets = configs.into_iter().filter_map(|config| config.subnet);
-        let first = subnets.next().unwrap_or_default();
-        messages.extend(
-            subnets.map(|subnet| {
-                format!("subnet {subnet} has no effect: the network uses only {first}")
-            }),
-        );
-    }
-    messages.extend(
-        ipam.options
-            .iter()
-            .flatten()
-            .map(|(key, _)| format!("IPAM option {key} has no effect")),
-    );
-    if spec.ingress == Some(true) {
+    let mut messages = ignored_address_settings(spec);
+
+    let is_ingress = spec.ingress == Some(true);
+    if is_ingress {
         if spec.attachable == Some(true) {
             return Err(ApiError::invalid_field(
                 "Attachable",
                 "ingress network cannot be attachable",
             ));
         }
+
         let addresses = NetworkSpec::parse(&json!(spec).to_string())?;
         if addresses.gateway.is_some()
             || addresses.range.is_some()
@@ -549,31 +565,86 @@ fn validate_overlay(
             );
         }
     }
+
     for (key, value) in spec.options.iter().flatten() {
-        match key.as_str() {
-            MTU if spec.ingress == Some(true) => messages.push(format!("option {key} has no effect on the ingress network")),
-            MTU if value.parse().is_ok_and(|mtu: u16| (1..MIN_MTU).contains(&mtu)) => {
-                return Err(ApiError::invalid_field("Options", format!("{key}={value}: expected at least {MIN_MTU}")));
-            }
-            MTU if value.parse().is_ok_and(|mtu: u16| (MIN_MTU..=NETWORK_MTU).contains(&mtu)) => {}
-            MTU => messages.push(format!("option {key}={value} has no effect: the cluster network's MTU is at most {NETWORK_MTU}")),
-            "encrypted" if is_encrypted => {}
-            "encrypted" => messages.push(
-                "option encrypted has no effect: this cluster does not encrypt traffic between nodes; to encrypt all networks, run `peer network settings --encryption on`".to_owned(),
+        let message = match key.as_str() {
+            MTU if is_ingress => format!("option {key} has no effect on the ingress network"),
+            MTU if is_effective_mtu(value)? => continue,
+            MTU => format!(
+                "option {key}={value} has no effect: the cluster network's MTU is at most \
+                 {NETWORK_MTU}"
             ),
-            _ => messages.push(format!("option {key} has no effect")),
-        }
+            "encrypted" if is_encrypted => continue,
+            "encrypted" => ENCRYPTION_IS_OFF.to_owned(),
+            _ => format!("option {key} has no effect"),
+        };
+        messages.push(message);
     }
+
     if spec.enable_ipv6 == Some(true) || requested_subnets(spec).iter().any(IpamConfig::is_ipv6) {
         messages.push(
             "IPv6 works only between containers on the same node: the cluster network carries IPv4"
                 .to_owned(),
         );
     }
+
     Ok(messages
         .into_iter()
         .map(|message| Warning::new(WarningCode::NoEffect, message))
         .collect())
+}
+
+/// Returns whether an overlay uses the value of its MTU option. Fails if that is too small for
+/// IPv4.
+fn is_effective_mtu(value: &str) -> Result<bool, ApiError> {
+    match value.parse::<u16>() {
+        Ok(MIN_MTU..=NETWORK_MTU) => Ok(true),
+        Ok(1..MIN_MTU) => Err(ApiError::invalid_field(
+            "Options",
+            format!("{MTU}={value}: expected at least {MIN_MTU}"),
+        )),
+        _ => Ok(false),
+    }
+}
+
+/// Returns a message for each address setting that an overlay ignores.
+fn ignored_address_settings(spec: &NetworkCreateRequest) -> Vec<String> {
+    let mut messages = Vec::new();
+
+    if ipam_driver(spec) != "default" {
+        messages.push(format!(
+            "IPAM driver {} has no effect: the cluster allocates the addresses itself",
+            ipam_driver(spec)
+        ));
+    }
+    if has_config_from(spec) {
+        messages.push(
+            "the configuration network has no effect: an overlay has the same settings on every \
+             node"
+                .to_owned(),
+        );
+    }
+
+    // Only the first subnet of each address family is used.
+    let (ipv6, ipv4): (Vec<_>, Vec<_>) = requested_subnets(spec)
+        .into_iter()
+        .partition(IpamConfig::is_ipv6);
+    for configs in [ipv4, ipv6] {
+        let mut subnets = configs.into_iter().filter_map(|config| config.subnet);
+        let first = subnets.next().unwrap_or_default();
+        for subnet in subnets {
+            messages.push(format!(
+                "subnet {subnet} has no effect: the network uses only {first}"
+            ));
+        }
+    }
+
+    let ipam_options = spec.ipam.as_ref().and_then(|ipam| ipam.options.as_ref());
+    for (key, _) in ipam_options.into_iter().flatten() {
+        messages.push(format!("IPAM option {key} has no effect"));
+    }
+
+    messages
 }
 
 /// Removes unknown keys. Returns the key of a field whose value has the wrong type.
@@ -590,19 +661,20 @@ fn drop_unknown_keys(spec: &mut NetworkCreateRequest) -> Result<(), &'static str
     Ok(())
 }
 
+/// Creates a cluster network, or forwards the request if the network is for the engine.
 async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
     // The API version is not checked here. The engine checks it for forwarded requests.
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
     let mut spec: NetworkCreateRequest = request::json(&call.body)?;
     drop_unknown_keys(&mut spec).map_err(request::wrong_type)?;
-    let (name, driver) = (
-        spec.name.as_deref().unwrap_or_default(),
-        spec.driver.as_deref().unwrap_or_default(),
-    );
+
+    let name = spec.name.as_deref().unwrap_or_default();
+    let driver = spec.driver.as_deref().unwrap_or_default();
     // A network that only holds settings always belongs to one engine.
     let is_for_cluster =
         (driver == OVERLAY || spec.scope == Some(Scope::Swarm)) && spec.config_only != Some(true);
+
     let is_builtin = is_for_cluster && [HOST_NETWORK, "bridge"].contains(&name);
     let existing = networks(api).await?;
     if is_builtin || existing.iter().any(|view| view.object.name == name) {
@@ -616,35 +688,38 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
             .with_resource(ResourceKind::Network, name);
         return Err(ApiError::with_body(StatusCode::CONFLICT, body));
     }
+
     if !is_for_cluster {
-        return forward(
-            api,
-            segments,
-            Request::from_parts(parts, Body::from(call.body)),
-        )
-        .await;
+        let request = Request::from_parts(parts, Body::from(call.body));
+        return forward(api, segments, request).await;
     }
+
+    let ignored = validate_cluster_network(api, &spec, &existing).await?;
+    create_cluster_network(api, &spec, ignored).await
+}
+
+/// Checks a new cluster network. Returns warnings for its ignored settings.
+async fn validate_cluster_network(
+    api: &Api,
+    spec: &NetworkCreateRequest,
+    existing: &[NetworkView],
+) -> Result<Vec<Warning>, ApiError> {
+    let driver = spec.driver.as_deref().unwrap_or_default();
     if driver.is_empty() {
-        let swarm_text = "rpc error: code = InvalidArgument desc = driver name: if driver is specified name is required";
-        return Err(
-            ApiError::invalid_field("Driver", "expected a name, such as overlay")
-                .after_swarm_text(swarm_text),
-        );
+        let swarm_text = "rpc error: code = InvalidArgument desc = driver name: if driver is \
+            specified name is required";
+        let error = ApiError::invalid_field("Driver", "expected a name, such as overlay");
+        return Err(error.after_swarm_text(swarm_text));
     }
-    check_config_from(&spec)?;
+
+    check_config_from(spec)?;
     let ignored = if driver == OVERLAY {
-        validate_overlay(
-            &spec,
-            api.backend
-                .snapshot(SnapshotScope::CLUSTER)
-                .await?
-                .network_status
-                .settings
-                .encrypted,
-        )?
+        let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+        validate_overlay(spec, snapshot.network_status.settings.encrypted)?
     } else {
-        validate_node_local(&spec)?
+        validate_node_local(spec)?
     };
+
     let is_ingress = spec.ingress == Some(true);
     if is_ingress && let Some(view) = existing.iter().find(|view| view.is_ingress) {
         let id = view.object.public_id();
@@ -653,12 +728,25 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
         );
         return Err(ApiError::from(RequestError::IngressExists).after_swarm_text(&swarm_text));
     }
-    if PREDEFINED.contains(&name) && !(is_ingress && name == INGRESS_NETWORK) {
+
+    let name = spec.name.as_deref().unwrap_or_default();
+    let recreates_ingress = is_ingress && name == INGRESS_NETWORK;
+    if PREDEFINED.contains(&name) && !recreates_ingress {
         let reason = format!("operation is not permitted on predefined {name} network");
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
+
+    Ok(ignored)
+}
+
+/// Writes a validated network. The response includes the warnings in `ignored`.
+async fn create_cluster_network(
+    api: &Api,
+    spec: &NetworkCreateRequest,
+    ignored: Vec<Warning>,
+) -> ApiResult {
     let spec_json = json!(spec).to_string();
-    let create_request = if is_ingress {
+    let request = if spec.ingress == Some(true) {
         CoreRequest::CreateIngress { spec_json }
     } else {
         CoreRequest::CreateObject {
@@ -667,31 +755,32 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
             data: Vec::new(),
         }
     };
-    let receipt = api.backend.request(create_request).await?;
+    let receipt = api.backend.request(request).await?;
     let mut warnings = receipt.warnings;
-    if driver == OVERLAY
+
+    // After a timeout the network exists anyway, and gets its subnet when there is a leader.
+    let is_overlay = spec.driver.as_deref() == Some(OVERLAY);
+    let is_pending = warnings
+        .iter()
+        .any(|warning| warning.code == WarningCode::Pending);
+    if is_overlay
+        && !is_pending
         && let Ok(id) = receipt.id.parse()
-        && warnings
-            .iter()
-            .all(|warning| warning.code != WarningCode::Pending)
     {
-        // After a timeout the network exists anyway, and gets its subnet when there is a leader.
         let _ = tokio::time::timeout(SUBNET_TIMEOUT, wait_for_subnet(api, id)).await;
     }
+
     warnings.extend(ignored);
-    let warning = warnings
+    let messages: Vec<&str> = warnings
         .iter()
         .map(|warning| warning.message.as_str())
-        .collect::<Vec<_>>()
-        .join("; ");
-    Ok(response::json(
-        StatusCode::CREATED,
-        &NetworkCreateResponse {
-            id: receipt.id,
-            warning,
-            peer_warnings: warnings,
-        },
-    ))
+        .collect();
+    let body = NetworkCreateResponse {
+        id: receipt.id,
+        warning: messages.join("; "),
+        peer_warnings: warnings,
+    };
+    Ok(response::json(StatusCode::CREATED, &body))
 }
 
 /// Waits until a network has its subnet, cannot get one, or no longer exists.
@@ -713,45 +802,50 @@ pub async fn resolve_network_ids(api: &Api, targets: Vec<&mut String>) -> Result
     if targets.is_empty() {
         return Ok(());
     }
+
     let cluster_networks = networks(api).await?;
-    for target in targets
-        .into_iter()
-        .filter(|target| ![HOST_NETWORK, BRIDGE_NETWORK].contains(&target.as_str()))
-    {
-        let with_prefix: Vec<_> = cluster_networks
-            .iter()
-            .filter(|view| {
-                view.object
-                    .public_id()
-                    .to_string()
-                    .starts_with(target.as_str())
-            })
-            .collect();
-        let by_name = cluster_networks
-            .iter()
-            .find(|view| view.object.name == *target);
-        match by_name.or(with_prefix
-            .first()
-            .copied()
-            .filter(|_| with_prefix.len() == 1))
-        {
-            Some(view) if view.is_ingress => {
-                let swarm = format!(
-                    "Service cannot be explicitly attached to the ingress network {:?}",
-                    view.object.name
-                );
-                let error = SpecError::new(
-                    "TaskTemplate.Networks",
-                    "the ingress network is built in: publish a port instead",
-                );
-                return Err(service::to_api_error(
-                    error.in_swarm(SwarmError::InvalidArgument, swarm).into(),
-                ));
-            }
-            Some(view) => *target = view.object.public_id().to_string(),
-            // The core rejects an unknown network when it validates the spec.
-            None => {}
+    for target in targets {
+        if [HOST_NETWORK, BRIDGE_NETWORK].contains(&target.as_str()) {
+            continue;
         }
+        // The core rejects an unknown network when it validates the spec.
+        let Some(view) = find_target(&cluster_networks, target) else {
+            continue;
+        };
+
+        if view.is_ingress {
+            return Err(explicit_ingress_error(&view.object.name));
+        }
+        *target = view.object.public_id().to_string();
     }
+
     Ok(())
+}
+
+/// Returns the network with the name `target`, or else the only one whose id starts with it.
+fn find_target<'a>(networks: &'a [NetworkView], target: &str) -> Option<&'a NetworkView> {
+    if let Some(view) = networks.iter().find(|view| view.object.name == target) {
+        return Some(view);
+    }
+
+    let has_prefix = |view: &&NetworkView| view.object.public_id().to_string().starts_with(target);
+    match networks.iter().filter(has_prefix).collect::<Vec<_>>()[..] {
+        [only] => Some(only),
+        _ => None,
+    }
+}
+
+/// Returns the error for a service whose spec names the ingress network.
+fn explicit_ingress_error(name: &str) -> ApiError {
+    let swarm_text =
+        format!("Service cannot be explicitly attached to the ingress network {name:?}");
+    let error = SpecError::new(
+        "TaskTemplate.Networks",
+        "the ingress network is built in: publish a port instead",
+    );
+    service::to_api_error(
+        error
+            .in_swarm(SwarmError::InvalidArgument, swarm_text)
+            .into(),
+    )
 }
