@@ -22,7 +22,7 @@ use peer_engine::Bridges;
 use peer_engine::docker::networks::NetworkGuard;
 use peer_engine::docker::{NetworkRequest, dns};
 use peer_model::network::{INGRESS_NETWORK, OverlayAttachment, is_node_local};
-use peer_model::object::{ObjectKind, ResolvedNetwork};
+use peer_model::object::{Object, ObjectKind, ResolvedNetwork};
 use peer_model::spec::DnsConfig;
 use peer_network::table::Target;
 use serde::Deserialize;
@@ -107,24 +107,15 @@ pub async fn connect(api: &Api, segments: &[&str], reference: &str, request: Req
     let (parts, body) = request.into_parts();
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
     let name = engine_name(&networks(api).await?, reference);
+
     // Let the engine report an invalid body.
     let ConnectBody { endpoint_config } = request::json(&call.body).unwrap_or_default();
-    let prepared = prepare_networks(
-        api,
-        BTreeMap::from([(name.clone(), static_address(endpoint_config))]),
-    )
-    .await?;
-    let name = prepared.bridge_name(&name);
-    forward(
-        api,
-        segments,
-        replace_in_path(
-            Request::from_parts(parts, Body::from(call.body)),
-            reference,
-            &name,
-        ),
-    )
-    .await
+    let endpoints = BTreeMap::from([(name.clone(), static_address(endpoint_config))]);
+    let prepared = prepare_networks(api, endpoints).await?;
+
+    let request = Request::from_parts(parts, Body::from(call.body));
+    let request = replace_in_path(request, reference, &prepared.bridge_name(&name));
+    forward(api, segments, request).await
 }
 
 /// Handles `POST /networks/{reference}/disconnect`.
@@ -141,6 +132,7 @@ pub async fn disconnect(
     {
         name = bridges.engine_name(&name).await;
     }
+
     forward(api, segments, replace_in_path(request, reference, &name)).await
 }
 
@@ -148,29 +140,30 @@ async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
     Ok(api.backend.objects(ObjectKind::Network).await?)
 }
 
-/// Converts a cluster network's id, or the abbreviation that `docker network ls` prints, to its name.
-/// The engine gives the bridge a different id but the same name.
+/// Converts a cluster network's id, or the abbreviation that `docker network ls` prints, to its
+/// name. The engine gives the bridge a different id but the same name.
 fn engine_name(cluster_networks: &[ObjectView], reference: &str) -> String {
     const SHORT_ID_LEN: usize = 12;
-    let matches = |view: &&ObjectView| view.object.public_id().to_string().starts_with(reference);
-    let network = cluster_networks
-        .iter()
-        .find(matches)
-        .filter(|_| reference.len() >= SHORT_ID_LEN);
-    network
-        .map_or(reference, |view| &view.object.name)
-        .to_owned()
+    if reference.len() < SHORT_ID_LEN {
+        return reference.to_owned();
+    }
+
+    let has_prefix =
+        |view: &&ObjectView| view.object.public_id().to_string().starts_with(reference);
+    match cluster_networks.iter().find(has_prefix) {
+        Some(view) => view.object.name.clone(),
+        None => reference.to_owned(),
+    }
 }
 
 /// Replaces `reference` with `name` in the request path.
 fn replace_in_path(mut request: Request, reference: &str, name: &str) -> Request {
-    if reference != name
-        && let Ok(uri) = request
-            .uri()
-            .to_string()
-            .replacen(reference, name, 1)
-            .parse()
-    {
+    if reference == name {
+        return request;
+    }
+
+    let replaced = request.uri().to_string().replacen(reference, name, 1);
+    if let Ok(uri) = replaced.parse() {
         *request.uri_mut() = uri;
     }
     request
@@ -186,6 +179,7 @@ fn rename_networks(container: &mut RawObject, rename: impl Fn(&str) -> String) {
             host.set("NetworkMode", &rename(&mode));
         }
     });
+
     container.edit_object("NetworkingConfig", |config| {
         config.edit_object("EndpointsConfig", |endpoints| {
             endpoints.rename(|key| rename(key))
@@ -204,10 +198,12 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
             .forward(Request::from_parts(parts, Body::from(call.body)))
             .await;
     };
+
     let cluster_networks = networks(api).await?;
     rename_networks(&mut container, |reference| {
         engine_name(&cluster_networks, reference)
     });
+
     let parsed = serde_json::to_string(&container)
         .ok()
         .and_then(|body| request::json(&body).ok());
@@ -216,26 +212,34 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
         networking_config,
     } = parsed.unwrap_or_default();
     let host = host_config.unwrap_or_default();
-    let configured = networking_config
-        .and_then(|config| config.endpoints_config)
-        .unwrap_or_default();
-    let configured = configured
-        .into_iter()
-        .map(|(name, endpoint)| (name, static_address(endpoint)));
-    let endpoints = host
-        .network_mode
-        .iter()
-        .map(|name| (name.clone(), None))
-        .chain(configured);
-    let prepared = prepare_networks(api, endpoints.collect()).await?;
+    let prepared = prepare_networks(api, requested_endpoints(&host, networking_config)).await?;
+
     rename_networks(&mut container, |name| prepared.bridge_name(name));
     if let Some(bridges) = &api.deps.bridges {
         use_cluster_dns(bridges, &prepared.networks, host, &mut container)?;
     }
+
     let body = serde_json::to_string(&container).unwrap_or(call.body);
     let mut request = Request::from_parts(parts, Body::from(body));
     request.headers_mut().remove(header::CONTENT_LENGTH);
     engine.forward(request).await
+}
+
+/// Returns the networks of a new container by name, each with the container's static address.
+fn requested_endpoints(
+    host: &HostConfig,
+    networking: Option<NetworkingConfig>,
+) -> BTreeMap<String, Option<Ipv4Addr>> {
+    let mut endpoints = BTreeMap::new();
+    if let Some(name) = &host.network_mode {
+        endpoints.insert(name.clone(), None);
+    }
+
+    let configured = networking.and_then(|config| config.endpoints_config);
+    for (name, endpoint) in configured.unwrap_or_default() {
+        endpoints.insert(name, static_address(endpoint));
+    }
+    endpoints
 }
 
 /// Forwards a container list or inspect request.
@@ -256,67 +260,72 @@ async fn prepare_networks(
     if endpoints.contains_key(INGRESS_NETWORK) {
         return Err(ingress_error());
     }
+
     let is_custom = endpoints
         .keys()
         .any(|name| !PREDEFINED.contains(&name.as_str()));
     let Some(bridges) = api.deps.bridges.as_ref().filter(|_| is_custom) else {
         return Ok(PreparedNetworks::default());
     };
+
     let mut resolved = Vec::new();
-    for ObjectView { object, .. } in networks(api)
-        .await?
-        .into_iter()
-        .filter(|v| endpoints.contains_key(&v.object.name))
-    {
-        let spec: NetworkCreateRequest =
-            serde_json::from_str(&object.spec_json).unwrap_or_default();
-        if spec.attachable != Some(true) {
-            let reason = format!(
-                "network {} not manually attachable: create it with --attachable",
-                object.name
-            );
-            return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    for ObjectView { object, .. } in networks(api).await? {
+        if endpoints.contains_key(&object.name) {
+            resolved.push(resolve_attachable(object)?);
         }
-        let (id, name, spec_json) = (object.id, object.name, Some(object.spec_json));
-        resolved.push(ResolvedNetwork {
-            id,
-            name,
-            spec_json,
-            aliases: Vec::new(),
-            driver_options: Default::default(),
-            overlay: None,
-        });
     }
+
     let mut requests = Vec::new();
     if bridges.has_router() {
-        requests.extend(resolved.iter().map(|network| bridges.request(network.id)));
-        for network in resolved
-            .iter_mut()
-            .filter(|network| !network.spec_json.as_deref().is_some_and(is_node_local))
-        {
-            network.overlay = Some(
-                await_attachment(
-                    api,
-                    network,
-                    endpoints.get(&network.name).copied().flatten(),
-                )
-                .await?,
-            );
+        for network in &resolved {
+            requests.push(bridges.request(network.id));
+        }
+
+        for network in &mut resolved {
+            if network.spec_json.as_deref().is_some_and(is_node_local) {
+                continue;
+            }
+            let address = endpoints.get(&network.name).copied().flatten();
+            network.overlay = Some(await_attachment(api, network, address).await?);
         }
     }
+
     let guard = bridges.ensure(&resolved).await.map_err(|error| {
         ApiError::unavailable(format!(
             "cannot create the cluster network on this node: {error}"
         ))
     })?;
+
     // The network table has a network's addresses only now that the router is connected to it.
     for network in &resolved {
         check_static_address(api, network).await?;
     }
+
     Ok(PreparedNetworks {
         networks: resolved,
         _requests: requests,
         guard: Some(guard),
+    })
+}
+
+/// Converts a network for the engine driver. Fails unless standalone containers may attach to it.
+fn resolve_attachable(network: Object) -> Result<ResolvedNetwork, ApiError> {
+    let spec: NetworkCreateRequest = serde_json::from_str(&network.spec_json).unwrap_or_default();
+    if spec.attachable != Some(true) {
+        let reason = format!(
+            "network {} not manually attachable: create it with --attachable",
+            network.name
+        );
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    }
+
+    Ok(ResolvedNetwork {
+        id: network.id,
+        name: network.name,
+        spec_json: Some(network.spec_json),
+        aliases: Vec::new(),
+        driver_options: Default::default(),
+        overlay: None,
     })
 }
 
@@ -326,32 +335,34 @@ async fn await_attachment(
     network: &ResolvedNetwork,
     address: Option<Ipv4Addr>,
 ) -> Result<OverlayAttachment, ApiError> {
-    let (name, deadline) = (&network.name, Instant::now() + ALLOCATION_TIMEOUT);
+    let name = &network.name;
+    let deadline = Instant::now() + ALLOCATION_TIMEOUT;
+
     while Instant::now() < deadline {
-        match api.backend.standalone_attachment(network.id).await? {
-            Some(OverlayAttachment {
-                subnet,
-                block: None,
-                ..
-            }) if address.is_none() => {
-                return Err(ApiError::unavailable(format!(
-                    "network {name} has no free addresses for this node in {}: use a larger subnet, or set --ip",
-                    subnet.range
-                )));
-            }
-            Some(attachment) => {
-                return Ok(OverlayAttachment {
-                    address,
-                    ..attachment
-                });
-            }
-            None => sleep(ALLOCATION_POLL_INTERVAL).await,
+        let Some(attachment) = api.backend.standalone_attachment(network.id).await? else {
+            sleep(ALLOCATION_POLL_INTERVAL).await;
+            continue;
+        };
+
+        // A container with a static address needs no block.
+        if attachment.block.is_none() && address.is_none() {
+            return Err(ApiError::unavailable(format!(
+                "network {name} has no free addresses for this node in {}: use a larger subnet, or \
+                 set --ip",
+                attachment.subnet.range
+            )));
         }
+        return Ok(OverlayAttachment {
+            address,
+            ..attachment
+        });
     }
+
     let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
     let reason = if cluster.leader.is_some() && cluster.has_quorum {
         format!(
-            "the leader has not allocated any; check that the network has a subnet with peer network inspect {name}"
+            "the leader has not allocated any; check that the network has a subnet with peer \
+             network inspect {name}"
         )
     } else {
         "the cluster has no leader to allocate them; see peer status".to_owned()
@@ -366,6 +377,7 @@ async fn check_static_address(api: &Api, network: &ResolvedNetwork) -> Result<()
     let Some(address) = network.overlay.as_ref().and_then(|overlay| overlay.address) else {
         return Ok(());
     };
+
     match api.backend.network_address(address).await? {
         Some(entry)
             if entry.network == network.id && !matches!(entry.target, Target::Container(_)) =>
@@ -388,26 +400,22 @@ fn use_cluster_dns(
     if networks.iter().all(|network| network.overlay.is_none()) {
         return Ok(());
     }
+
     let own = DnsConfig {
         servers: host.dns.unwrap_or_default(),
         search: host.dns_search.unwrap_or_default(),
         options: host.dns_options.unwrap_or_default(),
     };
     let mut mounts = host.mounts.unwrap_or_default();
-    let has_own_file = host
-        .binds
-        .iter()
-        .flatten()
-        .any(|bind| bind.split(':').nth(1) == Some(dns::RESOLV_CONF))
-        || mounts.iter().any(|mount| {
-            mount.get("Target").map(|text| text.trim_matches('"')) == Some(dns::RESOLV_CONF)
-        });
+
     let mount = bridges
         .resolv_conf_mount(networks, &own)
         .map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let has_own_file = mounts_resolv_conf(&host.binds.unwrap_or_default(), &mounts);
     let mount = mount
         .filter(|_| !has_own_file)
         .and_then(|mount| RawObject::parse(&serde_json::to_string(&mount).ok()?));
+
     container.set_default("HostConfig", &RawObject::default());
     container.edit_object("HostConfig", |host| {
         host.set("Dns", &dns::servers(networks, &own.servers));
@@ -416,5 +424,19 @@ fn use_cluster_dns(
             host.set("Mounts", &mounts);
         }
     });
+
     Ok(())
+}
+
+/// Returns whether the client already mounts a file of its own as `/etc/resolv.conf`.
+fn mounts_resolv_conf(binds: &[String], mounts: &[RawObject]) -> bool {
+    let bind_targets = binds.iter().filter_map(|bind| bind.split(':').nth(1));
+    let mount_targets = mounts
+        .iter()
+        .filter_map(|mount| mount.get("Target"))
+        .map(|json| json.trim_matches('"'));
+
+    bind_targets
+        .chain(mount_targets)
+        .any(|target| target == dns::RESOLV_CONF)
 }
