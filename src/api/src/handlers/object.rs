@@ -23,6 +23,7 @@ use peer_crypto::SealError;
 use peer_model::ids::ObjectId;
 use peer_model::object::{Object, ObjectKind, secret_driver, template_driver};
 use peer_model::spec::template;
+use ring::digest::{SHA256, digest};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,28 +54,30 @@ pub async fn route(
 async fn list(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
     let objects = api.backend.objects(kind).await?;
-    // As in Swarm, an object needs to match only one of these keys. Names match in any case.
-    let selectors: Vec<&str> = ["id", "name", "names"]
-        .into_iter()
-        .filter(|key| filters.values(key).is_some())
-        .collect();
-    let matches = |view: &&ObjectView| {
-        let name = view.object.name.to_ascii_lowercase();
-        let is_selected = |key: &&str| match *key {
-            "id" => filters.has_prefix(key, &view.object.public_id().to_string()),
-            "name" => filters.any(key, |prefix| name.starts_with(&prefix.to_ascii_lowercase())),
-            _ => filters.equals(key, &name),
-        };
-        (selectors.is_empty() || selectors.iter().any(is_selected))
-            && filters.matches_labels("label", &view.object.labels)
+
+    let matching = objects
+        .iter()
+        .filter(|view| matches(&filters, &view.object));
+    response::ok(&matching.map(object).collect::<Vec<_>>())
+}
+
+/// Returns whether an object passes the filters. As in Swarm, it needs to match only one of the
+/// keys `id`, `name` and `names`. Names match in any case.
+fn matches(filters: &Filters, object: &Object) -> bool {
+    if !filters.matches_labels("label", &object.labels) {
+        return false;
+    }
+
+    let name = object.name.to_ascii_lowercase();
+    let is_selected = |key: &str| match key {
+        "id" => filters.has_prefix(key, &object.public_id().to_string()),
+        "name" => filters.any(key, |prefix| name.starts_with(&prefix.to_ascii_lowercase())),
+        _ => filters.equals(key, &name),
     };
-    response::ok(
-        &objects
-            .iter()
-            .filter(matches)
-            .map(object)
-            .collect::<Vec<_>>(),
-    )
+
+    let mut selectors = vec!["id", "name", "names"];
+    selectors.retain(|key| filters.values(key).is_some());
+    selectors.is_empty() || selectors.into_iter().any(is_selected)
 }
 
 /// Looks up an object by id, name or id prefix.
@@ -99,36 +102,42 @@ fn find_in<'a>(
 async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let (spec, data) = parse_body(kind, call)?;
     let data = data.unwrap_or_default();
-    // Swarm accepts any template.
-    let warning = template_problem(&spec, &data)
-        .map(|(field, reason)| Warning::for_field(WarningCode::General, field, &reason));
-    let driver_warning = secret_driver(&spec).map(|driver| {
-        let reason =
-            format!("peer runs no secret drivers, so {driver} is not called: tasks that use this secret are rejected");
-        Warning::for_field(WarningCode::NoEffect, "Driver", &reason)
-    });
+
+    // Swarm accepts any template, so a broken one is only a warning.
+    let mut warnings = Vec::new();
+    if let Some((field, reason)) = template_problem(&spec, &data) {
+        warnings.push(Warning::for_field(WarningCode::General, field, &reason));
+    }
+    if let Some(driver) = secret_driver(&spec) {
+        let reason = format!(
+            "peer runs no secret drivers, so {driver} is not called: tasks that use this secret \
+             are rejected"
+        );
+        warnings.push(Warning::for_field(WarningCode::NoEffect, "Driver", &reason));
+    }
     check_content_size(kind, &spec, &data)?;
-    let mut receipt = api
-        .backend
-        .request(CoreRequest::CreateObject {
-            kind,
-            spec_json: spec,
-            data,
-        })
-        .await?;
-    receipt
-        .warnings
-        .extend(warning.into_iter().chain(driver_warning));
+
+    let request = CoreRequest::CreateObject {
+        kind,
+        spec_json: spec,
+        data,
+    };
+    let mut receipt = api.backend.request(request).await?;
+    receipt.warnings.extend(warnings);
     response::created(receipt)
 }
 
+/// Rejects content that is too large, or empty. Only a secret with a driver has no content.
 fn check_content_size(kind: ObjectKind, spec: &str, data: &[u8]) -> Result<(), ApiError> {
-    if (data.is_empty() && secret_driver(spec).is_none()) || data.len() > kind.max_bytes() {
-        let (kind_name, max_bytes) = (kind.as_str(), kind.max_bytes());
+    let max_bytes = kind.max_bytes();
+    let is_missing = data.is_empty() && secret_driver(spec).is_none();
+    if is_missing || data.len() > max_bytes {
+        let kind_name = kind.as_str();
         return Err(ApiError::invalid(format!(
             "{kind_name} data must be larger than 0 and at most {max_bytes} bytes"
         )));
     }
+
     Ok(())
 }
 
@@ -142,6 +151,7 @@ fn template_problem(spec: &str, data: &[u8]) -> Option<(&'static str, String)> {
             format!("the driver {driver:?} is not supported: use golang"),
         ));
     }
+
     let Ok(text) = std::str::from_utf8(data) else {
         return Some(("Data", "a template must be text (UTF-8)".to_owned()));
     };
@@ -159,159 +169,202 @@ pub async fn renew(
     call: &ParsedRequest,
 ) -> ApiResult {
     let (request_spec, data) = parse_body(kind, call)?;
-    let mut request_spec = RawObject::parse(&request_spec).unwrap_or_default();
+    let request_spec = RawObject::parse(&request_spec).unwrap_or_default();
     let objects = api.backend.objects(kind).await?;
-    // The first version may have been removed while later versions still exist.
-    let is_later_version = |view: &&ObjectView| {
-        view.object
-            .labels
-            .get(VERSION_OF_LABEL)
-            .is_some_and(|base| base == reference)
-    };
-    let view = match (
-        find_in(&objects, kind, reference),
-        objects
-            .iter()
-            .filter(is_later_version)
-            .max_by_key(|v| v.object.created),
-    ) {
-        (Err(failure), Some(newest)) if failure.status == StatusCode::NOT_FOUND => newest,
-        (found, _) => found?,
-    };
-    let base_name = view
-        .object
-        .labels
-        .get(VERSION_OF_LABEL)
-        .unwrap_or(&view.object.name)
-        .clone();
-    let is_version = |object: &Object| match object.labels.get(VERSION_OF_LABEL) {
-        Some(base) => *base == base_name,
-        None => object.name == base_name,
-    };
+    let previous = &find_to_renew(&objects, kind, reference)?.object;
+    let versions = Versions::of(previous, &objects);
+
     // `peer stack deploy` updates the services itself, together with its other changes.
-    let update_services = call.query.text("move") != Some("false");
-    let old: BTreeSet<ObjectId> = objects
-        .iter()
-        .filter(|_| update_services)
-        .filter(|v| is_version(&v.object))
-        .map(|v| v.object.id)
-        .collect();
-    let services = api
-        .backend
-        .snapshot(SnapshotScope::SERVICES)
-        .await?
-        .services;
-    let uses = |view: &ServiceView, matches_id: &dyn Fn(ObjectId) -> bool| {
-        view.spec
-            .task
-            .container
-            .files
-            .iter()
-            .any(|file| file.kind == kind && matches_id(file.id.object()))
+    let old: BTreeSet<ObjectId> = match call.query.text("move") {
+        Some("false") => BTreeSet::new(),
+        _ => versions.views.iter().map(|view| view.object.id).collect(),
     };
+    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
+
     // Unchanged content creates no new version, unless a service still uses an older version.
-    if let (Some(newest), Some(data)) = (
-        objects
-            .iter()
-            .filter(|v| is_version(&v.object))
-            .max_by_key(|v| v.object.created),
-        &data,
-    ) && request_spec.get("Labels").is_none()
-        && request_spec.get("Templating").is_none()
+    let changes_spec =
+        request_spec.get("Labels").is_some() || request_spec.get("Templating").is_some();
+    if let (Some(newest), Some(data)) = (versions.newest(), &data)
+        && !changes_spec
         && content_equals(newest, data)?
-        && !services.iter().any(|view| {
-            !view.spec.mode.is_job()
-                && uses(view, &|id| id != newest.object.id && old.contains(&id))
-        })
+        && !is_older_version_used(&snapshot.services, &newest.object, &old)
     {
-        let (id, name) = (
-            newest.object.public_id().to_string(),
-            newest.object.name.clone(),
-        );
-        let warnings = Warnings::never_null(Vec::new());
         return response::ok(&RenewResponse {
-            id,
-            name,
+            id: newest.object.public_id().to_string(),
+            name: newest.object.name.clone(),
             services: Vec::new(),
             unchanged: true,
-            warnings,
+            warnings: Warnings::never_null(Vec::new()),
         });
     }
-    let taken = |name: &str| objects.iter().any(|view| view.object.name == name);
-    // Use a number above all existing ones. The highest number must identify the newest version,
-    // even after older versions were removed.
-    let number = |object: &Object| {
-        object
-            .name
-            .strip_prefix(&base_name)?
-            .strip_prefix(".v")?
-            .parse::<u32>()
-            .ok()
-    };
-    let last = objects
-        .iter()
-        .filter(|v| is_version(&v.object))
-        .filter_map(|v| number(&v.object))
-        .max()
-        .unwrap_or(1);
-    let version_name = |number| format!("{base_name}.v{number}");
-    let name = (u64::from(last) + 1..)
-        .map(version_name)
-        .find(|name| !taken(name))
-        .unwrap_or_default();
-    // Labels in the request replace the labels of the previous version.
-    let mut spec = RawObject::parse(&view.object.spec_json).unwrap_or_default();
-    let request_labels: Option<BTreeMap<String, String>> = request_spec
-        .get("Labels")
-        .and_then(|text| serde_json::from_str(text).ok());
-    let mut labels = request_labels.unwrap_or_else(|| view.object.labels.clone());
-    labels.insert(VERSION_OF_LABEL.to_owned(), base_name);
-    // The new version has its own content.
-    spec.take("Driver");
-    spec.set("Name", &name);
-    spec.set("Labels", &labels);
-    // Keep the previous value if the request omits the field. An explicit `null` clears it.
-    if let Some(templating) = request_spec.take("Templating") {
-        spec.set_raw("Templating", &templating);
-    }
-    let spec_json =
-        serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;
+
+    let name = versions.next_name(&objects);
+    let spec_json = renewed_spec(previous, request_spec, &name, versions.base_name)?;
     let data = data.unwrap_or_default();
+
     // The new version goes to running services at once, so a broken template is an error here.
     if let Some((field, reason)) = template_problem(&spec_json, &data) {
         return Err(ApiError::invalid_field(field, reason));
     }
     check_content_size(kind, &spec_json, &data)?;
-    let receipt = api
-        .backend
-        .request(CoreRequest::RotateObject {
-            kind,
-            old,
-            spec_json,
-            data,
-        })
-        .await?;
-    let services = api
-        .backend
-        .snapshot(SnapshotScope::SERVICES)
-        .await?
-        .services;
-    let services = services
-        .iter()
-        .filter(|view| uses(view, &|id| receipt.id.parse() == Ok(id)))
-        .map(|view| ServiceRef {
-            id: view.service.public_id().to_string(),
-            name: view.service.name.clone(),
-        })
-        .collect();
-    let warnings = Warnings::never_null(receipt.warnings);
+
+    let request = CoreRequest::RotateObject {
+        kind,
+        old,
+        spec_json,
+        data,
+    };
+    let receipt = api.backend.request(request).await?;
+
+    let services = services_using(api, kind, &receipt.id).await?;
     response::ok(&RenewResponse {
         id: receipt.id,
         name,
         services,
         unchanged: false,
-        warnings,
+        warnings: Warnings::never_null(receipt.warnings),
     })
+}
+
+/// Looks up the object to renew. The first version may have been removed while later versions still
+/// exist. Its name then refers to the newest of them.
+fn find_to_renew<'a>(
+    objects: &'a [ObjectView],
+    kind: ObjectKind,
+    reference: &str,
+) -> Result<&'a ObjectView, ApiError> {
+    let not_found = match find_in(objects, kind, reference) {
+        Err(error) if error.status == StatusCode::NOT_FOUND => error,
+        result => return result,
+    };
+
+    objects
+        .iter()
+        .filter(|view| base_name(&view.object) == reference)
+        .max_by_key(|view| view.object.created)
+        .ok_or(not_found)
+}
+
+/// Returns the name of an object's first version.
+fn base_name(object: &Object) -> &str {
+    object.labels.get(VERSION_OF_LABEL).unwrap_or(&object.name)
+}
+
+/// All versions of one secret or config. They are named `NAME`, `NAME.v2`, `NAME.v3` and so on.
+struct Versions<'a> {
+    base_name: &'a str,
+    views: Vec<&'a ObjectView>,
+}
+
+impl<'a> Versions<'a> {
+    /// Finds the versions of `object` among `all` objects of its kind.
+    fn of(object: &'a Object, all: &'a [ObjectView]) -> Self {
+        let name = base_name(object);
+        let views = all.iter().filter(|view| base_name(&view.object) == name);
+        Self {
+            base_name: name,
+            views: views.collect(),
+        }
+    }
+
+    fn newest(&self) -> Option<&'a ObjectView> {
+        self.views
+            .iter()
+            .copied()
+            .max_by_key(|view| view.object.created)
+    }
+
+    /// Returns a name for a new version that none of `all` objects has.
+    fn next_name(&self, all: &[ObjectView]) -> String {
+        // Use a number above all existing ones. The highest number must identify the newest
+        // version, even after older versions were removed.
+        let numbers = self
+            .views
+            .iter()
+            .filter_map(|view| self.number(&view.object));
+        let last = numbers.max().unwrap_or(1);
+
+        let is_taken = |name: &str| all.iter().any(|view| view.object.name == name);
+        (u64::from(last) + 1..)
+            .map(|number| format!("{}.v{number}", self.base_name))
+            .find(|name| !is_taken(name))
+            .unwrap_or_default()
+    }
+
+    /// Returns the number in the name of a later version.
+    fn number(&self, object: &Object) -> Option<u32> {
+        let suffix = object.name.strip_prefix(self.base_name)?;
+        suffix.strip_prefix(".v")?.parse().ok()
+    }
+}
+
+/// Returns the ids of the secrets, or of the configs, that a service mounts.
+fn mounted_objects(service: &ServiceView, kind: ObjectKind) -> impl Iterator<Item = ObjectId> {
+    let files = service.spec.task.container.files.iter();
+    files
+        .filter(move |file| file.kind == kind)
+        .map(|file| file.id.object())
+}
+
+/// Returns whether a service that is not a job mounts one of `versions` other than `newest`.
+fn is_older_version_used(
+    services: &[ServiceView],
+    newest: &Object,
+    versions: &BTreeSet<ObjectId>,
+) -> bool {
+    services
+        .iter()
+        .filter(|view| !view.spec.mode.is_job())
+        .flat_map(|view| mounted_objects(view, newest.kind))
+        .any(|id| id != newest.id && versions.contains(&id))
+}
+
+/// Returns the services that mount the object whose id has the text `id`.
+async fn services_using(
+    api: &Api,
+    kind: ObjectKind,
+    id: &str,
+) -> Result<Vec<ServiceRef>, ApiError> {
+    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
+
+    let mut users = Vec::new();
+    for view in &snapshot.services {
+        if mounted_objects(view, kind).any(|mounted| id.parse() == Ok(mounted)) {
+            users.push(ServiceRef {
+                id: view.service.public_id().to_string(),
+                name: view.service.name.clone(),
+            });
+        }
+    }
+    Ok(users)
+}
+
+/// Returns the spec of the version `name`: that of `previous`, with the changes in `requested`.
+fn renewed_spec(
+    previous: &Object,
+    mut requested: RawObject,
+    name: &str,
+    base_name: &str,
+) -> Result<String, ApiError> {
+    // Labels in the request replace the labels of the previous version.
+    let requested_labels: Option<BTreeMap<String, String>> = requested
+        .get("Labels")
+        .and_then(|text| serde_json::from_str(text).ok());
+    let mut labels = requested_labels.unwrap_or_else(|| previous.labels.clone());
+    labels.insert(VERSION_OF_LABEL.to_owned(), base_name.to_owned());
+
+    let mut spec = RawObject::parse(&previous.spec_json).unwrap_or_default();
+    // The new version has its own content.
+    spec.take("Driver");
+    spec.set("Name", &name);
+    spec.set("Labels", &labels);
+
+    // Keep the previous value if the request omits the field. An explicit `null` clears it.
+    if let Some(templating) = requested.take("Templating") {
+        spec.set_raw("Templating", &templating);
+    }
+
+    serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))
 }
 
 /// Reports whether the request's content equals the stored content. Clients need this because they
@@ -324,9 +377,8 @@ pub async fn compare(
 ) -> ApiResult {
     let (_, data) = parse_body(kind, call)?;
     let view = find(api, kind, reference).await?;
-    response::ok(&CompareResponse {
-        same: content_equals(&view, &data.unwrap_or_default())?,
-    })
+    let same = content_equals(&view, &data.unwrap_or_default())?;
+    response::ok(&CompareResponse { same })
 }
 
 /// Updates the labels, which is the only change that Docker allows. The request may repeat the
@@ -335,6 +387,7 @@ async fn update(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedReque
     let (request_json, data) = parse_body(kind, call)?;
     let view = find(api, kind, reference).await?;
     let version = Some(call.query.version(kind.as_str(), view.index)?);
+
     let requested: ObjectSpec = request::json(&request_json)?;
     let is_same_content = match data.filter(|data| !data.is_empty()) {
         Some(data) => content_equals(&view, &data)?,
@@ -342,10 +395,14 @@ async fn update(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedReque
     };
     let is_same_driver = template_driver(&request_json)
         .is_none_or(|new| Some(new) == template_driver(&view.object.spec_json));
-    if !is_same_content || !is_same_driver || requested.name.as_ref() != Some(&view.object.name) {
-        let (kind_name, name) = (kind.as_str(), &view.object.name);
+
+    let is_same_name = requested.name.as_ref() == Some(&view.object.name);
+    if !is_same_content || !is_same_driver || !is_same_name {
+        let kind_name = kind.as_str();
+        let name = &view.object.name;
         let reason = format!(
-            "the name and the content of {kind_name} {name} cannot change; create one with another name and update the services to use it"
+            "the name and the content of {kind_name} {name} cannot change; create one with another \
+             name and update the services to use it"
         );
         let swarm_text =
             "rpc error: code = InvalidArgument desc = only updates to Labels are allowed";
@@ -353,23 +410,21 @@ async fn update(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedReque
             .after_swarm_text(swarm_text)
             .with_code(ErrorCode::ImmutableContent));
     }
+
     let spec = ObjectSpec {
         labels: requested.labels,
         ..request::json(&view.object.spec_json)?
     };
-    let spec_json = json!(spec).to_string();
-    response::updated(
-        api.backend
-            .request(CoreRequest::UpdateObject {
-                kind,
-                id: view.object.id,
-                version,
-                spec_json,
-            })
-            .await?,
-    )
+    let request = CoreRequest::UpdateObject {
+        kind,
+        id: view.object.id,
+        version,
+        spec_json: json!(spec).to_string(),
+    };
+    response::updated(api.backend.request(request).await?)
 }
 
+/// Compares `data` with an object's content. Fails if this node cannot unseal that content.
 fn content_equals(view: &ObjectView, data: &[u8]) -> Result<bool, ApiError> {
     let Object {
         kind,
@@ -378,6 +433,7 @@ fn content_equals(view: &ObjectView, data: &[u8]) -> Result<bool, ApiError> {
         data: stored,
         ..
     } = &view.object;
+
     if stored.is_empty() && secret_driver(spec_json).is_none() {
         return Err(ApiError::unavailable(format!(
             "{} {name}: {}",
@@ -385,8 +441,9 @@ fn content_equals(view: &ObjectView, data: &[u8]) -> Result<bool, ApiError> {
             SealError::NoKey
         )));
     }
-    Ok(ring::digest::digest(&ring::digest::SHA256, stored).as_ref()
-        == ring::digest::digest(&ring::digest::SHA256, data).as_ref())
+
+    // Comparing hashes keeps the response time from revealing the content.
+    Ok(digest(&SHA256, stored).as_ref() == digest(&SHA256, data).as_ref())
 }
 
 async fn remove(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult {
@@ -414,18 +471,22 @@ fn parse_body(
     spec.drop_unknown_keys().map_err(request::wrong_type)?;
     // Only `renew` gives a meaning to an explicit `null`.
     spec.extra.retain(|key, _| key == "Templating");
+
     if let Some(templating) = &mut spec.templating {
         templating
             .drop_unknown_keys()
             .map_err(request::wrong_type)?;
     }
-    // Swarm's configs have no such field.
-    spec.driver.take_if(|driver| {
-        kind != ObjectKind::Secret || driver.name.as_ref().is_none_or(String::is_empty)
-    });
+
+    // Swarm's configs have no such field, and a driver without a name is no driver.
+    let driver_name = spec.driver.as_ref().and_then(|driver| driver.name.as_ref());
+    if kind != ObjectKind::Secret || driver_name.is_none_or(String::is_empty) {
+        spec.driver = None;
+    }
     if let Some(driver) = &mut spec.driver {
         driver.drop_unknown_keys().map_err(request::wrong_type)?;
     }
+
     // Go's decoder skips line breaks, which the `base64` command inserts.
     let data = spec
         .data
