@@ -14,23 +14,22 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let since = WallTime(parse_timestamp(&call.query, "since")? / 1_000_000);
     let filters =
         Filters::from_query(&call.query, &["action", "client", "node", "object", "type"])?;
-    let matches = |entry: &AuditEntry| {
-        filters.equals("action", &entry.action)
-            && filters.equals("client", &entry.actor.client)
-            && filters.equals("object", &entry.object)
-            && filters.any("node", |node| {
-                node == entry.hostname || node == entry.id.author.to_string()
-            })
-            && filters.any("type", |kind| entry.action.split('.').next() == Some(kind))
-    };
-    let entries = api.backend.audit_log(since).await?;
-    response::ok(
-        &entries
-            .into_iter()
-            .filter(matches)
-            .map(render)
-            .collect::<Vec<_>>(),
-    )
+
+    let mut entries = api.backend.audit_log(since).await?;
+    entries.retain(|entry| matches(&filters, entry));
+    response::ok(&entries.into_iter().map(render).collect::<Vec<_>>())
+}
+
+/// Returns whether an entry passes the filters. Its type is the first part of its action.
+fn matches(filters: &Filters, entry: &AuditEntry) -> bool {
+    let is_its_node = |node: &str| node == entry.hostname || node == entry.id.author.to_string();
+    let is_its_type = |kind: &str| entry.action.split('.').next() == Some(kind);
+
+    filters.equals("action", &entry.action)
+        && filters.equals("client", &entry.actor.client)
+        && filters.equals("object", &entry.object)
+        && filters.any("node", is_its_node)
+        && filters.any("type", is_its_type)
 }
 
 fn render(entry: AuditEntry) -> api::AuditEntry {
@@ -45,6 +44,7 @@ fn render(entry: AuditEntry) -> api::AuditEntry {
         outcome,
         ..
     } = entry;
+
     api::AuditEntry {
         id: format!("{:016x}-{}", id.hlc.0, id.author),
         time: time.rfc3339(),

@@ -7,6 +7,7 @@ use super::logs::parse_timestamp;
 use crate::Api;
 use crate::events::{EventBatch, EventListener, RecordedEvent};
 use crate::filters::Filters;
+use crate::passthrough::EngineProxy;
 use crate::request::Query;
 use crate::response::{ApiError, ApiResult};
 use axum::body::{Body, BodyDataStream, Bytes};
@@ -16,7 +17,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use futures_util::StreamExt;
 use peer_api_types::{Event, percent_encode};
-use peer_core::cluster_events::ClusterEventKind;
+use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
 use serde_json::json;
 use std::fmt::Write;
 use std::sync::Arc;
@@ -47,20 +48,27 @@ const CLUSTER_ONLY_KINDS: &[ClusterEventKind] = &[
     ClusterEventKind::Config,
     ClusterEventKind::Client,
 ];
+/// Event types whose name is also a filter key. As in Docker, such a filter matches the id or the
+/// name of an object of any type.
+const ACTOR_FILTER_KINDS: &[ClusterEventKind] = &[
+    ClusterEventKind::Secret,
+    ClusterEventKind::Config,
+    ClusterEventKind::Network,
+    ClusterEventKind::Client,
+];
 
 /// Handles `GET /events`.
 pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
     let params = EventParams::parse(&Query::from_uri(request.uri())?)?;
-    if let Some(engine) = api.engine.as_ref().filter(|_| !params.includes_cluster()) {
+    if let Some(engine) = &api.engine
+        && !params.includes_cluster()
+    {
         return engine.forward(request).await;
     }
+
     let path = request.uri().path().to_owned();
     let engine = api.engine.as_ref().filter(|_| params.includes_engine());
-    let StreamStart {
-        past,
-        listener,
-        live,
-    } = if params.since.is_none() && params.until.is_none() {
+    let start = if params.since.is_none() && params.until.is_none() {
         StreamStart {
             past: String::new(),
             listener: api.deps.events.listen(),
@@ -69,7 +77,8 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
     } else {
         load_history(api, engine, &path, &params).await?
     };
-    let engine = match live {
+
+    let engine = match start.live {
         Some((engine, request)) => match timeout(CONNECT_TIMEOUT, engine.forward(request)).await {
             Ok(Ok(response)) if response.status() == StatusCode::OK => {
                 EngineStream::Connected(LineReader::new(response))
@@ -80,6 +89,7 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
         },
         None => EngineStream::None,
     };
+
     let (lines, receiver) = mpsc::channel(LINE_QUEUE_CAPACITY);
     let forwarder = EventForwarder {
         api: api.clone(),
@@ -88,7 +98,8 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
         engine,
         lines,
     };
-    tokio::spawn(forwarder.run(past, listener));
+    tokio::spawn(forwarder.run(start.past, start.listener));
+
     let body =
         futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async {
             let line = receiver.recv().await?;
@@ -107,34 +118,32 @@ struct StreamStart<'a> {
     past: String,
     listener: EventListener,
     /// The engine and the request for its later events, if any are needed.
-    live: Option<(&'a crate::passthrough::EngineProxy, Request)>,
+    live: Option<(&'a EngineProxy, Request)>,
 }
 
 /// Collects past events. The engine gets separate requests for past and live events, because only a
 /// finite list can be sorted.
 async fn load_history<'a>(
     api: &Api,
-    engine: Option<&'a crate::passthrough::EngineProxy>,
+    engine: Option<&'a EngineProxy>,
     path: &str,
     params: &EventParams,
 ) -> Result<StreamStart<'a>, ApiError> {
     let now = peer_io_util::clock::wall().0.saturating_mul(1_000_000);
     let since = params.since.unwrap_or(0);
-    let engine_history = match engine {
-        Some(engine) => {
-            fetch_engine_history(engine, engine_request(path, params, since, Some(now))?).await
-        }
-        None => None,
-    };
+
+    let mut engine_history = None;
+    if let Some(engine) = engine {
+        let request = engine_request(path, params, since, Some(now))?;
+        engine_history = fetch_engine_history(engine, request).await;
+    }
+
     // If the first request failed, request all events in the live stream. Unordered events are
     // better than lost ones.
-    let from = if engine_history.is_some() {
-        now + 1
-    } else {
-        since
-    };
-    let engine =
-        engine.filter(|_| engine_history.is_none() || params.until.is_none_or(|until| until > now));
+    let has_history = engine_history.is_some();
+    let live_since = if has_history { now + 1 } else { since };
+    let needs_live = !has_history || params.until.is_none_or(|until| until > now);
+
     let mut past = engine_history.unwrap_or_default();
     let mut listener = api.deps.events.listen_since(since);
     loop {
@@ -142,20 +151,19 @@ async fn load_history<'a>(
         if batch.events.is_empty() {
             break;
         }
-        past.extend(
-            batch
-                .messages(|event| params.matches(event))
-                .iter()
-                .map(|message| (message.time_nano, json!(message).to_string())),
-        );
+        for message in batch.messages(|event| params.matches(event)) {
+            past.push((message.time_nano, json!(message).to_string()));
+        }
     }
     past.sort_by_key(|(at, _)| *at);
-    let past = past.into_iter().map(|(_, line)| line + "\n").collect();
-    let request = engine_request(path, params, from, params.until)?;
+
+    let request = engine_request(path, params, live_since, params.until)?;
     Ok(StreamStart {
-        past,
+        past: past.into_iter().map(|(_, line)| line + "\n").collect(),
         listener,
-        live: engine.map(|engine| (engine, request)),
+        live: engine
+            .filter(|_| needs_live)
+            .map(|engine| (engine, request)),
     })
 }
 
@@ -167,45 +175,47 @@ fn engine_request(
     since: u64,
     until: Option<u64>,
 ) -> Result<Request, ApiError> {
-    let time = |nano: u64| format!("{}.{:09}", nano / 1_000_000_000, nano % 1_000_000_000);
-    let until = until.map(|until| params.until.map_or(until, |last| last.min(until)));
-    let mut uri = format!("{path}?since={}", time(since));
-    for (key, value) in [
-        ("until", until.map(time)),
-        ("filters", Some(percent_encode(&params.filters_text))),
-    ] {
-        if let Some(value) = value.filter(|value| !value.is_empty()) {
-            // Writing to a string can't fail.
-            let _ = write!(uri, "&{key}={value}");
-        }
+    let mut uri = format!("{path}?since={}", format_timestamp(since));
+
+    // Writing to a string can't fail.
+    if let Some(until) = until {
+        let until = params.until.map_or(until, |last| last.min(until));
+        let _ = write!(uri, "&until={}", format_timestamp(until));
     }
+    if !params.filters_text.is_empty() {
+        let _ = write!(uri, "&filters={}", percent_encode(&params.filters_text));
+    }
+
     let request = Request::get(uri).header(HOST, "docker").body(Body::empty());
     request.map_err(|error| ApiError::invalid(error.to_string()))
+}
+
+/// Formats nanoseconds since the Unix epoch as seconds with a fraction.
+fn format_timestamp(nanos: u64) -> String {
+    format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000)
 }
 
 /// Returns the engine's events with their timestamps, or `None` if the response fails or does not
 /// end in time.
 async fn fetch_engine_history(
-    engine: &crate::passthrough::EngineProxy,
+    engine: &EngineProxy,
     request: Request,
 ) -> Option<Vec<(u64, String)>> {
     let body = engine
         .fetch_body(request, ENGINE_EVENTS_TIMEOUT)
         .await
         .ok()?;
-    Some(
-        String::from_utf8_lossy(&body)
-            .lines()
-            .map(|line| with_timestamp(line.to_owned()))
-            .collect(),
-    )
+
+    let text = String::from_utf8_lossy(&body);
+    let events = text
+        .lines()
+        .map(|line| (timestamp_of(line), line.to_owned()));
+    Some(events.collect())
 }
 
-fn with_timestamp(line: String) -> (u64, String) {
-    (
-        serde_json::from_str(&line).map_or(0, |event: Event| event.time_nano),
-        line,
-    )
+/// Returns the timestamp of an engine's event, or 0 if the line is not an event.
+fn timestamp_of(line: &str) -> u64 {
+    serde_json::from_str(line).map_or(0, |event: Event| event.time_nano)
 }
 
 /// The parameters of an `/events` request.
@@ -219,10 +229,9 @@ struct EventParams {
 
 impl EventParams {
     fn parse(query: &Query) -> Result<Self, ApiError> {
-        let (since, until) = (
-            parse_timestamp(query, "since")?,
-            parse_timestamp(query, "until")?,
-        );
+        let since = parse_timestamp(query, "since")?;
+        let until = parse_timestamp(query, "until")?;
+
         if until > 0 && since > until {
             return Err(ApiError::invalid(format!(
                 "`since` time ({}) cannot be after `until` time ({})",
@@ -230,6 +239,7 @@ impl EventParams {
                 until / 1_000_000_000
             )));
         }
+
         let filters = Filters::with_any_keys(query)?;
         let filters_text = query.text("filters").unwrap_or_default().to_owned();
         let since = query.text("since").map(|_| since);
@@ -241,96 +251,84 @@ impl EventParams {
         })
     }
 
+    /// Returns whether a cluster event can pass the filters.
     fn includes_cluster(&self) -> bool {
-        let is_cluster_kind = |kind: &str| {
-            kind == ClusterEventKind::Network.as_str()
-                || CLUSTER_ONLY_KINDS
-                    .iter()
-                    .any(|cluster_kind| cluster_kind.as_str() == kind)
-        };
-        ENGINE_ONLY_FILTERS
-            .iter()
-            .all(|key| self.filters.values(key).is_none())
-            && self.filters.equals("scope", "swarm")
-            && self
-                .filters
-                .values("type")
-                .is_none_or(|types| types.iter().any(|kind| is_cluster_kind(kind)))
+        let has_values = |key: &&str| self.filters.values(key).is_some();
+        if ENGINE_ONLY_FILTERS.iter().any(has_values) {
+            return false;
+        }
+
+        // Both the cluster and the engine have events about networks.
+        let is_cluster_kind =
+            |kind: &str| kind == ClusterEventKind::Network.as_str() || is_cluster_only(kind);
+        self.filters.equals("scope", "swarm") && self.filters.any("type", is_cluster_kind)
     }
 
+    /// Returns whether an engine event can pass the filters.
     fn includes_engine(&self) -> bool {
-        let is_engine_kind = |kind: &str| {
-            CLUSTER_ONLY_KINDS
-                .iter()
-                .all(|cluster_kind| cluster_kind.as_str() != kind)
-        };
         self.filters.equals("scope", "local")
-            && self
-                .filters
-                .values("type")
-                .is_none_or(|types| types.iter().any(|kind| is_engine_kind(kind)))
+            && self.filters.any("type", |kind| !is_cluster_only(kind))
     }
 
+    /// Returns whether a cluster event passes `until` and the filters.
     fn matches(&self, event: &RecordedEvent) -> bool {
-        let cluster_event = &event.cluster_event;
-        let attribute = |name: &str| {
-            cluster_event
-                .attributes
-                .get(name)
-                .map(String::as_str)
-                .unwrap_or_default()
-        };
-        let actor_keys = [cluster_event.id.as_str(), attribute("name")];
-        let actor_is_node = matches!(
-            cluster_event.kind,
-            ClusterEventKind::Node | ClusterEventKind::Lease
-        );
-        let service_keys = match cluster_event.kind {
-            ClusterEventKind::Service | ClusterEventKind::Rollout => actor_keys,
+        if self.until.is_some_and(|until| event.time_nano > until) {
+            return false;
+        }
+
+        let event = &event.cluster_event;
+        let labels = event
+            .attributes
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()))
+            .collect();
+
+        self.filters.equals("type", event.kind.as_str())
+            && self.filters.equals("event", event.action)
+            && self.matches_objects(event)
+            && self.filters.matches_labels("label", &labels)
+    }
+
+    /// Applies the filters that select an object by a prefix of its id or its name.
+    fn matches_objects(&self, event: &ClusterEvent) -> bool {
+        let attribute = |name: &str| event.attributes.get(name).map_or("", String::as_str);
+
+        // The id and the name of each object that the event concerns.
+        let actor = [event.id.as_str(), attribute("name")];
+        let service = match event.kind {
+            ClusterEventKind::Service | ClusterEventKind::Rollout => actor,
             _ => [
                 attribute("com.docker.swarm.service.id"),
                 attribute("com.docker.swarm.service.name"),
             ],
         };
-        let node_keys = if actor_is_node {
-            actor_keys
-        } else {
-            [
+        let node = match event.kind {
+            ClusterEventKind::Node | ClusterEventKind::Lease => actor,
+            _ => [
                 attribute("com.docker.swarm.node.id"),
                 attribute("node.name"),
-            ]
+            ],
         };
-        let matches_prefix = |key: &str, texts: [&str; 2]| {
-            self.filters.values(key).is_none_or(|values| {
-                values
-                    .iter()
-                    .any(|value| texts.iter().any(|text| text.starts_with(value.as_str())))
-            })
+
+        let selects = |key: &str, [id, name]: [&str; 2]| {
+            self.filters.has_prefix(key, id) || self.filters.has_prefix(key, name)
         };
-        // As in Docker, these filters match the id or the name of an object of any type.
-        let matches_kind = |kind: ClusterEventKind| matches_prefix(kind.as_str(), actor_keys);
-        let labels = cluster_event
-            .attributes
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), value.clone()))
-            .collect();
-        self.until.is_none_or(|until| event.time_nano <= until)
-            && self.filters.equals("type", cluster_event.kind.as_str())
-            && self.filters.equals("event", cluster_event.action)
-            && matches_prefix("service", service_keys)
-            && matches_prefix("node", node_keys)
-            && [
-                ClusterEventKind::Secret,
-                ClusterEventKind::Config,
-                ClusterEventKind::Network,
-                ClusterEventKind::Client,
-            ]
-            .into_iter()
-            .all(matches_kind)
-            && self.filters.matches_labels("label", &labels)
+        selects("service", service)
+            && selects("node", node)
+            && ACTOR_FILTER_KINDS
+                .iter()
+                .all(|kind| selects(kind.as_str(), actor))
     }
 }
 
+/// Returns whether only the cluster produces events of this type.
+fn is_cluster_only(kind: &str) -> bool {
+    CLUSTER_ONLY_KINDS
+        .iter()
+        .any(|cluster_kind| cluster_kind.as_str() == kind)
+}
+
+/// The state of the connection to the engine's event stream.
 enum EngineStream {
     /// The node has no engine, or the filters exclude engine events.
     None,
@@ -370,10 +368,12 @@ impl LineReader {
         loop {
             let chunk = self.body.next().await?.ok()?;
             self.buffer.extend_from_slice(&chunk);
+
             if let Some(end) = self.buffer.iter().rposition(|byte| *byte == b'\n') {
                 let rest = self.buffer.split_off(end + 1);
                 return Some(Bytes::from(std::mem::replace(&mut self.buffer, rest)));
             }
+
             if self.buffer.len() > MAX_LINE_BYTES {
                 tracing::warn!(
                     "the engine sent an event of more than {MAX_LINE_BYTES} bytes (MAX_LINE_BYTES)"
@@ -396,22 +396,29 @@ struct EventForwarder {
 /// The next input of the forwarding loop.
 enum Input {
     Cluster(EventBatch),
+    /// Complete lines from the engine, or `None` when its stream has ended.
     Engine(Option<Bytes>),
+    /// The delay after a lost connection to the engine has passed.
     Reconnect,
+    /// The request's `until` has passed, or the wait for the engine's remaining events after it.
     Deadline,
+    /// The client has disconnected, or the agent is stopping.
     Closed,
 }
 
 impl EventForwarder {
+    /// Sends the `past` events, and then the new ones until the stream ends.
     async fn run(mut self, past: String, mut listener: EventListener) {
         if !past.is_empty() && !self.send(Bytes::from(past)).await {
             return;
         }
+
         let mut until = self
             .params
             .until
             .map(|until| Instant::now() + time_until(until));
         let mut before_deadline = true;
+
         loop {
             match self.next(&mut listener, before_deadline, until).await {
                 Input::Cluster(batch) => {
@@ -431,9 +438,12 @@ impl EventForwarder {
                 Input::Deadline if before_deadline => {
                     // Send the events that arrived since the last batch.
                     let remaining = listener.take();
-                    if !self.send_batch(&remaining).await
-                        || !matches!(self.engine, EngineStream::Connected(_))
-                    {
+                    if !self.send_batch(&remaining).await {
+                        return;
+                    }
+
+                    // The engine ends its own stream at `until`. Wait briefly for that.
+                    if !matches!(self.engine, EngineStream::Connected(_)) {
                         return;
                     }
                     before_deadline = false;
@@ -444,6 +454,7 @@ impl EventForwarder {
         }
     }
 
+    /// Waits for the next input. After the deadline, only the engine's events are read.
     async fn next(
         &mut self,
         listener: &mut EventListener,
@@ -453,11 +464,11 @@ impl EventForwarder {
         let Self {
             api, engine, lines, ..
         } = self;
+
         let reconnect_at = match engine {
             EngineStream::Disconnected { retry_at, .. } if before_deadline => Some(*retry_at),
             _ => None,
         };
-        let now = Instant::now();
         let engine = async {
             match engine {
                 EngineStream::Connected(reader) => reader.next().await,
@@ -466,13 +477,14 @@ impl EventForwarder {
                 }
             }
         };
+
         tokio::select! {
             () = api.stop.cancelled() => Input::Closed,
             () = lines.closed() => Input::Closed,
             batch = listener.next(), if before_deadline => Input::Cluster(batch),
             chunk = engine => Input::Engine(chunk),
-            () = tokio::time::sleep_until(reconnect_at.unwrap_or(now)), if reconnect_at.is_some() => Input::Reconnect,
-            () = tokio::time::sleep_until(until.unwrap_or(now)), if until.is_some() => Input::Deadline,
+            () = sleep_until_or_forever(reconnect_at) => Input::Reconnect,
+            () = sleep_until_or_forever(until) => Input::Deadline,
         }
     }
 
@@ -484,7 +496,11 @@ impl EventForwarder {
             // Writing to a string can't fail.
             let _ = writeln!(text, "{}", json!(message));
         }
-        text.is_empty() || self.send(Bytes::from(text)).await
+
+        if text.is_empty() {
+            return true;
+        }
+        self.send(Bytes::from(text)).await
     }
 
     async fn send(&mut self, lines: Bytes) -> bool {
@@ -502,28 +518,36 @@ impl EventForwarder {
         else {
             return;
         };
+
         let since = *since;
-        self.engine = match engine_request(
-            &self.path,
-            &self.params,
-            since.saturating_mul(1_000_000),
-            self.params.until,
-        ) {
-            Ok(request) => match timeout(CONNECT_TIMEOUT, engine.forward(request)).await {
-                Ok(Ok(response)) if response.status() == StatusCode::OK => {
-                    EngineStream::Connected(LineReader::new(response))
-                }
-                _ => EngineStream::Disconnected {
-                    since,
-                    retry_at: Instant::now() + RECONNECT_DELAY,
-                },
-            },
+        let since_nanos = since.saturating_mul(1_000_000);
+        let Ok(request) = engine_request(&self.path, &self.params, since_nanos, self.params.until)
+        else {
             // Not expected: the same path and filters already formed a valid request.
-            Err(_) => EngineStream::None,
+            self.engine = EngineStream::None;
+            return;
+        };
+
+        self.engine = match timeout(CONNECT_TIMEOUT, engine.forward(request)).await {
+            Ok(Ok(response)) if response.status() == StatusCode::OK => {
+                EngineStream::Connected(LineReader::new(response))
+            }
+            _ => EngineStream::Disconnected {
+                since,
+                retry_at: Instant::now() + RECONNECT_DELAY,
+            },
         };
     }
 }
 
+async fn sleep_until_or_forever(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns the time that is left until `until`, in nanoseconds since the Unix epoch.
 fn time_until(until: u64) -> Duration {
     let now = peer_io_util::clock::wall().0.saturating_mul(1_000_000);
     Duration::from_nanos(until.saturating_sub(now))

@@ -5,7 +5,7 @@
 
 use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::handlers::service::invalid_parameter;
-use crate::logs::{LogItem, LogReader, LogRequest, LogTarget};
+use crate::logs::{LogItem, LogLine, LogReader, LogRequest, LogTarget};
 use crate::render::task::{TaskRow, rows};
 use crate::request::{ParsedRequest, Query};
 use crate::response::{ApiError, ApiResult};
@@ -30,14 +30,10 @@ pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> A
         .select(SnapshotScope::ALL, Selection::service(reference))
         .await?;
     let service = lookup::service(&snapshot, reference)?;
+
+    let target = LogTarget::Service(service.service.public_id());
     let tty = service.spec.task.container.tty;
-    stream_logs(
-        api,
-        LogTarget::Service(service.service.public_id()),
-        snapshot.clone(),
-        tty,
-        call,
-    )
+    stream_logs(api, target, snapshot, tty, call)
 }
 
 /// Handles `GET /tasks/ID/logs`.
@@ -46,26 +42,22 @@ pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiR
         .backend
         .select(SnapshotScope::ALL, Selection::Task(reference.to_owned()))
         .await?;
-    let (task, tty) = {
-        let all_rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
-        let row = lookup::find(
-            &all_rows,
-            peer_api_types::ResourceKind::Task,
-            reference,
-            |row| row.id.to_string(),
-            |row| row.name() == reference,
-        )?;
-        (
-            row.view.task.id,
-            row.view
-                .spec
-                .as_ref()
-                .is_some_and(|spec| spec.task.container.tty),
-        )
-    };
-    stream_logs(api, LogTarget::Task(task), snapshot, tty, call)
+    let all_rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
+    let row = lookup::find(
+        &all_rows,
+        peer_api_types::ResourceKind::Task,
+        reference,
+        |row| row.id.to_string(),
+        |row| row.name() == reference,
+    )?;
+
+    let target = LogTarget::Task(row.view.task.id);
+    let spec = row.view.spec.as_ref();
+    let tty = spec.is_some_and(|spec| spec.task.container.tty);
+    stream_logs(api, target, snapshot, tty, call)
 }
 
+/// Starts to read the logs of `target`, and returns the response that streams them.
 fn stream_logs(
     api: &Api,
     target: LogTarget,
@@ -85,6 +77,7 @@ fn stream_logs(
         move |item, node, service| params.frame(item, node, service),
         api.stop.clone(),
     );
+
     let body =
         futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Vec<u8>>| async {
             let frame = receiver.recv().await?;
@@ -94,6 +87,7 @@ fn stream_logs(
             ))
         });
     let mut response = Response::new(Body::from_stream(body));
+
     let has_multiplexed_type = call
         .version
         .is_none_or(|version| version >= MULTIPLEXED_TYPE_VERSION);
@@ -133,21 +127,15 @@ impl LogParams {
                 ))
             })?,
             until_ns: parse_timestamp(query, "until")?,
-            tail: match query.text("tail") {
-                None | Some("all") => None,
-                Some(text) if text.starts_with('-') => {
-                    return Err(invalid_parameter("negative tail values not supported"));
-                }
-                Some(text) => Some(text.parse().map_err(|_| {
-                    invalid_parameter("tail value must be a positive integer or \"all\"")
-                })?),
-            },
+            tail: parse_tail(query)?,
         };
+
         if !request.stdout && !request.stderr {
             return Err(invalid_parameter(
                 "Bad parameters: you must choose at least one stream",
             ));
         }
+
         Ok(Self {
             request,
             timestamps: query.flag("timestamps"),
@@ -157,13 +145,31 @@ impl LogParams {
     }
 }
 
+/// Parses the number of past lines. Returns `None` for all lines.
+fn parse_tail(query: &Query) -> Result<Option<u64>, ApiError> {
+    let text = match query.text("tail") {
+        None | Some("all") => return Ok(None),
+        Some(text) => text,
+    };
+    if text.starts_with('-') {
+        return Err(invalid_parameter("negative tail values not supported"));
+    }
+
+    let lines = text
+        .parse()
+        .map_err(|_| invalid_parameter("tail value must be a positive integer or \"all\""))?;
+    Ok(Some(lines))
+}
+
 /// Parses a timestamp parameter such as "1136073600.000000001" into nanoseconds. Returns 0 if it is
 /// absent.
 pub(super) fn parse_timestamp(query: &Query, key: &str) -> Result<u64, ApiError> {
     let Some(text) = query.text(key) else {
         return Ok(0);
     };
+
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    // Pad or cut the fraction to nine digits.
     let nanos = format!("{fraction:0<9.9}");
     let parsed = seconds.parse::<u64>().ok().zip(nanos.parse::<u64>().ok());
     let total =
@@ -178,15 +184,22 @@ pub(super) fn parse_timestamp(query: &Query, key: &str) -> Result<u64, ApiError>
 impl LogParams {
     /// Encodes an item for the client.
     fn frame(&self, item: LogItem, node: NodeId, service: PublicId) -> Vec<u8> {
-        let (task, stderr, at_ns, text) = match item {
-            LogItem::Line(line) => (line.task, line.stderr, line.at_ns, line.text),
-            LogItem::Error { task, reason } => (
+        let LogLine {
+            task,
+            stderr,
+            at_ns,
+            text,
+        } = match item {
+            LogItem::Line(line) => line,
+            LogItem::Error { task, reason } => LogLine {
                 task,
-                true,
-                0,
-                format!("peer: logs from node {node} are incomplete: {reason}\n").into_bytes(),
-            ),
+                stderr: true,
+                at_ns: 0,
+                text: format!("peer: logs from node {node} are incomplete: {reason}\n")
+                    .into_bytes(),
+            },
         };
+
         let mut message = Vec::with_capacity(text.len() + 160);
         if self.timestamps {
             message.extend_from_slice(rfc3339_nanos(at_ns).as_bytes());
@@ -195,15 +208,20 @@ impl LogParams {
         // The client prints TTY output as it is and would not strip the details.
         if self.details && !self.tty {
             let details = format!(
-                "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
+                "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},\
+                 com.docker.swarm.task.id={task} \
+                 "
             );
             message.extend_from_slice(details.as_bytes());
         }
+
         message.extend_from_slice(&text);
         if self.tty {
             return message;
         }
-        // A line is far smaller than 4 GiB.
+
+        // Docker's frame header: the stream's number, three zeros and the length. A line is far
+        // smaller than 4 GiB.
         let length = u32::try_from(message.len())
             .unwrap_or(u32::MAX)
             .to_be_bytes();
