@@ -1,4 +1,5 @@
-//! Handlers for the canary release of a service: `/peer/services/{id}/canary`, `promote` and `abort`.
+//! Handlers for the canary release of a service: `/peer/services/{id}/canary`, `promote` and
+//! `abort`.
 
 use crate::backend::{Selection, SnapshotScope};
 use crate::request::ParsedRequest;
@@ -18,51 +19,42 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Handles `GET /peer/services/ID/canary`.
 pub async fn inspect(api: &Api, service: &str) -> ApiResult {
     let (id, _) = find_active(api, service).await?;
-    let status = api.backend.canary(id).await?;
-    response::ok(
-        &status.ok_or_else(|| {
-            ApiError::not_found(format!("service {service} has no canary release"))
-        })?,
-    )
+    match api.backend.canary(id).await? {
+        Some(status) => response::ok(&status),
+        None => Err(ApiError::not_found(format!(
+            "service {service} has no canary release"
+        ))),
+    }
 }
 
 /// Handles `POST /peer/services/ID/promote`.
 pub async fn promote(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
-    let parse_step = |text: &str| {
-        text.parse().map_err(|_| {
-            ApiError::invalid(format!(
-                "invalid step '{text}': expected the release's Step"
-            ))
-        })
-    };
-    let step: Option<u8> = call.query.text("step").map(parse_step).transpose()?;
+    let step = call.query.text("step").map(parse_step).transpose()?;
     let (id, active) = find_active(api, service).await?;
-    // The step is fixed here, so that a second attempt cannot end the next step too.
-    let step = step.or(active.as_ref().map(|canary| canary.step));
-    let (change, full) = (named_change(call, active.as_ref()), call.query.flag("full"));
-    send(
-        api,
-        CoreRequest::PromoteCanary {
-            id,
-            change,
-            step,
-            full,
-        },
-    )
-    .await
+
+    let request = CoreRequest::PromoteCanary {
+        id,
+        change: named_change(call, active.as_ref()),
+        // The step is fixed here, so that a second attempt cannot end the next step too.
+        step: step.or(active.as_ref().map(|canary| canary.step)),
+        full: call.query.flag("full"),
+    };
+    send(api, request).await
+}
+
+fn parse_step(text: &str) -> Result<u8, ApiError> {
+    text.parse().map_err(|_| {
+        ApiError::invalid(format!(
+            "invalid step '{text}': expected the release's Step"
+        ))
+    })
 }
 
 /// Handles `POST /peer/services/ID/abort`.
 pub async fn abort(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let (id, active) = find_active(api, service).await?;
-    send(
-        api,
-        CoreRequest::AbortCanary {
-            id,
-            change: named_change(call, active.as_ref()),
-        },
-    )
-    .await
+    let change = named_change(call, active.as_ref());
+    send(api, CoreRequest::AbortCanary { id, change }).await
 }
 
 /// Returns a service's id, and its canary release if one is in progress.
@@ -72,14 +64,13 @@ async fn find_active(api: &Api, service: &str) -> Result<(ServiceId, Option<Cana
         .select(SnapshotScope::SERVICES, Selection::service(service))
         .await?;
     let view = lookup::service(&snapshot, service)?;
+
     let canary = view
         .rollout
         .as_ref()
         .and_then(|rollout| rollout.canary.clone());
-    Ok((
-        view.service.id,
-        canary.filter(|canary| canary.phase.is_active()),
-    ))
+    let active = canary.filter(|canary| canary.phase.is_active());
+    Ok((view.service.id, active))
 }
 
 /// Returns the release that the client names, or else the one in progress.
@@ -98,5 +89,6 @@ async fn send(api: &Api, request: CoreRequest) -> ApiResult {
             reply => return response::updated(reply?),
         }
     }
+
     response::updated(api.backend.request(request).await?)
 }

@@ -8,6 +8,8 @@ use crate::volumes::VolumeError;
 use crate::{Api, lookup, render};
 use peer_api_types::{NodeRole, StringMap, Warning, WarningCode};
 use peer_core::io::{Request as CoreRequest, RequestError};
+use peer_core::view::NodeView;
+use peer_model::ids::NodeId;
 use peer_model::node::Availability;
 use peer_model::trust::Role;
 use serde::Deserialize;
@@ -30,30 +32,32 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
     filters.validate("role", &["manager", "full", "worker"])?;
     filters.validate("membership", &["accepted", "pending"])?;
+
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+    let nodes: Vec<_> = snapshot
+        .nodes
+        .iter()
+        .filter(|node| matches(&filters, node))
+        .map(|node| render::node::node(node, &snapshot.cluster.trust_root))
+        .collect();
+    response::ok(&nodes)
+}
+
+/// Returns whether a node passes the filters. A role has Docker's name and peer's.
+fn matches(filters: &Filters, node: &NodeView) -> bool {
+    let description = node.description.as_ref();
+    let hostname = description.map_or("", |description| &description.hostname);
     let no_labels = BTreeMap::new();
-    let matching = snapshot.nodes.iter().filter(|node| {
-        let description = node.description.as_ref();
-        filters.has_prefix("id", &node.id.to_string())
-            && filters.has_prefix(
-                "name",
-                description.map_or("", |description| &description.hostname),
-            )
-            && filters.matches_labels(
-                "label",
-                description.map_or(&no_labels, |description| &description.engine_labels),
-            )
-            && filters.matches_labels("node.label", &node.spec.labels)
-            && [render::node::role(node.role).as_str(), node.role.as_str()]
-                .iter()
-                .any(|role| filters.equals("role", role))
-            && filters.equals("membership", "accepted")
-    });
-    response::ok(
-        &matching
-            .map(|node| render::node::node(node, &snapshot.cluster.trust_root))
-            .collect::<Vec<_>>(),
-    )
+    let engine_labels = description.map_or(&no_labels, |description| &description.engine_labels);
+    let has_role = filters.equals("role", render::node::role(node.role).as_str())
+        || filters.equals("role", node.role.as_str());
+
+    has_role
+        && filters.has_prefix("id", &node.id.to_string())
+        && filters.has_prefix("name", hostname)
+        && filters.matches_labels("label", engine_labels)
+        && filters.matches_labels("node.label", &node.spec.labels)
+        && filters.equals("membership", "accepted")
 }
 
 /// Handles `GET /nodes/ID`.
@@ -62,10 +66,8 @@ pub async fn inspect(api: &Api, node: &str) -> ApiResult {
         .backend
         .select(SnapshotScope::NODES, Selection::node(node))
         .await?;
-    response::ok(&render::node::node(
-        lookup::node(&snapshot, node)?,
-        &snapshot.cluster.trust_root,
-    ))
+    let node = lookup::node(&snapshot, node)?;
+    response::ok(&render::node::node(node, &snapshot.cluster.trust_root))
 }
 
 /// Handles `POST /nodes/ID/update`.
@@ -77,6 +79,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
         .select(SnapshotScope::NODES, Selection::node(node))
         .await?;
     let node = lookup::node(&snapshot, node)?;
+
     let role = match NodeRole::from(spec.role.to_ascii_lowercase().as_str()) {
         NodeRole::Manager => Role::Full,
         NodeRole::Worker => Role::Worker,
@@ -84,11 +87,13 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
             return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role)));
         }
     };
+
     let availability = spec.availability.as_str();
     let swarm_text = format!("invalid Availability: {availability:?}");
     let availability = availability
         .parse::<Availability>()
         .map_err(|e| ApiError::from(e).after_swarm_text(&swarm_text))?;
+
     let receipt = api
         .backend
         .request(CoreRequest::UpdateNode {
@@ -109,25 +114,39 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::VOLUMES).await?;
     let node = lookup::node(&snapshot, node)?;
     let id = node.id;
+
     // The agent stops if it removes its own node, so this query comes first.
     let trust_warnings = super::token::removal_warnings(api, snapshot.cluster.id, node).await?;
-    let mut receipt = api.backend.request(CoreRequest::RemoveNode { id, force }).await.map_err(|error| match error {
-        RequestError::LastNode { .. } | RequestError::RemovesLastFullNode { .. } => ApiError::from(error).after_swarm_text(&format!(
-            "{FAILED_PRECONDITION}node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"
-        )),
-        other => other.into(),
-    })?;
-    let bound = snapshot
-        .volumes
-        .iter()
-        .filter(|view| view.binding.node == id);
-    receipt.warnings.extend(bound.map(|view| {
-        let error = VolumeError::SourceRemoved {
-            volume: view.binding.name.clone(),
-            host: view.hostname.clone(),
-        };
-        Warning::new(WarningCode::General, error.to_string())
-    }));
+    let removed = api
+        .backend
+        .request(CoreRequest::RemoveNode { id, force })
+        .await;
+    let mut receipt = removed.map_err(|error| removal_error(id, error))?;
+
+    for view in &snapshot.volumes {
+        if view.binding.node == id {
+            let error = VolumeError::SourceRemoved {
+                volume: view.binding.name.clone(),
+                host: view.hostname.clone(),
+            };
+            let warning = Warning::new(WarningCode::General, error.to_string());
+            receipt.warnings.push(warning);
+        }
+    }
     receipt.warnings.extend(trust_warnings);
+
     response::updated(receipt)
+}
+
+/// Adds Swarm's text to the error for a node that the cluster cannot do without.
+fn removal_error(id: NodeId, error: RequestError) -> ApiError {
+    match error {
+        RequestError::LastNode { .. } | RequestError::RemovesLastFullNode { .. } => {
+            ApiError::from(error).after_swarm_text(&format!(
+                "{FAILED_PRECONDITION}node {id} is a cluster manager and is a member of the raft \
+                 cluster. It must be demoted to worker before removal"
+            ))
+        }
+        other => other.into(),
+    }
 }

@@ -1,6 +1,7 @@
 //! Handlers for `/peer`: operations that Docker's API does not have.
 
 use crate::backend::{Selection, SnapshotScope};
+use crate::render::raw_object::RawObject;
 use crate::render::spec::spec;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
@@ -16,13 +17,9 @@ pub async fn status(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     let mut status =
         render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description);
-    status.network.tunnel = api
-        .deps
-        .routers
-        .local_stats()
-        .await
-        .map(|stats| stats.tunnel)
-        .unwrap_or_default();
+    let router = api.deps.routers.local_stats().await;
+    status.network.tunnel = router.map(|stats| stats.tunnel).unwrap_or_default();
+
     response::ok(&status)
 }
 
@@ -56,7 +53,14 @@ pub async fn history(api: &Api, service: &str) -> ApiResult {
         .select(SnapshotScope::SERVICES, Selection::service(service))
         .await?;
     let id = lookup::service(&snapshot, service)?.service.id;
-    let render_revision = |view: &RevisionView| Revision {
+
+    let revisions = api.backend.revisions(id).await?;
+    response::ok(&revisions.iter().map(render_revision).collect::<Vec<_>>())
+}
+
+fn render_revision(view: &RevisionView) -> Revision<RawObject> {
+    let author = view.revision.author.as_ref();
+    Revision {
         number: view.revision.id.number(),
         current: view.current,
         rolled_back_from: view.rolled_back_from,
@@ -64,30 +68,12 @@ pub async fn history(api: &Api, service: &str) -> ApiResult {
         replaced: view.replaced,
         change: change_id(view.revision.id),
         author: view.revision.id.author.to_string(),
-        client: view
-            .revision
-            .author
-            .as_ref()
-            .map(|actor| actor.client.clone())
-            .unwrap_or_default(),
-        source: view
-            .revision
-            .author
-            .as_ref()
-            .map(|actor| actor.source.clone())
-            .unwrap_or_default(),
+        client: author.map(|actor| actor.client.clone()).unwrap_or_default(),
+        source: author.map(|actor| actor.source.clone()).unwrap_or_default(),
         created_at: view.revision.created.rfc3339(),
         spec: spec(&view.revision.spec_json, false),
         canary: view.canary.clone(),
-    };
-    response::ok(
-        &api.backend
-            .revisions(id)
-            .await?
-            .iter()
-            .map(render_revision)
-            .collect::<Vec<_>>(),
-    )
+    }
 }
 
 /// Rolls a service back. `?to=` is a revision number or a change id; the default is the previous
@@ -100,22 +86,21 @@ pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResu
         .await?;
     let view = lookup::service(&snapshot, service)?;
     let id = view.service.id;
+
     let to = match query.text("to") {
-        Some(reference) => Some(find_revision(
-            &api.backend.revisions(id).await?,
-            &view.service.name,
-            reference,
-        )?),
+        Some(reference) => {
+            let revisions = api.backend.revisions(id).await?;
+            Some(find_revision(&revisions, &view.service.name, reference)?)
+        }
         None => None,
     };
     let version = query.optional_version("service", view.index)?;
-    response::updated(
-        api.backend
-            .request(CoreRequest::RollbackService { id, version, to })
-            .await?,
-    )
+
+    let request = CoreRequest::RollbackService { id, version, to };
+    response::updated(api.backend.request(request).await?)
 }
 
+/// Looks up a revision by its number or its change id. Concurrent revisions can share a number.
 fn find_revision(
     revisions: &[RevisionView],
     service: &str,
@@ -124,6 +109,7 @@ fn find_revision(
     let change = |view: &RevisionView| change_id(view.revision.id);
     let number = |view: &RevisionView| view.revision.id.number().to_string();
     let is_match = |view: &&RevisionView| number(view) == reference || change(view) == reference;
+
     match revisions.iter().filter(is_match).collect::<Vec<_>>()[..] {
         [only] => Ok(only.revision.id),
         [] => {
@@ -136,7 +122,8 @@ fn find_revision(
         ref several => {
             let changes: Vec<String> = several.iter().map(|view| change(view)).collect();
             Err(ApiError::invalid(format!(
-                "service {service} has {} revisions numbered {reference}, created concurrently on different nodes: select one by its change id, {}",
+                "service {service} has {} revisions numbered {reference}, created concurrently on \
+                 different nodes: select one by its change id, {}",
                 several.len(),
                 changes.join(" or ")
             )))
@@ -149,7 +136,8 @@ pub fn dashboard(api: &Api) -> ApiResult {
     match &api.deps.dashboard_link {
         Some(link) => response::ok(&DashboardResponse { link: link.clone() }),
         None => Err(ApiError::not_found(
-            "the dashboard is not running on this node: start the agent with --dashboard IP:PORT; if that flag is already set, check the agent's log",
+            "the dashboard is not running on this node: start the agent with --dashboard IP:PORT; \
+             if that flag is already set, check the agent's log",
         )),
     }
 }

@@ -3,7 +3,7 @@
 use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::filters::Filters;
 use crate::render::network::NetworkIndex;
-use crate::request::ParsedRequest;
+use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, handlers::network, lookup, render};
 use axum::http::StatusCode;
@@ -18,18 +18,18 @@ const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let filters = Filters::from_query(query, FILTERS)?;
+    let selection = Selection::FilteredServices(filters.clone());
     let snapshot = api
         .backend
-        .select(
-            SnapshotScope::SERVICES,
-            Selection::FilteredServices(filters.clone()),
-        )
+        .select(SnapshotScope::SERVICES, selection)
         .await?;
+
     let matching = snapshot
         .services
         .iter()
         .filter(|view| filters.matches_service(&view.service, &view.spec));
-    let (status, defaults) = (query.flag("status"), query.flag("insertDefaults"));
+    let status = query.flag("status");
+    let defaults = query.flag("insertDefaults");
     let networks = NetworkIndex::new(&snapshot.networks);
     response::ok(
         &matching
@@ -50,6 +50,7 @@ pub async fn inspect(api: &Api, service: &str, call: &ParsedRequest) -> ApiResul
     let query = &call.query;
     let snapshot = snapshot(api, service).await?;
     let view = lookup::service(&snapshot, service)?;
+
     let networks = NetworkIndex::new(&snapshot.networks);
     response::ok(&render::service::service(
         view,
@@ -67,6 +68,7 @@ fn random_name() -> String {
     const SURNAMES: [&str; 8] = [
         "curie", "darwin", "euler", "gauss", "hopper", "lovelace", "noether", "turing",
     ];
+
     // If the random source fails, every name is the same and the second one is rejected as a
     // duplicate.
     let number = random::number().unwrap_or_default();
@@ -114,6 +116,7 @@ pub fn to_api_error(error: RequestError) -> ApiError {
         ),
         _ => return error.into(),
     };
+
     let (status, prefix) = match class {
         SwarmError::Conversion => (StatusCode::BAD_REQUEST, ""),
         SwarmError::InvalidArgument => (
@@ -129,6 +132,7 @@ pub fn to_api_error(error: RequestError) -> ApiError {
             "rpc error: code = Unknown desc = ",
         ),
     };
+
     ApiError {
         status,
         ..ApiError::from(error).after_swarm_text(&format!("{prefix}{text}"))
@@ -140,17 +144,12 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let auth = call.registry_auth()?;
     let (mut spec, warnings) = read_spec(api, call).await?;
     spec.ensure_name(random_name);
-    response::created(
-        write(
-            api,
-            CoreRequest::CreateService {
-                spec_json: spec.to_string(),
-                auth,
-            },
-            warnings,
-        )
-        .await?,
-    )
+
+    let request = CoreRequest::CreateService {
+        spec_json: spec.to_string(),
+        auth,
+    };
+    response::created(write(api, request, warnings).await?)
 }
 
 /// Handles `POST /services/ID/update`. A request without credentials always keeps the current
@@ -158,55 +157,53 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
 pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let auth = call.registry_auth()?;
-    let rollback = match query.text("rollback") {
-        None | Some("none") => false,
-        Some("previous") => true,
-        Some(other) => {
-            return Err(invalid_parameter(format!(
-                "unrecognized rollback option {other}"
-            )));
-        }
-    };
-    if auth.is_none()
-        && !matches!(
-            query.text("registryAuthFrom"),
-            None | Some("spec" | "previous-spec")
-        )
-    {
+    let is_rollback = is_rollback(query)?;
+
+    let has_known_auth_source = matches!(
+        query.text("registryAuthFrom"),
+        None | Some("spec" | "previous-spec")
+    );
+    if auth.is_none() && !has_known_auth_source {
         return Err(invalid_parameter(
             "unsupported registryAuthFrom value: expected spec or previous-spec",
         ));
     }
+
     let snapshot = snapshot(api, service).await?;
     let view = lookup::service(&snapshot, service)?;
-    let (id, version) = (view.service.id, Some(query.version("service", view.index)?));
-    let (request, warnings) = if rollback {
-        // The body only repeats the current spec, so it is ignored.
-        let no_previous_spec = || RequestError::NoPreviousSpec {
-            service: view.service.name.clone(),
+    let id = view.service.id;
+    let version = Some(query.version("service", view.index)?);
+
+    // The body of a rollback only repeats the current spec, so it is ignored.
+    if is_rollback {
+        let Some((previous, _)) = &view.previous else {
+            let service = view.service.name.clone();
+            return Err(RequestError::NoPreviousSpec { service }.into());
         };
-        let (to, _) = view.previous.as_ref().ok_or_else(no_previous_spec)?;
-        (
-            CoreRequest::RollbackService {
-                id,
-                version,
-                to: Some(*to),
-            },
-            Vec::new(),
-        )
-    } else {
-        let (spec, warnings) = read_spec(api, call).await?;
-        (
-            CoreRequest::UpdateService {
-                id,
-                version,
-                spec_json: spec.to_string(),
-                auth,
-            },
-            warnings,
-        )
+        let to = Some(*previous);
+        let request = CoreRequest::RollbackService { id, version, to };
+        return response::updated(write(api, request, Vec::new()).await?);
+    }
+
+    let (spec, warnings) = read_spec(api, call).await?;
+    let request = CoreRequest::UpdateService {
+        id,
+        version,
+        spec_json: spec.to_string(),
+        auth,
     };
     response::updated(write(api, request, warnings).await?)
+}
+
+/// Parses the `rollback` parameter of an update.
+fn is_rollback(query: &Query) -> Result<bool, ApiError> {
+    match query.text("rollback") {
+        None | Some("none") => Ok(false),
+        Some("previous") => Ok(true),
+        Some(other) => Err(invalid_parameter(format!(
+            "unrecognized rollback option {other}"
+        ))),
+    }
 }
 
 /// Returns the error for an invalid query parameter that Swarm reports with status 500.
@@ -218,9 +215,7 @@ pub fn invalid_parameter(message: impl Into<String>) -> ApiError {
 pub async fn remove(api: &Api, service: &str) -> ApiResult {
     let snapshot = snapshot(api, service).await?;
     let id = lookup::service(&snapshot, service)?.service.id;
-    response::updated(
-        api.backend
-            .request(CoreRequest::RemoveService { id })
-            .await?,
-    )
+
+    let request = CoreRequest::RemoveService { id };
+    response::updated(api.backend.request(request).await?)
 }

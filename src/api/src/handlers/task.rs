@@ -29,66 +29,99 @@ const FILTERS: &[&str] = &[
 /// Handles `GET /tasks`.
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
-    // Docker's filter does not accept `allocated`.
-    let states = TaskState::ALL
-        .iter()
-        .filter(|state| **state != TaskState::Allocated);
-    let states: Vec<&str> = states.map(TaskState::as_str).collect();
-    let is_unknown =
-        |value: &&String| !states.iter().any(|state| value.eq_ignore_ascii_case(state));
-    if let Some(value) = filters
-        .values("desired-state")
-        .into_iter()
-        .flatten()
-        .find(is_unknown)
-    {
-        let known = states.join(", ");
-        return Err(invalid_parameter(format!(
-            "Invalid desired-state filter: '{value}' (expected one of: {known})"
-        )));
-    }
+    validate_desired_state(&filters)?;
+
     let snapshot = api
         .backend
         .select(required_scope(&filters), selection(&filters))
         .await?;
-    let services = services(&filters, &snapshot)?;
-    let nodes = nodes(&filters, &snapshot)?;
-    let no_labels = BTreeMap::new();
-    let up_to_date = filters.values("_up-to-date").is_some();
-    let hidden = if up_to_date {
-        &blocked_replacements(&snapshot) | &last_canary_tasks(&snapshot)
-    } else {
-        BTreeSet::new()
-    };
-    let (mut templates, mut networks) = (
-        TemplateCache::default(),
-        NetworkIndex::new(&snapshot.networks),
-    );
+    let task_filter = TaskFilter::new(&filters, &snapshot)?;
+
+    let mut templates = TemplateCache::default();
+    let mut networks = NetworkIndex::new(&snapshot.networks);
     let mut listed = Vec::new();
-    for view in &snapshot.tasks {
-        let labels = view.spec.as_ref().map_or(&no_labels, |spec| &spec.labels);
-        let included = services
-            .as_ref()
-            .is_none_or(|ids| ids.contains(&view.service_id))
-            && nodes
-                .as_ref()
-                .is_none_or(|ids| view.task.node.is_some_and(|node| ids.contains(&node)))
-            && (!up_to_date
-                || view.up_to_date
-                    && !is_retired_global_task(view)
-                    && !hidden.contains(&view.task.id))
-            && filters.matches_labels("label", labels)
-            && filters.equals("runtime", "container");
-        if included {
-            let rows = rows(view);
-            listed.extend(
-                rows.iter()
-                    .filter(|row| matches(&filters, row))
-                    .map(|row| task(row, &mut templates, &mut networks)),
-            );
+    for view in snapshot
+        .tasks
+        .iter()
+        .filter(|view| task_filter.includes(view))
+    {
+        for row in rows(view) {
+            if matches(&filters, &row) {
+                listed.push(task(&row, &mut templates, &mut networks));
+            }
         }
     }
+
     response::ok(&listed)
+}
+
+fn validate_desired_state(filters: &Filters) -> Result<(), ApiError> {
+    // Docker's filter does not accept `allocated`.
+    let states: Vec<&str> = TaskState::ALL
+        .iter()
+        .filter(|state| **state != TaskState::Allocated)
+        .map(TaskState::as_str)
+        .collect();
+
+    for value in filters.values("desired-state").into_iter().flatten() {
+        if !states.iter().any(|state| value.eq_ignore_ascii_case(state)) {
+            let known = states.join(", ");
+            return Err(invalid_parameter(format!(
+                "Invalid desired-state filter: '{value}' (expected one of: {known})"
+            )));
+        }
+    }
+
+    Ok(())
+}
+
+/// The filters that apply to a task with all of its attempts, with their references resolved.
+struct TaskFilter<'a> {
+    filters: &'a Filters,
+    /// The selected services, or `None` for all.
+    services: Option<BTreeSet<PublicId>>,
+    /// The selected nodes, or `None` for all.
+    nodes: Option<BTreeSet<NodeId>>,
+    /// With the filter `_up-to-date`, the up-to-date tasks that the docker CLI must not see.
+    hidden: Option<BTreeSet<TaskId>>,
+}
+
+impl<'a> TaskFilter<'a> {
+    fn new(filters: &'a Filters, snapshot: &Snapshot) -> Result<Self, ApiError> {
+        Ok(Self {
+            filters,
+            services: services(filters, snapshot)?,
+            nodes: nodes(filters, snapshot)?,
+            hidden: filters
+                .values("_up-to-date")
+                .map(|_| &blocked_replacements(snapshot) | &last_canary_tasks(snapshot)),
+        })
+    }
+
+    fn includes(&self, view: &TaskView) -> bool {
+        if let Some(services) = &self.services
+            && !services.contains(&view.service_id)
+        {
+            return false;
+        }
+
+        if let Some(nodes) = &self.nodes
+            && !view.task.node.is_some_and(|node| nodes.contains(&node))
+        {
+            return false;
+        }
+
+        if let Some(hidden) = &self.hidden {
+            let is_hidden = is_retired_global_task(view) || hidden.contains(&view.task.id);
+            if !view.up_to_date || is_hidden {
+                return false;
+            }
+        }
+
+        let no_labels = BTreeMap::new();
+        let labels = view.spec.as_ref().map_or(&no_labels, |spec| &spec.labels);
+        self.filters.matches_labels("label", labels) && self.filters.equals("runtime", "container")
+    }
 }
 
 /// Returns whether this is a global service's task on a node that should no longer run it. The
@@ -106,23 +139,23 @@ fn blocked_replacements(snapshot: &Snapshot) -> BTreeSet<TaskId> {
         .iter()
         .filter(|node| node.spec.availability == Availability::Drain);
     let drained: BTreeSet<NodeId> = drained.map(|node| node.id).collect();
-    let serves = |view: &&TaskView| {
-        view.up_to_date
-            && view.task.desired.is_live()
-            && view.task.node.is_some_and(|node| drained.contains(&node))
-            && view.is_running()
-    };
+
     let serving: BTreeSet<TaskId> = snapshot
         .tasks
         .iter()
-        .filter(serves)
+        .filter(|view| view.up_to_date && view.task.desired.is_live() && view.is_running())
+        .filter(|view| view.task.node.is_some_and(|node| drained.contains(&node)))
         .map(|view| view.task.id)
         .collect();
-    let tasks = snapshot.tasks.iter().map(|view| &view.task);
-    let blocked = tasks.filter(|task| {
-        task.node.is_none() && task.replaces.is_some_and(|old| serving.contains(&old))
-    });
-    blocked.map(|task| task.id).collect()
+
+    snapshot
+        .tasks
+        .iter()
+        .map(|view| &view.task)
+        .filter(|task| task.node.is_none())
+        .filter(|task| task.replaces.is_some_and(|old| serving.contains(&old)))
+        .map(|task| task.id)
+        .collect()
 }
 
 /// Returns the running tasks that complete the replica count while a canary release is in progress.
@@ -134,13 +167,16 @@ fn last_canary_tasks(snapshot: &Snapshot) -> BTreeSet<TaskId> {
             .rollout
             .as_ref()
             .and_then(|rollout| rollout.canary.as_ref());
-        let slots = canary
-            .filter(|canary| canary.phase.is_active())
-            .into_iter()
-            .flat_map(|canary| &canary.slots);
-        let last = slots.skip((view.desired as usize).saturating_sub(1));
-        last_slots.extend(last.map(|number| (view.service.id, Slot::Replica(*number))));
+        let Some(canary) = canary.filter(|canary| canary.phase.is_active()) else {
+            continue;
+        };
+
+        let visible = (view.desired as usize).saturating_sub(1);
+        for number in canary.slots.iter().skip(visible) {
+            last_slots.insert((view.service.id, Slot::Replica(*number)));
+        }
     }
+
     let is_last = |view: &&TaskView| {
         view.is_running() && last_slots.contains(&(view.task.service, view.task.slot))
     };
@@ -168,18 +204,16 @@ fn required_scope(filters: &Filters) -> SnapshotScope {
 
 /// Returns the objects that can pass the filters.
 fn selection(filters: &Filters) -> Selection {
-    let references = |key| {
-        filters
-            .values(key)
-            .map(|values| values.iter().cloned().collect())
-    };
-    let by_node = || references("node").map(Selection::Nodes);
-    references("service")
-        .map(Selection::Services)
-        .or_else(by_node)
-        .unwrap_or(Selection::All)
+    if let Some(services) = filters.values("service") {
+        return Selection::Services(services.iter().cloned().collect());
+    }
+    if let Some(nodes) = filters.values("node") {
+        return Selection::Nodes(nodes.iter().cloned().collect());
+    }
+    Selection::All
 }
 
+/// Returns whether one attempt of a task passes the filters that differ between attempts.
 fn matches(filters: &Filters, row: &TaskRow<'_>) -> bool {
     filters.equals("desired-state", row.desired().as_str())
         && filters.has_prefix("id", &row.id.to_string())
@@ -195,30 +229,33 @@ fn services(
     let Some(values) = filters.values("service") else {
         return Ok(None);
     };
-    let resolve = |reference: &String| match lookup::service(snapshot, reference) {
-        Ok(view) => Ok(view.service.public_id()),
-        Err(failure) => reference.parse().map_err(|_| failure),
-    };
-    values
-        .iter()
-        .map(resolve)
-        .collect::<Result<_, _>>()
-        .map(Some)
+
+    let mut ids = BTreeSet::new();
+    for reference in values {
+        let id = match lookup::service(snapshot, reference) {
+            Ok(view) => view.service.public_id(),
+            Err(failure) => reference.parse().map_err(|_| failure)?,
+        };
+        ids.insert(id);
+    }
+    Ok(Some(ids))
 }
 
+/// Resolves the `node` filter. As for services, a full id need not exist.
 fn nodes(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
     let Some(values) = filters.values("node") else {
         return Ok(None);
     };
-    let resolve = |reference: &String| match lookup::node(snapshot, reference) {
-        Ok(view) => Ok(view.id),
-        Err(failure) => reference.parse().map_err(|_| failure),
-    };
-    values
-        .iter()
-        .map(resolve)
-        .collect::<Result<_, _>>()
-        .map(Some)
+
+    let mut ids = BTreeSet::new();
+    for reference in values {
+        let id = match lookup::node(snapshot, reference) {
+            Ok(view) => view.id,
+            Err(failure) => reference.parse().map_err(|_| failure)?,
+        };
+        ids.insert(id);
+    }
+    Ok(Some(ids))
 }
 
 /// Handles `GET /tasks/ID`.
@@ -231,6 +268,7 @@ pub async fn inspect(api: &Api, reference: &str) -> ApiResult {
         .backend
         .select(scope, Selection::Task(reference.to_owned()))
         .await?;
+
     let rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
     let row = lookup::find(
         &rows,
@@ -239,6 +277,7 @@ pub async fn inspect(api: &Api, reference: &str) -> ApiResult {
         |row| row.id.to_string(),
         |row| row.name() == reference,
     )?;
+
     response::ok(&task(
         row,
         &mut TemplateCache::default(),
