@@ -11,13 +11,7 @@ use peer_identity::random;
 
 /// Handles `GET /swarm/unlockkey`.
 pub async fn unlock_key(api: &Api) -> ApiResult {
-    let unlock_key = match api
-        .backend
-        .snapshot(SnapshotScope::CLUSTER)
-        .await?
-        .cluster
-        .autolock
-    {
+    let unlock_key = match current(api).await? {
         Autolock::On(Some(key)) => key.to_text(),
         Autolock::On(None) => {
             return Err(ApiError::unavailable(
@@ -41,33 +35,44 @@ pub fn not_locked() -> ApiError {
 
 /// Handles `POST /peer/unlock-key/rotate`.
 pub async fn rotate(api: &Api) -> ApiResult {
-    let current = api
-        .backend
-        .snapshot(SnapshotScope::CLUSTER)
-        .await?
-        .cluster
-        .autolock;
-    let receipt = set(api, &current, current.is_on(), true).await?;
-    response::updated(receipt.ok_or_else(|| {
-        let reason = "cannot rotate because autolock is not turned on: run `peer cluster settings --autolock on`";
-        ApiError::new(StatusCode::CONFLICT, reason)
-    })?)
+    if !current(api).await?.is_on() {
+        let reason = "cannot rotate because autolock is not turned on: run `peer cluster settings \
+            --autolock on`";
+        return Err(ApiError::new(StatusCode::CONFLICT, reason));
+    }
+
+    response::updated(replace_key(api).await?)
 }
 
-/// Turns autolock on or off. An existing key is replaced only with `rotate`. Returns `None` if
-/// nothing changes.
+/// Returns the cluster's autolock setting.
+pub async fn current(api: &Api) -> Result<Autolock, ApiError> {
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    Ok(snapshot.cluster.autolock)
+}
+
+/// Turns autolock on or off, and keeps an existing key. Returns `None` if nothing changes.
 pub async fn set(
     api: &Api,
     current: &Autolock,
     on: bool,
-    rotate: bool,
 ) -> Result<Option<WriteReceipt>, ApiError> {
-    if on == current.is_on() && !(on && rotate) {
+    if on == current.is_on() {
         return Ok(None);
     }
-    let key = on
-        .then(random::unlock_key)
-        .transpose()
-        .map_err(|error| ApiError::unavailable(error.to_string()))?;
-    Ok(Some(api.backend.request(Request::SetUnlockKey(key)).await?))
+
+    let receipt = if on {
+        replace_key(api).await?
+    } else {
+        api.backend.request(Request::SetUnlockKey(None)).await?
+    };
+    Ok(Some(receipt))
+}
+
+/// Stores a new unlock key, which also turns autolock on.
+pub async fn replace_key(api: &Api) -> Result<WriteReceipt, ApiError> {
+    let key = random::unlock_key().map_err(|error| ApiError::unavailable(error.to_string()))?;
+    Ok(api
+        .backend
+        .request(Request::SetUnlockKey(Some(key)))
+        .await?)
 }

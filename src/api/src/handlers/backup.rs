@@ -9,7 +9,8 @@ use peer_api_types::{BackupRequest, BackupResponse, Warning, WarningCode, Warnin
 use peer_backup::{BackupError, Recipient};
 use peer_core::io::Request;
 
-const NO_QUORUM: &str = "the cluster has no quorum, so the backup shows only this node's state: it may lack recent changes and contain pending ones";
+const NO_QUORUM: &str = "the cluster has no quorum, so the backup shows only this node's state: it \
+    may lack recent changes and contain pending ones";
 
 /// Handles `POST /peer/backup`. The plaintext never leaves the agent.
 pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
@@ -21,21 +22,25 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
         .map(|text| text.parse().map_err(invalid))
         .collect::<Result<_, _>>()?;
     peer_backup::check_recipients(&recipients).map_err(invalid)?;
-    // The entry comes first, so that no client gets a backup without one.
+
+    // The audit entry comes first, so that no client gets a backup without one.
     let receipt = api.backend.request(Request::RecordBackup).await?;
-    let warnings = receipt
-        .pending()
-        .map(|_| Warning::new(WarningCode::Pending, NO_QUORUM))
-        .into_iter()
-        .collect();
+    let mut warnings = Vec::new();
+    if receipt.pending().is_some() {
+        warnings.push(Warning::new(WarningCode::Pending, NO_QUORUM));
+    }
+
     let backup = api.backend.backup().await?;
     let summary = backup.summary();
-    let encrypt =
-        move || peer_backup::encrypt(&backup, &recipients).map(|file| STANDARD.encode(file));
-    let encrypted = tokio::task::spawn_blocking(encrypt)
+
+    let encrypting = tokio::task::spawn_blocking(move || {
+        peer_backup::encrypt(&backup, &recipients).map(|file| STANDARD.encode(file))
+    });
+    let encrypted = encrypting
         .await
-        .map_err(|error| ApiError::unavailable(error.to_string()));
-    let data = encrypted?.map_err(|error| ApiError::unavailable(error.to_string()))?;
+        .map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let data = encrypted.map_err(|error| ApiError::unavailable(error.to_string()))?;
+
     response::ok(&BackupResponse {
         data,
         summary,

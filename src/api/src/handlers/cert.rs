@@ -13,6 +13,7 @@ use peer_identity::certs::{self, CertError, ClientIdentity};
 use peer_model::access::{
     ApiClient, ClientCertificate, ClientRole, UnsealedApiCa, is_valid_client_name,
 };
+use peer_model::time::WallTime;
 use std::collections::BTreeSet;
 
 /// Attempts per write. A write fails if another node changes the same client concurrently.
@@ -27,36 +28,37 @@ impl From<CertError> for ApiError {
 /// Lists the known clients, sorted by name.
 pub async fn list(api: &Api) -> ApiResult {
     let now = wall_time();
-    let render = |client: ApiClient| {
-        let valid = client
-            .certificates
-            .iter()
-            .filter(|certificate| certificate.expires > now);
-        let roles: BTreeSet<_> = valid
-            .map(|certificate| certificate.role.as_str().to_owned())
-            .collect();
-        let expires = client
-            .certificates
-            .iter()
-            .map(|certificate| certificate.expires)
-            .max();
-        ClientCert {
-            name: client.name,
-            revoked: expires.is_none(),
-            roles: roles.into_iter().collect(),
-            expires_at: expires.map(|expires| expires.rfc3339()).unwrap_or_default(),
-            created_at: client.created.rfc3339(),
-            updated_at: client.updated.rfc3339(),
-        }
-    };
-    response::ok(
-        &api.backend
-            .api_clients(None)
-            .await?
-            .into_iter()
-            .map(render)
-            .collect::<Vec<_>>(),
-    )
+    let clients = api.backend.api_clients(None).await?;
+
+    let rendered: Vec<_> = clients
+        .into_iter()
+        .map(|client| render(client, now))
+        .collect();
+    response::ok(&rendered)
+}
+
+/// Renders a client, with the roles of the certificates that are valid at `now`. A client without
+/// certificates was revoked.
+fn render(client: ApiClient, now: WallTime) -> ClientCert {
+    let certificates = &client.certificates;
+    let roles: BTreeSet<_> = certificates
+        .iter()
+        .filter(|certificate| certificate.expires > now)
+        .map(|certificate| certificate.role.as_str().to_owned())
+        .collect();
+    let expires = certificates
+        .iter()
+        .map(|certificate| certificate.expires)
+        .max();
+
+    ClientCert {
+        name: client.name,
+        revoked: expires.is_none(),
+        roles: roles.into_iter().collect(),
+        expires_at: expires.map(|expires| expires.rfc3339()).unwrap_or_default(),
+        created_at: client.created.rfc3339(),
+        updated_at: client.updated.rfc3339(),
+    }
 }
 
 /// Issues a certificate and adds its key to the client's list.
@@ -69,26 +71,26 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
             ApiError::invalid_field("Role", format!("{role:?} is not a role: use read or admin"))
         })?,
     };
+
     let ca = current_ca(api).await?;
     let issued = certs::issue_client(&ca, &name, wall_time())?;
+
     let certificate = ClientCertificate {
         fingerprint: issued.fingerprint,
         role,
         expires: issued.expires,
     };
-    let receipt = write_client(
-        api,
-        CoreRequest::AddClientCertificate {
-            name: name.clone(),
-            certificate,
-        },
-    )
-    .await?;
+    let request = CoreRequest::AddClientCertificate {
+        name: name.clone(),
+        certificate,
+    };
+    let receipt = write_client(api, request).await?;
     tracing::info!(
         client = name,
         role = role.as_str(),
         "issued an API client certificate"
     );
+
     response::ok(&IssueCertResponse {
         ca: ca.cert_pem,
         cert: issued.certified.chain_pem,
@@ -101,14 +103,13 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
 /// Revokes all existing certificates of a client. Certificates issued later are valid.
 pub async fn revoke(api: &Api, name: &str) -> ApiResult {
     validate_name(name)?;
-    let receipt = write_client(
-        api,
-        CoreRequest::RevokeClient {
-            name: name.to_owned(),
-        },
-    )
-    .await?;
+
+    let request = CoreRequest::RevokeClient {
+        name: name.to_owned(),
+    };
+    let receipt = write_client(api, request).await?;
     tracing::info!(client = name, "revoked the certificates of an API client");
+
     response::ok(&UpdateResponse {
         warnings: Warnings::never_null(receipt.warnings),
     })
@@ -122,6 +123,7 @@ async fn write_client(api: &Api, request: CoreRequest) -> Result<WriteReceipt, R
             result => return result,
         }
     }
+
     api.backend.request(request).await
 }
 
@@ -129,10 +131,12 @@ fn validate_name(name: &str) -> Result<(), ApiError> {
     if is_valid_client_name(name) {
         return Ok(());
     }
+
     Err(ApiError::invalid_field(
         "Name",
         format!(
-            "{name:?} is not a valid client name: use at most 40 lowercase letters, digits and hyphens"
+            "{name:?} is not a valid client name: use at most 40 lowercase letters, digits and \
+             hyphens"
         ),
     ))
 }
@@ -141,7 +145,8 @@ fn validate_name(name: &str) -> Result<(), ApiError> {
 pub async fn current_ca(api: &Api) -> Result<UnsealedApiCa, ApiError> {
     api.backend.api_ca().await?.ok_or_else(|| {
         ApiError::unavailable(
-            "this node has not received the API's CA: try again in a moment, or create one with `peer cluster rotate-keys`",
+            "this node has not received the API's CA: try again in a moment, or create one with \
+             `peer cluster rotate-keys`",
         )
     })
 }
@@ -150,14 +155,17 @@ pub async fn current_ca(api: &Api) -> Result<UnsealedApiCa, ApiError> {
 pub async fn role_of(api: &Api, client: &ClientIdentity) -> Result<ClientRole, ApiError> {
     let listed = api.backend.api_clients(Some(client.name.clone())).await?;
     let mut certificates = listed.iter().flat_map(|listed| &listed.certificates);
-    let problem =
-        match certificates.find(|certificate| certificate.fingerprint == client.fingerprint) {
-            Some(certificate) if certificate.expires > wall_time() => return Ok(certificate.role),
-            Some(_) => "has expired",
-            None => "was revoked, or was not issued by this cluster",
-        };
+    let found = certificates.find(|certificate| certificate.fingerprint == client.fingerprint);
+
+    let problem = match found {
+        Some(certificate) if certificate.expires > wall_time() => return Ok(certificate.role),
+        Some(_) => "has expired",
+        None => "was revoked, or was not issued by this cluster",
+    };
+
     let reason = format!(
-        "the certificate of client {0} {problem}; issue a new one with `peer cert issue --client {0} --role read|admin`",
+        "the certificate of client {0} {problem}; issue a new one with `peer cert issue --client \
+         {0} --role read|admin`",
         client.name
     );
     Err(ApiError::new(StatusCode::FORBIDDEN, reason))
@@ -166,22 +174,19 @@ pub async fn role_of(api: &Api, client: &ClientIdentity) -> Result<ClientRole, A
 /// Handles `POST /peer/rotate-keys`.
 pub async fn rotate(api: &Api) -> ApiResult {
     check_rotation_possible(api).await?;
+    let warnings = rotate_keys(api).await?;
     response::ok(&UpdateResponse {
-        warnings: Warnings::never_null(rotate_keys(api).await?),
+        warnings: Warnings::never_null(warnings),
     })
 }
 
 /// Requires a quorum. Without one, the new CA could lose to another after clients have received it.
 pub async fn check_rotation_possible(api: &Api) -> Result<(), ApiError> {
-    if api
-        .backend
-        .snapshot(SnapshotScope::CLUSTER)
-        .await?
-        .cluster
-        .has_quorum
-    {
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    if snapshot.cluster.has_quorum {
         return Ok(());
     }
+
     Err(ApiError::unavailable(
         "keys cannot be rotated without a quorum, and nothing was changed: see `peer status`",
     ))
@@ -190,26 +195,21 @@ pub async fn check_rotation_possible(api: &Api) -> Result<(), ApiError> {
 /// Replaces the cluster key, the API's CA and the keys of all nodes. Returns the writes' warnings.
 pub async fn rotate_keys(api: &Api) -> Result<Vec<Warning>, ApiError> {
     // The cluster key comes first, so that it seals the new CA's key.
-    let mut warnings = api
-        .backend
-        .request(CoreRequest::RotateClusterKey)
-        .await?
-        .warnings;
+    let receipt = api.backend.request(CoreRequest::RotateClusterKey).await?;
+    let mut warnings = receipt.warnings;
+
     let previous = api.backend.api_ca().await?;
     let ca = certs::new_ca(previous.as_ref(), wall_time())?;
     let replaces = previous.map(|previous| previous.cert_pem);
-    warnings.extend(
-        api.backend
-            .request(CoreRequest::SetApiCa { replaces, ca })
-            .await?
-            .warnings,
-    );
-    warnings.extend(
-        api.backend
-            .request(CoreRequest::RotateNodeKeys)
-            .await?
-            .warnings,
-    );
+    let receipt = api
+        .backend
+        .request(CoreRequest::SetApiCa { replaces, ca })
+        .await?;
+    warnings.extend(receipt.warnings);
+
+    let receipt = api.backend.request(CoreRequest::RotateNodeKeys).await?;
+    warnings.extend(receipt.warnings);
+
     warnings.dedup();
     tracing::info!("rotated the cluster key and the API's CA, and requested new node keys");
     Ok(warnings)

@@ -1,5 +1,6 @@
 //! Handlers for `/peer/rebalance` and `/peer/settings`.
 
+use super::autolock;
 use crate::backend::{Snapshot, SnapshotScope};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
@@ -10,7 +11,6 @@ use peer_api_types::{
 };
 use peer_core::io::Request;
 use peer_core::view::ServiceView;
-use peer_model::ids::NodeId;
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::spec::Mode;
 use peer_model::task::Slot;
@@ -24,46 +24,39 @@ pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
             "expected either a list of services or All",
         ));
     }
+
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
-    let mut services: Vec<&ServiceView> = match body.all {
-        true => snapshot
-            .services
-            .iter()
-            .filter(|view| matches!(view.spec.mode, Mode::Replicated(_)))
-            .collect(),
-        false => body
-            .services
-            .iter()
-            .map(|name| lookup::service(&snapshot, name))
-            .collect::<Result<_, _>>()?,
-    };
-    services.sort_by_key(|view| &view.service.name);
-    services.dedup_by_key(|view| view.service.id);
+    let services = select_services(&snapshot, &body)?;
     let plans = api
         .backend
         .rebalance_plan(services.iter().map(|view| view.service.id).collect())
         .await?;
 
-    let (mut results, mut warnings) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut warnings = Vec::new();
     for (view, plan) in services.into_iter().zip(plans) {
-        let (id, name) = (view.service.id, view.service.name.clone());
         let skipped = plan.as_ref().err().map(ToString::to_string);
         let moves = plan.unwrap_or_default();
         results.push(ServiceRebalance {
             id: view.service.public_id().to_string(),
-            name,
+            name: view.service.name.clone(),
             moves: render_moves(&moves, &snapshot),
             skipped,
         });
-        if !body.dry_run && !moves.is_empty() && view.remaining_moves == 0 {
-            warnings.extend(
-                api.backend
-                    .request(Request::Rebalance { id, moves })
-                    .await?
-                    .warnings,
-            );
+
+        let is_in_progress = view.remaining_moves > 0;
+        if body.dry_run || moves.is_empty() || is_in_progress {
+            continue;
         }
+
+        let id = view.service.id;
+        let receipt = api
+            .backend
+            .request(Request::Rebalance { id, moves })
+            .await?;
+        warnings.extend(receipt.warnings);
     }
+
     warnings.dedup();
     response::ok(&RebalanceResponse {
         services: results,
@@ -71,33 +64,47 @@ pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
     })
 }
 
+/// Returns the named services, or all replicated ones, ordered by name and without duplicates.
+fn select_services<'a>(
+    snapshot: &'a Snapshot,
+    body: &RebalanceRequest,
+) -> Result<Vec<&'a ServiceView>, ApiError> {
+    let mut services = Vec::new();
+    if body.all {
+        let is_replicated = |view: &&ServiceView| matches!(view.spec.mode, Mode::Replicated(_));
+        services.extend(snapshot.services.iter().filter(is_replicated));
+    } else {
+        for name in &body.services {
+            services.push(lookup::service(snapshot, name)?);
+        }
+    }
+
+    services.sort_by_key(|view| &view.service.name);
+    services.dedup_by_key(|view| view.service.id);
+    Ok(services)
+}
+
+/// Renders the moves of one service, ordered by slot.
 fn render_moves(moves: &Moves, snapshot: &Snapshot) -> Vec<TaskMove> {
-    let hostname = |id: NodeId| {
-        let description = snapshot.node(id).and_then(|node| node.description.as_ref());
-        description.map_or_else(
-            || id.to_string(),
-            |description| description.hostname.clone(),
-        )
-    };
-    let tasks = snapshot
-        .tasks
-        .iter()
-        .map(|view| &view.task)
-        .filter(|_| !moves.is_empty());
-    let mut rendered: Vec<TaskMove> = tasks
-        .filter_map(|task| {
-            let (to, from, Slot::Replica(slot)) = (*moves.get(&task.id)?, task.node?, task.slot)
-            else {
-                return None;
-            };
-            Some(TaskMove {
+    if moves.is_empty() {
+        return Vec::new();
+    }
+
+    let mut rendered = Vec::new();
+    for task in snapshot.tasks.iter().map(|view| &view.task) {
+        if let Some(to) = moves.get(&task.id)
+            && let Some(from) = task.node
+            && let Slot::Replica(slot) = task.slot
+        {
+            rendered.push(TaskMove {
                 task_id: task.id.to_string(),
                 slot,
-                from: hostname(from),
-                to: hostname(to),
-            })
-        })
-        .collect();
+                from: snapshot.hostname(from),
+                to: snapshot.hostname(*to),
+            });
+        }
+    }
+
     rendered.sort_by_key(|task_move| task_move.slot);
     rendered
 }
@@ -115,31 +122,23 @@ pub async fn settings(api: &Api) -> ApiResult {
 /// Handles `POST /peer/settings`.
 pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     let body: ClusterSettings = request::json(&call.json_object()?)?;
-    let policy = body
-        .rebalance
-        .map(|text| text.parse::<RebalancePolicy>())
-        .transpose();
-    let mut receipt = None;
-    if let Some(policy) = policy.map_err(|error| ApiError::invalid_field("Rebalance", error))? {
-        receipt = Some(
-            api.backend
-                .request(Request::SetRebalancePolicy(policy))
-                .await?,
-        );
+
+    // The response is that of the last write.
+    let mut last_receipt = None;
+    if let Some(text) = body.rebalance {
+        let policy: RebalancePolicy = text
+            .parse()
+            .map_err(|error| ApiError::invalid_field("Rebalance", error))?;
+        let request = Request::SetRebalancePolicy(policy);
+        last_receipt = Some(api.backend.request(request).await?);
     }
     if let Some(on) = body.autolock {
-        let current = api
-            .backend
-            .snapshot(SnapshotScope::CLUSTER)
-            .await?
-            .cluster
-            .autolock;
-        receipt = super::autolock::set(api, &current, on, false)
-            .await?
-            .or(receipt);
+        let current = autolock::current(api).await?;
+        last_receipt = autolock::set(api, &current, on).await?.or(last_receipt);
     }
-    receipt.map_or_else(
-        || response::ok(&UpdateResponse::default()),
-        response::updated,
-    )
+
+    match last_receipt {
+        Some(receipt) => response::updated(receipt),
+        None => response::ok(&UpdateResponse::default()),
+    }
 }

@@ -1,16 +1,19 @@
 //! Handlers for `/swarm`. If an operation is unsupported, the error names the `peer` command to use
 //! instead.
 
+use super::{autolock, cert};
 use crate::backend::SnapshotScope;
-use crate::request::{self, ParsedRequest};
+use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, render, swarm_settings};
 use peer_api_types::{EmptyResponse, ErrorCode};
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_model::trust::Role;
+use std::collections::BTreeSet;
 
 /// Docker's exact text. Clients match on it.
-pub const ALREADY_MEMBER: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
+pub const ALREADY_MEMBER: &str = "This node is already part of a swarm. Use \"docker swarm leave\" \
+    to leave this swarm and join another one.";
 
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
@@ -27,61 +30,58 @@ pub async fn inspect(api: &Api) -> ApiResult {
 pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
-    let rotations = swarm_settings::current(&cluster).ca_config.force_rotate;
     let spec = swarm_settings::for_update(request::json(&call.body)?)?;
+
+    // A client requests a new CA by changing this counter.
+    let rotations = swarm_settings::current(&cluster).ca_config.force_rotate;
     let rotates_ca = ![0, rotations].contains(&spec.ca_config.force_rotate);
     if rotates_ca {
-        super::cert::check_rotation_possible(api).await?;
+        cert::check_rotation_possible(api).await?;
     }
+
     let version = query.version("swarm", cluster.index)?;
-    let flags = [
-        ("rotateWorkerToken", Role::Worker),
-        ("rotateManagerToken", Role::Full),
-    ];
-    let rotate_tokens = flags
-        .into_iter()
-        .filter(|(flag, _)| query.flag(flag))
-        .map(|(_, role)| role)
-        .collect();
     let port = swarm_settings::data_path_port(&cluster);
-    let mut receipt = api
-        .backend
-        .request(swarm_settings::write(
-            &spec,
-            port,
-            Some(version),
-            rotate_tokens,
-        ))
-        .await?;
-    let (autolock, rotates_key) = (
-        spec.encryption_config.auto_lock_managers,
-        query.flag("rotateManagerUnlockKey"),
-    );
-    if let Some(changed) =
-        super::autolock::set(api, &cluster.autolock, autolock, rotates_key).await?
-    {
+    let write = swarm_settings::write(&spec, port, Some(version), tokens_to_rotate(query));
+    let mut receipt = api.backend.request(write).await?;
+
+    let is_autolock_on = spec.encryption_config.auto_lock_managers;
+    let autolock_receipt = if is_autolock_on && query.flag("rotateManagerUnlockKey") {
+        Some(autolock::replace_key(api).await?)
+    } else {
+        autolock::set(api, &cluster.autolock, is_autolock_on).await?
+    };
+    if let Some(changed) = autolock_receipt {
         receipt.warnings = changed.warnings;
     }
+
     if rotates_ca {
-        receipt
-            .warnings
-            .extend(super::cert::rotate_keys(api).await?);
+        receipt.warnings.extend(cert::rotate_keys(api).await?);
     }
+
     receipt.warnings.extend(swarm_settings::warnings(&spec, 0));
     response::updated(receipt)
 }
 
+/// Returns the roles whose join token an update rotates.
+fn tokens_to_rotate(query: &Query) -> BTreeSet<Role> {
+    let mut roles = BTreeSet::new();
+    if query.flag("rotateWorkerToken") {
+        roles.insert(Role::Worker);
+    }
+    if query.flag("rotateManagerToken") {
+        roles.insert(Role::Full);
+    }
+    roles
+}
+
 /// Rejects `swarm init` and `swarm join` on a node that is already a member.
 pub async fn reject_already_member(api: &Api) -> ApiResult {
-    let cluster = api
-        .backend
-        .snapshot(SnapshotScope::CLUSTER)
-        .await?
-        .cluster
-        .id;
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let cluster = snapshot.cluster.id;
+
     let detail = format!(
-        "To add another machine to the peer cluster {cluster}, run `peer start --join HOST --token TOKEN` there, \
-         with the token that `peer token` prints here."
+        "To add another machine to the peer cluster {cluster}, run `peer start --join HOST --token \
+         TOKEN` there, with the token that `peer token` prints here."
     );
     Err(ApiError::unavailable(format!("{ALREADY_MEMBER} {detail}")))
 }
@@ -90,32 +90,28 @@ pub async fn reject_already_member(api: &Api) -> ApiResult {
 /// and its tasks are rescheduled afterwards. Unlike in Swarm, the node is also removed, so `docker
 /// node rm` is not needed.
 pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
-    if !call.query.flag("force")
-        && api
-            .backend
-            .snapshot(SnapshotScope::CLUSTER)
-            .await?
-            .cluster
-            .role
-            == Role::Full
-    {
-        return Err(ApiError::unavailable(
-            "You are attempting to leave the swarm on a node that is participating as a manager. Run `peer leave` on \
-             it to drain it and then leave, or use `--force` to leave immediately and reschedule its tasks afterwards.",
-        ));
+    if !call.query.flag("force") {
+        let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+        if snapshot.cluster.role == Role::Full {
+            return Err(ApiError::unavailable(
+                "You are attempting to leave the swarm on a node that is participating as a \
+                 manager. Run `peer leave` on it to drain it and then leave, or use `--force` to \
+                 leave immediately and reschedule its tasks afterwards.",
+            ));
+        }
     }
+
     match api.backend.request(CoreRequest::Leave).await {
         Ok(receipt) => response::updated(receipt),
         // The agent shut down before it replied, so the node has left.
-        Err(error)
-            if error.code() == ErrorCode::Unavailable
-                && matches!(
-                    api.backend.snapshot(SnapshotScope::CLUSTER).await,
-                    Err(RequestError::Stopping)
-                ) =>
-        {
+        Err(error) if error.code() == ErrorCode::Unavailable && is_stopping(api).await => {
             response::ok(&EmptyResponse {})
         }
         Err(error) => Err(error.into()),
     }
+}
+
+async fn is_stopping(api: &Api) -> bool {
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await;
+    matches!(snapshot, Err(RequestError::Stopping))
 }

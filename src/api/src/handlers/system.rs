@@ -20,6 +20,7 @@ use serde_json::{Map, Value, json};
 pub async fn ping(engine: Option<&EngineProxy>, swarm: &'static str) -> ApiResult {
     let mut response = Response::new(Body::from("OK"));
     let headers = response.headers_mut();
+
     if let Some(engine) = engine
         && let Some(engine_headers) = engine.ping().await
     {
@@ -29,6 +30,7 @@ pub async fn ping(engine: Option<&EngineProxy>, swarm: &'static str) -> ApiResul
             }
         }
     }
+
     for (name, value) in [
         ("cache-control", "no-cache, no-store, must-revalidate"),
         ("pragma", "no-cache"),
@@ -37,6 +39,7 @@ pub async fn ping(engine: Option<&EngineProxy>, swarm: &'static str) -> ApiResul
     ] {
         headers.insert(name, HeaderValue::from_static(value));
     }
+
     Ok(response)
 }
 
@@ -55,10 +58,13 @@ pub async fn version(
         Some(engine) => merged_version(engine, agent_version, api_version()),
         None => agent_only_version(agent_version),
     };
+
     // `json!` sorts all keys, including those that the response type does not declare.
     response::ok(&json!(version))
 }
 
+/// Adds the agent to the engine's `/version`, and narrows the range of API versions to what both
+/// support.
 fn merged_version(
     mut engine: SystemVersion,
     agent_version: &str,
@@ -71,12 +77,14 @@ fn merged_version(
     let oldest = oldest.map_or(MIN_API_VERSION, |engine_min| {
         engine_min.max(MIN_API_VERSION)
     });
+
     let agent = component(
         "peer",
         agent_version,
         &[("ApiVersion", &API_VERSION.to_string())],
     );
     engine.components.get_or_insert_default().push(agent);
+
     SystemVersion {
         api_version: Some(api.to_string()),
         min_api_version: Some(oldest.to_string()),
@@ -84,9 +92,11 @@ fn merged_version(
     }
 }
 
+/// Builds `/version` without an engine.
 fn agent_only_version(agent_version: &str) -> SystemVersion {
     let kernel = kernel_release();
-    let (api, oldest) = (API_VERSION.to_string(), MIN_API_VERSION.to_string());
+    let api = API_VERSION.to_string();
+    let oldest = MIN_API_VERSION.to_string();
     let details = [
         ("ApiVersion", api.as_str()),
         ("Arch", go_arch()),
@@ -98,6 +108,7 @@ fn agent_only_version(agent_version: &str) -> SystemVersion {
         ("MinAPIVersion", &oldest),
         ("Os", "linux"),
     ];
+
     SystemVersion {
         platform: Some(ProductInfo {
             name: text("peer"),
@@ -155,6 +166,7 @@ fn go_arch() -> &'static str {
 pub async fn info(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
     let swarm = render::cluster::swarm(&snapshot, &snapshot.cluster.trust_root);
+
     let cluster = &snapshot.cluster;
     let ignored = swarm_settings::warnings(
         &swarm_settings::current(cluster),
@@ -184,11 +196,13 @@ pub async fn info_response(
         }),
         None => fallback(),
     };
+
     for warning in warnings {
         info.warnings
             .get_or_insert_default()
             .push(format!("WARNING: {}", warning.message));
     }
+
     // `json!` sorts all keys, including those that the response type does not declare.
     response::ok(&json!(SystemInfo {
         swarm: Some(swarm),
@@ -196,6 +210,7 @@ pub async fn info_response(
     }))
 }
 
+/// Builds `/info` without an engine, from the description of a node that is in a cluster.
 fn member_info(snapshot: &Snapshot, agent_version: &str) -> SystemInfo {
     let description = snapshot
         .local_node()
@@ -204,12 +219,14 @@ fn member_info(snapshot: &Snapshot, agent_version: &str) -> SystemInfo {
         description.map_or("", |description| &description.hostname),
         agent_version,
     );
+
     info.id = Some(snapshot.cluster.node.to_string());
     if let Some(description) = description {
         info.architecture = text(&description.arch);
         info.ncpu = Some(description.nano_cpus / 1_000_000_000);
         info.mem_total = Some(description.memory_bytes);
     }
+
     info
 }
 

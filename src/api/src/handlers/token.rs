@@ -18,8 +18,8 @@ use peer_model::trust::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long `GET /swarm` waits for the cluster key. The key is unavailable for a moment after a join,
-/// and after the removal of a full node.
+/// How long `GET /swarm` waits for the cluster key. The key is unavailable for a moment after a
+/// join, and after the removal of a full node.
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -38,11 +38,13 @@ impl TokenOptions {
         } else {
             request::json(&call.body)?
         };
+
         let role = match body.role.as_deref() {
             None | Some("full" | "manager") => Role::Full,
             Some("worker") => Role::Worker,
             Some(_) => return Err(ApiError::invalid_field("Role", "expected full or worker")),
         };
+
         let lifetime = body
             .expires_in
             .map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_nanos);
@@ -52,6 +54,7 @@ impl TokenOptions {
                 AdmissionError::InvalidLifetime,
             ));
         }
+
         if body
             .max_uses
             .is_some_and(|uses| !(1..=MAX_TOKEN_USES).contains(&uses))
@@ -61,6 +64,7 @@ impl TokenOptions {
                 AdmissionError::InvalidUseLimit,
             ));
         }
+
         Ok(Self {
             role,
             lifetime,
@@ -71,7 +75,12 @@ impl TokenOptions {
 
 /// Handles `GET /peer/tokens`: lists the issued tokens, oldest first.
 pub async fn list(api: &Api) -> ApiResult {
-    let render = |(token, state): &(JoinToken, TokenState)| JoinTokenInfo {
+    let tokens = api.backend.join_tokens().await?;
+    response::ok(&tokens.iter().map(render).collect::<Vec<_>>())
+}
+
+fn render((token, state): &(JoinToken, TokenState)) -> JoinTokenInfo {
+    JoinTokenInfo {
         id: token.id().to_string(),
         role: token.role.as_str().to_owned(),
         status: state.as_str().to_owned(),
@@ -79,15 +88,7 @@ pub async fn list(api: &Api) -> ApiResult {
         expires_at: token.expires.rfc3339(),
         uses: token.max_uses.map(|_| token.used_by.len()),
         max_uses: token.max_uses,
-    };
-    response::ok(
-        &api.backend
-            .join_tokens()
-            .await?
-            .iter()
-            .map(render)
-            .collect::<Vec<_>>(),
-    )
+    }
 }
 
 /// Handles `POST /peer/tokens`: issues a token.
@@ -102,20 +103,18 @@ pub async fn rotate(api: &Api, call: &ParsedRequest) -> ApiResult {
     create(api, options, receipt.warnings).await
 }
 
+/// Generates and stores a token. The response includes the `warnings` of earlier writes.
 async fn create(api: &Api, options: TokenOptions, mut warnings: Vec<Warning>) -> ApiResult {
     let TokenOptions {
         role,
         lifetime,
         max_uses,
     } = options;
-    let cluster = api
-        .backend
-        .snapshot(SnapshotScope::CLUSTER)
-        .await?
-        .cluster
-        .id;
-    let (token, secret) =
-        Token::generate(cluster).map_err(|error| ApiError::unavailable(error.to_string()))?;
+
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let (token, secret) = Token::generate(snapshot.cluster.id)
+        .map_err(|error| ApiError::unavailable(error.to_string()))?;
+
     let request = CoreRequest::CreateToken {
         secret,
         role,
@@ -124,13 +123,12 @@ async fn create(api: &Api, options: TokenOptions, mut warnings: Vec<Warning>) ->
     };
     warnings.extend(api.backend.request(request).await?.warnings);
     warnings.dedup();
+
+    // The core has computed the time of expiry.
     let id = token.id();
-    let stored = api
-        .backend
-        .join_tokens()
-        .await?
-        .into_iter()
-        .find(|(stored, _)| stored.id() == id);
+    let tokens = api.backend.join_tokens().await?;
+    let stored = tokens.iter().find(|(stored, _)| stored.id() == id);
+
     response::ok(&IssueTokenResponse {
         token: token.to_string(),
         id: id.to_string(),
@@ -144,17 +142,15 @@ async fn create(api: &Api, options: TokenOptions, mut warnings: Vec<Warning>) ->
 
 /// Handles `POST /peer/tokens/ID/revoke`. A unique prefix of the id is enough.
 pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
-    let ids = api
-        .backend
-        .join_tokens()
-        .await?
-        .into_iter()
-        .map(|(token, _)| token.id());
-    // The errors do not repeat the text, because it may be a token.
-    let id = match ids
+    let tokens = api.backend.join_tokens().await?;
+    let matching: Vec<_> = tokens
+        .iter()
+        .map(|(token, _)| token.id())
         .filter(|id| !prefix.is_empty() && id.to_string().starts_with(prefix))
-        .collect::<Vec<_>>()[..]
-    {
+        .collect();
+
+    // The errors do not repeat the text, because it may be a token.
+    let id = match matching[..] {
         [id] => id,
         [] => {
             return Err(ApiError::not_found(
@@ -167,6 +163,7 @@ pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
             ));
         }
     };
+
     response::updated(api.backend.request(CoreRequest::RevokeToken { id }).await?)
 }
 
@@ -176,11 +173,14 @@ pub async fn standing(api: &Api, cluster: ClusterId) -> Result<JoinTokens, Reque
     let deadline = Instant::now() + KEY_TIMEOUT;
     loop {
         let full = api.backend.standing_token(Role::Full).await?;
-        if let Some((full, worker)) = full.zip(api.backend.standing_token(Role::Worker).await?) {
-            let [manager, worker] =
-                [full, worker].map(|secret| Token::new(cluster, secret).to_string());
-            return Ok(JoinTokens { worker, manager });
+        let worker = api.backend.standing_token(Role::Worker).await?;
+        if let (Some(full), Some(worker)) = (full, worker) {
+            return Ok(JoinTokens {
+                worker: Token::new(cluster, worker).to_string(),
+                manager: Token::new(cluster, full).to_string(),
+            });
         }
+
         if Instant::now() >= deadline {
             return Ok(JoinTokens::default());
         }
@@ -201,31 +201,35 @@ pub async fn removal_warnings(
         .description
         .as_ref()
         .map_or(&admission.hostname, |description| &description.hostname);
+
     let mut messages = Vec::new();
     if let Some(id) = admission.token {
         let issued = api.backend.join_tokens().await?;
         let standing = api.backend.standing_token(Role::Worker).await?;
-        if issued
+        let is_valid_issued = issued
             .iter()
-            .any(|(token, state)| token.id() == id && *state == TokenState::Valid)
-        {
+            .any(|(token, state)| token.id() == id && *state == TokenState::Valid);
+        let is_standing = standing.is_some_and(|secret| secret.id(cluster) == id);
+
+        if is_valid_issued {
             messages.push(format!(
                 "the token that admitted {host} is still valid: run `peer token revoke {id}`"
             ));
-        } else if admission.role == Role::Worker
-            && standing.is_some_and(|secret| secret.id(cluster) == id)
-        {
+        } else if admission.role == Role::Worker && is_standing {
             messages.push(format!(
-                "the token that admitted {host} is still valid: run `docker swarm join-token --rotate worker`"
+                "the token that admitted {host} is still valid: run `docker swarm join-token \
+                 --rotate worker`"
             ));
         }
     }
+
     if admission.role == Role::Full {
         messages.push(format!(
-            "{host} was a full node and knew the existing secrets: replace them if you do not trust that machine; \
-             the tokens of `docker swarm join-token` change"
+            "{host} was a full node and knew the existing secrets: replace them if you do not \
+             trust that machine; the tokens of `docker swarm join-token` change"
         ));
     }
+
     Ok(messages
         .into_iter()
         .map(|message| Warning::new(WarningCode::General, message))
