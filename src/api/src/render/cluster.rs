@@ -8,7 +8,7 @@ use peer_api_types::{
     self as api, ClusterStatus, JoinTokens, LeaderSummary, LocalNodeState, NetworkStatus,
     NodeCounts, NodeState, NodeSummary, PendingWrite, RemoteManager, Swarm, SwarmInfo,
 };
-use peer_core::view::{NodeView, PendingNote, ServiceView, TaskView};
+use peer_core::view::{NodeView, TaskView, VolumeView};
 use peer_model::ids::NodeId;
 use peer_model::network::NetworkSupport;
 use peer_model::node::{Availability, Liveness};
@@ -20,11 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// Pass `join_tokens` only for `/swarm`.
 pub fn cluster(snapshot: &Snapshot, join_tokens: Option<JoinTokens>, trust_root: &str) -> Swarm {
-    let (cluster, network) = (&snapshot.cluster, &snapshot.network_status.settings);
+    let cluster = &snapshot.cluster;
+    let network = &snapshot.network_status.settings;
     let local = snapshot
         .local_node()
         .and_then(|node| node.description.as_ref());
     let agent_port = local.map_or(0, |description| description.addr.port().into());
+
     Swarm {
         id: cluster.id.to_string(),
         version: version(cluster.index),
@@ -52,16 +54,7 @@ pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> SwarmInfo {
     let local = snapshot
         .local_node()
         .and_then(|node| node.description.as_ref());
-    let remote = |node: &NodeView| {
-        let description = node
-            .description
-            .as_ref()
-            .filter(|_| node.liveness != Liveness::Down && node.role == Role::Full)?;
-        Some(RemoteManager {
-            node_id: node.id.to_string(),
-            addr: description.addr.to_string(),
-        })
-    };
+
     SwarmInfo {
         node_id: snapshot.cluster.node.to_string(),
         node_addr: local
@@ -70,7 +63,7 @@ pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> SwarmInfo {
         local_node_state: LocalNodeState::Active,
         control_available: snapshot.cluster.role == Role::Full,
         error: warnings(snapshot).join("; "),
-        remote_managers: Some(snapshot.nodes.iter().filter_map(remote).collect()),
+        remote_managers: Some(snapshot.nodes.iter().filter_map(remote_manager).collect()),
         nodes: Some(snapshot.nodes.len()),
         managers: Some(
             snapshot
@@ -83,147 +76,213 @@ pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> SwarmInfo {
     }
 }
 
+/// Renders a node as a manager that clients can use, if it is a full node and not down.
+fn remote_manager(node: &NodeView) -> Option<RemoteManager> {
+    if node.liveness == Liveness::Down || node.role != Role::Full {
+        return None;
+    }
+
+    Some(RemoteManager {
+        node_id: node.id.to_string(),
+        addr: node.description.as_ref()?.addr.to_string(),
+    })
+}
+
 /// Returns the problems that need an operator's attention, most serious first.
 fn warnings(snapshot: &Snapshot) -> Vec<String> {
     // These come first, because they can be the cause of the others.
     let mut warnings = snapshot.agent_warnings.clone();
-    if !snapshot.cluster.has_quorum {
-        let missing = snapshot
-            .nodes
-            .iter()
-            .filter(|node| node.is_voter && node.liveness >= Liveness::Away);
-        let missing: Vec<&str> = missing
-            .filter_map(|node| Some(node.description.as_ref()?.hostname.as_str()))
-            .collect();
-        warnings.push(format!(
-            "no majority of the voters is alive (missing: {}): running containers continue, but only provisional \
-                 replicas are scheduled; if the voters are permanently lost, run `peer cluster recover`",
-            missing.join(", ")
-        ));
-    }
-    let provisional = snapshot
-        .tasks
-        .iter()
-        .filter(|view| view.task.is_provisional && view.task.desired.is_live());
-    let names: BTreeSet<&str> = provisional.map(|view| view.service_name.as_str()).collect();
-    if !names.is_empty() {
-        let names = Vec::from_iter(names).join(", ");
-        warnings.push(format!(
-            "provisional replicas stand in for unreachable ones until there is a leader: {names}"
-        ));
-    }
+
+    warnings.extend(quorum_warnings(snapshot));
     if let Some(reason) = &snapshot.cluster.disk_error {
         warnings.push(format!("this node cannot write to its disk: {reason}"));
     }
     warnings.extend(snapshot.cluster.conflicts.iter().cloned());
     warnings.extend(volume_warnings(snapshot));
-    let network = network_status(snapshot);
-    if let Some(reason) = &network.failure {
+    warnings.extend(network_warnings(snapshot));
+    warnings.extend(node_warnings(snapshot));
+
+    warnings
+}
+
+/// Reports a lost quorum, and the provisional replicas that run for lack of a leader.
+fn quorum_warnings(snapshot: &Snapshot) -> Vec<String> {
+    let mut warnings = Vec::new();
+
+    if !snapshot.cluster.has_quorum {
+        let missing: Vec<&str> = snapshot
+            .nodes
+            .iter()
+            .filter(|node| node.is_voter && node.liveness >= Liveness::Away)
+            .filter_map(|node| Some(node.description.as_ref()?.hostname.as_str()))
+            .collect();
         warnings.push(format!(
-            "this node cannot configure the cluster network: {reason}; see the agent's log with `journalctl -u peer`"
+            "no majority of the voters is alive (missing: {}): running containers continue, but \
+             only provisional replicas are scheduled; if the voters are permanently lost, run \
+             `peer cluster recover`",
+            missing.join(", ")
         ));
     }
-    if !network.unreachable.is_empty() {
-        let with_port = |node: &NodeSummary| match node.addr.rsplit_once(':') {
-            Some((_, port)) => format!("{} (UDP port {port})", node.hostname),
-            None => node.hostname.clone(),
-        };
-        let names: Vec<String> = network.unreachable.iter().map(with_port).collect();
+
+    let services: BTreeSet<&str> = snapshot
+        .tasks
+        .iter()
+        .filter(|view| view.task.is_provisional && view.task.desired.is_live())
+        .map(|view| view.service_name.as_str())
+        .collect();
+    if !services.is_empty() {
+        let names = Vec::from_iter(services).join(", ");
         warnings.push(format!(
-            "unreachable on the cluster network: {}; to see what is blocked, run `peer network check`",
+            "provisional replicas stand in for unreachable ones until there is a leader: {names}"
+        ));
+    }
+
+    warnings
+}
+
+/// Reports the problems of the cluster network on this node.
+fn network_warnings(snapshot: &Snapshot) -> Vec<String> {
+    let network = network_status(snapshot);
+    let mut warnings = Vec::new();
+
+    if let Some(reason) = &network.failure {
+        warnings.push(format!(
+            "this node cannot configure the cluster network: {reason}; see the agent's log with \
+             `journalctl -u peer`"
+        ));
+    }
+
+    if !network.unreachable.is_empty() {
+        let names: Vec<String> = network.unreachable.iter().map(name_with_port).collect();
+        warnings.push(format!(
+            "unreachable on the cluster network: {}; to see what is blocked, run `peer network \
+             check`",
             names.join(", ")
         ));
     }
+
     warnings.extend(snapshot.network_status.direct_port_warnings.iter().cloned());
+    warnings
+}
+
+fn name_with_port(node: &NodeSummary) -> String {
+    match node.addr.rsplit_once(':') {
+        Some((_, port)) => format!("{} (UDP port {port})", node.hostname),
+        None => node.hostname.clone(),
+    }
+}
+
+/// Reports the disk pressure and the blocked ports of the nodes that are not down.
+fn node_warnings(snapshot: &Snapshot) -> Vec<String> {
+    let mut warnings = Vec::new();
+
     for node in &snapshot.nodes {
-        let Some(description) = node
-            .description
-            .as_ref()
-            .filter(|_| node.liveness != Liveness::Down)
-        else {
+        let Some(description) = &node.description else {
             continue;
         };
-        warnings.extend(
-            node.disk_pressure
-                .map(|space| format!("{} is {}", description.hostname, space.describe_pressure())),
-        );
+        if node.liveness == Liveness::Down {
+            continue;
+        }
+
+        let hostname = &description.hostname;
+        if let Some(space) = node.disk_pressure {
+            warnings.push(format!("{hostname} is {}", space.describe_pressure()));
+        }
         for (port, reason) in &description.blocked_ports {
             warnings.push(format!(
-                "published port {port} cannot be opened on {}: {reason}",
-                description.hostname
+                "published port {port} cannot be opened on {hostname}: {reason}"
             ));
         }
     }
+
     warnings
+}
+
+/// Why the volumes on one node cannot be used, in the words of the warning.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VolumeProblem<'a> {
+    host: &'a str,
+    state: &'static str,
+    advice: &'static str,
 }
 
 /// Returns a warning for each unavailable or drained node that has the volume of a task.
 pub fn volume_warnings(snapshot: &Snapshot) -> Vec<String> {
-    let live = snapshot
+    let live_services: BTreeSet<&String> = snapshot
         .tasks
         .iter()
-        .filter(|view| view.task.desired.is_live());
-    let services: BTreeSet<&String> = live.map(|view| &view.service_name).collect();
-    let mut by_node = BTreeMap::<_, Vec<&str>>::new();
-    for view in snapshot
-        .volumes
-        .iter()
-        .filter(|view| view.services.iter().any(|name| services.contains(name)))
-    {
-        let (state, advice) = match snapshot.node(view.binding.node) {
-            None => ("was removed", "see the other copies with `peer volume ls`"),
-            Some(_) if !view.is_available => (
-                "is unavailable",
-                "restore the node, or see the other copies with `peer volume ls`",
-            ),
-            Some(node) if node.spec.availability == Availability::Drain => (
-                "is drained",
-                "move them with `peer volume move VOLUME NODE`",
-            ),
-            Some(_) => continue,
-        };
-        by_node
-            .entry((&view.hostname, state, advice))
-            .or_default()
-            .push(&view.binding.name);
+        .filter(|view| view.task.desired.is_live())
+        .map(|view| &view.service_name)
+        .collect();
+
+    let mut by_problem = BTreeMap::<_, Vec<&str>>::new();
+    for view in &snapshot.volumes {
+        let is_needed = view
+            .services
+            .iter()
+            .any(|name| live_services.contains(name));
+        if is_needed && let Some(problem) = volume_problem(snapshot, view) {
+            by_problem
+                .entry(problem)
+                .or_default()
+                .push(&view.binding.name);
+        }
     }
-    let describe = |((host, state, advice), names): ((&String, &str, &str), Vec<&str>)| {
-        format!(
+
+    let mut warnings = Vec::new();
+    for (
+        VolumeProblem {
+            host,
+            state,
+            advice,
+        },
+        names,
+    ) in by_problem
+    {
+        warnings.push(format!(
             "tasks are waiting for volumes on {host}, which {state}: {}; {advice}",
             names.join(", ")
-        )
+        ));
+    }
+    warnings
+}
+
+fn volume_problem<'a>(snapshot: &Snapshot, view: &'a VolumeView) -> Option<VolumeProblem<'a>> {
+    let (state, advice) = match snapshot.node(view.binding.node) {
+        None => ("was removed", "see the other copies with `peer volume ls`"),
+        Some(_) if !view.is_available => (
+            "is unavailable",
+            "restore the node, or see the other copies with `peer volume ls`",
+        ),
+        Some(node) if node.spec.availability == Availability::Drain => (
+            "is drained",
+            "move them with `peer volume move VOLUME NODE`",
+        ),
+        Some(_) => return None,
     };
-    by_node.into_iter().map(describe).collect()
+
+    Some(VolumeProblem {
+        host: &view.hostname,
+        state,
+        advice,
+    })
 }
 
 /// Renders `/peer/status`. `mesh` is a description of the data plane.
 pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterStatus {
     let cluster = &snapshot.cluster;
-    let count_in_state = |node_state: NodeState| {
-        snapshot
-            .nodes
-            .iter()
-            .filter(|node| state(node) == node_state)
-            .count()
+    let count_tasks = |includes: &dyn Fn(&TaskView) -> bool| {
+        snapshot.tasks.iter().filter(|view| includes(view)).count()
     };
     let is_local = |view: &TaskView| view.task.node == Some(cluster.node);
-    let pending_write = |service, change, note: PendingNote| PendingWrite {
-        service,
-        change,
-        reason: note.to_string(),
-        detail: note.detail(),
-    };
-    let pending = |view: &ServiceView| {
-        Some(pending_write(
-            Some(view.service.name.clone()),
-            None,
-            view.pending?,
-        ))
-    };
-    let others = snapshot
-        .pending
-        .iter()
-        .map(|(change, note)| pending_write(None, Some(change.clone()), *note));
+
+    // Docker's clients take the `Error` of `/info` for a failure, so only this list has the advice
+    // about roles.
+    let mut warnings = warnings(snapshot);
+    if let Some(advice) = &cluster.role_warning {
+        warnings.push(advice.clone());
+    }
+
     ClusterStatus {
         cluster_id: cluster.id.to_string(),
         created_at: cluster.created.rfc3339(),
@@ -243,46 +302,58 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
             .iter()
             .map(|node| node_summary(snapshot, *node))
             .collect(),
-        nodes: NodeCounts {
-            total: snapshot.nodes.len(),
-            ready: count_in_state(NodeState::Ready),
-            away: count_in_state(NodeState::Disconnected),
-            down: count_in_state(NodeState::Down),
-        },
+        nodes: node_counts(&snapshot.nodes),
         services: snapshot.services.len(),
         tasks: snapshot.tasks.len(),
-        tasks_here: snapshot.tasks.iter().filter(|view| is_local(view)).count(),
-        tasks_running: snapshot
-            .tasks
-            .iter()
-            .filter(|view| view.is_running())
-            .count(),
-        tasks_running_here: snapshot
-            .tasks
-            .iter()
-            .filter(|view| is_local(view) && view.is_running())
-            .count(),
-        tasks_ended: snapshot.tasks.iter().filter(|view| has_ended(view)).count(),
-        tasks_on_down_nodes: snapshot
-            .tasks
-            .iter()
-            .filter(|view| view.stale_reason.is_some() && !has_ended(view))
-            .count(),
-        pending: snapshot
-            .services
-            .iter()
-            .filter_map(pending)
-            .chain(others)
-            .collect(),
+        tasks_here: count_tasks(&is_local),
+        tasks_running: count_tasks(&TaskView::is_running),
+        tasks_running_here: count_tasks(&|view| is_local(view) && view.is_running()),
+        tasks_ended: count_tasks(&has_ended),
+        tasks_on_down_nodes: count_tasks(&|view| view.stale_reason.is_some() && !has_ended(view)),
+        pending: pending_writes(snapshot),
         records: cluster.records,
         refused_records: cluster.rejected_records,
-        // Docker's clients take the `Error` of `/info` for a failure, so it omits this advice.
-        warnings: warnings(snapshot)
-            .into_iter()
-            .chain(cluster.role_warning.clone())
-            .collect(),
+        warnings,
         ..ClusterStatus::default()
     }
+}
+
+fn node_counts(nodes: &[NodeView]) -> NodeCounts {
+    let count = |wanted: NodeState| nodes.iter().filter(|node| state(node) == wanted).count();
+
+    NodeCounts {
+        total: nodes.len(),
+        ready: count(NodeState::Ready),
+        away: count(NodeState::Disconnected),
+        down: count(NodeState::Down),
+    }
+}
+
+/// Lists the pending changes of services, and then all other pending changes.
+fn pending_writes(snapshot: &Snapshot) -> Vec<PendingWrite> {
+    let mut writes = Vec::new();
+
+    for view in &snapshot.services {
+        if let Some(note) = view.pending {
+            writes.push(PendingWrite {
+                service: Some(view.service.name.clone()),
+                change: None,
+                reason: note.to_string(),
+                detail: note.detail(),
+            });
+        }
+    }
+
+    for (change, note) in &snapshot.pending {
+        writes.push(PendingWrite {
+            service: None,
+            change: Some(change.clone()),
+            reason: note.to_string(),
+            detail: note.detail(),
+        });
+    }
+
+    writes
 }
 
 /// Renders the state of the cluster network, except for the tunnel, which only the router reports.
@@ -306,16 +377,16 @@ fn network_status(snapshot: &Snapshot) -> NetworkStatus {
 
 /// Returns whether a task has ended. A task without a status has ended if it should no longer run.
 fn has_ended(view: &TaskView) -> bool {
-    view.status
-        .as_ref()
-        .map_or(!view.task.desired.is_live(), |status| {
-            status.phase > TaskPhase::Running
-        })
+    match &view.status {
+        Some(status) => status.phase > TaskPhase::Running,
+        None => !view.task.desired.is_live(),
+    }
 }
 
 fn node_summary(snapshot: &Snapshot, id: NodeId) -> NodeSummary {
     let node = snapshot.node(id);
     let description = node.and_then(|node| node.description.as_ref());
+
     NodeSummary {
         id: id.to_string(),
         hostname: description

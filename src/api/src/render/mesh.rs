@@ -10,16 +10,16 @@ use peer_model::task::Slot;
 /// Renders the data plane's state, using `snapshot` to resolve names.
 pub fn mesh(view: &MeshView, snapshot: &Snapshot) -> Mesh {
     let owners = snapshot.port_owners();
-    let render = |view: &PortView| {
-        port(
-            view,
-            owners.get(&(view.protocol, view.port)).copied(),
-            snapshot,
-        )
-    };
+
+    let mut ports = Vec::new();
+    for port_view in &view.ports {
+        let owner = owners.get(&(port_view.protocol, port_view.port)).copied();
+        ports.push(port(port_view, owner, snapshot));
+    }
+
     Mesh {
         data_plane: view.plane.to_owned(),
-        ports: view.ports.iter().map(render).collect(),
+        ports,
     }
 }
 
@@ -41,7 +41,7 @@ fn port(port_view: &PortView, owner: Option<&str>, snapshot: &Snapshot) -> MeshP
         replicas: port_view
             .replicas
             .iter()
-            .map(|r| replica(r, snapshot))
+            .map(|view| replica(view, snapshot))
             .collect(),
     }
 }
@@ -52,13 +52,10 @@ fn replica(replica_view: &ReplicaView, snapshot: &Snapshot) -> MeshReplica {
         .iter()
         .find(|view| view.task.id == replica_view.task);
     let node = snapshot.node(replica_view.node);
-    let name = |view: &TaskView| match view.task.slot {
-        Slot::Replica(number) => format!("{}.{number}", view.service_name),
-        Slot::Node(node) => format!("{}.{node}", view.service_name),
-    };
+
     MeshReplica {
         task_id: replica_view.task.to_string(),
-        name: task.map(name).unwrap_or_default(),
+        name: task.map(slot_name).unwrap_or_default(),
         node_id: replica_view.node.to_string(),
         hostname: node
             .and_then(|node| node.description.as_ref())
@@ -73,5 +70,13 @@ fn replica(replica_view: &ReplicaView, snapshot: &Snapshot) -> MeshReplica {
         open: replica_view.open,
         total: replica_view.total,
         failures: replica_view.failures,
+    }
+}
+
+/// Returns `web.1`. For a global service, the node id replaces the slot number.
+fn slot_name(view: &TaskView) -> String {
+    match view.task.slot {
+        Slot::Replica(number) => format!("{}.{number}", view.service_name),
+        Slot::Node(node) => format!("{}.{node}", view.service_name),
     }
 }

@@ -17,6 +17,7 @@ pub fn node(view: &NodeView, trust_root: &str) -> Node {
     let joined = description
         .map(|description| description.joined)
         .unwrap_or_default();
+
     Node {
         id: view.id.to_string(),
         version: version(view.index),
@@ -31,38 +32,58 @@ pub fn node(view: &NodeView, trust_root: &str) -> Node {
         },
         description: render_description(description, trust_root),
         status: status(view),
-        manager_status: (view.role == Role::Full).then(|| ManagerStatus {
-            leader: view.is_leader,
-            reachability: if view.liveness <= Liveness::Suspect {
-                Reachability::Reachable
-            } else {
-                Reachability::Unreachable
-            },
-            addr: description
-                .map(|description| description.addr.to_string())
-                .unwrap_or_default(),
-        }),
-        peer_status: Some(PeerNodeStatus {
-            liveness: liveness(view.liveness),
-            voter: view.is_voter,
-            is_self: view.is_self,
-            agent_version: description
-                .map(|description| description.agent_version.clone())
-                .unwrap_or_default(),
-            blocked_ports: description
-                .map(|description| description.blocked_ports.clone())
-                .unwrap_or_default(),
-            admission: admission(view),
-            disk_pressure: view.disk_pressure.map(|space| api::DiskPressure {
-                available_bytes: space.available_bytes,
-                total_bytes: space.total_bytes,
-                required_bytes: space.required_bytes(),
-            }),
-        }),
+        manager_status: manager_status(view),
+        peer_status: Some(peer_status(view)),
         ..Node::default()
     }
 }
 
+/// Returns the status that Swarm reports for a manager, or `None` for a worker.
+fn manager_status(view: &NodeView) -> Option<ManagerStatus> {
+    if view.role != Role::Full {
+        return None;
+    }
+
+    let reachability = if view.liveness <= Liveness::Suspect {
+        Reachability::Reachable
+    } else {
+        Reachability::Unreachable
+    };
+    let addr = view
+        .description
+        .as_ref()
+        .map(|description| description.addr.to_string());
+    Some(ManagerStatus {
+        leader: view.is_leader,
+        reachability,
+        addr: addr.unwrap_or_default(),
+    })
+}
+
+/// Renders the fields that Docker's node does not have.
+fn peer_status(view: &NodeView) -> PeerNodeStatus {
+    let description = view.description.as_ref();
+
+    PeerNodeStatus {
+        liveness: liveness(view.liveness),
+        voter: view.is_voter,
+        is_self: view.is_self,
+        agent_version: description
+            .map(|description| description.agent_version.clone())
+            .unwrap_or_default(),
+        blocked_ports: description
+            .map(|description| description.blocked_ports.clone())
+            .unwrap_or_default(),
+        admission: admission(view),
+        disk_pressure: view.disk_pressure.map(|space| api::DiskPressure {
+            available_bytes: space.available_bytes,
+            total_bytes: space.total_bytes,
+            required_bytes: space.required_bytes(),
+        }),
+    }
+}
+
+/// Renders how the node was admitted, with its current key.
 fn admission(view: &NodeView) -> Option<api::NodeAdmission> {
     let admission = view.admission.as_ref()?;
     let key = view
@@ -71,6 +92,7 @@ fn admission(view: &NodeView) -> Option<api::NodeAdmission> {
         .map_or(admission.keys.signing, |description| {
             description.signing_key
         });
+
     Some(api::NodeAdmission {
         admitted_at: admission.admitted.rfc3339(),
         admitted_by: admission.admitted_by.to_string(),
@@ -94,6 +116,7 @@ fn render_description(
     let engine_labels = description
         .map(|node| node.engine_labels.clone())
         .unwrap_or_default();
+
     api::NodeDescription {
         hostname: text(|node| &node.hostname),
         platform: Platform {
@@ -124,17 +147,19 @@ fn generic_resources(labels: &BTreeMap<String, String>) -> Vec<GenericResource> 
         .get(generic_resources::RESOURCE_NAMES_LABEL)
         .map(|text| generic_resources::parse_names(text))
         .unwrap_or_default();
-    let counted = generic_resources::from_engine_labels(labels)
-        .into_iter()
-        .filter(|(kind, _)| !names.contains_key(kind));
-    let named = names.iter().flat_map(|(kind, names)| {
-        names
-            .iter()
-            .map(move |name| GenericResource::named(kind, name))
-    });
-    named
-        .chain(counted.map(|(kind, count)| GenericResource::discrete(kind, count)))
-        .collect()
+
+    let mut resources = Vec::new();
+    for (kind, names) in &names {
+        for name in names {
+            resources.push(GenericResource::named(kind, name));
+        }
+    }
+    for (kind, count) in generic_resources::from_engine_labels(labels) {
+        if !names.contains_key(&kind) {
+            resources.push(GenericResource::discrete(kind, count));
+        }
+    }
+    resources
 }
 
 /// Converts a role to the API's type.
@@ -157,12 +182,12 @@ pub fn liveness(liveness: Liveness) -> api::Liveness {
 
 /// Returns Docker's node state. The docker CLI counts tasks on all nodes that are not `down`.
 pub fn state(view: &NodeView) -> NodeState {
-    match (
-        view.liveness,
-        view.description
-            .as_ref()
-            .map(|description| &description.engine),
-    ) {
+    let engine = view
+        .description
+        .as_ref()
+        .map(|description| &description.engine);
+
+    match (view.liveness, engine) {
         (Liveness::Down, _) => NodeState::Down,
         (Liveness::Away, _) => NodeState::Disconnected,
         (_, Some(EngineState::Ready)) => NodeState::Ready,
@@ -170,6 +195,7 @@ pub fn state(view: &NodeView) -> NodeState {
     }
 }
 
+/// Renders the node's state, with a message that lists its problems.
 fn status(view: &NodeView) -> NodeStatus {
     let mut notes = Vec::new();
     match view.liveness {
@@ -180,6 +206,7 @@ fn status(view: &NodeView) -> NodeStatus {
         ),
         Liveness::Down => notes.push("down: not responding".to_owned()),
     }
+
     match view
         .description
         .as_ref()
@@ -192,15 +219,18 @@ fn status(view: &NodeView) -> NodeStatus {
         }
         None => notes.push("no description received from this node yet".to_owned()),
     }
-    notes.extend(view.disk_pressure.map(|space| space.describe_pressure()));
-    let blocked = view
-        .description
-        .iter()
-        .flat_map(|description| &description.blocked_ports);
-    notes.extend(
-        blocked
-            .map(|(port, reason)| format!("port {port} cannot be opened on this node: {reason}")),
-    );
+
+    if let Some(space) = view.disk_pressure {
+        notes.push(space.describe_pressure());
+    }
+    if let Some(description) = &view.description {
+        for (port, reason) in &description.blocked_ports {
+            notes.push(format!(
+                "port {port} cannot be opened on this node: {reason}"
+            ));
+        }
+    }
+
     NodeStatus {
         state: state(view),
         message: notes.join("; "),
