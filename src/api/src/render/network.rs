@@ -14,15 +14,14 @@ use std::collections::BTreeMap;
 /// Renders Docker's `NetworkResource`.
 pub fn network(view: &NetworkView) -> Network {
     let spec = spec(view);
+
     // Swarm omits the settings that a node-local network does not use.
     let (ipam, options) = if is_node_local(&view.object.spec_json) {
-        (
-            Ipam {
-                driver: Some(String::new()),
-                ..Ipam::docker_default()
-            },
-            None,
-        )
+        let ipam = Ipam {
+            driver: Some(String::new()),
+            ..Ipam::docker_default()
+        };
+        (ipam, None)
     } else {
         let ipam = Ipam {
             driver: Some(ipam_driver(&spec).to_owned()),
@@ -32,6 +31,7 @@ pub fn network(view: &NetworkView) -> Network {
         };
         (ipam, Some(spec.options.unwrap_or_default()))
     };
+
     Network {
         name: view.object.name.clone(),
         id: view.object.public_id().to_string(),
@@ -92,12 +92,7 @@ pub fn requested_subnets(spec: &NetworkCreateRequest) -> Vec<IpamConfig> {
         .iter()
         .flat_map(|ipam| ipam.config.iter().flatten());
     configs
-        .filter(|config| {
-            config
-                .subnet
-                .as_ref()
-                .is_some_and(|subnet| !subnet.is_empty())
-        })
+        .filter(|config| !config.subnet.as_deref().unwrap_or_default().is_empty())
         .cloned()
         .collect()
 }
@@ -107,60 +102,39 @@ fn allocated_subnets(view: &NetworkView, spec: &NetworkCreateRequest) -> Vec<Ipa
     let (ipv6, mut ipv4): (Vec<_>, Vec<_>) = requested_subnets(spec)
         .into_iter()
         .partition(IpamConfig::is_ipv6);
+
     if let Some(allocated) = &view.subnet {
-        let (subnet, gateway) = (
-            Some(allocated.prefix.to_string()),
-            Some(allocated.gateway.to_string()),
-        );
-        let requested = if ipv4.is_empty() {
-            IpamConfig::default()
-        } else {
-            ipv4.remove(0)
-        };
-        ipv4.insert(
-            0,
-            IpamConfig {
-                subnet,
-                gateway,
-                ..requested
-            },
-        );
+        if ipv4.is_empty() {
+            ipv4.push(IpamConfig::default());
+        }
+        ipv4[0].subnet = Some(allocated.prefix.to_string());
+        ipv4[0].gateway = Some(allocated.gateway.to_string());
     }
+
     [ipv4, ipv6].concat()
 }
 
 /// Renders the form of a network that Swarm embeds in a task.
 fn swarm_network(view: &NetworkView) -> SwarmNetwork {
     let spec = spec(view);
-    let ipam_options = |configs: Vec<IpamConfig>| IpamOptions {
-        driver: NetworkDriver {
-            name: ipam_driver(&spec).to_owned(),
-            ..NetworkDriver::default()
-        },
-        configs: configs
-            .into_iter()
-            .map(|config| SwarmIpamConfig {
-                subnet: config.subnet,
-                range: config.ip_range,
-                gateway: config.gateway,
-            })
-            .collect(),
-    };
     let driver = NetworkDriver {
         name: driver(view),
         options: spec.options.clone().unwrap_or_default(),
     };
+    let has_ipam = spec.ipam.is_some() || view.is_ingress;
+
+    // Swarm omits the settings that a node-local network does not use.
     let (driver_state, allocated) = if is_node_local(&view.object.spec_json) {
-        (
-            NetworkDriver {
-                name: driver.name.clone(),
-                ..NetworkDriver::default()
-            },
-            IpamOptions::default(),
-        )
+        let name_only = NetworkDriver {
+            name: driver.name.clone(),
+            ..NetworkDriver::default()
+        };
+        (name_only, IpamOptions::default())
     } else {
-        (driver.clone(), ipam_options(allocated_subnets(view, &spec)))
+        let subnets = allocated_subnets(view, &spec);
+        (driver.clone(), ipam_options(&spec, subnets))
     };
+
     SwarmNetwork {
         id: view.object.public_id().to_string(),
         version: version(view.index),
@@ -177,12 +151,28 @@ fn swarm_network(view: &NetworkView) -> SwarmNetwork {
                 .config_from
                 .clone()
                 .filter(|from| !from.network.is_empty()),
-            ipam_options: (spec.ipam.is_some() || view.is_ingress)
-                .then(|| ipam_options(requested_subnets(&spec))),
+            ipam_options: has_ipam.then(|| ipam_options(&spec, requested_subnets(&spec))),
             scope: Scope::Swarm,
         },
         driver_state,
         ipam_options: allocated,
+    }
+}
+
+/// Renders `subnets` with the IPAM driver of `spec`, in Swarm's form.
+fn ipam_options(spec: &NetworkCreateRequest, subnets: Vec<IpamConfig>) -> IpamOptions {
+    let configs = subnets.into_iter().map(|config| SwarmIpamConfig {
+        subnet: config.subnet,
+        range: config.ip_range,
+        gateway: config.gateway,
+    });
+
+    IpamOptions {
+        driver: NetworkDriver {
+            name: ipam_driver(spec).to_owned(),
+            ..NetworkDriver::default()
+        },
+        configs: configs.collect(),
     }
 }
 
@@ -199,31 +189,29 @@ pub struct NetworkIndex<'a> {
 impl<'a> NetworkIndex<'a> {
     /// Indexes `networks`.
     pub fn new(networks: &'a [NetworkView]) -> Self {
-        let node_local = networks
-            .iter()
-            .filter(|view| is_node_local(&view.object.spec_json));
-        let keys = |view: &'a NetworkView| {
-            [
-                (view.object.name.clone(), view),
-                (view.object.public_id().to_string(), view),
-            ]
-        };
+        let mut node_local = BTreeMap::new();
+        for view in networks {
+            if is_node_local(&view.object.spec_json) {
+                node_local.insert(view.object.name.clone(), view);
+                node_local.insert(view.object.public_id().to_string(), view);
+            }
+        }
+
         Self {
             views: networks.iter().map(|view| (view.object.id, view)).collect(),
-            node_local: node_local.flat_map(keys).collect(),
+            node_local,
             rendered: BTreeMap::new(),
         }
     }
 
     /// Renders a service's `Endpoint.VirtualIPs`.
     pub fn virtual_ips(&self, addresses: &Addresses, references: &[NetworkRef]) -> Vec<VirtualIp> {
-        let render = |(view, addr): (&NetworkView, String)| VirtualIp {
-            network_id: view.object.public_id().to_string(),
-            addr,
-        };
         self.resolve(addresses, references)
             .into_iter()
-            .map(render)
+            .map(|(view, addr)| VirtualIp {
+                network_id: view.object.public_id().to_string(),
+                addr,
+            })
             .collect()
     }
 
@@ -256,21 +244,23 @@ impl<'a> NetworkIndex<'a> {
         addresses: &Addresses,
         references: &[NetworkRef],
     ) -> Vec<(&'a NetworkView, String)> {
-        let resolved = addresses.iter().filter_map(|(id, address)| {
-            let view = *self.views.get(id)?;
-            let prefix = view
-                .subnet
-                .as_ref()
-                .map(|subnet| subnet.prefix)
-                .filter(|prefix| prefix.contains(address))?;
-            Some((view, format!("{address}/{}", prefix.prefix_len())))
-        });
-        let node_local = references
-            .iter()
-            .filter_map(|reference| self.node_local.get(&reference.target));
-        let mut resolved: Vec<_> = resolved
-            .chain(node_local.map(|view| (*view, String::new())))
-            .collect();
+        let mut resolved = Vec::new();
+
+        for (id, address) in addresses {
+            if let Some(view) = self.views.get(id)
+                && let Some(subnet) = &view.subnet
+                && subnet.prefix.contains(address)
+            {
+                resolved.push((*view, format!("{address}/{}", subnet.prefix.prefix_len())));
+            }
+        }
+
+        for reference in references {
+            if let Some(view) = self.node_local.get(&reference.target) {
+                resolved.push((*view, String::new()));
+            }
+        }
+
         resolved.sort_by_key(|(view, _)| (!view.is_ingress, &view.object.name));
         resolved
     }

@@ -12,12 +12,14 @@ use peer_model::object::ObjectKind;
 pub fn object(view: &ObjectView) -> Object<RawObject> {
     let mut spec = RawObject::parse(&view.object.spec_json).unwrap_or_default();
     spec.set_default("Labels", &serde_json::Map::new());
+    // This removes an explicit `null`.
     if spec.get("Templating").is_none() {
         spec.take("Templating");
     }
     if view.object.kind == ObjectKind::Config {
         spec.set("Data", &STANDARD.encode(&view.object.data));
     }
+
     Object {
         id: view.object.public_id().to_string(),
         version: version(view.index),

@@ -46,6 +46,7 @@ impl RawObject {
         let Ok(raw) = serde_json::value::to_raw_value(value) else {
             return;
         };
+
         match self.position(key).and_then(|index| self.0.get_mut(index)) {
             Some(field) => *field = (key.to_owned(), raw),
             None => self.0.push((key.to_owned(), raw)),
@@ -62,7 +63,8 @@ impl RawObject {
     /// Removes a field and returns its JSON text.
     pub fn take(&mut self, key: &str) -> Option<String> {
         let index = self.position(key)?;
-        Some(self.0.remove(index).1.get().to_owned())
+        let (_, raw) = self.0.remove(index);
+        Some(raw.get().to_owned())
     }
 
     /// Replaces each key with the result of `new_key`.
@@ -101,11 +103,14 @@ impl Serialize for RawObject {
 impl<'de> Deserialize<'de> for RawObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct ObjectVisitor;
+
         impl<'de> Visitor<'de> for ObjectVisitor {
             type Value = RawObject;
+
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
+
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RawObject, A::Error> {
                 let mut fields = Vec::new();
                 while let Some(entry) = map.next_entry()? {
@@ -114,6 +119,7 @@ impl<'de> Deserialize<'de> for RawObject {
                 Ok(RawObject(fields))
             }
         }
+
         deserializer.deserialize_map(ObjectVisitor)
     }
 }

@@ -55,27 +55,27 @@ fn endpoint(
     spec: &RawObject,
     networks: &NetworkIndex<'_>,
 ) -> Endpoint<RawObject> {
-    // Swarm copies the spec only if it has to allocate a port or a virtual IP.
-    let has_network = [spec.object("TaskTemplate").as_ref(), Some(spec)]
-        .into_iter()
-        .flatten()
-        .any(|o| o.get("Networks").is_some());
-    let mut requested = spec.object("EndpointSpec").unwrap_or_default();
+    // `Networks` at the top of a spec is the older place of `TaskTemplate.Networks`.
+    let template = spec.object("TaskTemplate").unwrap_or_default();
+    let has_network = template.get("Networks").is_some() || spec.get("Networks").is_some();
     let is_vip = view.spec.endpoint_mode == EndpointMode::Vip;
-    if requested.get("Ports").is_none() && !(has_network && is_vip) {
+
+    // Swarm copies the spec only if it has to allocate a port or a virtual IP.
+    let mut requested = spec.object("EndpointSpec").unwrap_or_default();
+    let has_allocation = requested.get("Ports").is_some() || (has_network && is_vip);
+    if !has_allocation {
         requested = RawObject::default();
     }
+
+    let vip_networks: &[_] = if is_vip {
+        &view.spec.task.container.networks
+    } else {
+        &[]
+    };
     Endpoint {
         spec: requested,
         ports: view.service.ports.iter().map(port_config).collect(),
-        virtual_ips: networks.virtual_ips(
-            &view.virtual_ips,
-            if is_vip {
-                &view.spec.task.container.networks
-            } else {
-                &[]
-            },
-        ),
+        virtual_ips: networks.virtual_ips(&view.virtual_ips, vip_networks),
         ..Endpoint::default()
     }
 }
@@ -83,7 +83,9 @@ fn endpoint(
 /// Returns the status of the current spec's rollout. An earlier rollout must be hidden, because the
 /// docker CLI would treat its `completed` state as the end of the update that it just sent.
 fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
-    if let Some(reason) = view.pending.filter(|_| view.awaits_quorum) {
+    if view.awaits_quorum
+        && let Some(reason) = view.pending
+    {
         // Report "paused". Otherwise the docker CLI would wait until the quorum returns.
         let state = reported_state(RolloutState::Paused, view.service.rolled_back);
         return Some(UpdateStatus {
@@ -96,6 +98,7 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
             peer_failed_task_id: None,
         });
     }
+
     let rollout = view
         .rollout
         .as_ref()
@@ -104,6 +107,7 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
         // The initial deployment of a service is not an update.
         return None;
     }
+
     let state = reported_state(rollout.state, view.service.rolled_back);
     Some(UpdateStatus {
         state: state.to_api().clone(),

@@ -4,12 +4,13 @@ use super::raw_object::RawObject;
 use peer_model::spec::CanonicalSpec;
 use serde_json::json;
 
-/// Renders a stored spec in canonical form. `insert_defaults` adds Swarm's default values. Specs are
-/// validated on write, so invalid text is simply treated as an empty object.
+/// Renders a stored spec in canonical form. `insert_defaults` adds Swarm's default values. Specs
+/// are validated on write, so invalid text is simply treated as an empty object.
 pub fn spec(text: &str, insert_defaults: bool) -> RawObject {
     let Ok(mut spec) = CanonicalSpec::parse(text) else {
         return RawObject::default();
     };
+
     if insert_defaults {
         spec.insert_defaults();
     }
@@ -22,6 +23,7 @@ pub fn task_template(text: Option<&str>, image: &str) -> RawObject {
     let mut template = text
         .and_then(|text| spec(text, false).object("TaskTemplate"))
         .unwrap_or_default();
+
     template.take("Runtime");
     template.set_default("ContainerSpec", &json!({ "Image": image }));
     template

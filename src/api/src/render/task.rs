@@ -42,6 +42,7 @@ pub fn rows(view: &TaskView) -> Vec<TaskRow<'_>> {
         .status
         .as_ref()
         .map_or(&[] as &[PastAttempt], |status| &status.past_attempts);
+
     let mut created = view.task.created;
     let mut rows = Vec::with_capacity(past.len() + 1);
     for attempt in past {
@@ -54,12 +55,14 @@ pub fn rows(view: &TaskView) -> Vec<TaskRow<'_>> {
         });
         created = attempt.since.max(WallTime(created.0.saturating_add(1)));
     }
+
     rows.push(TaskRow {
         id: view.task.id,
         view,
         created,
         attempt: Attempt::Current,
     });
+
     rows.reverse();
     rows
 }
@@ -89,6 +92,7 @@ impl TaskRow<'_> {
             .as_ref()
             .filter(|status| task.is_finished(Some(status)))
             .map(|status| status.phase);
+
         match (self.attempt, final_phase) {
             (Attempt::Past(_), _) => &TaskState::Shutdown,
             (_, Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
@@ -119,15 +123,15 @@ pub struct TemplateCache(BTreeMap<(ServiceId, RevisionId), RawObject>);
 
 impl TemplateCache {
     fn get(&mut self, view: &TaskView) -> RawObject {
-        let image = || {
-            view.spec
-                .as_ref()
-                .map_or("", |spec| &spec.task.container.image)
-        };
+        let image = view
+            .spec
+            .as_ref()
+            .map_or("", |spec| &spec.task.container.image);
         let key = (view.task.service, view.task.revision);
+
         self.0
             .entry(key)
-            .or_insert_with(|| spec::task_template(view.spec_json.as_deref(), image()))
+            .or_insert_with(|| spec::task_template(view.spec_json.as_deref(), image))
             .clone()
     }
 }
@@ -139,7 +143,20 @@ pub fn task(
     networks: &mut NetworkIndex<'_>,
 ) -> Task<RawObject> {
     let task = &row.view.task;
+
     let (since, status) = status(row);
+    let reported = row.view.status.as_ref();
+
+    // The addresses belong to the current attempt. Clients must not find one address twice.
+    let is_current = matches!(row.attempt, Attempt::Current);
+    let networks_attachments = if is_current {
+        let spec = row.view.spec.as_ref();
+        let references: &[_] = spec.map_or(&[], |spec| &spec.task.container.networks);
+        networks.attachments(&task.addresses, references)
+    } else {
+        Vec::new()
+    };
+
     Task {
         id: row.id.to_string(),
         version: version(row.view.index),
@@ -154,20 +171,10 @@ pub fn task(
         node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
         status,
         desired_state: row.desired().clone(),
-        // The addresses belong to the current attempt. Clients must not find one address twice.
-        networks_attachments: match row.attempt {
-            Attempt::Current => networks.attachments(
-                &task.addresses,
-                row.view
-                    .spec
-                    .as_ref()
-                    .map_or(&[], |spec| &spec.task.container.networks),
-            ),
-            Attempt::Past(_) => Vec::new(),
-        },
+        networks_attachments,
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
-        peer_restarts_exhausted: matches!(row.attempt, Attempt::Current)
-            && row.view.status.as_ref().is_some_and(|s| s.will_not_restart),
+        peer_restarts_exhausted: is_current
+            && reported.is_some_and(|status| status.will_not_restart),
         peer_provisional: task.is_provisional,
         ..Task::default()
     }
@@ -178,10 +185,8 @@ fn status(row: &TaskRow<'_>) -> (WallTime, TaskStatus) {
     match (row.attempt, &row.view.status) {
         (Attempt::Past(past), _) => {
             let container = container_status(past.container_id.as_deref(), None, past.exit_code);
-            (
-                past.since,
-                plain_status(past.since, past.phase, &past.error, container),
-            )
+            let status = plain_status(past.since, past.phase, &past.error, container);
+            (past.since, status)
         }
         (Attempt::Current, Some(reported)) => (reported.since, reported_status(row.view, reported)),
         (Attempt::Current, None) => (row.view.task.created, unreported_status(row.view)),
@@ -200,6 +205,7 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
         }
         (message, _) => message,
     };
+
     let error = match &view.stale_reason {
         // The node is unreachable, so the state may be stale.
         Some(reason) => reason,
@@ -213,19 +219,21 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
         }
         None => &status.error,
     };
+
     let pid = status.pid.filter(|_| !status.has_ended());
     let container = container_status(status.container_id.as_deref(), pid, status.exit_code);
+
+    let closed_ports = match status.phase {
+        TaskPhase::Running => status.closed_ports.iter().copied().collect(),
+        _ => Default::default(),
+    };
+
     TaskStatus {
         message: message.to_owned(),
         port_status: PortStatus {
             ports: host_ports(view, status),
         },
-        closed_ports: status
-            .closed_ports
-            .iter()
-            .copied()
-            .filter(|_| status.phase == TaskPhase::Running)
-            .collect(),
+        closed_ports,
         ..plain_status(status.since, status.phase, error, container)
     }
 }
@@ -269,20 +277,24 @@ fn container_status(id: Option<&str>, pid: Option<i64>, exit_code: Option<i64>) 
     }
 }
 
+/// Returns the ports that a running task publishes on its own node.
 fn host_ports(view: &TaskView, status: &peer_model::task::TaskStatus) -> Vec<PortConfig> {
-    let Some(spec) = view
-        .spec
-        .as_ref()
-        .filter(|_| status.phase == TaskPhase::Running)
-    else {
+    let Some(spec) = &view.spec else {
         return Vec::new();
     };
+    if status.phase != TaskPhase::Running {
+        return Vec::new();
+    }
+
+    // The node reports, in order, the numbers that were chosen for the ports without one.
     let mut chosen = status.chosen_ports.iter().copied();
-    let complete = |port: PortConfig| PortConfig {
-        published_port: port.published_port.or_else(|| chosen.next()),
-        ..port
-    };
-    spec.host_ports().map(port_config).map(complete).collect()
+    let mut ports: Vec<PortConfig> = spec.host_ports().map(port_config).collect();
+    for port in &mut ports {
+        if port.published_port.is_none() {
+            port.published_port = chosen.next();
+        }
+    }
+    ports
 }
 
 /// Returns Swarm's default status message for a phase.
