@@ -18,21 +18,26 @@ pub fn releases(scrape: &mut Scrape, services: &[ServiceView]) {
         .filter_map(|view| Some((view.service.name.as_str(), view.canary.as_ref()?)))
         .collect();
 
+    progress(scrape, &releases);
+    traffic(scrape, &releases);
+}
+
+/// Adds the state of each release. `releases` has the name of each service, and its release.
+fn progress(scrape: &mut Scrape, releases: &[(&str, &CanaryStatus)]) {
     let info = releases.iter().map(|(service, status)| {
-        (
-            labels(&[
-                ("service", service),
-                ("state", &status.state),
-                ("verdict", &status.verdict),
-            ]),
-            1,
-        )
+        let labels = labels(&[
+            ("service", service),
+            ("state", &status.state),
+            ("verdict", &status.verdict),
+        ]);
+        (labels, 1)
     });
     scrape.gauges(
         "service_canary_info",
         "Always 1; the state and the verdict of the service's canary release",
         info,
     );
+
     let per_service = |value: fn(&CanaryStatus) -> u64| {
         releases
             .iter()
@@ -41,29 +46,25 @@ pub fn releases(scrape: &mut Scrape, services: &[ServiceView]) {
     scrape.gauges(
         "service_canary_step",
         "The canary release's step, from 1",
-        per_service(|s| s.step as u64 + 1),
+        per_service(|status| status.step as u64 + 1),
     );
     scrape.gauges(
         "service_canary_traffic_percent",
         "The new revision's configured share of the traffic",
         per_service(|status| status.percent.into()),
     );
+}
 
-    let revisions: Vec<(Labels, &RevisionTraffic)> = releases
-        .iter()
-        .flat_map(|(service, status)| {
-            [
-                (service, "stable", &status.stable),
-                (service, "canary", &status.canary),
-            ]
-        })
-        .map(|(service, revision, traffic)| {
-            (
-                labels(&[("service", service), ("revision", revision)]),
-                traffic,
-            )
-        })
-        .collect();
+/// Adds the requests, errors and latency of the stable and the new revision of each release.
+fn traffic(scrape: &mut Scrape, releases: &[(&str, &CanaryStatus)]) {
+    let mut revisions: Vec<(Labels, &RevisionTraffic)> = Vec::new();
+    for (service, status) in releases {
+        for (revision, traffic) in [("stable", &status.stable), ("canary", &status.canary)] {
+            let labels = labels(&[("service", service), ("revision", revision)]);
+            revisions.push((labels, traffic));
+        }
+    }
+
     let per_revision = |value: fn(&RevisionTraffic) -> u64| {
         revisions
             .iter()
@@ -77,15 +78,15 @@ pub fn releases(scrape: &mut Scrape, services: &[ServiceView]) {
     scrape.gauges(
         "service_canary_errors",
         "Those requests and connections that failed",
-        per_revision(|t| t.failed),
+        per_revision(|traffic| traffic.failed),
     );
+
     let latency = Family::<Labels, Gauge<f64, AtomicU64>>::default();
     for (revision, traffic) in &revisions {
         for (percentile, ms) in [("50", traffic.median_ms), ("95", traffic.p95_ms)] {
             let Some(ms) = ms else { continue };
-            latency
-                .get_or_create(&[revision.clone(), labels(&[("percentile", percentile)])].concat())
-                .set(ms / 1e3);
+            let series = [revision.clone(), labels(&[("percentile", percentile)])].concat();
+            latency.get_or_create(&series).set(ms / 1e3);
         }
     }
     scrape.add(

@@ -20,10 +20,32 @@ use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use peer_api::{ApiResult, Snapshot, SnapshotScope};
+use peer_core::Core;
+use peer_core::view::HealthView;
+use peer_model::disk::DiskSpace;
 use scrape::Scrape;
 use std::sync::Arc;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The part of a scrape that comes from the core, read in one query.
+struct CoreSample {
+    snapshot: Snapshot,
+    health: HealthView,
+    table_sizes: Option<network::TableSizes>,
+    disk_space: Option<DiskSpace>,
+}
+
+impl CoreSample {
+    fn capture(core: &Core) -> Self {
+        Self {
+            snapshot: Snapshot::capture(core, SnapshotScope::ALL),
+            health: core.query().health(),
+            table_sizes: core.query().network_table().map(network::table_sizes),
+            disk_space: core.query().disk_space(),
+        }
+    }
+}
 
 /// Handles `GET /metrics`.
 pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
@@ -37,19 +59,15 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     dashboard
         .authorizer
         .authorize_metrics(&headers, has_metrics_token)?;
-    let (snapshot, health, table_sizes, disk_space) = dashboard
-        .agent
-        .query(|core| {
-            let table_sizes = core.query().network_table().map(network::table_sizes);
-            (
-                Snapshot::capture(core, SnapshotScope::ALL),
-                core.query().health(),
-                table_sizes,
-                core.query().disk_space(),
-            )
-        })
-        .await?;
+
+    let CoreSample {
+        snapshot,
+        health,
+        table_sizes,
+        disk_space,
+    } = dashboard.agent.query(CoreSample::capture).await?;
     let router = dashboard.routers.local_stats().await;
+
     let mut scrape = Scrape::new();
     sampled::cluster(&mut scrape, &snapshot);
     canary::releases(&mut scrape, &snapshot.services);
@@ -67,5 +85,6 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     network::router(&mut scrape, &snapshot, table_sizes, router.as_ref());
     dashboard.recorder.add_to(&mut scrape);
     sampled::process(&mut scrape);
+
     Ok(([(CONTENT_TYPE, OPENMETRICS)], scrape.encode()).into_response())
 }

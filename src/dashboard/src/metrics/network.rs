@@ -23,15 +23,15 @@ pub fn table_sizes(table: &NetworkTable) -> TableSizes {
 pub fn addresses(scrape: &mut Scrape, snapshot: &Snapshot) {
     let uses = address_use::by_network(snapshot);
     let per_network = |value: fn(&AddressUse) -> u64| {
-        let rows = snapshot.networks.iter().map(|view| &view.object);
-        rows.filter_map(|network| {
-            Some((
-                labels(&[("network", &network.name)]),
-                value(uses.get(&network.id)?),
-            ))
-        })
-        .collect::<Vec<_>>()
+        let mut rows = Vec::new();
+        for view in &snapshot.networks {
+            if let Some(addresses) = uses.get(&view.object.id) {
+                rows.push((labels(&[("network", &view.object.name)]), value(addresses)));
+            }
+        }
+        rows
     };
+
     scrape.gauges(
         "network_addresses_used",
         "Addresses of tasks, virtual IPs and blocks that are reserved for nodes",
@@ -53,6 +53,7 @@ pub fn router(
 ) {
     let status = &snapshot.network_status;
     let is_available = status.support.available().is_some();
+
     scrape.gauge(
         "network_available",
         "1 if this node takes part in the cluster network",
@@ -68,6 +69,7 @@ pub fn router(
         "Nodes that are not down but do not respond through the tunnel",
         status.unreachable.len(),
     );
+
     let rows = table
         .into_iter()
         .flatten()
@@ -78,6 +80,11 @@ pub fn router(
         rows,
     );
 
+    router_counters(scrape, stats);
+}
+
+/// Adds what the router itself reports about its tunnel and its DNS server.
+fn router_counters(scrape: &mut Scrape, stats: Option<&RouterStats>) {
     let rows = stats
         .filter(|stats| !stats.tunnel.is_empty())
         .map(|stats| (labels(&[("kind", &stats.tunnel)]), 1));
@@ -86,6 +93,7 @@ pub fn router(
         "Always 1; the kind of tunnel in use",
         rows,
     );
+
     let rows = stats.into_iter().flat_map(|stats| {
         [
             ("sent", stats.sent_bytes),
@@ -98,12 +106,14 @@ pub fn router(
         "Bytes that passed through the tunnel",
         rows,
     );
+
     let reduced = stats.map_or(0, |stats| stats.reduced_mtus.len());
     scrape.gauge(
         "network_reduced_mtu_nodes",
         "Nodes to which the path has a reduced MTU",
         reduced,
     );
+
     let rows = stats.into_iter().flat_map(|stats| &stats.dns_queries);
     let rows = rows.map(|(outcome, count)| (labels(&[("outcome", outcome)]), *count));
     scrape.counters(

@@ -53,6 +53,7 @@ impl NoticeCounters {
             | Notice::Removed => return,
             Notice::Warning(_) | Notice::WriteConflict { .. } => &self.warnings,
         };
+
         counter.inc();
     }
 
@@ -67,6 +68,7 @@ impl NoticeCounters {
             "Times this node saw a node go down",
             self.nodes_down.clone(),
         );
+
         scrape.add(
             "leases_acquired",
             "Times this node acquired the lease",
@@ -82,6 +84,7 @@ impl NoticeCounters {
             "Voter set changes that this node observed",
             self.voter_set_changes.clone(),
         );
+
         scrape.add(
             "tasks_failed",
             "Failed task attempts on this node",
@@ -92,6 +95,7 @@ impl NoticeCounters {
             "Tasks on this node that could not be started",
             self.tasks_rejected.clone(),
         );
+
         scrape.add(
             "rollouts_completed",
             "Updates completed while this node was the leader",
@@ -107,6 +111,7 @@ impl NoticeCounters {
             "Automatic rollbacks started while this node was the leader",
             self.rollbacks.clone(),
         );
+
         scrape.add(
             "warnings",
             "Warnings in this agent's log",

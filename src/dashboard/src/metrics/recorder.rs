@@ -46,11 +46,13 @@ pub struct MetricsRecorder {
 impl Default for MetricsRecorder {
     fn default() -> Self {
         let histograms = |new: fn() -> Histogram| Family::new_with_constructor(new);
+
         // The series exist from the start, so that the first release is visible as an increase.
         let canaries = Family::default();
         for outcome in CanaryOutcome::ALL {
             drop(canaries.get_or_create(&[("outcome", outcome.as_str())]));
         }
+
         Self {
             calls: histograms(|| Histogram::new(ENGINE_BOUNDS.iter().copied())),
             call_errors: Family::default(),
@@ -102,10 +104,12 @@ impl MetricsRecorder {
         let Some((name, since)) = lock(&self.calls_in_flight).remove(op) else {
             return;
         };
+
         let labels = [("call", name)];
         self.calls
             .get_or_create(&labels)
             .observe(since.elapsed().as_secs_f64());
+
         // A success creates the series too, so that the first error is visible as an increase.
         let failed = !matches!(result, Ok(()) | Err(OpError::PortsClosed(_)));
         self.call_errors
@@ -128,6 +132,7 @@ impl MetricsRecorder {
         let Some(since) = lock(&self.requests_in_flight).remove(&id) else {
             return;
         };
+
         self.requests
             .get_or_create(&[("result", result)])
             .observe(since.elapsed().as_secs_f64());
@@ -143,27 +148,27 @@ impl MetricsRecorder {
                 (ClusterEventKind::Rollout, "failure") => {
                     self.rollout_failures.inc();
                 }
-                (ClusterEventKind::Rollout, state) => {
-                    if let Some(outcome) = CanaryOutcome::ALL
-                        .into_iter()
-                        .find(|outcome| outcome.action() == state)
-                    {
-                        self.canaries
-                            .get_or_create(&[("outcome", outcome.as_str())])
-                            .inc();
-                    }
-                    if let Some(seconds) = event
-                        .attributes
-                        .get("seconds")
-                        .and_then(|text| text.parse().ok())
-                    {
-                        self.rollouts
-                            .get_or_create(&[("state", state)])
-                            .observe(seconds);
-                    }
-                }
+                (ClusterEventKind::Rollout, _) => self.record_rollout(event),
                 _ => {}
             }
+        }
+    }
+
+    /// Records the outcome of a canary release and the duration of a rollout, if `event` has them.
+    fn record_rollout(&self, event: &ClusterEvent) {
+        let state = event.action;
+
+        let mut outcomes = CanaryOutcome::ALL.into_iter();
+        if let Some(outcome) = outcomes.find(|outcome| outcome.action() == state) {
+            let labels = [("outcome", outcome.as_str())];
+            self.canaries.get_or_create(&labels).inc();
+        }
+
+        if let Some(text) = event.attributes.get("seconds")
+            && let Ok(seconds) = text.parse()
+        {
+            let labels = [("state", state)];
+            self.rollouts.get_or_create(&labels).observe(seconds);
         }
     }
 
@@ -178,11 +183,14 @@ impl MetricsRecorder {
             "Calls to this node's engine that failed",
             self.call_errors.clone(),
         );
+
         scrape.add(
             "request_seconds",
-            "Duration of write requests to this node, by result: acknowledged by a majority of the voters, pending, or refused",
+            "Duration of write requests to this node, by result: acknowledged by a majority of the \
+             voters, pending, or refused",
             self.requests.clone(),
         );
+
         scrape.add(
             "messages",
             "Messages exchanged with other nodes, by direction and message family",
@@ -193,9 +201,11 @@ impl MetricsRecorder {
             "Bytes exchanged with other nodes, excluding encryption overhead and retransmissions",
             self.message_bytes.clone(),
         );
+
         scrape.add(
             "rollout_seconds",
-            "Duration of rollouts that this node saw end, by final state. Every node counts each rollout",
+            "Duration of rollouts that this node saw end, by final state. Every node counts each \
+             rollout",
             self.rollouts.clone(),
         );
         scrape.add(
@@ -208,6 +218,7 @@ impl MetricsRecorder {
             "Canary releases that this node saw end, by outcome. Every node counts each release",
             self.canaries.clone(),
         );
+
         scrape.add(
             "leader_changes",
             "Leader changes that this node observed",

@@ -1,13 +1,13 @@
 //! Metrics that are read from the core, the data plane and the operating system at scrape time.
 
-use super::scrape::{Scrape, labels};
+use super::scrape::{Labels, Scrape, labels};
 use peer_api::Snapshot;
-use peer_core::view::{HealthView, ServiceView};
+use peer_core::view::{ClusterView, HealthView, NodeView, ServiceView};
 use peer_io_util::clock::wall;
 use peer_mesh::{MeshView, PortView};
 use peer_model::disk::DiskSpace;
-use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
+use peer_model::spec::Protocol;
 use peer_model::task::TaskPhase;
 use peer_model::trust::Role;
 use prometheus_client::metrics::counter::ConstCounter;
@@ -17,75 +17,87 @@ use std::time::Duration;
 
 /// Adds the state of the members, the lease, the store, the tasks and the services.
 pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
-    let cluster = &snapshot.cluster;
     scrape.gauges(
         "build_info",
         "Always 1; the agent's version",
         [(labels(&[("version", env!("CARGO_PKG_VERSION"))]), 1)],
     );
 
-    let mut members = BTreeMap::from(
-        [
-            Liveness::Alive,
-            Liveness::Suspect,
-            Liveness::Away,
-            Liveness::Down,
-        ]
-        .map(|l| (l, 0u64)),
-    );
-    for node in &snapshot.nodes {
-        *members.entry(node.liveness).or_default() += 1;
-    }
-    let rows = members
-        .into_iter()
-        .map(|(liveness, count)| (labels(&[("state", liveness_name(liveness))]), count));
+    members(scrape, &snapshot.nodes);
+    lease(scrape, &snapshot.cluster);
+    store(scrape, &snapshot.cluster);
+    tasks(scrape, snapshot);
+    services(scrape, snapshot);
+}
+
+fn members(scrape: &mut Scrape, nodes: &[NodeView]) {
+    let states = [
+        Liveness::Alive,
+        Liveness::Suspect,
+        Liveness::Away,
+        Liveness::Down,
+    ];
+    let rows = states.map(|liveness| {
+        let count = nodes
+            .iter()
+            .filter(|node| node.liveness == liveness)
+            .count();
+        (labels(&[("state", liveness_name(liveness))]), count as u64)
+    });
     scrape.gauges(
         "members",
         "Cluster nodes by state, as seen from this node",
         rows,
     );
-    let with_role = |role: Role| {
-        snapshot
-            .nodes
-            .iter()
-            .filter(|node| node.role == role)
-            .count() as u64
-    };
-    let rows = [Role::Full, Role::Worker]
-        .map(|role| (labels(&[("role", role.as_str())]), with_role(role)));
-    scrape.gauges("members_by_role", "Cluster nodes by role", rows);
 
+    let rows = [Role::Full, Role::Worker].map(|role| {
+        let count = nodes.iter().filter(|node| node.role == role).count();
+        (labels(&[("role", role.as_str())]), count as u64)
+    });
+    scrape.gauges("members_by_role", "Cluster nodes by role", rows);
+}
+
+fn lease(scrape: &mut Scrape, cluster: &ClusterView) {
     scrape.gauge(
         "quorum",
         "1 while this node sees a majority of the voters alive",
         u64::from(cluster.has_quorum),
     );
+
     let is_leader = cluster.leader.is_some_and(|(node, _)| node == cluster.node);
     scrape.gauge(
         "is_leader",
         "1 while this node is the leader",
         u64::from(is_leader),
     );
+
     let round = cluster.leader.map_or(0, |(_, term)| term.round);
     scrape.gauge(
         "leader_term",
         "The current leader's term, as seen from this node; 0 without a leader",
         round,
     );
+
     let age = cluster
         .leader_since
         .map_or(Duration::ZERO, |since| wall().since(since.at));
     scrape.add(
         "leader_age_seconds",
-        "How long the current leader has held the lease, as seen from this node; 0 without a leader",
+        "How long the current leader has held the lease, as seen from this node; 0 without a \
+         leader",
         ConstGauge::new(age.as_secs_f64()),
     );
+
     scrape.gauge("voter_set_size", "Number of voters", cluster.voters.len());
     scrape.gauge(
         "voter_set_epoch",
-        "Epoch of the voter set. It increases when the voter set is rebuilt by `peer cluster recover`",
+        "Epoch of the voter set. It increases when the voter set is rebuilt by `peer cluster \
+         recover`",
         cluster.voter_set_epoch,
     );
+}
+
+fn store(scrape: &mut Scrape, cluster: &ClusterView) {
     scrape.gauge(
         "cluster_key_generation",
         "Generation of the key that seals new secrets. It increases with every rotation",
@@ -116,40 +128,39 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
         "1 while the agent's disk writes fail",
         u64::from(cluster.disk_error.is_some()),
     );
+}
 
-    let mut phases: BTreeMap<(&str, bool), u64> = BTreeMap::new();
-    for task in &snapshot.tasks {
-        let phase = task
+fn tasks(scrape: &mut Scrape, snapshot: &Snapshot) {
+    let mut counts: BTreeMap<(&str, bool), u64> = BTreeMap::new();
+    for view in &snapshot.tasks {
+        let phase = view
             .status
             .as_ref()
-            .map_or(TaskPhase::Pending, |s| s.phase)
-            .as_str();
-        *phases
-            .entry((phase, task.task.node == Some(cluster.node)))
-            .or_default() += 1;
+            .map_or(TaskPhase::Pending, |status| status.phase);
+        let is_local = view.task.node == Some(snapshot.cluster.node);
+        *counts.entry((phase.as_str(), is_local)).or_default() += 1;
     }
-    let rows = phases.into_iter().map(|((phase, is_local), count)| {
-        (
-            labels(&[
-                ("phase", phase),
-                ("local", if is_local { "true" } else { "false" }),
-            ]),
-            count,
-        )
+
+    let rows = counts.into_iter().map(|((phase, is_local), count)| {
+        let local = if is_local { "true" } else { "false" };
+        (labels(&[("phase", phase), ("local", local)]), count)
     });
     scrape.gauges(
         "tasks",
         "Tasks in the cluster, by phase and by whether they are assigned to this node",
         rows,
     );
+}
 
+fn services(scrape: &mut Scrape, snapshot: &Snapshot) {
     let per_service = |value: fn(&ServiceView) -> u64| {
         snapshot
             .services
             .iter()
-            .map(move |s| (labels(&[("service", &s.service.name)]), value(s)))
+            .map(move |view| (labels(&[("service", &view.service.name)]), value(view)))
             .collect::<Vec<_>>()
     };
+
     scrape.gauges(
         "service_replicas_desired",
         "Desired number of replicas",
@@ -170,6 +181,7 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
         "Tasks that a rebalancing has yet to move",
         per_service(|s| s.remaining_moves as u64),
     );
+
     let provisional = snapshot
         .tasks
         .iter()
@@ -196,6 +208,7 @@ pub fn disk_space(scrape: &mut Scrape, space: Option<DiskSpace>, snapshot: &Snap
         "1 while this node is short of disk space and gets no new tasks",
         u64::from(has_pressure),
     );
+
     if let Some(space) = space {
         scrape.gauge(
             "engine_disk_available_bytes",
@@ -217,6 +230,7 @@ pub fn volumes(scrape: &mut Scrape, snapshot: &Snapshot) {
         "Volumes that are bound to a node",
         snapshot.volumes.len(),
     );
+
     let rows = snapshot
         .volumes
         .iter()
@@ -248,24 +262,18 @@ pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
     );
     scrape.gauge(
         "local_health_multiplier",
-        "Factor by which this node slows its probes because it may be unhealthy or the cluster is overloaded; 1 is healthy",
+        "Factor by which this node slows its probes because it may be unhealthy or the cluster is \
+         overloaded; 1 is healthy",
         health.local_health_multiplier,
     );
-    let name = |id: &NodeId| {
-        let description = snapshot
-            .node(*id)
-            .and_then(|node| node.description.as_ref());
-        description.map_or_else(
-            || id.to_string(),
-            |description| description.hostname.clone(),
-        )
-    };
+
     // Host names are not unique. Report the largest lag for each name.
     let mut lags: BTreeMap<String, u32> = BTreeMap::new();
     for (node, lag) in &health.replication_lags {
-        let worst = lags.entry(name(node)).or_default();
+        let worst = lags.entry(snapshot.hostname(*node)).or_default();
         *worst = (*worst).max(*lag);
     }
+
     let rows = lags
         .into_iter()
         .map(|(name, lag)| (labels(&[("node", &name)]), u64::from(lag)));
@@ -278,25 +286,15 @@ pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
 
 /// Adds the traffic metrics of this node's published ports, by service, port and protocol.
 pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
-    let owners = &snapshot.port_owners();
+    let owners = snapshot.port_owners();
     let per_port = |value: fn(&PortView) -> u64| {
-        let row = move |port: &PortView| {
-            let service = owners
-                .get(&(port.protocol, port.port))
-                .copied()
-                .unwrap_or_default();
-            let protocol = port.protocol.as_str();
-            (
-                labels(&[
-                    ("service", service),
-                    ("port", &port.port.to_string()),
-                    ("protocol", protocol),
-                ]),
-                value(port),
-            )
-        };
-        view.ports.iter().map(row).collect::<Vec<_>>()
+        let rows = view
+            .ports
+            .iter()
+            .map(|port| (port_labels(port, &owners), value(port)));
+        rows.collect::<Vec<_>>()
     };
+
     let mut counter = |name, help, value| scrape.counters(name, help, per_port(value));
     counter(
         "mesh_connections",
@@ -321,6 +319,7 @@ pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
         "Bytes received from replicas",
         |port| port.totals.received_bytes,
     );
+
     scrape.gauges(
         "mesh_connections_open",
         "Connections (on an HTTP-aware port: requests) that are open",
@@ -333,6 +332,16 @@ pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
     );
 }
 
+fn port_labels(port: &PortView, owners: &BTreeMap<(Protocol, u16), &str>) -> Labels {
+    let service = owners.get(&(port.protocol, port.port)).copied();
+
+    labels(&[
+        ("service", service.unwrap_or_default()),
+        ("port", &port.port.to_string()),
+        ("protocol", port.protocol.as_str()),
+    ])
+}
+
 /// Adds the standard process metrics with the `peer_` prefix. Metrics that need `/proc` are
 /// omitted without it.
 pub fn process(scrape: &mut Scrape) {
@@ -343,6 +352,7 @@ pub fn process(scrape: &mut Scrape) {
             kilobytes * 1024,
         );
     }
+
     let times = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let seconds = times.tv_sec as f64 + times.tv_nsec as f64 / 1e9;
     scrape.add(
@@ -350,6 +360,7 @@ pub fn process(scrape: &mut Scrape) {
         "CPU time of the agent",
         ConstCounter::new(seconds),
     );
+
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         scrape.gauge(
             "process_open_fds",
@@ -359,6 +370,7 @@ pub fn process(scrape: &mut Scrape) {
     }
 }
 
+/// Returns the number in the line of `/proc/self/status` that starts with `name`.
 fn status_field(name: &str) -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     status

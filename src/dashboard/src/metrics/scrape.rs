@@ -17,16 +17,17 @@ pub type Labels = Vec<(&'static str, String)>;
 /// Builds labels from names and values. The library does not escape values, and host names can
 /// contain quotes.
 pub fn labels(pairs: &[(&'static str, &str)]) -> Labels {
-    let escape = |value: &str| {
-        value
-            .replace('\\', "\\\\")
-            .replace('"', "\\\"")
-            .replace('\n', "\\n")
-    };
     pairs
         .iter()
         .map(|(name, value)| (*name, escape(value)))
         .collect()
+}
+
+fn escape(value: &str) -> String {
+    value
+        .replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('\n', "\\n")
 }
 
 /// The metrics of one response.

@@ -40,6 +40,10 @@ impl UsagePoint {
             memory_kib: memory_bytes.map(|bytes| narrow(bytes / 1024)),
         }
     }
+
+    fn has_value(&self) -> bool {
+        *self != Self::default()
+    }
 }
 
 /// The usage of a machine, or of a service's tasks.
@@ -54,6 +58,7 @@ pub struct UsageHistory {
 impl UsageHistory {
     /// Adds the usage on another node. The result has at most one hour of points.
     pub fn add(&mut self, other: &Self) {
+        // The series are aligned at their newest points, so a shorter one is extended at its start.
         let missing = other
             .points
             .len()
@@ -61,6 +66,7 @@ impl UsageHistory {
             .saturating_sub(self.points.len());
         self.points
             .splice(..0, std::iter::repeat_n(UsagePoint::default(), missing));
+
         for (point, other) in self.points.iter_mut().rev().zip(other.points.iter().rev()) {
             point.millicores = sum(point.millicores, other.millicores, u32::saturating_add);
             point.memory_kib = sum(point.memory_kib, other.memory_kib, u32::saturating_add);
@@ -81,6 +87,7 @@ struct Reading {
     usage: ContainerUsage,
 }
 
+/// The histories of this machine and of its services, each with the oldest point first.
 #[derive(Default)]
 struct Series {
     machine: VecDeque<UsagePoint>,
@@ -97,8 +104,28 @@ impl Series {
         for _ in 1..intervals.min(MAX_POINTS as u64) {
             self.push(UsagePoint::default(), BTreeMap::new());
         }
+
+        let machine = UsagePoint::new(
+            machine.cpu.map(|cpu| cpu.used),
+            machine.memory.map(|memory| memory.used),
+        );
+
+        let millicores = |used: Duration| (used.div_duration_f64(elapsed) * 1_000.0).round() as u64;
+        let mut services = BTreeMap::new();
+        for (service, total) in self.sum_by_service(readings) {
+            let point = UsagePoint::new(total.cpu_time.map(millicores), total.memory);
+            services.insert(service, point);
+        }
+
+        self.push(machine, services);
+    }
+
+    /// Returns each service's memory, and the CPU time that it has used since the previous
+    /// readings. Stores the containers' CPU times for the next call.
+    fn sum_by_service(&mut self, readings: Vec<Reading>) -> BTreeMap<PublicId, ContainerUsage> {
         let previous = std::mem::take(&mut self.cpu_times);
         let mut totals: BTreeMap<PublicId, ContainerUsage> = BTreeMap::new();
+
         for Reading {
             service,
             container,
@@ -111,49 +138,43 @@ impl Series {
             let total = totals.entry(service).or_default();
             total.cpu_time = sum(total.cpu_time, used, Duration::saturating_add);
             total.memory = sum(total.memory, usage.memory, u64::saturating_add);
-            self.cpu_times
-                .extend(usage.cpu_time.map(|time| (container, time)));
+
+            if let Some(time) = usage.cpu_time {
+                self.cpu_times.insert(container, time);
+            }
         }
-        let millicores = |used: Duration| (used.div_duration_f64(elapsed) * 1_000.0).round() as u64;
-        let point =
-            |total: ContainerUsage| UsagePoint::new(total.cpu_time.map(millicores), total.memory);
-        let machine = UsagePoint::new(
-            machine.cpu.map(|cpu| cpu.used),
-            machine.memory.map(|memory| memory.used),
-        );
-        self.push(
-            machine,
-            totals
-                .into_iter()
-                .map(|(service, total)| (service, point(total)))
-                .collect(),
-        );
+
+        totals
     }
 
     /// Appends one point to every series, and removes the services that have no value left.
-    fn push(&mut self, machine: UsagePoint, mut services: BTreeMap<PublicId, UsagePoint>) {
-        let append = |points: &mut VecDeque<UsagePoint>, point| {
-            if points.len() == MAX_POINTS {
-                points.pop_front();
-            }
-            points.reserve_exact(MAX_POINTS - points.len());
-            points.push_back(point);
-        };
+    fn push(&mut self, machine: UsagePoint, services: BTreeMap<PublicId, UsagePoint>) {
         append(&mut self.machine, machine);
-        services.retain(|_, point| *point != UsagePoint::default());
-        for service in services.keys() {
-            if self.services.len() < MAX_SERVICES {
+
+        // A service gets a series with its first value.
+        for (service, point) in &services {
+            if point.has_value() && self.services.len() < MAX_SERVICES {
                 self.services.entry(*service).or_default();
             }
         }
-        self.services.retain(|service, points| {
+
+        for (service, points) in &mut self.services {
             append(points, services.get(service).copied().unwrap_or_default());
-            points
-                .iter()
-                .rev()
-                .any(|point| *point != UsagePoint::default())
-        });
+        }
+        self.services
+            .retain(|_, points| points.iter().rev().any(UsagePoint::has_value));
     }
+}
+
+/// Appends a point, and drops the oldest one if the series is full.
+fn append(points: &mut VecDeque<UsagePoint>, point: UsagePoint) {
+    if points.len() == MAX_POINTS {
+        points.pop_front();
+    }
+
+    // Growing by doubling would allocate more than a series ever needs.
+    points.reserve_exact(MAX_POINTS - points.len());
+    points.push_back(point);
 }
 
 /// Samples the local machine and its tasks, and stores the results.
@@ -177,6 +198,7 @@ impl HistoryRecorder {
         let mut ticks = tokio::time::interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut previous = Instant::now();
+
         loop {
             ticks.tick().await;
             let Ok(containers) = agent
@@ -185,32 +207,46 @@ impl HistoryRecorder {
             else {
                 return;
             };
+
             let now = Instant::now();
-            let (recorder, elapsed) = (self.clone(), now - std::mem::replace(&mut previous, now));
-            let sampling = tokio::task::spawn_blocking(move || {
-                let read = |(service, container, pid): (PublicId, String, i64)| Reading {
-                    service,
-                    usage: recorder.engine.container_usage(&container, pid),
-                    container,
-                };
-                let (machine, readings) = (
-                    recorder.machine.usage(),
-                    containers.into_iter().map(read).collect(),
-                );
-                recorder.series().record(elapsed, machine, readings);
-            });
+            let elapsed = now - previous;
+            previous = now;
+
+            let recorder = self.clone();
+            let sampling =
+                tokio::task::spawn_blocking(move || recorder.sample(containers, elapsed));
             if sampling.await.is_err() {
                 return;
             }
         }
     }
 
+    /// Reads the usage of the machine and of `containers`, and records it. Each container has its
+    /// service, its id and its process id. This reads files, so it blocks.
+    fn sample(&self, containers: Vec<(PublicId, String, i64)>, elapsed: Duration) {
+        let machine = self.machine.usage();
+
+        let mut readings = Vec::new();
+        for (service, container, pid) in containers {
+            let usage = self.engine.container_usage(&container, pid);
+            readings.push(Reading {
+                service,
+                container,
+                usage,
+            });
+        }
+
+        self.series().record(elapsed, machine, readings);
+    }
+
     /// Returns the history of a service's local tasks, or that of the machine.
     pub(super) fn history(&self, service: Option<PublicId>) -> UsageHistory {
         let series = self.series();
-        let points = service.map_or(Some(&series.machine), |service| {
-            series.services.get(&service)
-        });
+        let points = match service {
+            Some(service) => series.services.get(&service),
+            None => Some(&series.machine),
+        };
+
         UsageHistory {
             points: points.into_iter().flatten().copied().collect(),
             is_simulated: service.is_some() && matches!(self.engine, AnyEngine::Demo(_)),

@@ -39,6 +39,7 @@ impl UsageSampler {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .cpu(|| parse_cpu_times(&read("/proc/stat")?));
+
         Usage {
             cpu,
             memory: read("/proc/meminfo").and_then(|text| parse_memory(&text)),
@@ -47,11 +48,13 @@ impl UsageSampler {
 }
 
 impl CpuSampler {
+    /// Returns the usage since the previous sample. Calls `sample` unless that is too recent.
     fn cpu(&mut self, sample: impl FnOnce() -> Option<CpuTimes>) -> Option<Utilization> {
         let age = self.last_sample.map(|(at, _)| at.elapsed());
         if age.is_some_and(|age| age < MIN_SAMPLE_INTERVAL) {
             return self.cpu;
         }
+
         let now = sample().map(|times| (Instant::now(), times));
         let before = self
             .last_sample
@@ -59,21 +62,24 @@ impl CpuSampler {
         self.cpu = before
             .zip(now)
             .and_then(|((_, before), (_, now))| cpu_usage_between(before, now));
+
         self.last_sample = now;
         self.cpu
     }
 }
 
 fn cpu_usage_between(before: CpuTimes, now: CpuTimes) -> Option<Utilization> {
-    let (busy, total) = (
-        now.busy.checked_sub(before.busy)?,
-        now.total.checked_sub(before.total)?,
-    );
-    let capacity = now.processors.saturating_mul(1_000);
-    let used = u128::from(capacity) * u128::from(busy) / u128::from(total).max(1);
-    (total > 0).then(|| Utilization {
-        used: u64::try_from(used).unwrap_or(capacity).min(capacity),
-        total: capacity,
+    let busy = now.busy.checked_sub(before.busy)?;
+    let total = now.total.checked_sub(before.total)?;
+    if total == 0 {
+        return None;
+    }
+
+    let millicores = now.processors.saturating_mul(1_000);
+    let used = u128::from(millicores) * u128::from(busy) / u128::from(total);
+    Some(Utilization {
+        used: u64::try_from(used).unwrap_or(millicores).min(millicores),
+        total: millicores,
     })
 }
 
@@ -91,6 +97,8 @@ fn parse_cpu_times(text: &str) -> Option<CpuTimes> {
     let [_, _, _, idle, iowait, ..] = columns[..] else {
         return None;
     };
+
+    // The first line has the totals, and each further line is one processor.
     let processors = lines.count() as u64;
     let sum = columns
         .iter()
@@ -103,20 +111,21 @@ fn parse_cpu_times(text: &str) -> Option<CpuTimes> {
     })
 }
 
+/// Parses `/proc/meminfo`.
 fn parse_memory(text: &str) -> Option<Utilization> {
-    let bytes = |name: &str| -> Option<u64> {
-        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        line.split_whitespace()
-            .next()?
-            .parse::<u64>()
-            .ok()?
-            .checked_mul(1024)
-    };
-    let capacity = bytes("MemTotal:")?;
+    let total = meminfo_bytes(text, "MemTotal:")?;
+    let available = meminfo_bytes(text, "MemAvailable:")?;
     Some(Utilization {
-        used: capacity.saturating_sub(bytes("MemAvailable:")?),
-        total: capacity,
+        used: total.saturating_sub(available),
+        total,
     })
+}
+
+/// Returns the value of the line that starts with `name`, converted from KiB to bytes.
+fn meminfo_bytes(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    kib.checked_mul(1024)
 }
 
 #[cfg(test)]

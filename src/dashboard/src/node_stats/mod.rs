@@ -113,10 +113,9 @@ impl NodeStats {
         stop: CancellationToken,
     ) -> Self {
         let recorder = Arc::new(HistoryRecorder::new(engine));
-        tokio::spawn(
-            stop.clone()
-                .run_until_cancelled_owned(recorder.clone().run(node, agent.clone())),
-        );
+        let recording = recorder.clone().run(node, agent.clone());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(recording));
+
         Self {
             node,
             agent,
@@ -148,8 +147,8 @@ impl NodeStats {
         }
     }
 
-    /// Returns the last hour of usage of the tasks of `service` on `node`, or of that whole machine.
-    /// Fails if the node does not respond in time, or its agent records no history.
+    /// Returns the last hour of usage of the tasks of `service` on `node`, or of that whole
+    /// machine. Fails if the node does not respond in time, or its agent records no history.
     pub async fn history(
         &self,
         node: NodeId,
@@ -174,6 +173,7 @@ impl NodeStats {
         if node == self.node {
             return self.local_stats(request).await;
         }
+
         let response = timeout(
             RESPONSE_TIMEOUT,
             remote::fetch(&self.net, node, addr, request),
@@ -218,6 +218,7 @@ impl NodeStats {
             .query(|core| core.query().member_health())
             .await
             .map_err(io::Error::other)?;
+
         Ok(members
             .iter()
             .take(MAX_PEERS)
