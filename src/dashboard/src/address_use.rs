@@ -19,14 +19,10 @@ pub fn by_network(snapshot: &Snapshot) -> BTreeMap<ObjectId, AddressUse> {
     let mut uses = BTreeMap::new();
     for view in &snapshot.networks {
         let used = view.blocks.values().copied().map(size).sum();
-        uses.insert(
-            view.object.id,
-            AddressUse {
-                used,
-                capacity: view.subnet.as_ref().map_or(0, capacity),
-            },
-        );
+        let capacity = view.subnet.as_ref().map_or(0, capacity);
+        uses.insert(view.object.id, AddressUse { used, capacity });
     }
+
     let tasks = snapshot
         .tasks
         .iter()
@@ -35,9 +31,11 @@ pub fn by_network(snapshot: &Snapshot) -> BTreeMap<ObjectId, AddressUse> {
         .map(|view| &view.task.addresses)
         .chain(snapshot.services.iter().map(|view| &view.virtual_ips));
     for network in owners.flat_map(BTreeMap::keys) {
-        uses.entry(*network)
-            .and_modify(|addresses| addresses.used += 1);
+        if let Some(addresses) = uses.get_mut(network) {
+            addresses.used += 1;
+        }
     }
+
     uses
 }
 
@@ -45,6 +43,7 @@ fn size(prefix: Ipv4Net) -> u64 {
     1 << (32 - prefix.prefix_len())
 }
 
+/// Returns the number of addresses in a subnet's range that are neither fixed nor reserved.
 fn capacity(subnet: &Subnet) -> u64 {
     let fixed = [
         subnet.prefix.network(),

@@ -4,19 +4,19 @@
 //! or container labels.
 
 use crate::address_use::{self, AddressUse};
-use crate::node_stats::Usage;
+use crate::node_stats::{Usage, Utilization};
 use peer_api::Snapshot;
 use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView, VolumeView};
 use peer_model::ids::{NodeId, ObjectId, TaskId};
 use peer_model::network::{Addresses, NetworkSupport};
 use peer_model::node::{EngineState, Liveness};
 use peer_model::object::Object;
+use peer_model::rollout::Rollout;
 use peer_model::spec::{AppProtocol, Mode, MountKind, Order, PortGroup, PublishMode};
 use peer_model::task::Slot;
 use peer_model::time::WallTime;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 
 /// CPU usage is rounded to this many millicores, so that small fluctuations produce no diff.
 const CPU_STEP: u64 = 100;
@@ -34,23 +34,18 @@ impl DashboardSnapshot {
     /// Builds a snapshot. Usage is included only for nodes that are alive.
     pub fn build(snapshot: &Snapshot, usage: &BTreeMap<NodeId, Usage>) -> Self {
         let mut entries = BTreeMap::from([("cluster".to_owned(), cluster(snapshot))]);
-        entries.extend(
-            snapshot
-                .nodes
-                .iter()
-                .map(|n| (format!("node/{}", n.id), node(n))),
-        );
-        let is_alive = |id: &NodeId| {
-            snapshot
-                .node(*id)
-                .is_some_and(|node| node.liveness == Liveness::Alive)
-        };
-        entries.extend(
-            usage
-                .iter()
-                .filter(|(id, _)| is_alive(id))
-                .map(|(id, u)| (format!("usage/{id}"), resource_usage(u))),
-        );
+
+        for view in &snapshot.nodes {
+            entries.insert(format!("node/{}", view.id), node(view));
+        }
+
+        for (id, usage) in usage {
+            let liveness = snapshot.node(*id).map(|node| node.liveness);
+            if liveness == Some(Liveness::Alive) {
+                entries.insert(format!("usage/{id}"), resource_usage(usage));
+            }
+        }
+
         let uses = address_use::by_network(snapshot);
         for view in &snapshot.networks {
             let addresses = uses.get(&view.object.id).copied().unwrap_or_default();
@@ -59,12 +54,11 @@ impl DashboardSnapshot {
                 network(view, addresses),
             );
         }
-        entries.extend(
-            snapshot
-                .volumes
-                .iter()
-                .map(|v| (format!("volume/{}", v.binding.name), volume(v))),
-        );
+
+        for view in &snapshot.volumes {
+            entries.insert(format!("volume/{}", view.binding.name), volume(view));
+        }
+
         entries.extend(services_and_tasks(snapshot));
         Self(entries)
     }
@@ -82,32 +76,41 @@ impl DashboardSnapshot {
 
     /// Replaces entries, and removes those that are `null` in `update`. Returns the entries that
     /// made a difference.
-    pub fn apply(&mut self, mut update: DashboardSnapshot) -> DashboardSnapshot {
-        update.0.retain(|key, value| match value {
-            Value::Null => self.0.remove(key).is_some(),
-            _ => self.0.insert(key.clone(), value.clone()).as_ref() != Some(&*value),
-        });
-        update
+    pub fn apply(&mut self, update: DashboardSnapshot) -> DashboardSnapshot {
+        let mut changes = BTreeMap::new();
+
+        for (key, value) in update.0 {
+            let has_changed = if value.is_null() {
+                self.0.remove(&key).is_some()
+            } else {
+                let previous = self.0.insert(key.clone(), value.clone());
+                previous.as_ref() != Some(&value)
+            };
+            if has_changed {
+                changes.insert(key, value);
+            }
+        }
+
+        DashboardSnapshot(changes)
     }
 
     /// Returns the entries that are new or changed since `older`, and `null` for each removed
     /// entry.
     pub fn diff(&self, older: &DashboardSnapshot) -> DashboardSnapshot {
-        let changed = self
-            .0
-            .iter()
-            .filter(|(key, value)| older.0.get(*key) != Some(value));
-        let removed = older
-            .0
-            .keys()
-            .filter(|key| !self.0.contains_key(*key))
-            .map(|key| (key.clone(), Value::Null));
-        DashboardSnapshot(
-            changed
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .chain(removed)
-                .collect(),
-        )
+        let mut changes = BTreeMap::new();
+
+        for (key, value) in &self.0 {
+            if older.0.get(key) != Some(value) {
+                changes.insert(key.clone(), value.clone());
+            }
+        }
+        for key in older.0.keys() {
+            if !self.0.contains_key(key) {
+                changes.insert(key.clone(), Value::Null);
+            }
+        }
+
+        DashboardSnapshot(changes)
     }
 }
 
@@ -119,31 +122,37 @@ fn services_and_tasks(snapshot: &Snapshot) -> Vec<(String, Value)> {
         .iter()
         .map(|view| (view.object.id, &view.object))
         .collect();
-    let canaries: BTreeMap<_, _> = snapshot
-        .services
-        .iter()
-        .filter_map(|s| Some((s.service.id, s.rollout.as_ref()?.canary.as_ref()?)))
-        .collect();
-    let services = snapshot.services.iter().map(|s| {
-        (
-            format!("service/{}", s.service.public_id()),
-            service(s, &networks),
-        )
-    });
-    let tasks = snapshot.tasks.iter().map(|t| {
-        let is_canary = canaries
-            .get(&t.task.service)
-            .is_some_and(|canary| canary.has_slot(t.task.slot));
-        (format!("task/{}", t.task.id), task(t, is_canary, &networks))
-    });
-    services.chain(tasks).collect()
+
+    let mut entries = Vec::new();
+    let mut canaries = BTreeMap::new();
+    for view in &snapshot.services {
+        let key = format!("service/{}", view.service.public_id());
+        entries.push((key, service(view, &networks)));
+
+        if let Some(rollout) = &view.rollout
+            && let Some(canary) = &rollout.canary
+        {
+            canaries.insert(view.service.id, canary);
+        }
+    }
+
+    for view in &snapshot.tasks {
+        let canary = canaries.get(&view.task.service);
+        let is_canary = canary.is_some_and(|canary| canary.has_slot(view.task.slot));
+        let key = format!("task/{}", view.task.id);
+        entries.push((key, task(view, is_canary, &networks)));
+    }
+
+    entries
 }
 
 fn cluster(snapshot: &Snapshot) -> Value {
-    let (view, network) = (&snapshot.cluster, &snapshot.network_status);
+    let view = &snapshot.cluster;
+    let network = &snapshot.network_status;
     let leader = view
         .leader
         .map(|(node, term)| json!({"node": node.to_string(), "term": term.round}));
+
     json!({
         "id": view.id.to_string(),
         "self": view.node.to_string(),
@@ -188,13 +197,13 @@ fn volume(view: &VolumeView) -> Value {
 
 /// Renders addresses as an object whose keys are the public ids of their networks.
 fn addresses(addresses: &Addresses, networks: &Networks<'_>) -> Value {
-    let entry = |(id, address): (&ObjectId, &Ipv4Addr)| {
-        Some((
-            networks.get(id)?.public_id().to_string(),
-            address.to_string(),
-        ))
-    };
-    addresses.iter().filter_map(entry).collect()
+    addresses
+        .iter()
+        .filter_map(|(id, address)| {
+            let network = networks.get(id)?;
+            Some((network.public_id().to_string(), address.to_string()))
+        })
+        .collect()
 }
 
 fn node(view: &NodeView) -> Value {
@@ -204,6 +213,7 @@ fn node(view: &NodeView) -> Value {
         Liveness::Away => "away",
         Liveness::Down => "down",
     };
+
     let description = view.description.as_ref();
     let engine_error = description.and_then(|d| match &d.engine {
         EngineState::Unreachable(reason) => Some(reason.clone()),
@@ -213,12 +223,15 @@ fn node(view: &NodeView) -> Value {
         NetworkSupport::Unavailable(reason) => Some(reason),
         NetworkSupport::Available(_) => None,
     });
+
+    // Omitted for a live node, where it would change constantly.
+    let last_seen = view.last_seen.filter(|_| view.liveness != Liveness::Alive);
+
     json!({
         "id": view.id.to_string(),
         "name": description.map_or_else(|| view.id.to_string(), |d| d.hostname.clone()),
         "status": status,
-        // Omitted for a live node, where it would change constantly.
-        "lastSeen": view.last_seen.filter(|_| view.liveness != Liveness::Alive).map(whole_second_millis),
+        "lastSeen": last_seen.map(whole_second_millis),
         "availability": view.spec.availability.as_str(),
         "addr": description.map(|d| d.addr.to_string()),
         "engine": description.map(|d| d.engine_version.clone()),
@@ -243,66 +256,47 @@ fn service(view: &ServiceView, networks: &Networks<'_>) -> Value {
         Mode::ReplicatedJob { total, .. } => Some(total),
         Mode::Global | Mode::GlobalJob => None,
     };
-    let mode = view.spec.mode.as_str();
-    let port = |PortGroup { first: p, last }: PortGroup<'_>| {
-        let mode = if p.mode == PublishMode::Host {
-            "host"
-        } else {
-            "ingress"
-        };
-        let options = view.spec.port_options(p);
-        json!({
-            "published": p.published,
-            "last": last,
-            "target": p.target,
-            "protocol": p.protocol.as_str(),
-            "mode": mode,
-            "http": options.protocol != AppProtocol::Tcp,
-            "preview": options.preview,
-        })
-    };
+
+    let groups = view.spec.port_groups(&view.service.ports).into_iter();
+    let ports: Vec<_> = groups.map(|group| port(view, group)).collect();
+
     let container = &view.spec.task.container;
-    let network_id = |target: &str| {
-        let by_name = networks.values().find(|network| network.name == target);
-        by_name
-            .or_else(|| networks.get(&target.parse().ok()?))
-            .map(|network| network.public_id().to_string())
-    };
-    let volumes = container
+    let network_ids: Vec<_> = container
+        .networks
+        .iter()
+        .filter_map(|network| network_id(&network.target, networks))
+        .collect();
+    let volumes: BTreeSet<_> = container
         .mounts
         .iter()
-        .filter(|mount| mount.kind == MountKind::Volume);
-    let rolls_back = view.rollout.as_ref().is_some_and(|r| r.state.is_rollback());
+        .filter(|mount| mount.kind == MountKind::Volume)
+        .filter_map(|mount| mount.source.as_ref())
+        .collect();
+
+    let rollout = view.rollout.as_ref();
+    let rolls_back = rollout.is_some_and(|rollout| rollout.state.is_rollback());
     let config = if rolls_back {
         view.spec.rollback
     } else {
         view.spec.update
     };
-    let rollout = view.rollout.as_ref().map(|r| {
-        json!({
-            "state": r.state.as_str(),
-            "message": r.message,
-            "total": r.total,
-            "failed": r.failed.len(),
-            "started": millis(r.started),
-        })
-    });
+
     json!({
         "id": view.service.public_id().to_string(),
         "name": view.service.name,
-        "mode": mode,
+        "mode": view.spec.mode.as_str(),
         "replicas": replicas,
         "running": view.running,
         "desired": view.desired_now(),
         "image": container.image,
         "stack": view.spec.labels.get(STACK_LABEL),
-        "networks": container.networks.iter().filter_map(|network| network_id(&network.target)).collect::<Vec<_>>(),
-        "volumes": volumes.filter_map(|mount| mount.source.as_ref()).collect::<BTreeSet<_>>(),
+        "networks": network_ids,
+        "volumes": volumes,
         "canaryPolicy": view.spec.canary.is_some(),
         "canary": view.canary,
-        "ports": view.spec.port_groups(&view.service.ports).into_iter().map(port).collect::<Vec<_>>(),
+        "ports": ports,
         "virtualIps": addresses(&view.virtual_ips, networks),
-        "rollout": rollout,
+        "rollout": rollout.map(rollout_progress),
         "pending": view.pending.map(|note| note.to_string()),
         "previous": view.service.previous.is_some(),
         "parallelism": config.parallelism,
@@ -313,12 +307,52 @@ fn service(view: &ServiceView, networks: &Networks<'_>) -> Value {
     })
 }
 
+/// Renders a published port of a service, or a range of them.
+fn port(view: &ServiceView, PortGroup { first, last }: PortGroup<'_>) -> Value {
+    let mode = if first.mode == PublishMode::Host {
+        "host"
+    } else {
+        "ingress"
+    };
+    let options = view.spec.port_options(first);
+
+    json!({
+        "published": first.published,
+        "last": last,
+        "target": first.target,
+        "protocol": first.protocol.as_str(),
+        "mode": mode,
+        "http": options.protocol != AppProtocol::Tcp,
+        "preview": options.preview,
+    })
+}
+
+/// Returns the public id of the network that a spec refers to by its name or its id.
+fn network_id(target: &str, networks: &Networks<'_>) -> Option<String> {
+    let network = match networks.values().find(|network| network.name == target) {
+        Some(network) => network,
+        None => networks.get(&target.parse().ok()?)?,
+    };
+    Some(network.public_id().to_string())
+}
+
+fn rollout_progress(rollout: &Rollout) -> Value {
+    json!({
+        "state": rollout.state.as_str(),
+        "message": rollout.message,
+        "total": rollout.total,
+        "failed": rollout.failed.len(),
+        "started": millis(rollout.started),
+    })
+}
+
 fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
     let slot = match view.task.slot {
         Slot::Replica(n) => json!(n),
         Slot::Node(_) => Value::Null,
     };
     let status = view.status.as_ref();
+
     json!({
         "id": view.task.id.to_string(),
         "service": view.service_id.to_string(),
@@ -341,11 +375,15 @@ fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
 
 /// Renders usage as `[used, total]` pairs. Unavailable values are null.
 fn resource_usage(usage: &Usage) -> Value {
-    let rounded = |value: u64, step: u64| value.saturating_add(step / 2) / step * step;
     json!({
-        "cpu": usage.cpu.map(|cpu| json!([rounded(cpu.used, CPU_STEP), cpu.total])),
-        "memory": usage.memory.map(|memory| json!([rounded(memory.used, MEMORY_STEP), memory.total])),
+        "cpu": usage.cpu.map(|cpu| rounded_pair(cpu, CPU_STEP)),
+        "memory": usage.memory.map(|memory| rounded_pair(memory, MEMORY_STEP)),
     })
+}
+
+/// Returns `[used, total]`, with `used` rounded to the nearest multiple of `step`.
+fn rounded_pair(Utilization { used, total }: Utilization, step: u64) -> [u64; 2] {
+    [used.saturating_add(step / 2) / step * step, total]
 }
 
 fn millis(wall: WallTime) -> u64 {

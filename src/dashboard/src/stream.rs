@@ -15,9 +15,9 @@ use peer_api::agent_handle::AgentHandle;
 use peer_api::events::{EventBatch, EventLog};
 use peer_api::{ApiError, ApiResult, Selection, Snapshot, SnapshotScope};
 use peer_core::io::RequestError;
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::Liveness;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -30,7 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// 10% of a CPU in large clusters.
 const PAUSE_FACTOR: u32 = 9;
 /// Number of polls after which the snapshot is always rebuilt. This detects changes that
-/// [`peer_core::Core::change_count`] does not count, and updates the totals that depend on all tasks.
+/// [`peer_core::Core::change_count`] does not count, and updates the totals that depend on all
+/// tasks.
 const FULL_REFRESH_POLLS: u32 = 20;
 /// Interval between requests for each node's CPU and memory usage.
 const USAGE_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -72,6 +73,44 @@ struct PollState {
     snapshot: DashboardSnapshot,
 }
 
+/// The result of one poll of the core.
+struct CoreChanges {
+    change_count: u64,
+    /// The changed tasks, if nothing else has changed. `snapshot` then has only them and their
+    /// services.
+    tasks: Option<BTreeSet<TaskId>>,
+    snapshot: Snapshot,
+}
+
+impl CoreChanges {
+    /// Copies what has changed since the change count `last`, or everything without one. Returns
+    /// `None` if nothing has changed.
+    fn since(core: &peer_core::Core, last: Option<u64>) -> Option<Self> {
+        let change_count = core.change_count();
+        if Some(change_count) == last {
+            return None;
+        }
+
+        let tasks = last.and_then(|last| core.query().tasks_changed_since(last));
+        let snapshot = match tasks.clone() {
+            Some(tasks) => {
+                let scope = SnapshotScope {
+                    tasks: true,
+                    ..SnapshotScope::SERVICES
+                };
+                Snapshot::capture_selection(core, scope, Selection::Tasks(tasks))
+            }
+            None => Snapshot::capture(core, SnapshotScope::ALL),
+        };
+
+        Some(Self {
+            change_count,
+            tasks,
+            snapshot,
+        })
+    }
+}
+
 impl Broadcaster {
     /// Spawns the polling tasks, which run until `stop` is cancelled.
     pub fn start(
@@ -81,31 +120,25 @@ impl Broadcaster {
         stop: CancellationToken,
     ) -> Self {
         let changes = broadcast::Sender::new(MAX_QUEUED_DIFFS);
-        let (state, usage, client_connected) = <(Arc<_>, Arc<_>, Arc<_>)>::default();
         let broadcaster = Self {
             agent,
             node_stats,
             events,
-            state,
-            usage,
-            client_connected,
+            state: Arc::default(),
+            usage: Arc::default(),
+            client_connected: Arc::default(),
             changes,
-            stop,
+            stop: stop.clone(),
         };
+
         let usage_poller = broadcaster.clone();
-        tokio::spawn(async move {
-            usage_poller
-                .stop
-                .run_until_cancelled(usage_poller.poll_usage())
-                .await
-        });
+        let polling_usage = async move { usage_poller.poll_usage().await };
+        tokio::spawn(stop.clone().run_until_cancelled_owned(polling_usage));
+
         let change_poller = broadcaster.clone();
-        tokio::spawn(async move {
-            change_poller
-                .stop
-                .run_until_cancelled(change_poller.poll_changes())
-                .await
-        });
+        let polling_changes = async move { change_poller.poll_changes().await };
+        tokio::spawn(stop.run_until_cancelled_owned(polling_changes));
+
         broadcaster
     }
 
@@ -126,10 +159,12 @@ impl Broadcaster {
     async fn poll_changes(&self) {
         loop {
             self.wait_for_client().await;
+
             let started = Instant::now();
             if self.poll_once(&mut *self.state.lock().await).await.is_err() {
                 return; // The agent has stopped.
             }
+
             tokio::time::sleep(POLL_INTERVAL.max(started.elapsed() * PAUSE_FACTOR)).await;
         }
     }
@@ -142,21 +177,22 @@ impl Broadcaster {
             let Ok(nodes) = self.agent.query(|core| core.query().nodes()).await else {
                 return;
             };
+
             let alive = nodes
                 .into_iter()
-                .filter(|node| node.liveness == Liveness::Alive);
-            let alive = alive
+                .filter(|node| node.liveness == Liveness::Alive)
                 .filter_map(|node| Some((node.id, node.description?.addr)))
                 .take(MAX_USAGE_NODES);
-            let responses = stream::iter(alive).map(|(node, addr)| async move {
-                let usage = self.node_stats.usage(node, addr).await;
-                usage.ok().map(|usage| (node, usage))
-            });
-            let round = responses
+            let round = stream::iter(alive)
+                .map(|(node, addr)| async move {
+                    let usage = self.node_stats.usage(node, addr).await;
+                    usage.ok().map(|usage| (node, usage))
+                })
                 .buffer_unordered(USAGE_CONCURRENCY)
                 .filter_map(std::future::ready)
                 .collect()
                 .await;
+
             *self.usage.lock().unwrap_or_else(PoisonError::into_inner) = round;
             tokio::time::sleep(USAGE_POLL_INTERVAL).await;
         }
@@ -168,41 +204,29 @@ impl Broadcaster {
         let last = state
             .change_count
             .filter(|_| state.polls < FULL_REFRESH_POLLS);
-        let query = move |core: &peer_core::Core| {
-            let change_count = core.change_count();
-            if Some(change_count) == last {
-                return None;
-            }
-            let tasks = last.and_then(|last| core.query().tasks_changed_since(last));
-            let snapshot = match tasks.clone() {
-                Some(tasks) => {
-                    let scope = SnapshotScope {
-                        tasks: true,
-                        ..SnapshotScope::SERVICES
-                    };
-                    Snapshot::capture_selection(core, scope, Selection::Tasks(tasks))
-                }
-                None => Snapshot::capture(core, SnapshotScope::ALL),
-            };
-            Some((change_count, tasks, snapshot))
-        };
-        let Some((change_count, tasks, snapshot)) = self.agent.query(query).await? else {
+        let polled = self.agent.query(move |core| CoreChanges::since(core, last));
+        let Some(changes) = polled.await? else {
             return Ok(());
         };
-        state.change_count = Some(change_count);
-        let delta = if let Some(tasks) = tasks {
-            state
-                .snapshot
-                .apply(DashboardSnapshot::of_tasks(&tasks, &snapshot))
-        } else {
-            let current = DashboardSnapshot::build(
-                &snapshot,
-                &self.usage.lock().unwrap_or_else(PoisonError::into_inner),
-            );
-            let delta = current.diff(&state.snapshot);
-            (state.polls, state.snapshot) = (0, current);
-            delta
+        state.change_count = Some(changes.change_count);
+
+        let delta = match changes.tasks {
+            Some(tasks) => {
+                let update = DashboardSnapshot::of_tasks(&tasks, &changes.snapshot);
+                state.snapshot.apply(update)
+            }
+            None => {
+                let current = DashboardSnapshot::build(
+                    &changes.snapshot,
+                    &self.usage.lock().unwrap_or_else(PoisonError::into_inner),
+                );
+                let delta = current.diff(&state.snapshot);
+                state.polls = 0;
+                state.snapshot = current;
+                delta
+            }
         };
+
         if !delta.0.is_empty() {
             // There may be no subscribers yet.
             let _ = self.changes.send(to_json(&delta));
@@ -223,15 +247,18 @@ impl Broadcaster {
     async fn stream(self) -> Result<impl Stream<Item = Result<Event, Infallible>>, RequestError> {
         let (snapshot, changes) = self.subscribe().await?;
         let stop = self.stop.clone();
+
         let mut listener = self.events.listen_from_last(INITIAL_EVENTS);
         let past_events = events_message(&listener.take());
         let first = stream::iter([event("snapshot", &snapshot), past_events]);
+
         let new_events = stream::unfold(listener, |mut listener| async move {
             // Wait briefly to batch events, because each batch costs one write per client.
             tokio::time::sleep(POLL_INTERVAL).await;
             let batch = listener.next().await;
             Some((events_message(&batch), listener))
         });
+
         let diffs = stream::unfold((self, changes), |(broadcaster, mut changes)| async move {
             match changes.recv().await {
                 Ok(delta) => Some((event("change", &delta), (broadcaster, changes))),
@@ -242,6 +269,7 @@ impl Broadcaster {
                 Err(broadcast::error::RecvError::Closed) => None,
             }
         });
+
         Ok(first
             .chain(stream::select(diffs, new_events))
             .map(Ok)
@@ -275,10 +303,12 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         return Err(ApiError::new(
             StatusCode::SERVICE_UNAVAILABLE,
             format!(
-                "{MAX_CLIENTS} dashboards are already open on this node: close one, or use another node's dashboard"
+                "{MAX_CLIENTS} dashboards are already open on this node: close one, or use another \
+                 node's dashboard"
             ),
         ));
     }
+
     let stream = dashboard.broadcaster.clone().stream().await?;
     Ok(Sse::new(stream)
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
