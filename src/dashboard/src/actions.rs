@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use peer_api::{ApiError, ApiResult, ok};
 use peer_core::io::Request;
-use peer_core::view::ServiceView;
+use peer_core::view::{RevisionView, ServiceView};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::Availability;
 use peer_model::spec::{self, Mode};
@@ -80,20 +80,34 @@ pub async fn perform(
 ) -> ApiResult {
     dashboard.authorizer.require_token(&headers)?;
     let Json(action) = body.map_err(|error| ApiError::invalid(error.body_text()))?;
+
+    let request = to_request(&dashboard, action).await?;
+    let receipt = dashboard.agent.request(request).await?;
+
+    let warnings: Vec<_> = receipt
+        .warnings
+        .iter()
+        .map(|warning| &warning.message)
+        .collect();
+    ok(&json!({"id": receipt.id, "warnings": warnings}))
+}
+
+/// Converts an action to a request to the core.
+async fn to_request(dashboard: &DashboardState, action: Action) -> Result<Request, ApiError> {
     let request = match action {
         Action::Scale { service, replicas } => {
-            let view = find(&dashboard, service).await?;
+            let view = find(dashboard, service).await?;
             if !matches!(view.spec.mode, Mode::Replicated(_)) {
                 return Err(ApiError::invalid("only a replicated service can be scaled"));
             }
             update_request(&view, spec::with_replicas(&view.spec_json, replicas.into()))
         }
         Action::UpdateImage { service, image } => {
-            let view = find(&dashboard, service).await?;
+            let view = find(dashboard, service).await?;
             update_request(&view, spec::with_image(&view.spec_json, &image))
         }
         Action::Rollback { service } => {
-            let view = find(&dashboard, service).await?;
+            let view = find(dashboard, service).await?;
             Request::RollbackService {
                 id: service,
                 version: Some(view.index),
@@ -102,25 +116,15 @@ pub async fn perform(
         }
         // Submitting the same spec again restarts the rollout.
         Action::Resume { service } => {
-            let ServiceView {
-                service,
-                index,
-                spec_json,
-                rollout,
-                ..
-            } = find(&dashboard, service).await?;
+            let view = find(dashboard, service).await?;
+            let rollout = view.rollout.as_ref();
             if !rollout.is_some_and(|rollout| rollout.state.is_paused()) {
                 return Err(ApiError::invalid(format!(
                     "the update of service {} is not paused",
-                    service.name
+                    view.service.name
                 )));
             }
-            Request::UpdateService {
-                id: service.id,
-                version: Some(index),
-                spec_json,
-                auth: None,
-            }
+            update_request(&view, view.spec_json.clone())
         }
         Action::Promote {
             service,
@@ -149,13 +153,8 @@ pub async fn perform(
             }
         }
     };
-    let receipt = dashboard.agent.request(request).await?;
-    let warnings: Vec<_> = receipt
-        .warnings
-        .iter()
-        .map(|warning| &warning.message)
-        .collect();
-    ok(&json!({"id": receipt.id, "warnings": warnings}))
+
+    Ok(request)
 }
 
 async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {
@@ -183,6 +182,7 @@ pub async fn history(
     Path(service): Path<ServiceId>,
 ) -> ApiResult {
     dashboard.authorizer.require_token(&headers)?;
+
     let revisions = dashboard
         .agent
         .query(move |core| core.query().revisions(service))
@@ -190,17 +190,24 @@ pub async fn history(
     if revisions.is_empty() {
         return Err(ApiError::not_found(format!("service {service} not found")));
     }
-    let row = |r: &peer_core::view::RevisionView| {
-        let spec = serde_json::from_str::<Value>(&r.revision.spec_json).unwrap_or(Value::Null);
-        json!({
-            "number": r.revision.id.number(),
-            "current": r.current,
-            "rolledBack": r.rolled_back_from,
-            "replaced": r.replaced,
-            "canary": r.canary.as_ref().map(|canary| json!({"state": canary.state, "summary": canary.summary})),
-            "created": r.revision.created.0,
-            "spec": spec,
-        })
-    };
-    ok(&revisions.iter().map(row).collect::<Vec<_>>())
+
+    ok(&revisions.iter().map(history_row).collect::<Vec<_>>())
+}
+
+fn history_row(view: &RevisionView) -> Value {
+    let spec = serde_json::from_str::<Value>(&view.revision.spec_json).unwrap_or(Value::Null);
+    let canary = view
+        .canary
+        .as_ref()
+        .map(|canary| json!({"state": canary.state, "summary": canary.summary}));
+
+    json!({
+        "number": view.revision.id.number(),
+        "current": view.current,
+        "rolledBack": view.rolled_back_from,
+        "replaced": view.replaced,
+        "canary": canary,
+        "created": view.revision.created.0,
+        "spec": spec,
+    })
 }

@@ -10,8 +10,8 @@ use axum::http::header::{
 use axum::routing::get;
 
 /// Forbids inline scripts and styles, other origins, and embedding in a frame.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+    img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 macro_rules! embed {
     ($($path:literal,)*) => {
@@ -56,7 +56,9 @@ const FILES: &[(&str, &str)] = embed![
 
 /// Returns a route for each file. `index.html` is served as `/`.
 pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    FILES.iter().fold(Router::new(), |router, &(path, text)| {
+    let mut router = Router::new();
+
+    for &(path, text) in FILES {
         let headers = [
             (CONTENT_TYPE, content_type(path)),
             (CACHE_CONTROL, "no-cache"),
@@ -64,11 +66,11 @@ pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (REFERRER_POLICY, "no-referrer"),
         ];
-        router.route(
-            path.trim_end_matches("index.html"),
-            get(move || async move { (headers, text) }),
-        )
-    })
+        let handler = get(move || async move { (headers, text) });
+        router = router.route(path.trim_end_matches("index.html"), handler);
+    }
+
+    router
 }
 
 fn content_type(path: &str) -> &'static str {

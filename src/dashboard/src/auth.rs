@@ -25,12 +25,16 @@ impl Authorizer {
     /// Authorizes a read. The token is optional only if both the listener and the `Host` header are
     /// loopback.
     pub fn authorize_read(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        match self.check_token(headers)? {
-            Some(()) => Ok(()),
-            // Checking the `Host` header blocks DNS rebinding attacks from other web sites.
-            None if self.loopback && host_is_loopback(headers) => Ok(()),
-            None => Err(unauthorized("to view this cluster")),
+        if self.has_valid_token(headers)? {
+            return Ok(());
         }
+
+        // Checking the `Host` header blocks DNS rebinding attacks from other web sites.
+        if self.loopback && host_is_loopback(headers) {
+            return Ok(());
+        }
+
+        Err(unauthorized("to view this cluster"))
     }
 
     /// Authorizes a scrape: any permitted read, or a request with the metrics token.
@@ -42,28 +46,31 @@ impl Authorizer {
         if has_metrics_token {
             return Ok(());
         }
-        let text = "the metrics token is missing or wrong: send the token that `peer token --metrics` prints";
+
+        let text = "the metrics token is missing or wrong: send the token that `peer token \
+            --metrics` prints";
         self.authorize_read(headers)
             .map_err(|_| ApiError::new(StatusCode::UNAUTHORIZED, text))
     }
 
     /// Authorizes a change, or a read of sensitive data. The token is always required.
     pub fn require_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        self.check_token(headers)?
-            .ok_or_else(|| unauthorized("for this operation"))
+        if !self.has_valid_token(headers)? {
+            return Err(unauthorized("for this operation"));
+        }
+        Ok(())
     }
 
-    /// Returns `None` if the request has no token. A wrong token is an error even if no token is
+    /// Returns false if the request has no token. A wrong token is an error even if no token is
     /// required.
-    fn check_token(&self, headers: &HeaderMap) -> Result<Option<()>, ApiError> {
+    fn has_valid_token(&self, headers: &HeaderMap) -> Result<bool, ApiError> {
         if !headers.contains_key(AUTHORIZATION) {
-            return Ok(None);
+            return Ok(false);
         }
-        if has_token(headers, &self.token) {
-            Ok(Some(()))
-        } else {
-            Err(unauthorized("and the one provided is wrong"))
+        if !has_token(headers, &self.token) {
+            return Err(unauthorized("and the one provided is wrong"));
         }
+        Ok(true)
     }
 }
 
@@ -83,7 +90,8 @@ fn has_token(headers: &HeaderMap, token: &str) -> bool {
 
 fn unauthorized(detail: &str) -> ApiError {
     let text = format!(
-        "the dashboard token is required {detail}: open the link that `peer dashboard` prints on this node"
+        "the dashboard token is required {detail}: open the link that `peer dashboard` prints on \
+         this node"
     );
     ApiError::new(StatusCode::UNAUTHORIZED, text)
 }
@@ -92,10 +100,12 @@ fn host_is_loopback(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(HOST).and_then(|h| h.to_str().ok()) else {
         return false;
     };
+
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,
     };
+
     let name = name.trim_start_matches('[').trim_end_matches(']');
     name.eq_ignore_ascii_case("localhost")
         || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())

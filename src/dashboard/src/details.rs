@@ -10,6 +10,7 @@ use peer_api::{ApiError, ApiResult, ok};
 use peer_api_types::CanaryStatus;
 use peer_core::view::RevisionView;
 use peer_model::ids::{NodeId, ServiceId};
+use peer_model::rollout::Rollout;
 use peer_model::spec;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -24,11 +25,13 @@ pub async fn network(
     Path(node): Path<NodeId>,
 ) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
+
     let (local_id, view) = dashboard
         .agent
         .query(move |core| (core.query().cluster().node, core.query().node(node)))
         .await?;
     let view = view.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
+
     let remote_view = match view.description {
         Some(description) => dashboard
             .node_stats
@@ -37,12 +40,14 @@ pub async fn network(
             .map_err(|error| error.to_string()),
         None => Err("no description received from this node yet".to_owned()),
     };
-    let local_view = if node == local_id {
-        None
-    } else {
-        dashboard.node_stats.local_peers().await.ok()
-    };
-    let local_view = local_view.and_then(|peers| peers.into_iter().find(|peer| peer.node == node));
+
+    let mut local_view = None;
+    if node != local_id
+        && let Ok(peers) = dashboard.node_stats.local_peers().await
+    {
+        local_view = peers.into_iter().find(|peer| peer.node == node);
+    }
+
     ok(&json!({
         "peers": remote_view.as_ref().ok().map(|peers| peers.iter().map(row).collect::<Vec<_>>()),
         "error": remote_view.err(),
@@ -80,61 +85,96 @@ pub async fn canary(
     Path(service): Path<ServiceId>,
 ) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
-    let find = move |core: &peer_core::Core| {
+
+    let found = dashboard.agent.query(move |core| {
         let query = core.query();
-        Some((
-            query.canary(service)?,
-            query.service(service)?.rollout,
-            query.revisions(service),
-        ))
+        Some(ReleaseRecords {
+            status: query.canary(service)?,
+            rollout: query.service(service)?.rollout,
+            revisions: query.revisions(service),
+        })
+    });
+    let Some(records) = found.await? else {
+        return Err(ApiError::not_found(format!(
+            "service {service} has no canary release"
+        )));
     };
-    let found = dashboard.agent.query(find).await?;
-    let (status, rollout, revisions) = found
-        .ok_or_else(|| ApiError::not_found(format!("service {service} has no canary release")))?;
-    let started = revisions.iter().position(|view| {
-        view.canary
-            .as_ref()
-            .is_some_and(|c| c.change == status.change)
-    });
-    let (earlier, later) = revisions.split_at(started.unwrap_or(revisions.len()));
-    let canary = later.first();
-    // Only the release's own rollout names the stable revision, and a later update replaces it.
-    let release = canary.map(|view| view.revision.id);
-    let rollout = rollout.filter(|rollout| {
-        rollout
-            .canary
-            .as_ref()
-            .is_some_and(|c| Some(c.id) == release)
-    });
-    let stable = rollout
-        .as_ref()
-        .and_then(|r| earlier.iter().find(|view| Some(view.revision.id) == r.from));
-    let parse = |view: &RevisionView| spec::parse(&view.revision.spec_json).ok();
-    let describe = |view: &RevisionView| json!({"Number": view.revision.id.number(), "Image": parse(view).map(|spec| spec.task.container.image)});
-    // An update during the release can change the policy.
-    let target = rollout
-        .filter(|rollout| rollout.active_canary().is_some())
-        .map(|rollout| rollout.to);
-    let policy = later
-        .iter()
-        .find(|view| Some(view.revision.id) == target)
-        .or(canary)
-        .and_then(|view| parse(view)?.canary);
-    let thresholds = policy.and_then(|policy| policy.analysis).map(
-        |limits| json!({"MaxErrorIncrease": limits.max_error_increase, "MaxLatencyRatio": limits.max_latency_ratio}),
-    );
-    let now = millis(
-        SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default(),
-    );
-    ok(&Release {
-        status,
-        stable_revision: stable.map(describe),
-        canary_revision: canary.map(describe),
-        thresholds,
-        now,
-    })
+
+    ok(&records.into_release())
+}
+
+/// What the core has about a service's latest canary release.
+struct ReleaseRecords {
+    status: CanaryStatus,
+    /// The service's latest rollout, which may belong to a later update.
+    rollout: Option<Rollout>,
+    /// The service's revisions, oldest first.
+    revisions: Vec<RevisionView>,
+}
+
+impl ReleaseRecords {
+    fn into_release(self) -> Release {
+        let Self {
+            status,
+            rollout,
+            revisions,
+        } = self;
+
+        let started = revisions.iter().position(|view| {
+            view.canary
+                .as_ref()
+                .is_some_and(|canary| canary.change == status.change)
+        });
+        let (earlier, later) = revisions.split_at(started.unwrap_or(revisions.len()));
+        let canary = later.first();
+
+        // Only the release's own rollout names the stable revision, and a later update replaces it.
+        let release = canary.map(|view| view.revision.id);
+        let rollout = rollout.filter(|rollout| {
+            rollout
+                .canary
+                .as_ref()
+                .is_some_and(|canary| Some(canary.id) == release)
+        });
+        let stable_id = rollout.as_ref().and_then(|rollout| rollout.from);
+        let stable = earlier
+            .iter()
+            .find(|view| Some(view.revision.id) == stable_id);
+
+        // An update during the release can change the policy.
+        let target_id = rollout
+            .filter(|rollout| rollout.active_canary().is_some())
+            .map(|rollout| rollout.to);
+        let target = later
+            .iter()
+            .find(|view| Some(view.revision.id) == target_id);
+
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        Release {
+            status,
+            stable_revision: stable.map(describe_revision),
+            canary_revision: canary.map(describe_revision),
+            thresholds: target.or(canary).and_then(thresholds),
+            now: millis(now.unwrap_or_default()),
+        }
+    }
+}
+
+fn describe_revision(view: &RevisionView) -> Value {
+    let spec = spec::parse(&view.revision.spec_json).ok();
+    let image = spec.map(|spec| spec.task.container.image);
+    json!({"Number": view.revision.id.number(), "Image": image})
+}
+
+/// Returns the limits of a revision's canary analysis, if it has one.
+fn thresholds(view: &RevisionView) -> Option<Value> {
+    let spec = spec::parse(&view.revision.spec_json).ok()?;
+    let limits = spec.canary?.analysis?;
+
+    Some(json!({
+        "MaxErrorIncrease": limits.max_error_increase,
+        "MaxLatencyRatio": limits.max_latency_ratio,
+    }))
 }
 
 fn millis(time: Duration) -> u64 {

@@ -97,6 +97,7 @@ impl DashboardServer {
         } else {
             "https"
         };
+
         format!(
             "{scheme}://{}/#token={}",
             SocketAddr::new(ip, self.addr.port()),
@@ -156,6 +157,7 @@ pub async fn serve(
         .await
         .with_context(|| format!("--dashboard {addr}: cannot listen on this address"))?;
     let addr = listener.local_addr()?;
+
     let DashboardSources {
         agent,
         counters,
@@ -166,6 +168,7 @@ pub async fn serve(
         node_stats,
         routers,
     } = sources;
+
     let broadcaster = Broadcaster::start(agent.clone(), node_stats.clone(), events, stop.clone());
     let authorizer = Authorizer::new(addr, token.clone());
     let state = Arc::new(DashboardState {
@@ -181,7 +184,15 @@ pub async fn serve(
         log_followers: Arc::new(Semaphore::new(logs::MAX_FOLLOWERS)),
         usage_fetches: Semaphore::new(usage::MAX_FETCHES),
     });
-    let router = assets::routes()
+
+    let tls = Some(tls).filter(|_| !addr.ip().is_loopback());
+    tokio::spawn(accept_connections(listener, routes(state), tls, stop));
+    Ok(DashboardServer { addr, token })
+}
+
+/// Returns the table of routes. Each handler checks the token itself.
+fn routes(state: Arc<DashboardState>) -> Router {
+    assets::routes()
         .route("/stream", get(stream::serve))
         .route("/metrics", get(metrics::serve))
         .route("/actions", post(actions::perform))
@@ -196,14 +207,7 @@ pub async fn serve(
             restrict_worker,
         ))
         .layer(middleware::from_fn(with_request_id))
-        .with_state(state);
-    tokio::spawn(accept_connections(
-        listener,
-        router,
-        Some(tls).filter(|_| !addr.ip().is_loopback()),
-        stop,
-    ));
-    Ok(DashboardServer { addr, token })
+        .with_state(state)
 }
 
 /// Refuses every request on a worker, except for its metrics.
@@ -241,20 +245,10 @@ async fn accept_connections(
         let Some(slot) = limiter.try_acquire(from.ip()) else {
             continue;
         };
-        let (router, tls, stop) = (router.clone(), tls.clone(), stop.clone());
+
+        let serving = serve_client(stream, from, router.clone(), tls.clone());
+        let stop = stop.clone();
         tokio::spawn(async move {
-            let serving = async {
-                let Some(tls) = tls else {
-                    return serve_connection(stream, from, router).await;
-                };
-                match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, &tls)).await {
-                    Ok(Ok(stream)) => serve_connection(stream, from, router).await,
-                    Ok(Err(error)) => {
-                        tracing::debug!(%from, "dashboard handshake failed: {error:#}")
-                    }
-                    Err(_) => {}
-                }
-            };
             // Update streams never end, so shutdown does not wait for open requests.
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -265,14 +259,34 @@ async fn accept_connections(
     }
 }
 
+/// Serves one connection, after a TLS handshake if the dashboard uses TLS.
+async fn serve_client(
+    stream: TcpStream,
+    from: SocketAddr,
+    router: Router,
+    tls: Option<Arc<DashboardTls>>,
+) {
+    let Some(tls) = tls else {
+        return serve_connection(stream, from, router).await;
+    };
+
+    match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, &tls)).await {
+        Ok(Ok(stream)) => serve_connection(stream, from, router).await,
+        Ok(Err(error)) => tracing::debug!(%from, "dashboard handshake failed: {error:#}"),
+        Err(_) => {}
+    }
+}
+
 /// Completes a TLS handshake. A client that sends plain HTTP gets an explanation.
 async fn accept_tls(
     mut stream: TcpStream,
     tls: &DashboardTls,
 ) -> anyhow::Result<TlsStream<TcpStream>> {
     const HANDSHAKE_RECORD: u8 = 0x16;
+
     let mut first = [0];
     stream.peek(&mut first).await?;
+
     if first != [HANDSHAKE_RECORD] {
         stream
             .write_all(
@@ -280,13 +294,14 @@ async fn accept_tls(
             )
             .await?;
         stream.shutdown().await?;
+
         // Closing a socket with unread data would reset the connection.
         tokio::io::copy(&mut stream.take(64 * 1024), &mut tokio::io::sink()).await?;
         anyhow::bail!("the client did not use TLS");
     }
-    Ok(TlsAcceptor::from(tls.config().await?)
-        .accept(stream)
-        .await?)
+
+    let acceptor = TlsAcceptor::from(tls.config().await?);
+    Ok(acceptor.accept(stream).await?)
 }
 
 async fn serve_connection(
@@ -299,14 +314,11 @@ async fn serve_connection(
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT);
     let serving = builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+
+    let actor = Actor {
+        client: "dashboard".to_owned(),
+        source: from.to_string(),
+    };
     // Client disconnects are normal and are not logged.
-    let _ = ACTOR
-        .scope(
-            Actor {
-                client: "dashboard".to_owned(),
-                source: from.to_string(),
-            },
-            serving,
-        )
-        .await;
+    let _ = ACTOR.scope(actor, serving).await;
 }

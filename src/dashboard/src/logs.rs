@@ -1,4 +1,5 @@
-//! Endpoint for following a service's logs. It requires the token, because logs may contain secrets.
+//! Endpoint for following a service's logs. It requires the token, because logs may contain
+//! secrets.
 
 use super::DashboardState;
 use crate::stream::KEEP_ALIVE;
@@ -7,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use futures_util::stream::{self, StreamExt};
-use peer_api::logs::{LogItem, LogRequest, read_service};
+use peer_api::logs::{LogItem, LogRequest, LogStream, read_service};
 use peer_api::{ApiError, ApiResult};
 use peer_model::ids::ServiceId;
 use serde_json::{Value, json};
@@ -39,7 +40,8 @@ impl Rows {
             LogItem::Line(line) => {
                 let text = String::from_utf8_lossy(&line.text);
                 let text: String = text.trim_end().chars().take(MAX_LINE_CHARS).collect();
-                let (task, at) = (line.task.to_string(), line.at_ns / 1_000_000);
+                let task = line.task.to_string();
+                let at = line.at_ns / 1_000_000;
                 self.lines
                     .push(json!({"task": task, "at": at, "stderr": line.stderr, "text": text}));
             }
@@ -49,6 +51,7 @@ impl Rows {
         }
     }
 
+    /// Returns an event for the errors and one for the lines, unless there are none.
     fn into_events(self) -> impl Iterator<Item = Event> {
         let lists = [("errors", self.errors), ("lines", self.lines)]
             .into_iter()
@@ -69,12 +72,15 @@ pub async fn follow(
     Path(service): Path<ServiceId>,
 ) -> ApiResult {
     dashboard.authorizer.require_token(&headers)?;
-    let permit = dashboard.log_followers.clone().try_acquire_owned().map_err(|_| {
+
+    let Ok(permit) = dashboard.log_followers.clone().try_acquire_owned() else {
         let text = format!(
-            "{MAX_FOLLOWERS} dashboards already follow logs on this node: close one, or use another node's dashboard"
+            "{MAX_FOLLOWERS} dashboards already follow logs on this node: close one, or use \
+             another node's dashboard"
         );
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
-    })?;
+        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text));
+    };
+
     let tail = Some(LINES_PER_CONTAINER);
     let request = LogRequest {
         tasks: Vec::new(),
@@ -92,17 +98,31 @@ pub async fn follow(
         request,
     )
     .await?;
+
+    // The stream owns the permit, so it is released when the client disconnects.
     let batches = stream::unfold((items, permit), |(mut items, permit)| async {
-        tokio::time::sleep(BATCH_INTERVAL).await;
-        let (mut batch, mut rows) = (Vec::new(), Rows::default());
-        let count = items.recv_many(&mut batch, MAX_LINES).await;
-        for item in batch {
-            rows.push(item);
-        }
-        (count > 0).then(|| (stream::iter(rows.into_events()), (items, permit)))
+        let rows = next_batch(&mut items).await?;
+        Some((stream::iter(rows.into_events()), (items, permit)))
     });
+
     let events = batches.flatten().map(Ok::<_, Infallible>);
     Ok(Sse::new(events)
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
         .into_response())
+}
+
+/// Waits for the next items. Returns `None` when the logs have ended.
+async fn next_batch(items: &mut LogStream) -> Option<Rows> {
+    tokio::time::sleep(BATCH_INTERVAL).await;
+
+    let mut batch = Vec::new();
+    if items.recv_many(&mut batch, MAX_LINES).await == 0 {
+        return None;
+    }
+
+    let mut rows = Rows::default();
+    for item in batch {
+        rows.push(item);
+    }
+    Some(rows)
 }

@@ -9,6 +9,7 @@ use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use futures_util::future::join_all;
 use peer_api::{ApiError, ApiResult, ok};
+use peer_core::Query;
 use peer_core::view::NodeView;
 use peer_model::ids::{NodeId, PublicId, ServiceId};
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
@@ -58,23 +59,23 @@ pub async fn node(
     Path(node): Path<NodeId>,
 ) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
+
     let view = dashboard
         .agent
         .query(move |core| core.query().node(node))
         .await?;
     let view = view.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
+
     let mut chart = collect(&dashboard, std::slice::from_ref(&view), None).await;
     // The history describes the whole machine, whose capacity can differ from the engine's.
     if let Some(description) = view.description.filter(|_| chart.missing.is_empty())
         && let Ok(usage) = dashboard.node_stats.usage(node, description.addr).await
     {
-        chart.cpu_total = Some(
-            usage
-                .cpu
-                .map_or(description.nano_cpus / 1_000_000, |cpu| cpu.total),
-        );
+        let engine_millicores = description.nano_cpus / 1_000_000;
+        chart.cpu_total = Some(usage.cpu.map_or(engine_millicores, |cpu| cpu.total));
         chart.memory_total = usage.memory.map(|memory| memory.total);
     }
+
     ok(&chart)
 }
 
@@ -85,27 +86,34 @@ pub async fn service(
     Path(service): Path<ServiceId>,
 ) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
-    let find = move |core: &peer_core::Core| {
-        let query = core.query();
-        let tasks = query.tasks_by_id(query.task_ids_of(service));
-        let hosts: BTreeSet<NodeId> = tasks.iter().filter_map(|view| view.task.node).collect();
-        Some((
-            query.service(service)?.service.public_id(),
-            hosts,
-            query.nodes(),
-        ))
+
+    let found = dashboard.agent.query(move |core| {
+        let id = core.query().service(service)?.service.public_id();
+        Some((id, nodes_with_history(core.query(), service)))
+    });
+    let Some((id, nodes)) = found.await? else {
+        return Err(ApiError::not_found(format!("service {service} not found")));
     };
-    let found = dashboard.agent.query(find).await?;
-    let (id, hosts, mut nodes) =
-        found.ok_or_else(|| ApiError::not_found(format!("service {service} not found")))?;
+
+    ok(&collect(&dashboard, &nodes, Some(id)).await)
+}
+
+/// Returns the nodes that may have run a task of `service` in the last hour.
+fn nodes_with_history(query: Query<'_>, service: ServiceId) -> Vec<NodeView> {
+    let tasks = query.tasks_by_id(query.task_ids_of(service));
+    let hosts: BTreeSet<NodeId> = tasks.iter().filter_map(|view| view.task.node).collect();
+
+    let mut nodes = query.nodes();
     nodes.retain(|node| !node.spec.removed);
+
     // A node may have run a task whose record has been removed. A small cluster has links between
     // all nodes, so including the other nodes is cheap.
     let is_small = nodes.len() <= MAX_DIRECT_PUSH_NODES;
     nodes.retain(|node| hosts.contains(&node.id) || (is_small && node.liveness == Liveness::Alive));
-    ok(&collect(&dashboard, &nodes, Some(id)).await)
+    nodes
 }
 
+/// Adds up the histories of `nodes`: those of a service's tasks, or else of the whole machines.
 async fn collect(
     dashboard: &DashboardState,
     nodes: &[NodeView],
@@ -116,7 +124,9 @@ async fn collect(
         .take(MAX_NODES)
         .map(|node| timeout(TIMEOUT, fetch(dashboard, node, service)));
     let mut responses = join_all(requests).await.into_iter();
-    let (mut total, mut missing) = (UsageHistory::default(), Vec::new());
+
+    let mut total = UsageHistory::default();
+    let mut missing = Vec::new();
     for node in nodes {
         let reason = match responses.next() {
             Some(Ok(Ok(history))) => {
@@ -127,6 +137,7 @@ async fn collect(
             Some(Err(_)) => format!("no response within {} s", TIMEOUT.as_secs()),
             None => format!("a chart includes at most {MAX_NODES} nodes"),
         };
+
         let name = node
             .description
             .as_ref()
@@ -137,13 +148,16 @@ async fn collect(
             reason,
         });
     }
+
+    to_chart(&total, missing)
+}
+
+/// Gives the points of a history their times. The newest point is at the last full interval.
+fn to_chart(total: &UsageHistory, missing: Vec<MissingNode>) -> UsageChart {
     let interval = INTERVAL.as_millis();
-    let newest = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_millis()
-        / interval
-        * interval;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let newest = now.unwrap_or_default().as_millis() / interval * interval;
+
     UsageChart {
         interval,
         at: (0..total.points.len())
@@ -175,6 +189,7 @@ async fn fetch(
     let Some(description) = &node.description else {
         anyhow::bail!("no description received from this node yet")
     };
+
     let _permit = dashboard.usage_fetches.acquire().await?;
     Ok(dashboard
         .node_stats
