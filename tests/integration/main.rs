@@ -3,7 +3,7 @@
 //! Run them with `cargo nextest run --test integration`. Some tests measure their own process, so
 //! plain `cargo test` needs `--test-threads 1`.
 //!
-//! Some tests need root, `docker`, `tmux`, `chromedriver`, `promtool`, axe-core or Python packages.
+//! Some tests need root, `docker`, `chromedriver`, `promtool`, axe-core or Python packages.
 //! Without them they fail. `scripts/test` installs what it can, and reports the rest as skipped.
 #![allow(
     clippy::disallowed_methods,
@@ -40,6 +40,5 @@ mod remote_api;
 mod security;
 mod snapshots;
 mod standby;
-mod top;
 mod transport;
 mod volumes;

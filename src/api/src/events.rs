@@ -1,7 +1,7 @@
 //! In-memory log of the recent cluster events that this node observed.
 //!
 //! The core's `EventRecorder` produces the events. The dashboard and the `/events` endpoint read
-//! them. `peer events` and `peer top` use that endpoint.
+//! them. `peer events` uses that endpoint.
 //!
 //! Invariants: the log is bounded, a listener never slows down the agent, and a slow listener
 //! receives the number of events that it missed. A listener that starts at an evicted event is

@@ -135,7 +135,7 @@ fn invalid_event(error: serde_json::Error) -> CliError {
 }
 
 /// Returns the time at which the event occurred.
-pub fn event_time(event: &Event) -> jiff::Timestamp {
+fn event_time(event: &Event) -> jiff::Timestamp {
     jiff::Timestamp::from_nanosecond(i128::from(event.time_nano)).unwrap_or_default()
 }
 

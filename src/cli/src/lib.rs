@@ -5,7 +5,7 @@
 //! working. The `peer` program calls [`run`] and adds the commands that run agents.
 //!
 //! - Commands: `service`, `stack`, `node`, `network`, `volume`, `secret_config`, `cluster`,
-//!   `leave`, `migrate`, `cert`, `mesh`, `events`, `audit`, `backup`, `doctor`, `top` and `completions`.
+//!   `leave`, `migrate`, `cert`, `mesh`, `events`, `audit`, `backup`, `doctor` and `completions`.
 //! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
 //!   `peer` lacks, and `completer` completes names in the shell.
 //! - API access: `context` selects the agent, and `client` sends the requests. `remote` connects
@@ -67,7 +67,6 @@ mod template;
 #[cfg(test)]
 mod testing;
 mod token;
-mod top;
 mod units;
 mod unsupported_flags;
 mod volume;
@@ -141,7 +140,6 @@ enum Command {
     Dashboard(cluster::DashboardArgs),
     Events(events::EventsArgs),
     Audit(audit::AuditArgs),
-    Top(top::TopArgs),
     Leave(leave::LeaveArgs),
     Unlock(autolock::UnlockArgs),
     UnlockKey(autolock::UnlockKeyArgs),
@@ -251,7 +249,6 @@ async fn run_client_command(
         Command::Dashboard(_) => cluster::dashboard(client, console).await,
         Command::Events(args) => events::events(&args, client, console).await,
         Command::Audit(args) => audit::audit(&args, client, console).await,
-        Command::Top(args) => top::top(&args, client, console).await,
         Command::Status(args) => cluster::status(&args, client, console).await,
         Command::Doctor(args) => doctor::run(&args, client, console, check_machine).await,
         Command::Unlock(_) => autolock::unlock(client, console).await,
