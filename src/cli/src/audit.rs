@@ -1,6 +1,6 @@
 //! `peer audit`: lists the changes that clients have made.
 
-use crate::client::{Client, with_query};
+use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::{self, ListArgs, Row, encode_filters};
@@ -48,27 +48,19 @@ pub async fn audit(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let mut filters = args.list.filter.clone();
-    filters.extend(
-        args.objects
-            .iter()
-            .map(|name| ("object".to_owned(), name.clone())),
-    );
-    let (filters, since) = (
-        encode_filters(&filters),
-        args.since.map(|since| since.to_unix_seconds(console.now())),
-    );
-    let candidates = [("filters", filters.as_deref()), ("since", since.as_deref())];
-    let parameters: Vec<(&str, &str)> = candidates
-        .into_iter()
-        .filter_map(|(key, value)| Some((key, value?)))
-        .collect();
-    let entries: Vec<AuditEntry> = client.get(&with_query("/peer/audit", &parameters)).await?;
-    list::print_rows(
-        &args.list,
-        &HEADER,
-        entries.into_iter().map(row).collect(),
-        console,
-    )
+    for name in &args.objects {
+        filters.push(("object".to_owned(), name.clone()));
+    }
+    let filters = encode_filters(&filters);
+    let since = args.since.map(|since| since.to_unix_seconds(console.now()));
+
+    let parameters = [("filters", filters.as_deref()), ("since", since.as_deref())];
+    let entries: Vec<AuditEntry> = client
+        .get(&with_optional_query("/peer/audit", &parameters))
+        .await?;
+
+    let rows = entries.into_iter().map(row).collect();
+    list::print_rows(&args.list, &HEADER, rows, console)
 }
 
 fn row(entry: AuditEntry) -> Row {
@@ -87,19 +79,20 @@ fn row(entry: AuditEntry) -> Row {
     let revision = revision
         .map(|number| number.to_string())
         .unwrap_or_default();
-    let seconds = time
-        .split_once('.')
-        .map_or_else(|| time.clone(), |(seconds, _)| format!("{seconds}Z"));
-    let mut row = Row::new(
-        id.clone(),
-        &FIELDS,
-        vec![
-            seconds, client, source, hostname, action, object, revision, outcome,
-        ],
-    );
-    row.fields.extend(
-        [("ID", id), ("NodeID", node_id), ("Time", time)]
-            .map(|(key, text)| (key.to_owned(), text.into())),
-    );
+
+    // The table shows whole seconds.
+    let short_time = match time.split_once('.') {
+        Some((seconds, _)) => format!("{seconds}Z"),
+        None => time.clone(),
+    };
+    let cells = vec![
+        short_time, client, source, hostname, action, object, revision, outcome,
+    ];
+    let mut row = Row::new(id.clone(), &FIELDS, cells);
+
+    // JSON and templates get the ids and the exact time.
+    row.fields.insert("ID".to_owned(), id.into());
+    row.fields.insert("NodeID".to_owned(), node_id.into());
+    row.fields.insert("Time".to_owned(), time.into());
     row
 }

@@ -9,7 +9,8 @@ use super::ssh::{Session, SshAgent};
 use super::volume::Upload;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
+use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, ResourceRef, percent_encode};
@@ -47,6 +48,34 @@ enum Transport {
     Ssh(SshAgent),
 }
 
+impl Transport {
+    /// Selects the transport by the scheme of the host.
+    fn for_host(HostSpec { host, source, tls }: &HostSpec) -> Result<Self, CliError> {
+        if let Some(address) = host.strip_prefix("tcp://") {
+            return Ok(Self::Remote(RemoteAgent::new(source, address, tls)?));
+        }
+
+        let ssh_address = host.strip_prefix("ssh://");
+        if *tls != TlsFiles::default() {
+            let kind = if ssh_address.is_some() {
+                "SSH"
+            } else {
+                "a unix socket"
+            };
+            return Err(CliError::usage(format!(
+                "{source} {host}: TLS options cannot be used with {kind}"
+            ))
+            .hint("--tlscacert, --tlscert and --tlskey require -H tcp://HOST:PORT"));
+        }
+
+        match ssh_address {
+            Some(address) => Ok(Self::Ssh(SshAgent::new(source, address)?)),
+            None => Ok(Self::Socket(parse_socket_path(source, host)?)),
+        }
+    }
+}
+
+/// The body of a request: bytes in memory, or a file that is read while it is sent.
 type RequestBody = Either<Full<Bytes>, Upload>;
 
 /// A connection over any transport.
@@ -205,33 +234,14 @@ impl Client {
     ///
     /// Fails if the host is malformed or the TLS files are missing or invalid.
     pub(crate) fn for_host(spec: Option<&HostSpec>) -> Result<Self, CliError> {
-        match spec {
-            Some(HostSpec { host, source, tls }) => {
-                let transport = match host.strip_prefix("tcp://") {
-                    Some(address) => Transport::Remote(RemoteAgent::new(source, address, tls)?),
-                    None if *tls != TlsFiles::default() => {
-                        let kind = if host.starts_with("ssh://") {
-                            "SSH"
-                        } else {
-                            "a unix socket"
-                        };
-                        return Err(CliError::usage(format!(
-                            "{source} {host}: TLS options cannot be used with {kind}"
-                        ))
-                        .hint("--tlscacert, --tlscert and --tlskey require -H tcp://HOST:PORT"));
-                    }
-                    None => match host.strip_prefix("ssh://") {
-                        Some(address) => Transport::Ssh(SshAgent::new(source, address)?),
-                        None => Transport::Socket(parse_socket_path(source, host)?),
-                    },
-                };
-                Ok(Self {
-                    transport,
-                    host_source: Some(source),
-                })
-            }
-            None => Ok(Self::new(discover_socket())),
-        }
+        let Some(spec) = spec else {
+            return Ok(Self::new(discover_socket()));
+        };
+
+        Ok(Self {
+            transport: Transport::for_host(spec)?,
+            host_source: Some(spec.source),
+        })
     }
 
     /// Creates a client for an agent that is reached over SSH.
@@ -242,7 +252,7 @@ impl Client {
         }
     }
 
-    /// Returns the agent's socket, if the client connects to it directly.
+    /// Returns the agent's socket, or `None` if the agent is reached over TLS or SSH.
     pub(crate) fn socket(&self) -> Option<&Path> {
         if let Transport::Socket(socket) = &self.transport {
             Some(socket)
@@ -255,15 +265,6 @@ impl Client {
     pub(crate) fn ssh_session(&self) -> Option<&Session> {
         if let Transport::Ssh(agent) = &self.transport {
             Some(&agent.session)
-        } else {
-            None
-        }
-    }
-
-    /// Returns the agent's socket, or `None` if the agent is on another machine.
-    pub(crate) fn local_socket(&self) -> Option<&Path> {
-        if let Transport::Socket(socket) = &self.transport {
-            Some(socket)
         } else {
             None
         }
@@ -305,14 +306,11 @@ impl Client {
         body: &impl Serialize,
         auth: Option<&str>,
     ) -> ApiResult<T> {
-        // `Value` sorts the keys. The agent compares the text of two specs to detect an update that
-        // changes nothing, so the order must not depend on the type.
-        let body = serde_json::to_value(body).map_err(|error| request_error(path, &error))?;
-        parse_response(
-            &self
-                .send(Method::POST, path, Some(&body), auth, TIMEOUT)
-                .await?,
-        )
+        let body = json_body(path, body)?;
+        let text = self
+            .send(Method::POST, path, Some(&body), auth, TIMEOUT)
+            .await?;
+        parse_response(&text)
     }
 
     /// Sends a POST request without a body and parses the response.
@@ -330,6 +328,7 @@ impl Client {
         self.send(Method::GET, path, None, None, TIMEOUT).await
     }
 
+    /// Sends a request and returns the whole response body. `timeout` covers both.
     async fn send(
         &self,
         method: Method,
@@ -338,17 +337,14 @@ impl Client {
         auth: Option<&str>,
         timeout: Duration,
     ) -> ApiResult<String> {
-        let round_trip = self.round_trip(method, path, body, auth);
-        tokio::time::timeout(timeout, round_trip)
-            .await
-            .unwrap_or_else(|_| Err(timeout_error(timeout)))
+        with_timeout(timeout, self.round_trip(method, path, body, auth)).await
     }
 
     /// Sends a GET request and returns the body as a stream. Only the response headers have a
     /// timeout.
     pub(crate) async fn stream(&self, path: &str) -> ApiResult<ResponseStream> {
-        self.open_stream(build_request(Method::GET, path, None, None)?, TIMEOUT)
-            .await
+        let request = build_request(Method::GET, path, None, None)?;
+        self.open_stream(request, TIMEOUT).await
     }
 
     /// Like [`Self::stream`], for a POST request that may upload a tar archive.
@@ -365,70 +361,60 @@ impl Client {
                 .headers_mut()
                 .insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
         }
+
         self.open_stream(request, timeout).await
     }
 
-    /// Sends a POST request that upgrades the connection to a byte stream, and returns that stream.
+    /// Sends a POST request that upgrades the connection to a byte stream, and returns that
+    /// stream.
     pub(crate) async fn upgrade(
         &self,
         path: &str,
-        body: &Value,
-    ) -> ApiResult<TokioIo<hyper::upgrade::Upgraded>> {
-        let mut request = build_request(Method::POST, path, Some(body), None)?;
-        request.headers_mut().insert(
-            hyper::header::CONNECTION,
-            HeaderValue::from_static("Upgrade"),
-        );
-        request
-            .headers_mut()
-            .insert(hyper::header::UPGRADE, HeaderValue::from_static("tcp"));
-        let upgrading = async {
-            let (response, _connection) = self.open(request).await?;
-            let status = response.status();
-            if status == StatusCode::SWITCHING_PROTOCOLS {
-                return hyper::upgrade::on(response)
-                    .await
-                    .map(TokioIo::new)
-                    .map_err(|error| connection_lost(&error));
-            }
-            let collected = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
-                .collect()
-                .await;
-            let bytes = collected
-                .map_err(|error| ApiError::InvalidResponse(error.to_string()))?
-                .to_bytes();
-            Err(error_from_response(
-                status,
-                &String::from_utf8_lossy(&bytes),
-            ))
-        };
-        tokio::time::timeout(TIMEOUT, upgrading)
+        body: &impl Serialize,
+    ) -> ApiResult<TokioIo<Upgraded>> {
+        let body = json_body(path, body)?;
+        let mut request = build_request(Method::POST, path, Some(&body), None)?;
+        let headers = request.headers_mut();
+        headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        headers.insert(UPGRADE, HeaderValue::from_static("tcp"));
+
+        with_timeout(TIMEOUT, self.open_upgraded(request)).await
+    }
+
+    async fn open_upgraded(&self, request: Request<RequestBody>) -> ApiResult<TokioIo<Upgraded>> {
+        let (mut response, _connection) = self.open(request).await?;
+
+        let status = response.status();
+        if status != StatusCode::SWITCHING_PROTOCOLS {
+            let text = read_text(response.body_mut()).await?;
+            return Err(error_from_response(status, &text));
+        }
+
+        hyper::upgrade::on(response)
             .await
-            .unwrap_or_else(|_| Err(timeout_error(TIMEOUT)))
+            .map(TokioIo::new)
+            .map_err(|error| connection_lost(&error))
     }
 
     /// Like [`Self::stream`], for a POST request with a JSON body.
     pub(crate) async fn post_json_stream(
         &self,
         path: &str,
-        body: &Value,
+        body: &impl Serialize,
     ) -> ApiResult<ResponseStream> {
-        self.open_stream(
-            build_request(Method::POST, path, Some(body), None)?,
-            TIMEOUT,
-        )
-        .await
+        let body = json_body(path, body)?;
+        let request = build_request(Method::POST, path, Some(&body), None)?;
+        self.open_stream(request, TIMEOUT).await
     }
 
+    /// Sends a request and returns the body as a stream. `timeout` covers only the headers.
     async fn open_stream(
         &self,
         request: Request<RequestBody>,
         timeout: Duration,
     ) -> ApiResult<ResponseStream> {
-        let opened = tokio::time::timeout(timeout, self.open(request))
-            .await
-            .unwrap_or_else(|_| Err(timeout_error(timeout)));
-        let (response, connection) = opened?;
+        let (response, connection) = with_timeout(timeout, self.open(request)).await?;
+
         let content_type = response
             .headers()
             .get(CONTENT_TYPE)
@@ -443,44 +429,44 @@ impl Client {
         if status.is_success() {
             return Ok(stream);
         }
-        let collected = Limited::new(&mut stream.body, MAX_RESPONSE_BYTES)
-            .collect()
-            .await;
-        let bytes = collected
-            .map_err(|error| ApiError::InvalidResponse(error.to_string()))?
-            .to_bytes();
-        Err(error_from_response(
-            status,
-            &String::from_utf8_lossy(&bytes),
-        ))
+
+        let text = read_text(&mut stream.body).await?;
+        Err(error_from_response(status, &text))
     }
 
+    /// Sends a request on a new connection. Returns the response, whose body is still unread, and
+    /// the task that drives the connection.
     async fn open(
         &self,
         request: Request<RequestBody>,
     ) -> ApiResult<(Response<Incoming>, JoinHandle<hyper::Result<()>>)> {
-        let unreachable = |error| ApiError::Unreachable { error, sent: false };
-        let stream: Box<dyn AsyncStream> =
-            match &self.transport {
-                Transport::Socket(socket) => {
-                    let stream = UnixStream::connect(socket).await;
-                    Box::new(stream.map_err(|error| {
-                        unreachable(self.connect_error_with_source(socket, &error))
-                    })?)
-                }
-                Transport::Remote(remote) => Box::new(remote.connect().await.map_err(unreachable)?),
-                Transport::Ssh(agent) => Box::new(agent.connect().await.map_err(unreachable)?),
-            };
+        let stream = self
+            .connect()
+            .await
+            .map_err(|error| ApiError::Unreachable { error, sent: false })?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| connection_lost(&error))?;
+
         // This task ends with the request. Its errors are reported through `sender`.
         let connection = tokio::spawn(connection.with_upgrades());
+
         let response = sender
             .send_request(request)
             .await
             .map_err(|error| connection_lost(&error))?;
         Ok((response, connection))
+    }
+
+    async fn connect(&self) -> Result<Box<dyn AsyncStream>, CliError> {
+        match &self.transport {
+            Transport::Socket(socket) => match UnixStream::connect(socket).await {
+                Ok(stream) => Ok(Box::new(stream)),
+                Err(error) => Err(self.connect_error_with_source(socket, &error)),
+            },
+            Transport::Remote(remote) => Ok(Box::new(remote.connect().await?)),
+            Transport::Ssh(agent) => Ok(Box::new(agent.connect().await?)),
+        }
     }
 
     /// Describes a connection failure, including how the socket was selected and how to select
@@ -491,11 +477,13 @@ impl Client {
             Some(source) => format!("{source} unix://{}: {}", socket.display(), error.message()),
             None => error.message().to_owned(),
         };
+
         let hint = error
             .hint_text()
             .unwrap_or("check the path of the agent's socket");
         CliError::new(message).hint(format!(
-            "{hint}; to use another agent, set --host (-H) or PEER_HOST to ssh://USER@NODE or unix:///PATH"
+            "{hint}; to use another agent, set --host (-H) or PEER_HOST to ssh://USER@NODE or \
+             unix:///PATH"
         ))
     }
 
@@ -506,16 +494,14 @@ impl Client {
         body: Option<&Value>,
         auth: Option<&str>,
     ) -> ApiResult<String> {
-        let (response, connection) = self.open(build_request(method, path, body, auth)?).await?;
+        let request = build_request(method, path, body, auth)?;
+        let (response, connection) = self.open(request).await?;
+
         let status = response.status();
-        let collected = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
-            .collect()
-            .await;
+        let text = read_text(&mut response.into_body()).await;
         connection.abort();
-        let bytes = collected
-            .map_err(|error| ApiError::InvalidResponse(error.to_string()))?
-            .to_bytes();
-        let text = String::from_utf8_lossy(&bytes).into_owned();
+
+        let text = text?;
         if status.is_success() {
             Ok(text)
         } else {
@@ -540,22 +526,16 @@ impl ResponseStream {
 
     /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> ApiResult<Option<Bytes>> {
-        loop {
-            match self
-                .body
-                .frame()
-                .await
-                .transpose()
-                .map_err(|error| connection_lost(&error))?
-            {
-                None => return Ok(None),
-                Some(frame) => {
-                    if let Ok(bytes) = frame.into_data() {
-                        return Ok(Some(bytes));
-                    }
-                }
+        while let Some(frame) = self.body.frame().await {
+            let frame = frame.map_err(|error| connection_lost(&error))?;
+
+            // A frame without data holds trailers, which are skipped.
+            if let Ok(bytes) = frame.into_data() {
+                return Ok(Some(bytes));
             }
         }
+
+        Ok(None)
     }
 }
 
@@ -565,11 +545,38 @@ impl Drop for ResponseStream {
     }
 }
 
+async fn with_timeout<T>(
+    timeout: Duration,
+    request: impl Future<Output = ApiResult<T>>,
+) -> ApiResult<T> {
+    tokio::time::timeout(timeout, request)
+        .await
+        .unwrap_or_else(|_| Err(timeout_error(timeout)))
+}
+
+/// Reads a whole response body of at most [`MAX_RESPONSE_BYTES`].
+async fn read_text(body: &mut Incoming) -> ApiResult<String> {
+    let collected = Limited::new(body, MAX_RESPONSE_BYTES)
+        .collect()
+        .await
+        .map_err(|error| ApiError::InvalidResponse(error.to_string()))?;
+    Ok(String::from_utf8_lossy(&collected.to_bytes()).into_owned())
+}
+
+/// Converts the body of a request to `path` to a `Value`, which sorts the keys.
+///
+/// The agent compares the text of two specs to detect an update that changes nothing, so the order
+/// must not depend on the type.
+fn json_body(path: &str, body: &impl Serialize) -> ApiResult<Value> {
+    serde_json::to_value(body).map_err(|error| request_error(path, &error))
+}
+
 fn error_from_response(status: StatusCode, text: &str) -> ApiError {
     let mut body: ErrorBody = serde_json::from_str(text).unwrap_or_default();
     if body.message.is_empty() {
         body.message = format!("the agent responded with status {status}");
     }
+
     ApiError::rejected(status.as_u16(), body)
 }
 
@@ -587,18 +594,17 @@ fn build_request(
     *request.uri_mut() = path
         .parse()
         .map_err(|error: hyper::http::uri::InvalidUri| request_error(path, &error))?;
-    request
-        .headers_mut()
-        .insert(HOST, HeaderValue::from_static("peer"));
+
+    let headers = request.headers_mut();
+    headers.insert(HOST, HeaderValue::from_static("peer"));
     if body.is_some() {
-        request
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     }
     if let Some(auth) = auth {
         let value = HeaderValue::from_str(auth).map_err(|error| request_error(path, &error))?;
-        request.headers_mut().insert("x-registry-auth", value);
+        headers.insert("x-registry-auth", value);
     }
+
     Ok(request)
 }
 
@@ -653,20 +659,24 @@ fn is_not_a_socket(path: &Path) -> bool {
 
 /// Parses `unix:///PATH` or an absolute path. `source` names the flag or variable in errors.
 pub fn parse_socket_path(source: &str, host: &str) -> Result<PathBuf, CliError> {
+    const HINT: &str = "specify a socket such as unix:///run/peer/peer.sock, ssh://USER@HOST, or \
+                        tcp://HOST:PORT with a client certificate";
+
     let path = match host.split_once("://") {
         Some(("unix", path)) => path,
         None => host,
         Some((scheme, _)) => {
-            return Err(CliError::usage(format!("{source} {host}: {scheme}:// is not supported")).hint(
-                "specify a socket such as unix:///run/peer/peer.sock, ssh://USER@HOST, or tcp://HOST:PORT with a client certificate",
-            ));
+            let message = format!("{source} {host}: {scheme}:// is not supported");
+            return Err(CliError::usage(message).hint(HINT));
         }
     };
-    if path.starts_with('/') {
-        return Ok(PathBuf::from(path));
+
+    if !path.starts_with('/') {
+        let message = format!("{source} {host}: the socket path must be absolute");
+        return Err(CliError::usage(message).hint(HINT));
     }
-    Err(CliError::usage(format!("{source} {host}: the socket path must be absolute"))
-        .hint("specify a socket such as unix:///run/peer/peer.sock, ssh://USER@HOST, or tcp://HOST:PORT with a client certificate"))
+
+    Ok(PathBuf::from(path))
 }
 
 /// Returns the socket that `peer start` creates by default for the current user.
@@ -674,6 +684,7 @@ pub fn default_agent_socket(data_dir: &Path) -> PathBuf {
     if is_root() {
         return PathBuf::from(SYSTEM_SOCKET);
     }
+
     match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
         Some(dir) => Path::new(&dir).join("peer.sock"),
         None => data_dir.join("peer.sock"),
@@ -684,10 +695,14 @@ pub fn default_agent_socket(data_dir: &Path) -> PathBuf {
 /// neither exists, returns the user's socket.
 fn discover_socket() -> PathBuf {
     let user_socket = default_agent_socket(&default_data_dir());
-    if user_socket.exists() || !Path::new(SYSTEM_SOCKET).exists() && !is_root() {
-        user_socket
-    } else {
+    if user_socket.exists() {
+        return user_socket;
+    }
+
+    if Path::new(SYSTEM_SOCKET).exists() || is_root() {
         PathBuf::from(SYSTEM_SOCKET)
+    } else {
+        user_socket
     }
 }
 
@@ -701,6 +716,7 @@ pub fn default_data_dir() -> PathBuf {
     if is_root() {
         return PathBuf::from(SYSTEM_DATA_DIR);
     }
+
     let home = std::env::var_os("HOME")
         .filter(|home| !home.is_empty())
         .unwrap_or_else(|| "/".into());
@@ -719,13 +735,23 @@ pub fn service_path(service: &str) -> String {
 /// Appends URL-encoded query parameters: `with_query("/services", &[("status", "true")])`.
 pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let mut out = path.to_owned();
-    for (n, (key, value)) in parameters.iter().enumerate() {
-        out.push(if n == 0 { '?' } else { '&' });
+    for (index, (key, value)) in parameters.iter().enumerate() {
+        out.push(if index == 0 { '?' } else { '&' });
         out.push_str(key);
         out.push('=');
         out.push_str(&percent_encode(value));
     }
+
     out
+}
+
+/// Like [`with_query`], but omits the parameters that have no value.
+pub fn with_optional_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
+    let present: Vec<(&str, &str)> = parameters
+        .iter()
+        .filter_map(|&(key, value)| Some((key, value?)))
+        .collect();
+    with_query(path, &present)
 }
 
 #[cfg(test)]

@@ -7,8 +7,11 @@ use crate::client::{ApiError, Client, default_data_dir, parse_socket_path};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::template;
+use crate::units::with_count;
 use clap::Args;
 use peer_api_types::{Check, Diagnosis, ErrorCode, Finding, Severity};
+use std::io::ErrorKind;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
@@ -79,37 +82,33 @@ pub async fn run(
     if format.is_none() {
         console.note("Running the checks...");
     }
-    let diagnosis = match (
-        client.get_with_timeout("/peer/doctor", None, TIMEOUT).await,
-        client.local_socket(),
-    ) {
-        (Ok(diagnosis), _) => diagnosis,
-        // This machine is not the one that the user wants to check.
-        (Err(error), None) => return Err(error.into()),
-        (Err(error), Some(socket)) => {
+
+    let diagnosis = match client.get_with_timeout("/peer/doctor", None, TIMEOUT).await {
+        Ok(diagnosis) => diagnosis,
+        Err(error) => {
+            // With a remote agent, this machine is not the one that the user wants to check.
+            let Some(socket) = client.socket() else {
+                return Err(error.into());
+            };
+
             let data_dir = args.data_dir.clone().unwrap_or_else(default_data_dir);
             let is_expected = client.has_explicit_host() || data_dir.join("identity.json").exists();
-            let (finding, is_port_unused) = agent_state(error, socket, is_expected);
-            let mut findings = check_machine(MachineOptions {
+            let state = agent_state(error, socket, is_expected);
+            let options = MachineOptions {
                 data_dir,
                 engine,
-                is_port_unused,
-            })
-            .await;
-            findings.extend(finding);
-            findings.sort();
-            Diagnosis {
-                machine_only: true,
-                checked_nodes: 1,
-                findings,
-            }
+                is_port_unused: state.is_port_unused,
+            };
+            machine_diagnosis(check_machine(options).await, state)
         }
     };
+
     match format {
         None => console.print(&format_diagnosis(&diagnosis))?,
         Some("json") => console.line(&serde_json::json!(diagnosis).to_string())?,
         Some(format) => console.line(&template::render(format, &serde_json::json!(diagnosis))?)?,
     }
+
     let has_error = diagnosis
         .findings
         .iter()
@@ -121,100 +120,124 @@ pub async fn run(
     }
 }
 
-/// Explains why the local agent did not run the checks, unless that is normal. Also returns whether
-/// the agent's UDP port must be free. `is_expected` is false before the first start.
-fn agent_state(error: ApiError, socket: &Path, is_expected: bool) -> (Option<Finding>, bool) {
-    let is_stopped = || {
-        use std::io::ErrorKind::{ConnectionRefused, NotFound};
-        std::os::unix::net::UnixStream::connect(socket)
-            .is_err_and(|e| matches!(e.kind(), NotFound | ConnectionRefused))
-    };
-    match error {
-        _ if error.is(ErrorCode::Standby) => (None, true),
-        _ if error.is(ErrorCode::Locked) => (
-            Some(Finding::error(
-                Check::Agent,
-                "this node is locked",
-                "run `peer unlock`",
-            )),
-            true,
-        ),
-        _ if error.is_not_found() => {
-            let fix = "run `systemctl restart peer` to start the installed version";
-            (
-                Some(Finding::warning(
-                    Check::Versions,
-                    "the running agent is too old to check the cluster",
-                    fix,
-                )),
-                false,
-            )
-        }
-        ApiError::Unreachable { sent: false, .. } if is_stopped() => {
-            let problem = format!("no agent is listening on {}", socket.display());
-            let fix =
-                "run `systemctl start peer`; if the agent exits, `journalctl -u peer` shows why";
-            (
-                is_expected.then(|| Finding::error(Check::Agent, problem, fix)),
-                true,
-            )
-        }
-        _ => {
-            let error = CliError::from(error);
-            let fix = error
-                .hint_text()
-                .unwrap_or("read the agent's log with `journalctl -u peer`");
-            (
-                Some(Finding::error(Check::Agent, error.message(), fix)),
-                false,
-            )
-        }
+/// Combines the `findings` for this machine with the reason why its agent did not run the checks.
+fn machine_diagnosis(mut findings: Vec<Finding>, agent: AgentState) -> Diagnosis {
+    if let Some(finding) = agent.finding {
+        findings.push(finding);
+    }
+    findings.sort();
+
+    Diagnosis {
+        machine_only: true,
+        checked_nodes: 1,
+        findings,
     }
 }
 
+/// The state of a local agent that did not run the checks.
+struct AgentState {
+    /// Why it did not run them. `None` if that is normal.
+    finding: Option<Finding>,
+    /// True if the agent has not opened its UDP port, so that the port must be free.
+    is_port_unused: bool,
+}
+
+/// Derives the agent's state from the `error` of the request. `is_expected` is false before the
+/// first start.
+fn agent_state(error: ApiError, socket: &Path, is_expected: bool) -> AgentState {
+    if error.is(ErrorCode::Standby) {
+        return AgentState {
+            finding: None,
+            is_port_unused: true,
+        };
+    }
+
+    if error.is(ErrorCode::Locked) {
+        let finding = Finding::error(Check::Agent, "this node is locked", "run `peer unlock`");
+        return AgentState {
+            finding: Some(finding),
+            is_port_unused: true,
+        };
+    }
+
+    if error.is_not_found() {
+        let problem = "the running agent is too old to check the cluster";
+        let fix = "run `systemctl restart peer` to start the installed version";
+        return AgentState {
+            finding: Some(Finding::warning(Check::Versions, problem, fix)),
+            is_port_unused: false,
+        };
+    }
+
+    if matches!(error, ApiError::Unreachable { sent: false, .. }) && has_no_listener(socket) {
+        let problem = format!("no agent is listening on {}", socket.display());
+        let fix = "run `systemctl start peer`; if the agent exits, `journalctl -u peer` shows why";
+        return AgentState {
+            finding: is_expected.then(|| Finding::error(Check::Agent, problem, fix)),
+            is_port_unused: true,
+        };
+    }
+
+    let error = CliError::from(error);
+    let fix = error
+        .hint_text()
+        .unwrap_or("read the agent's log with `journalctl -u peer`");
+    AgentState {
+        finding: Some(Finding::error(Check::Agent, error.message(), fix)),
+        is_port_unused: false,
+    }
+}
+
+/// Returns true if the socket is missing or stale, as opposed to forbidden.
+fn has_no_listener(socket: &Path) -> bool {
+    UnixStream::connect(socket).is_err_and(|error| {
+        matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::ConnectionRefused
+        )
+    })
+}
+
 fn format_diagnosis(diagnosis: &Diagnosis) -> String {
-    let mut text: String = diagnosis
-        .findings
+    let findings = &diagnosis.findings;
+    let mut text: String = findings
         .iter()
         .take(MAX_FINDINGS)
         .map(format_finding)
         .collect();
-    if diagnosis.findings.len() > MAX_FINDINGS {
+    if findings.len() > MAX_FINDINGS {
         text.push_str("To see more findings, add --format json.\n");
     }
-    let count = |number: usize, noun: &str| {
-        format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-    };
+
     let scope = if diagnosis.machine_only {
         "only this machine".to_owned()
     } else {
-        count(diagnosis.checked_nodes, "node")
+        with_count(diagnosis.checked_nodes, "node")
     };
-    let errors = diagnosis
-        .findings
+    let errors = findings
         .iter()
         .filter(|finding| finding.severity == Severity::Error)
         .count();
-    let result = match diagnosis.findings.len() {
+    let result = match findings.len() {
         0 => "no problems found".to_owned(),
         total => format!(
             "{}, {}",
-            count(errors, "error"),
-            count(total - errors, "warning")
+            with_count(errors, "error"),
+            with_count(total - errors, "warning")
         ),
     };
+
     format!("{text}Checked {scope}: {result}.\n")
 }
 
-fn format_finding(
-    Finding {
+fn format_finding(finding: &Finding) -> String {
+    let Finding {
         severity,
         check,
         problem,
         fix,
         nodes,
-    }: &Finding,
-) -> String {
+    } = finding;
     let place = match nodes.split_at_checked(MAX_NODES) {
         _ if nodes.is_empty() => String::new(),
         Some((first, rest @ [_, ..])) => {
@@ -222,12 +245,10 @@ fn format_finding(
         }
         _ => format!(" on {}", nodes.join(", ")),
     };
+
     // The texts can come from other nodes, so they must not control the terminal.
-    let lines = [
-        format!("{severity} [{check}]{place}: {problem}"),
-        format!("  fix: {fix}"),
-    ];
-    let [heading, fix] = lines.map(|line| line.replace(char::is_control, " "));
+    let heading = format!("{severity} [{check}]{place}: {problem}").replace(char::is_control, " ");
+    let fix = format!("  fix: {fix}").replace(char::is_control, " ");
     format!("{heading}\n{fix}\n\n")
 }
 

@@ -28,6 +28,7 @@ pub fn parse_since(text: &str) -> Result<Since, InvalidTime> {
     {
         return Ok(Since::Ago(nanos));
     }
+
     let seconds = text
         .parse::<f64>()
         .ok()
@@ -56,20 +57,28 @@ impl Since {
 
 /// Formats an age with the docker CLI's rounding: "About a minute", "3 weeks".
 pub fn format_age(age: Duration) -> String {
-    let (seconds, minutes) = (age.as_secs(), age.as_secs() / 60);
-    let hours = (age.as_secs() + 1_800) / 3_600;
-    match () {
-        () if seconds < 1 => "Less than a second".to_owned(),
-        () if seconds == 1 => "1 second".to_owned(),
-        () if seconds < 60 => format!("{seconds} seconds"),
-        () if minutes == 1 => "About a minute".to_owned(),
-        () if minutes < 60 => format!("{minutes} minutes"),
-        () if hours == 1 => "About an hour".to_owned(),
-        () if hours < 48 => format!("{hours} hours"),
-        () if hours < 24 * 14 => format!("{} days", hours / 24),
-        () if hours < 24 * 60 => format!("{} weeks", hours / 24 / 7),
-        () if hours < 24 * 365 * 2 => format!("{} months", hours / 24 / 30),
-        () => format!("{} years", age.as_secs() / 3_600 / 24 / 365),
+    let seconds = age.as_secs();
+    let minutes = seconds / 60;
+    if minutes < 60 {
+        return match seconds {
+            0 => "Less than a second".to_owned(),
+            1 => "1 second".to_owned(),
+            2..60 => format!("{seconds} seconds"),
+            60..120 => "About a minute".to_owned(),
+            _ => format!("{minutes} minutes"),
+        };
+    }
+
+    // Hours are rounded to the nearest. All other units are rounded down.
+    let hours = (seconds + 1_800) / 3_600;
+    let days = hours / 24;
+    match days {
+        0 if hours == 1 => "About an hour".to_owned(),
+        0..2 => format!("{hours} hours"),
+        2..14 => format!("{days} days"),
+        14..60 => format!("{} weeks", days / 7),
+        60..730 => format!("{} months", days / 30),
+        _ => format!("{} years", seconds / 3_600 / 24 / 365),
     }
 }
 
@@ -95,6 +104,11 @@ pub fn format_timestamp(text: &str) -> String {
         Ok(timestamp) => format!("{} +0000 utc", timestamp.strftime("%Y-%m-%d %H:%M:%S%.f")),
         Err(_) => text.to_owned(),
     }
+}
+
+/// Returns a phrase such as `1 node` or `3 nodes`.
+pub fn with_count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Converts the first letter to upper case and the rest to lower case, as the docker CLI does for
