@@ -1,6 +1,6 @@
 //! `peer events`: streams events from the cluster and the local Docker Engine in Docker's format.
 
-use super::client::{Client, ResponseStream, with_query};
+use super::client::{Client, ResponseStream, with_optional_query};
 use super::console::Console;
 use super::error::CliError;
 use super::list::{encode_filters, parse_filter};
@@ -8,7 +8,7 @@ use super::template;
 use super::units::{Since, parse_since};
 use clap::Args;
 use peer_api_types::Event;
-use serde::de::DeserializeOwned;
+use serde::Deserialize;
 use serde_json::Value;
 
 const EXAMPLES: &str = "\
@@ -20,7 +20,8 @@ Examples:
   peer events --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}}'";
 
 /// The filter keys that have an effect. Like Docker's, the API ignores all others.
-const FILTERS: &str = "config, container, daemon, event, image, label, network, node, plugin, scope, secret, service, type, volume";
+const FILTERS: &str = "config, container, daemon, event, image, label, network, node, plugin, \
+                       scope, secret, service, type, volume";
 
 /// Maximum size of one event. Engine events can be large because they include all labels.
 const MAX_LINE_BYTES: usize = 2 * 1024 * 1024;
@@ -52,56 +53,73 @@ pub async fn events(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    if let Some((key, _)) = args
-        .filter
-        .iter()
-        .find(|(key, _)| !FILTERS.split(", ").any(|known| known == key))
-    {
-        return Err(CliError::usage(format!(
-            "--filter: invalid filter '{key}' (supported filters: {FILTERS})"
-        )));
-    }
-    let filters = encode_filters(&args.filter).unwrap_or_default();
-    let seconds = |time: Option<Since>| {
-        time.map(|time| time.to_unix_seconds(console.now()))
-            .unwrap_or_default()
-    };
-    let (since, until) = (seconds(args.since), seconds(args.until));
-    let candidates = [
-        ("filters", filters.as_str()),
-        ("since", &since),
-        ("until", &until),
-    ];
-    let parameters: Vec<(&str, &str)> = candidates
-        .into_iter()
-        .filter(|(_, value)| !value.is_empty())
-        .collect();
-    let mut lines = JsonLines::open(client, &with_query("/events", &parameters)).await?;
-    while let Some(event) = lines.next::<Value>().await? {
-        if event["Type"] == "events" && event["Action"] == "lost" {
+    check_filters(&args.filter)?;
+
+    let path = events_path(args, console.now());
+    let mut lines = JsonLines::open(client, &path).await?;
+    while let Some(json) = lines.next().await? {
+        let event = Event::deserialize(&json).map_err(invalid_event)?;
+        if reports_lost_events(&event) {
             console.warn(
                 "some events are missing, because the node keeps only its most recent events",
             );
         }
+
+        // JSON and templates show the fields exactly as the agent or the engine sent them.
         let line = match args.format.as_deref() {
-            None | Some("") => format_event(&serde_json::from_value(event).map_err(invalid_event)?),
-            Some("json") => event.to_string(),
-            Some(format) => template::render(format, &template_fields(&event))?,
+            None | Some("") => format_event(&event),
+            Some("json") => json.to_string(),
+            Some(format) => template::render(format, &template_fields(&json))?,
         };
         console.line(&line)?;
     }
+
     Ok(())
 }
 
+/// Fails for a filter that the API would ignore.
+fn check_filters(filters: &[(String, String)]) -> Result<(), CliError> {
+    for (key, _) in filters {
+        if !FILTERS.split(", ").any(|known| known == key) {
+            return Err(CliError::usage(format!(
+                "--filter: invalid filter '{key}' (supported filters: {FILTERS})"
+            )));
+        }
+    }
+
+    Ok(())
+}
+
+/// Returns the path of the event stream, with the filters and the times as query parameters.
+fn events_path(args: &EventsArgs, now: jiff::Timestamp) -> String {
+    let filters = encode_filters(&args.filter);
+    let since = args.since.map(|time| time.to_unix_seconds(now));
+    let until = args.until.map(|time| time.to_unix_seconds(now));
+
+    with_optional_query(
+        "/events",
+        &[
+            ("filters", filters.as_deref()),
+            ("since", since.as_deref()),
+            ("until", until.as_deref()),
+        ],
+    )
+}
+
+/// Returns true for the event that the agent sends in place of those that it no longer has.
+fn reports_lost_events(event: &Event) -> bool {
+    event.kind.as_str() == "events" && event.action == "lost"
+}
+
 /// A stream of newline-delimited JSON values.
-pub struct JsonLines {
+struct JsonLines {
     stream: ResponseStream,
     buffer: Vec<u8>,
 }
 
 impl JsonLines {
     /// Starts a streaming GET request for `path`.
-    pub async fn open(client: &Client, path: &str) -> Result<Self, CliError> {
+    async fn open(client: &Client, path: &str) -> Result<Self, CliError> {
         Ok(Self {
             stream: client.stream(path).await?,
             buffer: Vec::new(),
@@ -109,7 +127,7 @@ impl JsonLines {
     }
 
     /// Returns the next value, or `None` at the end of the stream.
-    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, CliError> {
+    async fn next(&mut self) -> Result<Option<Value>, CliError> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
@@ -117,11 +135,13 @@ impl JsonLines {
                     .map(Some)
                     .map_err(invalid_event);
             }
+
             if self.buffer.len() > MAX_LINE_BYTES {
                 return Err(CliError::new(format!(
                     "an event exceeds the limit of {MAX_LINE_BYTES} bytes"
                 )));
             }
+
             match self.stream.next().await? {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
                 None => return Ok(None),
@@ -149,6 +169,7 @@ fn format_event(event: &Event) -> String {
         event.action,
         event.actor.id
     );
+
     let pairs: Vec<String> = event
         .actor
         .attributes
@@ -158,6 +179,7 @@ fn format_event(event: &Event) -> String {
     if !pairs.is_empty() {
         line.push_str(&format!(" ({})", pairs.join(", ")));
     }
+
     line
 }
 
@@ -174,6 +196,7 @@ fn template_fields(event: &Value) -> Value {
         ("ID", "id"),
         ("From", "from"),
     ];
+
     GO_NAMES_AND_KEYS
         .into_iter()
         .map(|(name, key)| (name, event.get(key).cloned().unwrap_or_default()))
