@@ -26,76 +26,76 @@ pub fn try_complete(
     args: &[OsString],
     command: impl Fn() -> clap::Command,
 ) -> Result<bool, clap::Error> {
-    let typed = args
+    // The shell passes the words typed so far after `--`.
+    let typed: Vec<String> = args
         .iter()
         .skip_while(|arg| *arg != "--")
         .skip(1)
-        .map(|arg| arg.to_string_lossy().into_owned());
-    let typed: Vec<String> = typed.collect();
-    let (host, is_flag) = (
-        host_argument(&typed),
-        typed.last().is_some_and(|word| word.starts_with('-')),
-    );
-    let command = || {
-        let mut command = command();
-        // Building the command adds the help flags, so that they are handled below too.
-        command.build();
-        with_completers(
-            if is_flag {
-                command
-            } else {
-                without_flags(command)
-            },
-            "",
-            host.as_deref(),
-        )
-    };
+        .map(|arg| arg.to_string_lossy().into_owned())
+        .collect();
+
     let current_dir = std::env::current_dir().ok();
-    clap_complete::CompleteEnv::with_factory(command)
+    clap_complete::CompleteEnv::with_factory(|| for_completion(command(), &typed))
         .var(COMPLETE_ENV)
         .try_complete(args, current_dir.as_deref())
 }
 
+/// Prepares the command tree for completing the last of the `typed` words.
+fn for_completion(mut command: clap::Command, typed: &[String]) -> clap::Command {
+    // Building the command adds the help flags, so that they are handled below too.
+    command.build();
+
+    let is_flag = typed.last().is_some_and(|word| word.starts_with('-'));
+    if !is_flag {
+        command = without_flags(command);
+    }
+
+    with_completers(command, "", host_argument(typed).as_deref())
+}
+
 /// Returns the script that registers `peer`'s completion with the named shell.
 pub fn script(shell: &str) -> Result<String, CliError> {
+    let shells = Shells::builtins();
+    let Some(completer) = shells.completer(shell) else {
+        return Err(CliError::usage(format!("no completions for {shell}")));
+    };
+
     let mut script = Vec::new();
-    let result = Shells::builtins().completer(shell).map(|completer| {
-        completer.write_registration(COMPLETE_ENV, "peer", "peer", "peer", &mut script)
-    });
-    match result {
-        Some(Ok(())) => {
-            let mut script = String::from_utf8_lossy(&script).into_owned();
-            if shell == "zsh" {
-                // When zsh autoloads this file from `fpath`, the first completion is already in
-                // progress. Run the completer for it.
-                script.push_str("if [[ ${funcstack[1]} = _peer ]]; then _clap_dynamic_completer_peer \"$@\"; fi\n");
-            }
-            Ok(script)
-        }
-        Some(Err(error)) => Err(CliError::new(error.to_string())),
-        None => Err(CliError::usage(format!("no completions for {shell}"))),
+    completer
+        .write_registration(COMPLETE_ENV, "peer", "peer", "peer", &mut script)
+        .map_err(|error| CliError::new(error.to_string()))?;
+    let mut script = String::from_utf8_lossy(&script).into_owned();
+
+    // When zsh autoloads this file from `fpath`, the first completion is already in progress. Run
+    // the completer for it.
+    if shell == "zsh" {
+        script.push_str(
+            "if [[ ${funcstack[1]} = _peer ]]; then _clap_dynamic_completer_peer \"$@\"; fi\n",
+        );
     }
+
+    Ok(script)
 }
 
 /// Returns the last `-H` or `--host` value on the command line, falling back to `PEER_HOST`.
 fn host_argument(typed: &[String]) -> Option<String> {
-    let flag_value = typed.iter().zip(typed.iter().skip(1)).rev();
-    let flag_value = flag_value
-        .filter(|(flag, _)| *flag == "-H" || *flag == "--host")
-        .map(|(_, host)| host.clone())
-        .next();
-    let inline_value = || {
-        typed
-            .iter()
-            .rev()
-            .find_map(|word| word.strip_prefix("--host=").map(str::to_owned))
-    };
-    flag_value
-        .or_else(inline_value)
+    let separate_value = typed.windows(2).rev().find_map(|pair| match pair {
+        [flag, host] if flag == "-H" || flag == "--host" => Some(host.as_str()),
+        _ => None,
+    });
+    let inline_value = typed
+        .iter()
+        .rev()
+        .find_map(|word| word.strip_prefix("--host="));
+
+    separate_value
+        .or(inline_value)
+        .map(str::to_owned)
         .or_else(|| std::env::var("PEER_HOST").ok())
         .filter(|host| !host.is_empty())
 }
 
+/// The type of object whose names complete an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NameKind {
     Service,
@@ -136,38 +136,57 @@ impl NameKind {
             source: "--host",
             tls: TlsFiles::default(),
         });
-        let spec = AgentChoice {
+        let choice = AgentChoice {
             host: spec,
             context: None,
-        }
-        .resolve()
-        .ok()?;
+        };
+        let spec = choice.resolve().ok()?;
         let client = Client::for_host(spec.as_ref()).ok()?;
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .ok()?;
+        runtime.block_on(self.fetch(&client))
+    }
+
+    async fn fetch(self, client: &Client) -> Option<BTreeSet<String>> {
         match self {
             Self::Service | Self::ServiceScale => {
-                runtime.block_on(fetch_names(&client, "/services", Service::name))
+                fetch_names(client, "/services", Service::name).await
             }
-            Self::Node => runtime.block_on(fetch_names(&client, "/nodes", Node::hostname)),
-            Self::Network => {
-                runtime.block_on(fetch_names(&client, "/networks", cluster_network_name))
-            }
-            Self::Secret => runtime.block_on(fetch_names(&client, "/secrets", Object::name)),
-            Self::Config => runtime.block_on(fetch_names(&client, "/configs", Object::name)),
-            Self::Stack => runtime.block_on(fetch_names(&client, "/services", stack_name)),
+            Self::Node => fetch_names(client, "/nodes", Node::hostname).await,
+            Self::Network => fetch_names(client, "/networks", cluster_network_name).await,
+            Self::Secret => fetch_names(client, "/secrets", Object::name).await,
+            Self::Config => fetch_names(client, "/configs", Object::name).await,
+            Self::Stack => fetch_names(client, "/services", stack_name).await,
             Self::Volume => {
-                let list: VolumeList = runtime
-                    .block_on(client.get_with_timeout("/peer/volumes", None, FETCH_TIMEOUT))
+                let list: VolumeList = client
+                    .get_with_timeout("/peer/volumes", None, FETCH_TIMEOUT)
+                    .await
                     .ok()?;
                 Some(list.volumes.into_iter().map(|volume| volume.name).collect())
             }
         }
     }
+
+    /// Returns the names that start with the `typed` text.
+    fn candidates(self, typed: &str, host: Option<&str>) -> Vec<CompletionCandidate> {
+        let mut candidates = Vec::new();
+        for mut name in self.names(host).unwrap_or_default() {
+            if self == Self::ServiceScale {
+                name.push('=');
+            }
+            if name.starts_with(typed) {
+                candidates.push(CompletionCandidate::new(name));
+            }
+        }
+
+        candidates
+    }
 }
 
+/// Lists the objects at `path`, and returns the `name` of each unless that is empty.
 async fn fetch_names<T: DeserializeOwned>(
     client: &Client,
     path: &str,
@@ -177,6 +196,7 @@ async fn fetch_names<T: DeserializeOwned>(
         .get_with_timeout(path, None, FETCH_TIMEOUT)
         .await
         .ok()?;
+
     Some(
         objects
             .iter()
@@ -215,51 +235,44 @@ fn without_flags(command: clap::Command) -> clap::Command {
 /// Adds value completers to a command and its subcommands. `parent` is the name of the parent
 /// command.
 fn with_completers(command: clap::Command, parent: &str, host: Option<&str>) -> clap::Command {
-    let (name, is_create) = (
-        command.get_name().to_owned(),
-        command.get_name() == "create",
-    );
-    let command = command.mut_args(|arg| {
-        let value_name = arg
-            .get_value_names()
-            .and_then(|names| names.first())
-            .map_or("", |name| name.as_str());
-        let names_new_object = is_create && arg.is_positional();
-        if value_name.starts_with("FILE") {
-            return arg.value_hint(ValueHint::AnyPath);
-        }
-        let Some(kind) = NameKind::for_arg(&arg, parent).filter(|_| !names_new_object) else {
-            let words: Vec<String> = value_name
-                .split('|')
-                .filter(|word| is_literal(word))
-                .map(str::to_owned)
-                .collect();
-            let has_literals = !words.is_empty() && arg.get_possible_values().is_empty();
-            let candidates = move || words.iter().map(CompletionCandidate::new).collect();
-            return if has_literals {
-                arg.add(ArgValueCandidates::new(candidates))
-            } else {
-                arg
-            };
-        };
+    let name = command.get_name().to_owned();
+    command
+        .mut_args(|arg| with_completer(arg, &name, parent, host))
+        .mut_subcommands(|subcommand| with_completers(subcommand, &name, host))
+}
+
+/// Makes an argument of `command` complete to files, object names or literals, depending on its
+/// value name.
+fn with_completer(arg: Arg, command: &str, parent: &str, host: Option<&str>) -> Arg {
+    let value_name = arg
+        .get_value_names()
+        .and_then(|names| names.first())
+        .map_or("", |name| name.as_str());
+    if value_name.starts_with("FILE") {
+        return arg.value_hint(ValueHint::AnyPath);
+    }
+
+    let names_new_object = command == "create" && arg.is_positional();
+    if !names_new_object && let Some(kind) = NameKind::for_arg(&arg, parent) {
         let host = host.map(str::to_owned);
-        arg.add(ArgValueCompleter::new(move |typed: &OsStr| {
-            let typed = typed.to_string_lossy();
-            let names = kind.names(host.as_deref()).unwrap_or_default().into_iter();
-            let names = names.map(|name| {
-                if kind == NameKind::ServiceScale {
-                    format!("{name}=")
-                } else {
-                    name
-                }
-            });
-            names
-                .filter(|name| name.starts_with(&*typed))
-                .map(CompletionCandidate::new)
-                .collect()
-        }))
-    });
-    command.mut_subcommands(|subcommand| with_completers(subcommand, &name, host))
+        return arg.add(ArgValueCompleter::new(move |typed: &OsStr| {
+            kind.candidates(&typed.to_string_lossy(), host.as_deref())
+        }));
+    }
+
+    // clap itself completes an argument that has a list of possible values.
+    let literals: Vec<String> = value_name
+        .split('|')
+        .filter(|word| is_literal(word))
+        .map(str::to_owned)
+        .collect();
+    if literals.is_empty() || !arg.get_possible_values().is_empty() {
+        return arg;
+    }
+
+    arg.add(ArgValueCandidates::new(move || {
+        literals.iter().map(CompletionCandidate::new).collect()
+    }))
 }
 
 /// Returns true if part of a value name is a literal (`auto`) rather than a placeholder (`PATH`).

@@ -7,11 +7,15 @@ use super::error::CliError;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
+const COMPLETIONS_EXAMPLES: &str = "\
+Examples:
+  source <(peer completions bash)
+  peer completions zsh > ~/.zfunc/_peer
+  peer completions fish > ~/.config/fish/completions/peer.fish";
+
 /// Print a shell completion script
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  source <(peer completions bash)\n  peer completions zsh > ~/.zfunc/_peer\n  peer completions fish > ~/.config/fish/completions/peer.fish"
-)]
+#[command(after_help = COMPLETIONS_EXAMPLES)]
 pub struct CompletionsArgs {
     #[arg(value_enum)]
     shell: Shell,
@@ -24,11 +28,14 @@ enum Shell {
     Fish,
 }
 
+const MAN_EXAMPLES: &str = "\
+Examples:
+  peer man /usr/local/share/man/man1
+  peer man . && man ./peer-service-create.1";
+
 /// Generate a man page for each command
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  peer man /usr/local/share/man/man1\n  peer man . && man ./peer-service-create.1"
-)]
+#[command(after_help = MAN_EXAMPLES)]
 pub struct ManArgs {
     /// Output directory, created if it does not exist
     #[arg(value_name = "DIR")]
@@ -49,10 +56,13 @@ pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<(), 
 pub fn man(args: &ManArgs, command: clap::Command, console: &mut Console) -> Result<(), CliError> {
     let io_error =
         |error: std::io::Error| CliError::new(format!("{}: {error}", args.dir.display()));
+
     let is_new = !args.dir.exists();
     std::fs::create_dir_all(&args.dir).map_err(io_error)?;
+
     let pages = count_pages(&command);
     clap_mangen::generate_to(command, &args.dir).map_err(io_error)?;
+
     let suffix = if is_new { " (directory created)" } else { "" };
     console.line(&format!(
         "{pages} man pages written to {}{suffix}",
@@ -62,11 +72,12 @@ pub fn man(args: &ManArgs, command: clap::Command, console: &mut Console) -> Res
 
 /// Counts `command` and all its visible subcommands, recursively. Each gets one man page.
 fn count_pages(command: &clap::Command) -> usize {
-    1 + command
+    let subcommand_pages: usize = command
         .get_subcommands()
         .filter(|subcommand| !subcommand.is_hide_set())
         .map(count_pages)
-        .sum::<usize>()
+        .sum();
+    1 + subcommand_pages
 }
 
 #[cfg(test)]

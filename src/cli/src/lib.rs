@@ -87,7 +87,6 @@ use client::HostSpec;
 use context::AgentChoice;
 use remote::TlsFiles;
 use std::ffi::OsString;
-use std::path::PathBuf;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -99,7 +98,8 @@ Examples:
   peer -H ssh://root@node1 node ls                use the agent on another machine";
 
 #[derive(Debug, Parser)]
-#[command(name = "peer", bin_name = "peer", version, about = "Docker Swarm without managers", after_help = EXAMPLES)]
+#[command(name = "peer", bin_name = "peer", version)]
+#[command(about = "Docker Swarm without managers", after_help = EXAMPLES)]
 #[command(arg_required_else_help = true, max_term_width = 120)]
 struct Cli<L: Subcommand> {
     #[command(subcommand)]
@@ -164,14 +164,20 @@ pub fn run<L: Subcommand>(
     check_machine: MachineCheck,
 ) -> Result<(), CliError> {
     let args: Vec<OsString> = args.into_iter().collect();
-    if completer::try_complete(&args, command::<L>).unwrap_or_else(|error| error.exit()) {
+
+    // The shell also runs this program to complete a command line.
+    let was_completion =
+        completer::try_complete(&args, command::<L>).unwrap_or_else(|error| error.exit());
+    if was_completion {
         return Ok(());
     }
+
     let (cli, agent) = match parse_or_explain(args) {
         Ok(parsed) => parsed,
         Err(ParseError::Unsupported(error)) => return Err(error),
         Err(ParseError::Clap(error)) => error.exit(),
     };
+
     match cli.command {
         AnyCommand::Local(local) => run_local(local),
         AnyCommand::Client(client_command) => {
@@ -190,32 +196,34 @@ fn run_client(
     check_machine: MachineCheck,
 ) -> Result<(), CliError> {
     let mut console = Console::stdio();
+
     match command {
         Command::Completions(args) => completions::completions(&args, &mut console),
         Command::Man(args) => completions::man(&args, command_tree(), &mut console),
         Command::DialStdio(_) => {
             // The contexts of the remote user must not redirect the connection.
             let client = Client::for_host(agent.host.as_ref())?;
-            ssh::dial_stdio::run(
-                client
-                    .socket()
-                    .ok_or_else(|| CliError::usage("dial-stdio requires a unix socket"))?,
-            )
+            let socket = client
+                .socket()
+                .ok_or_else(|| CliError::usage("dial-stdio requires a unix socket"))?;
+            ssh::dial_stdio::run(socket)
         }
         command => {
             let client = Client::for_host(agent.resolve()?.as_ref())?;
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
-                .build();
-            let runtime = runtime.map_err(|error| {
-                CliError::new(format!("cannot start the async runtime: {error}"))
-            })?;
+                .build()
+                .map_err(|error| {
+                    CliError::new(format!("cannot start the async runtime: {error}"))
+                })?;
+
             let result = runtime.block_on(run_client_command(
                 command,
                 &client,
                 &mut console,
                 check_machine,
             ));
+
             // Do not wait for a read of standard input that is still blocked.
             runtime.shutdown_background();
             result
@@ -233,6 +241,7 @@ async fn run_client_command(
     if let Some(session) = client.ssh_session() {
         session.log_in().await?;
     }
+
     match command {
         // These commands do not use the API. `run_client` handles them.
         Command::Completions(_) | Command::Man(_) | Command::DialStdio(_) => Ok(()),
@@ -298,21 +307,21 @@ fn parse<L: Subcommand>(
             .mut_subcommand("update", allow_hyphen_values)
     });
     command.build();
+
     let matches = command
         .try_get_matches_from_mut(args)
         .map_err(|error| help_if_subcommand_missing(error, &command))?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+
     let host = host_spec(&matches).map(|spec| HostSpec {
         tls: tls_files(&matches),
         ..spec
     });
-    Ok((
-        cli,
-        AgentChoice {
-            host,
-            context: innermost(&matches, CONTEXT_ARG),
-        },
-    ))
+    let agent = AgentChoice {
+        host,
+        context: innermost(&matches, CONTEXT_ARG),
+    };
+    Ok((cli, agent))
 }
 
 /// Replaces clap's "missing subcommand" error with the help text.
@@ -326,6 +335,8 @@ fn help_if_subcommand_missing(error: clap::Error, command: &clap::Command) -> cl
     if error.kind() != ErrorKind::MissingSubcommand {
         return error;
     }
+
+    // Given only the command's names and no host, clap returns the help text as its error.
     let without_env = command
         .clone()
         .mut_arg(HOST_ARG, |arg| arg.env(Resettable::Reset));
@@ -347,62 +358,80 @@ const CONTEXT_ARG: &str = "context";
 /// Commands where the docker CLI uses `--host` for something else (`service create`) get only `-H`.
 /// A global clap argument cannot make that exception.
 fn with_connection_flags(command: clap::Command) -> clap::Command {
-    let long_name_in_use = command
-        .get_arguments()
-        .any(|arg| arg.get_long() == Some("host"));
-    let arg = Arg::new(HOST_ARG)
+    let is_root = command.get_name() == "peer";
+    let host = host_arg(&command, is_root);
+
+    // Only the top-level help shows these flags.
+    let others = context_and_tls_args().map(|arg| arg.hide(!is_root));
+
+    command
+        .arg(host)
+        .args(others)
+        .mut_subcommands(with_connection_flags)
+}
+
+/// Returns the flag `-H/--host` for `command`. Only the root command reads `PEER_HOST`.
+fn host_arg(command: &clap::Command, is_root: bool) -> Arg {
+    let mut arg = Arg::new(HOST_ARG)
         .short('H')
         .value_name("AGENT")
         .value_parser(ValueParser::string())
-        .help("Agent to connect to: unix:///PATH, ssh://USER@HOST or tcp://HOST:PORT [env: PEER_HOST]")
+        .help(
+            "Agent to connect to: unix:///PATH, ssh://USER@HOST or tcp://HOST:PORT \
+             [env: PEER_HOST]",
+        )
         .help_heading("Global options")
         .display_order(1_000);
-    let arg = if long_name_in_use {
-        arg
-    } else {
-        arg.long("host")
-    };
-    let is_root = command.get_name() == "peer";
-    let command = command.arg(if is_root {
-        arg.env("PEER_HOST").hide_env(true)
-    } else {
-        arg
-    });
-    let flag = |id: &'static str, help: &'static str| {
-        // Only the top-level help shows these flags.
-        Arg::new(id)
-            .long(id)
-            .help(help)
-            .help_heading("Global options")
-            .display_order(1_001)
-            .hide(!is_root)
-    };
-    let file = |arg: Arg| arg.value_name("FILE").value_parser(ValueParser::path_buf());
-    let command = command
-        .arg(
-            flag(
-                CONTEXT_ARG,
-                "Docker context that names the agent [env: DOCKER_CONTEXT]",
-            )
-            .value_name("CONTEXT"),
+
+    let long_name_in_use = command
+        .get_arguments()
+        .any(|arg| arg.get_long() == Some("host"));
+    if !long_name_in_use {
+        arg = arg.long("host");
+    }
+    if is_root {
+        arg = arg.env("PEER_HOST").hide_env(true);
+    }
+
+    arg
+}
+
+fn context_and_tls_args() -> [Arg; 5] {
+    [
+        global_flag(
+            CONTEXT_ARG,
+            "Docker context that names the agent [env: DOCKER_CONTEXT]",
         )
-        .arg(file(flag(
+        .value_name("CONTEXT"),
+        global_file_flag(
             CA_ARG,
             "CA certificate of the cluster, for -H tcp://HOST:PORT [env: PEER_CERT_PATH]",
-        )))
-        .arg(file(flag(
+        ),
+        global_file_flag(
             CERT_ARG,
             "Client certificate from peer cert issue, for -H tcp://HOST:PORT",
-        )))
-        .arg(file(flag(KEY_ARG, "Client key, for -H tcp://HOST:PORT")))
-        .arg(
-            flag(
-                "tlsverify",
-                "Accepted for docker compatibility; TLS is always verified",
-            )
-            .action(ArgAction::SetTrue),
-        );
-    command.mut_subcommands(with_connection_flags)
+        ),
+        global_file_flag(KEY_ARG, "Client key, for -H tcp://HOST:PORT"),
+        global_flag(
+            "tlsverify",
+            "Accepted for docker compatibility; TLS is always verified",
+        )
+        .action(ArgAction::SetTrue),
+    ]
+}
+
+fn global_flag(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name)
+        .long(name)
+        .help(help)
+        .help_heading("Global options")
+        .display_order(1_001)
+}
+
+fn global_file_flag(name: &'static str, help: &'static str) -> Arg {
+    global_flag(name, help)
+        .value_name("FILE")
+        .value_parser(ValueParser::path_buf())
 }
 
 const CA_ARG: &str = "tlscacert";
@@ -410,11 +439,10 @@ const CERT_ARG: &str = "tlscert";
 const KEY_ARG: &str = "tlskey";
 
 fn tls_files(matches: &ArgMatches) -> TlsFiles {
-    let path = |id| innermost::<PathBuf>(matches, id);
     TlsFiles {
-        ca: path(CA_ARG),
-        cert: path(CERT_ARG),
-        key: path(KEY_ARG),
+        ca: innermost(matches, CA_ARG),
+        cert: innermost(matches, CERT_ARG),
+        key: innermost(matches, KEY_ARG),
     }
 }
 
@@ -446,21 +474,24 @@ fn allow_hyphen_values(command: clap::Command) -> clap::Command {
 
 /// Returns the host from the innermost command that specifies one.
 fn host_spec(matches: &ArgMatches) -> Option<HostSpec> {
-    let inner = matches.subcommand().and_then(|(_, inner)| host_spec(inner));
-    inner.or_else(|| {
-        let host = matches
-            .try_get_one::<String>(HOST_ARG)
-            .ok()
-            .flatten()?
-            .clone();
-        let from_env = matches.value_source(HOST_ARG) == Some(ValueSource::EnvVariable);
-        let source = if from_env { "PEER_HOST" } else { "--host" };
-        // An empty variable counts as unset.
-        (!from_env || !host.is_empty()).then_some(HostSpec {
-            host,
-            source,
-            tls: TlsFiles::default(),
-        })
+    if let Some((_, inner)) = matches.subcommand()
+        && let Some(spec) = host_spec(inner)
+    {
+        return Some(spec);
+    }
+
+    let host = matches.try_get_one::<String>(HOST_ARG).ok().flatten()?;
+    let from_env = matches.value_source(HOST_ARG) == Some(ValueSource::EnvVariable);
+
+    // An empty variable counts as unset.
+    if from_env && host.is_empty() {
+        return None;
+    }
+
+    Some(HostSpec {
+        host: host.clone(),
+        source: if from_env { "PEER_HOST" } else { "--host" },
+        tls: TlsFiles::default(),
     })
 }
 

@@ -9,11 +9,13 @@ use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use std::ffi::OsString;
 
+/// Flags that share one explanation.
 struct UnsupportedFlags {
     /// The commands on which users are likely to try these flags.
     commands: &'static [&'static str],
     flags: &'static [&'static str],
     reason: &'static str,
+    /// The hint. `FLAG` stands for the flag that the user typed.
     alternative: &'static str,
 }
 
@@ -48,13 +50,16 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
         commands: &["secret create"],
         flags: &["--driver", "-d"],
         reason: "secret drivers are not supported",
-        alternative: "provide the secret's content directly: peer secret create NAME FILE (- for standard input)",
+        alternative: "provide the secret's content directly: peer secret create NAME FILE (- for \
+                      standard input)",
     },
     UnsupportedFlags {
         commands: &["network create"],
         flags: &["--ingress"],
-        reason: "every cluster starts with an ingress network, whose subnet comes from the address pools",
-        alternative: "to replace it, run docker network rm ingress, then docker network create -d overlay --ingress",
+        reason: "every cluster starts with an ingress network, whose subnet comes from the address \
+                 pools",
+        alternative: "to replace it, run docker network rm ingress, then docker network create -d \
+                      overlay --ingress",
     },
     UnsupportedFlags {
         commands: &["network create"],
@@ -99,7 +104,8 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
         commands: CREATE_AND_UPDATE,
         flags: &["--volume", "-v", "--tmpfs"],
         reason: "this flag only applies to docker run",
-        alternative: "use --mount type=volume,source=data,target=/data, or type=bind, or type=tmpfs (--mount-add in an update)",
+        alternative: "use --mount type=volume,source=data,target=/data, or type=bind, or \
+                      type=tmpfs (--mount-add in an update)",
     },
     UnsupportedFlags {
         commands: CREATE_AND_UPDATE,
@@ -117,7 +123,8 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
         commands: CREATE_AND_UPDATE,
         flags: &["--link", "--ip", "--mac-address", "--network-alias"],
         reason: "this flag only applies to docker run",
-        alternative: "use --network, or --network name=NETWORK,alias=NAME to add an alias (--network-add in an update)",
+        alternative: "use --network, or --network name=NETWORK,alias=NAME to add an alias \
+                      (--network-add in an update)",
     },
 ];
 
@@ -125,7 +132,8 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
 const EQUIVALENT_COMMANDS: &[(&str, &str)] = &[
     (
         "swarm",
-        "peer start (with --join to join a cluster), peer token or peer leave; Docker's swarm commands also work: docker -H unix:///SOCKET swarm ...",
+        "peer start (with --join to join a cluster), peer token or peer leave; Docker's swarm \
+         commands also work: docker -H unix:///SOCKET swarm ...",
     ),
     ("join", "peer start --join HOST --token TOKEN"),
     ("init", "peer start"),
@@ -154,18 +162,20 @@ pub fn explain(error: &clap::Error, root: &Command, args: &[OsString]) -> Option
     if error.kind() == ErrorKind::InvalidSubcommand {
         return suggest_command(error);
     }
+
     if error.kind() != ErrorKind::UnknownArgument {
         return None;
     }
     let Some(ContextValue::String(input)) = error.get(ContextKind::InvalidArg) else {
         return None;
     };
+
     let command = subcommand_path(root, args);
-    let applies_to_command = |entry: &&UnsupportedFlags| entry.commands.contains(&command.as_str());
     let entry = UNSUPPORTED
         .iter()
-        .filter(applies_to_command)
+        .filter(|entry| entry.commands.contains(&command.as_str()))
         .find(|entry| entry.flags.contains(&input.as_str()))?;
+
     Some(
         CliError::usage(format!("{input}: {}", entry.reason))
             .hint(entry.alternative.replace("FLAG", input)),
@@ -174,9 +184,7 @@ pub fn explain(error: &clap::Error, root: &Command, args: &[OsString]) -> Option
 
 /// Returns the subcommand path in `args`, for example "service create".
 fn subcommand_path(root: &Command, args: &[OsString]) -> String {
-    let (mut command, mut names) = (root, Vec::new());
-    // Skip flag values, because a value can equal a command name. Only these flags can precede the
-    // command and take a value.
+    // Only these flags can precede the command and take a value.
     const FLAGS_WITH_VALUES: [&str; 6] = [
         "-H",
         "--host",
@@ -185,19 +193,25 @@ fn subcommand_path(root: &Command, args: &[OsString]) -> String {
         "--tlscert",
         "--tlskey",
     ];
-    let mut is_value = false;
+
+    let mut command = root;
+    let mut names = Vec::new();
+    let mut next_is_value = false;
     for token in args.iter().skip(1).filter_map(|arg| arg.to_str()) {
-        if std::mem::replace(&mut is_value, FLAGS_WITH_VALUES.contains(&token))
-            || token.starts_with('-')
-        {
+        // Skip flag values, because a value can equal a command name.
+        let is_value = next_is_value;
+        next_is_value = FLAGS_WITH_VALUES.contains(&token);
+        if is_value || token.starts_with('-') {
             continue;
         }
+
         let Some(subcommand) = command.find_subcommand(token) else {
             break;
         };
         names.push(subcommand.get_name());
         command = subcommand;
     }
+
     names.join(" ")
 }
 
