@@ -59,45 +59,64 @@ struct Endpoint {
 impl AgentChoice {
     /// Returns the selected agent, or `None` for the default socket.
     pub fn resolve(self) -> Result<Option<HostSpec>, CliError> {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let in_home =
-            || Path::new(&variable("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
+        let dir = match variable("DOCKER_CONFIG") {
+            Some(dir) => PathBuf::from(dir),
+            None => {
+                let home = variable("HOME").unwrap_or_else(|| "/".to_owned());
+                Path::new(&home).join(".docker")
+            }
+        };
+
         self.resolve_with(&DockerSettings {
-            dir: variable("DOCKER_CONFIG").map_or_else(in_home, PathBuf::from),
+            dir,
             context: variable("DOCKER_CONTEXT"),
             use_current: variable("DOCKER_HOST").is_none() && !has_local_agent(),
         })
     }
 
     fn resolve_with(self, docker: &DockerSettings) -> Result<Option<HostSpec>, CliError> {
-        match (self.host, self.context, &docker.context) {
-            (
-                Some(HostSpec {
-                    source: "--host", ..
-                }),
-                Some(_),
-                _,
-            ) => Err(CliError::usage(
-                "--host and --context cannot be used together",
-            )),
-            (_, Some(name), _) => docker.load("--context", &name),
-            (Some(host), None, _) => Ok(Some(host)),
-            (None, None, Some(name)) => docker.load("DOCKER_CONTEXT", name),
-            (None, None, None) => Ok(docker.current()),
+        if let Some(name) = &self.context {
+            // `--context` overrides `PEER_HOST`, but it contradicts the flag.
+            if self.host.is_some_and(|host| host.source == "--host") {
+                return Err(CliError::usage(
+                    "--host and --context cannot be used together",
+                ));
+            }
+            return docker.load("--context", name);
+        }
+
+        if let Some(host) = self.host {
+            return Ok(Some(host));
+        }
+
+        match &docker.context {
+            Some(name) => docker.load("DOCKER_CONTEXT", name),
+            None => Ok(docker.current()),
         }
     }
 }
 
+/// Returns an environment variable. An empty one counts as unset.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
 impl DockerSettings {
+    /// Returns the context that `docker context use` selected, if it may apply and is remote.
     fn current(&self) -> Option<HostSpec> {
-        let config = std::fs::read(self.dir.join("config.json"))
-            .ok()
-            .filter(|_| self.use_current)?;
+        if !self.use_current {
+            return None;
+        }
+
+        let config = std::fs::read(self.dir.join("config.json")).ok()?;
         let ConfigFile { current_context } = serde_json::from_slice(&config).ok()?;
         let spec = self
             .load("the current Docker context", &current_context)
-            .ok()??;
-        (spec.host.starts_with("ssh://") || spec.tls.cert.is_some()).then_some(spec)
+            .ok()
+            .flatten()?;
+
+        let is_remote = spec.host.starts_with("ssh://") || spec.tls.cert.is_some();
+        is_remote.then_some(spec)
     }
 
     /// Reads a context. The docker CLI stores it under the SHA-256 digest of its name.
@@ -105,31 +124,38 @@ impl DockerSettings {
         if name == DEFAULT_CONTEXT {
             return Ok(None);
         }
+
         let id = hex::encode(digest(&SHA256, name.as_bytes()));
         let path = self.dir.join("contexts/meta").join(&id).join("meta.json");
-        let invalid = |reason: &dyn std::fmt::Display| {
-            CliError::new(format!("{source} {name}: {reason}"))
-                .hint("list the contexts with: docker context ls")
-        };
         let bytes = std::fs::read(&path).map_err(|error| match error.kind() {
-            std::io::ErrorKind::NotFound => invalid(&"no such Docker context"),
-            _ => invalid(&format!("{}: {error}", path.display())),
+            std::io::ErrorKind::NotFound => context_error(source, name, "no such Docker context"),
+            _ => context_error(source, name, &format!("{}: {error}", path.display())),
         })?;
-        let file: ContextFile = serde_json::from_slice(&bytes)
-            .map_err(|error| invalid(&format!("{}: {error}", path.display())))?;
-        let (host, tls_dir) = (
-            file.endpoints.docker.host,
-            self.dir.join("contexts/tls").join(&id).join("docker"),
-        );
-        let tls_file = |name| {
-            Some(tls_dir.join(name)).filter(|path| host.starts_with("tcp://") && path.exists())
-        };
-        let tls = TlsFiles {
-            ca: tls_file("ca.pem"),
-            cert: tls_file("cert.pem"),
-            key: tls_file("key.pem"),
+        let file: ContextFile = serde_json::from_slice(&bytes).map_err(|error| {
+            context_error(source, name, &format!("{}: {error}", path.display()))
+        })?;
+
+        let host = file.endpoints.docker.host;
+        let tls = if host.starts_with("tcp://") {
+            existing_tls_files(&self.dir.join("contexts/tls").join(&id).join("docker"))
+        } else {
+            TlsFiles::default()
         };
         Ok(Some(HostSpec { host, source, tls }))
+    }
+}
+
+fn context_error(source: &str, name: &str, reason: &str) -> CliError {
+    CliError::new(format!("{source} {name}: {reason}"))
+        .hint("list the contexts with: docker context ls")
+}
+
+fn existing_tls_files(dir: &Path) -> TlsFiles {
+    let if_exists = |name| Some(dir.join(name)).filter(|path| path.exists());
+    TlsFiles {
+        ca: if_exists("ca.pem"),
+        cert: if_exists("cert.pem"),
+        key: if_exists("key.pem"),
     }
 }
 
@@ -158,9 +184,9 @@ mod tests {
     #[test]
     fn flags_override_variables_and_current_context() {
         let dir = tempfile::tempdir().unwrap();
-        ["ssh://flag", "ssh://variable", "ssh://current"]
-            .iter()
-            .for_each(|host| use_context(dir.path(), host));
+        for host in ["ssh://flag", "ssh://variable", "ssh://current"] {
+            use_context(dir.path(), host);
+        }
         let resolve = |source: Option<&'static str>, flag: Option<&str>, variable: Option<&str>| {
             let host = source.map(|source| HostSpec {
                 host: "ssh://host".into(),

@@ -57,23 +57,12 @@ impl RemoteAgent {
                 "{source} tcp://{address}: {host:?} is not a valid hostname or IP address"
             ))
         })?;
-        let cert_dir = std::env::var_os(CERT_PATH_ENV)
-            .filter(|dir| !dir.is_empty())
-            .map(PathBuf::from);
-        let path = |explicit: &Option<PathBuf>, flag: &str, file: &str| {
-            explicit.clone().or_else(|| cert_dir.as_ref().map(|dir| dir.join(file))).ok_or_else(|| {
-                CliError::usage(format!(
-                    "{source} tcp://{address}: {flag} is missing: the TCP API requires a client certificate"
-                ))
-                .hint(format!(
-                    "on a cluster node, run: peer cert issue --client NAME --out DIR; then pass --tlscacert DIR/ca.pem --tlscert \
-                         DIR/cert.pem --tlskey DIR/key.pem, or set {CERT_PATH_ENV}=DIR"
-                ))
-            })
-        };
-        let ca = path(&files.ca, "--tlscacert", "ca.pem")?;
-        let cert = path(&files.cert, "--tlscert", "cert.pem")?;
-        let key = path(&files.key, "--tlskey", "key.pem")?;
+
+        let missing = |flag| missing_file(source, address, flag);
+        let ca = flag_or_default(&files.ca, "ca.pem").ok_or_else(|| missing("--tlscacert"))?;
+        let cert = flag_or_default(&files.cert, "cert.pem").ok_or_else(|| missing("--tlscert"))?;
+        let key = flag_or_default(&files.key, "key.pem").ok_or_else(|| missing("--tlskey"))?;
+
         Ok(Self {
             host,
             port,
@@ -90,6 +79,7 @@ impl RemoteAgent {
                 CliError::new(format!("cannot connect to the agent on {self:?}: {error}"))
                     .hint("check that the agent is running and was started with --api")
             })?;
+
         TlsConnector::from(self.tls.clone())
             .connect(self.name.clone(), stream)
             .await
@@ -102,30 +92,56 @@ impl RemoteAgent {
     }
 }
 
+/// Returns the path that a flag gives, or else `file_name` in the directory [`CERT_PATH_ENV`].
+fn flag_or_default(flag_value: &Option<PathBuf>, file_name: &str) -> Option<PathBuf> {
+    if let Some(path) = flag_value {
+        return Some(path.clone());
+    }
+
+    let dir = std::env::var_os(CERT_PATH_ENV).filter(|dir| !dir.is_empty())?;
+    Some(Path::new(&dir).join(file_name))
+}
+
+fn missing_file(source: &str, address: &str, flag: &str) -> CliError {
+    CliError::usage(format!(
+        "{source} tcp://{address}: {flag} is missing: the TCP API requires a client certificate"
+    ))
+    .hint(format!(
+        "on a cluster node, run: peer cert issue --client NAME --out DIR; then pass \
+         --tlscacert DIR/ca.pem --tlscert DIR/cert.pem --tlskey DIR/key.pem, or set \
+         {CERT_PATH_ENV}=DIR"
+    ))
+}
+
+fn file_error(flag: &str, path: &Path, reason: &dyn std::fmt::Display) -> CliError {
+    CliError::new(format!("{flag} {}: {reason}", path.display()))
+        .hint("use the files written by peer cert issue")
+}
+
+/// Reads the certificates of a PEM file. Fails if it has none.
+fn read_certs(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, CliError> {
+    let certs = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .map_err(|error| file_error(flag, path, &error))?;
+    if certs.is_empty() {
+        return Err(file_error(flag, path, &"the file contains no certificate"));
+    }
+
+    Ok(certs)
+}
+
 fn load_tls_config(ca: &Path, cert: &Path, key: &Path) -> Result<ClientConfig, CliError> {
-    let file_error = |flag: &str, path: &Path, reason: &dyn std::fmt::Display| {
-        CliError::new(format!("{flag} {}: {reason}", path.display()))
-            .hint("use the files written by peer cert issue")
-    };
-    let certs = |flag: &str, path: &Path| {
-        let result =
-            CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        match result {
-            Ok(certs) if certs.is_empty() => {
-                Err(file_error(flag, path, &"the file contains no certificate"))
-            }
-            result => result.map_err(|error| file_error(flag, path, &error)),
-        }
-    };
     let mut roots = RootCertStore::empty();
-    for root in certs("--tlscacert", ca)? {
+    for root in read_certs("--tlscacert", ca)? {
         roots
             .add(root)
             .map_err(|error| file_error("--tlscacert", ca, &error))?;
     }
-    let chain = certs("--tlscert", cert)?;
+
+    let chain = read_certs("--tlscert", cert)?;
     let private_key =
         PrivateKeyDer::from_pem_file(key).map_err(|error| file_error("--tlskey", key, &error))?;
+
     let mut tls =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -134,27 +150,29 @@ fn load_tls_config(ca: &Path, cert: &Path, key: &Path) -> Result<ClientConfig, C
             .with_client_auth_cert(chain, private_key)
             .map_err(|error| file_error("--tlskey", key, &error))?;
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+
     Ok(tls)
 }
 
 /// Parses `HOST`, `HOST:PORT`, `[V6]` or `[V6]:PORT`.
 fn host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = match address.strip_prefix('[') {
-        Some(rest) => {
-            let (host, port) = rest.split_once(']')?;
-            (
-                host,
-                port.strip_prefix(':').or(port.is_empty().then_some(""))?,
-            )
-        }
+        Some(rest) => match rest.split_once(']')? {
+            (host, "") => (host, ""),
+            (host, suffix) => (host, suffix.strip_prefix(':')?),
+        },
         None => address.split_once(':').unwrap_or((address, "")),
     };
+    if host.is_empty() || host.contains('/') {
+        return None;
+    }
+
     let port = if port.is_empty() {
         DEFAULT_PORT
     } else {
         port.parse().ok().filter(|port| *port > 0)?
     };
-    (!host.is_empty() && !host.contains('/')).then(|| (host.to_owned(), port))
+    Some((host.to_owned(), port))
 }
 
 #[cfg(test)]

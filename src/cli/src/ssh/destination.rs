@@ -35,17 +35,16 @@ impl Destination {
 
     /// Returns the arguments of `ssh` that precede the remote command.
     pub fn ssh_args(&self) -> Vec<String> {
-        let user = self
-            .user
-            .iter()
-            .flat_map(|user| ["-l".to_owned(), user.clone()]);
-        let port = self
-            .port
-            .iter()
-            .flat_map(|port| ["-p".to_owned(), port.to_string()]);
-        user.chain(port)
-            .chain(["--".to_owned(), self.host.clone()])
-            .collect()
+        let mut args = Vec::new();
+        if let Some(user) = &self.user {
+            args.extend(["-l".to_owned(), user.clone()]);
+        }
+        if let Some(port) = self.port {
+            args.extend(["-p".to_owned(), port.to_string()]);
+        }
+
+        args.extend(["--".to_owned(), self.host.clone()]);
+        args
     }
 }
 
@@ -54,12 +53,16 @@ impl std::str::FromStr for Destination {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.strip_prefix("ssh://").unwrap_or(text);
-        let (user, address) = text
-            .rsplit_once('@')
-            .map_or((None, text), |(user, address)| (Some(user), address));
+
+        let (user, address) = match text.rsplit_once('@') {
+            Some((user, address)) => (Some(user), address),
+            None => (None, text),
+        };
         if user.is_some_and(|user| !is_name(user)) {
             return Err(DestinationError::User);
         }
+
+        // An IPv6 address contains colons, so it has a port only if it is in brackets.
         let (host, port) = match address.rsplit_once(':') {
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, Some(port)),
             _ => (address, None),
@@ -71,32 +74,43 @@ impl std::str::FromStr for Destination {
         if !is_name(host) && host.parse::<Ipv6Addr>().is_err() {
             return Err(DestinationError::Host);
         }
-        let port = port.map(|port| {
-            port.parse()
-                .ok()
-                .filter(|port| *port > 0)
-                .ok_or(DestinationError::Port)
-        });
+
+        let port = port.map(parse_port).transpose()?;
         Ok(Self {
             user: user.map(str::to_owned),
             host: host.to_owned(),
-            port: port.transpose()?,
+            port,
         })
     }
 }
 
 impl std::fmt::Display for Destination {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.user.iter().try_for_each(|user| write!(f, "{user}@"))?;
+        if let Some(user) = &self.user {
+            write!(f, "{user}@")?;
+        }
+
         if self.host.contains(':') {
-            write!(f, "[{}]", self.host)
+            write!(f, "[{}]", self.host)?;
         } else {
-            f.write_str(&self.host)
-        }?;
-        self.port.iter().try_for_each(|port| write!(f, ":{port}"))
+            f.write_str(&self.host)?;
+        }
+
+        if let Some(port) = self.port {
+            write!(f, ":{port}")?;
+        }
+        Ok(())
     }
 }
 
+fn parse_port(text: &str) -> Result<u16, DestinationError> {
+    text.parse()
+        .ok()
+        .filter(|port| *port > 0)
+        .ok_or(DestinationError::Port)
+}
+
+/// Returns true if `text` is safe as a user name or a hostname in the arguments of `ssh`.
 fn is_name(text: &str) -> bool {
     !text.is_empty()
         && !text.starts_with('-')

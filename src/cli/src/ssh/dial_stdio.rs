@@ -29,25 +29,36 @@ pub fn run(socket: &Path) -> Result<(), CliError> {
         Ok(stream) => {
             relay(stream).map_err(|error| CliError::new(format!("lost the connection: {error}")))
         }
-        Err(error) if error.kind() == ErrorKind::PermissionDenied && relay_as_root(socket) => {
-            Ok(())
+        Err(error) => {
+            if error.kind() == ErrorKind::PermissionDenied {
+                let has_relayed = relay_as_root(socket);
+                if has_relayed {
+                    return Ok(());
+                }
+            }
+            Err(connect_error(socket, &error))
         }
-        Err(error) => Err(connect_error(socket, &error)),
     }
 }
 
 /// Runs this command again with `sudo`. Returns false if that fails.
 fn relay_as_root(socket: &Path) -> bool {
+    // If root may not open the socket either, `sudo` would start this command endlessly.
+    if rustix::process::geteuid().is_root() {
+        return false;
+    }
     let Ok(program) = std::env::current_exe() else {
         return false;
     };
-    let mut sudo = Command::new("sudo");
-    sudo.arg("-n")
+
+    let status = Command::new("sudo")
+        .arg("-n")
         .arg(program)
         .args(["dial-stdio", "-H"])
         .arg(socket)
-        .stderr(Stdio::null());
-    !rustix::process::geteuid().is_root() && sudo.status().is_ok_and(|status| status.success())
+        .stderr(Stdio::null())
+        .status();
+    status.is_ok_and(|status| status.success())
 }
 
 /// Relays until the agent closes the connection. The end of the input closes only one direction.
@@ -55,11 +66,13 @@ fn relay(stream: UnixStream) -> io::Result<()> {
     // `Stdout` would hold back incomplete lines.
     let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     stdout.write_all(CONNECTED)?;
+
     let writer = stream.try_clone()?;
     std::thread::spawn(move || {
         let _ = copy(io::stdin(), &writer);
         let _ = writer.shutdown(Shutdown::Write);
     });
+
     copy(stream, stdout)
 }
 

@@ -15,7 +15,7 @@ use std::io::{self, IsTerminal};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,27 +60,22 @@ impl Session {
                 "cannot prepare an SSH connection to {destination}: {error}"
             ))
         };
-        // `ssh` expands `%` and `$` in the path of the socket.
-        let is_usable = |dir: &str| dir.len() <= MAX_TEMP_DIR_BYTES && !dir.contains(['%', '$']);
-        let parent = Some(std::env::temp_dir()).filter(|dir| dir.to_str().is_some_and(is_usable));
-        let mut builder = tempfile::Builder::new();
-        builder
+
+        let dir = tempfile::Builder::new()
             .prefix("peer-")
-            .permissions(Permissions::from_mode(0o700));
-        let dir = builder
-            .tempdir_in(parent.unwrap_or_else(|| "/tmp".into()))
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(socket_parent_dir())
             .map_err(failed)?;
-        let mut cleanup = std::process::Command::new("/bin/sh");
-        cleanup
+        let cleanup = std::process::Command::new("/bin/sh")
             .args(["-c", CLEANUP, "sh"])
             .arg(dir.path())
-            .process_group(0);
-        let cleanup = cleanup
+            .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
             .map_err(failed)?;
+
         Ok(Self {
             destination,
             dir: dir.keep(),
@@ -101,11 +96,14 @@ impl Session {
             can_prompt,
             "true",
         );
+
         // The connection's background process may keep stderr open, so it cannot be a pipe.
         let log = self.dir.join("log");
-        if !(can_prompt && io::stderr().is_terminal()) {
+        let user_sees_errors = can_prompt && io::stderr().is_terminal();
+        if !user_sees_errors {
             ssh.stderr(File::create(&log).map_err(|error| spawn_error(&error))?);
         }
+
         let status = ssh
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -123,6 +121,7 @@ impl Session {
             Ok(Err(error)) => return Err(spawn_error(&error)),
             Err(_) => format!("no response within {} s", timeout.as_secs()),
         };
+
         let no_prompt = if can_prompt { "" } else { " without a prompt" };
         Err(CliError::new(format!(
             "cannot connect to {} over SSH: {reason}",
@@ -146,15 +145,31 @@ impl Session {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-a", "-x", "-S"])
             .arg(self.dir.join("socket"));
-        for option in OPTIONS
-            .iter()
-            .chain(options)
-            .chain((!can_prompt).then_some(&"BatchMode=yes"))
-        {
+
+        for option in OPTIONS.iter().chain(options) {
             ssh.args(["-o", option]);
         }
+        if !can_prompt {
+            ssh.args(["-o", "BatchMode=yes"]);
+        }
+
         ssh.args(self.destination.ssh_args()).arg(line);
         ssh
+    }
+}
+
+/// Returns the user's temporary directory, or `/tmp` if a control socket cannot be there.
+fn socket_parent_dir() -> PathBuf {
+    let dir = std::env::temp_dir();
+
+    // `ssh` expands `%` and `$` in the path of the socket.
+    let is_usable = dir
+        .to_str()
+        .is_some_and(|dir| dir.len() <= MAX_TEMP_DIR_BYTES && !dir.contains(['%', '$']));
+    if is_usable {
+        dir
+    } else {
+        PathBuf::from("/tmp")
     }
 }
 
@@ -182,6 +197,7 @@ impl SshAgent {
             CliError::usage(format!("{source}: invalid SSH address: {reason}"))
         })?;
         let socket = (path.len() > 1).then(|| PathBuf::from(path));
+
         Ok(Self {
             session: Arc::new(Session::new(destination)?),
             socket,
@@ -191,6 +207,7 @@ impl SshAgent {
     /// Opens a connection to the agent. Either direction can be closed separately.
     pub async fn connect(&self) -> Result<UnixStream, CliError> {
         let (mut stream, mut ssh) = self.spawn_relay().map_err(|error| spawn_error(&error))?;
+
         // The remote shell may print something first. Single bytes are read, so that none of the
         // agent's response is consumed.
         let mut received = Vec::new();
@@ -202,23 +219,28 @@ impl SshAgent {
                 return Ok(stream);
             }
         }
+
+        // The relay has not started. Closing its input lets `ssh` exit.
         drop(stream);
         let stderr = read_stderr(&mut ssh).await;
         let code = ssh.wait().await.ok().and_then(|status| status.code());
         Err(relay_error(self.session.destination(), code, &stderr))
     }
 
+    /// Starts `peer dial-stdio` on the host. Returns a socket that is connected to its standard
+    /// input and output, and the `ssh` process.
     fn spawn_relay(&self) -> io::Result<(UnixStream, Child)> {
+        let mut line = "peer dial-stdio".to_owned();
+        if let Some(socket) = &self.socket {
+            line.push_str(&format!(" -H {}", quote(&socket.to_string_lossy())));
+        }
+
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        let host = |socket: &Path| format!(" -H {}", quote(&socket.to_string_lossy()));
-        let line = format!(
-            "peer dial-stdio{}",
-            self.socket.as_deref().map(host).unwrap_or_default()
-        );
         let mut ssh = self.session.command(&line);
         ssh.stdin(OwnedFd::from(theirs.try_clone()?))
             .stdout(OwnedFd::from(theirs))
             .stderr(Stdio::piped());
+
         ours.set_nonblocking(true)?;
         Ok((UnixStream::from_std(ours)?, ssh.spawn()?))
     }
@@ -231,12 +253,12 @@ fn relay_error(host: &Destination, code: Option<i32>, stderr: &[u8]) -> CliError
             "to install it and create a cluster, run: peer node add --init {host}"
         ));
     }
-    let text = printable(stderr);
-    let field = |prefix: &str| {
-        text.lines()
-            .find_map(|line| line.strip_prefix(prefix).map(str::to_owned))
-    };
-    let reason = field("error: ")
+
+    // `peer` prefixes its errors, and may print a hint after them. `ssh` does neither.
+    let reason = printable(stderr)
+        .lines()
+        .find_map(|line| line.strip_prefix("error: "))
+        .map(str::to_owned)
         .or_else(|| last_line(stderr))
         .unwrap_or_else(|| "the connection was closed".to_owned());
     CliError::new(format!("cannot connect to the agent on {host}: {reason}"))
@@ -250,6 +272,7 @@ pub async fn read_stderr(child: &mut Child) -> Vec<u8> {
         let mut limited = stderr.take(MAX_NOISE_BYTES as u64);
         let _ = tokio::time::timeout(Duration::from_secs(5), limited.read_to_end(&mut bytes)).await;
     }
+
     bytes
 }
 
@@ -284,6 +307,7 @@ fn has_terminal() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::path::Path;
 
     #[test]
     fn quoted_word_reaches_command_unchanged() {
