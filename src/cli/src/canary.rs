@@ -2,7 +2,7 @@
 
 use crate::units;
 use jiff::Timestamp;
-use peer_api_types::{CanaryStatus, RevisionTraffic, Service};
+use peer_api_types::{CanaryStatus, RevisionTraffic, Service, Task};
 use peer_model::units::format_duration;
 use std::time::Duration;
 
@@ -16,16 +16,18 @@ pub fn active(service: &Service) -> Option<&CanaryStatus> {
 
 /// Returns the release that is in progress, or that ended during the service's latest rollout.
 pub fn of_latest_rollout(service: &Service) -> Option<&CanaryStatus> {
-    let time = |text: &str| text.parse::<Timestamp>().ok();
-    let started = service
-        .update_status
-        .as_ref()
-        .and_then(|update| time(update.started_at.as_deref()?));
-    let has_ended_since =
-        |canary: &CanaryStatus| started.is_some() && time(&canary.since) >= started;
-    service.peer_canary.as_ref().filter(|canary| {
-        is_active(canary) || canary.state != "superseded" && has_ended_since(canary)
-    })
+    let canary = service.peer_canary.as_ref()?;
+    if is_active(canary) {
+        return Some(canary);
+    }
+    if canary.state == "superseded" {
+        return None;
+    }
+
+    let update = service.update_status.as_ref()?;
+    let rollout_started: Timestamp = update.started_at.as_deref()?.parse().ok()?;
+    let release_ended: Timestamp = canary.since.parse().ok()?;
+    (release_ended >= rollout_started).then_some(canary)
 }
 
 /// Returns true if the release has not ended.
@@ -36,6 +38,14 @@ pub fn is_active(canary: &CanaryStatus) -> bool {
 /// Returns true if the release waits for `peer service promote`.
 pub fn is_waiting(canary: &CanaryStatus) -> bool {
     canary.state == "waiting"
+}
+
+/// Returns true if the task is in one of the release's canary slots.
+pub fn has_slot_of(canary: &CanaryStatus, task: &Task) -> bool {
+    canary
+        .slots
+        .iter()
+        .any(|slot| task.slot == Some(u64::from(*slot)))
 }
 
 /// Returns true if the analysis has rejected the release.
@@ -57,7 +67,8 @@ pub fn label(canary: &CanaryStatus) -> String {
 
 /// Returns the label and the verdict. A verdict that did not decide the release is in parentheses.
 pub fn outcome(canary: &CanaryStatus) -> String {
-    let (label, verdict) = (label(canary), verdict(canary));
+    let label = label(canary);
+    let verdict = verdict(canary);
     if matches!(canary.state.as_str(), "aborted" | "superseded") {
         format!("{label} (analysis: {verdict})")
     } else {
@@ -71,32 +82,26 @@ pub fn state(canary: &CanaryStatus, now: Option<Timestamp>) -> String {
     let Some(step) = canary.steps.get(canary.step).filter(|_| is_active(canary)) else {
         return canary.state.replace('_', " ");
     };
-    let (position, percent) = (
-        format!("step {} of {}", canary.step + 1, canary.steps.len()),
-        canary.percent,
-    );
-    let end = match (canary.state.as_str(), step.duration, now) {
-        ("starting", ..) => {
-            return format!(
-                "{position}, starting the tasks for {}% of the traffic",
-                step.percent
-            );
-        }
-        ("waiting", ..) => ", waiting for promotion".to_owned(),
-        (_, None, _) => String::new(),
-        (_, Some(nanos), None) => format!(" for {}", format_duration(nanos)),
-        (_, Some(nanos), Some(now)) => {
+
+    let position = format!("step {} of {}", canary.step + 1, canary.steps.len());
+    if canary.state == "starting" {
+        return format!(
+            "{position}, starting the tasks for {}% of the traffic",
+            step.percent
+        );
+    }
+
+    let end = match (step.duration, now) {
+        _ if is_waiting(canary) => ", waiting for promotion".to_owned(),
+        (None, _) => String::new(),
+        (Some(nanos), None) => format!(" for {}", format_duration(nanos)),
+        (Some(nanos), Some(now)) => {
             let elapsed = units::age(&canary.since, now).unwrap_or_default();
-            format!(
-                ", {}s left",
-                Duration::from_nanos(nanos)
-                    .saturating_sub(elapsed)
-                    .as_millis()
-                    .div_ceil(1_000)
-            )
+            let remaining = Duration::from_nanos(nanos).saturating_sub(elapsed);
+            format!(", {}s left", remaining.as_millis().div_ceil(1_000))
         }
     };
-    format!("{position}, {percent}% of the traffic{end}")
+    format!("{position}, {}% of the traffic{end}", canary.percent)
 }
 
 /// Lists the steps, such as `10% for 1m0s, 50% until promoted`.
@@ -119,6 +124,7 @@ pub fn traffic(traffic: &RevisionTraffic) -> String {
     if total == 0 {
         return "no traffic yet".to_owned();
     }
+
     let counts = format!(
         "{failed} of {total} failed ({:.1}%)",
         100.0 * failed as f64 / total as f64

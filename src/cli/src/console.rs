@@ -23,10 +23,12 @@ pub struct Console {
 impl Console {
     /// Creates a console for the stdout and stderr of this process.
     pub fn stdio() -> Self {
-        let (out, err) = (std::io::stdout(), std::io::stderr());
+        let out = std::io::stdout();
+        let err = std::io::stderr();
         let is_terminal =
             out.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
         let colours = err.is_terminal() && colours_enabled();
+
         Self {
             out: Box::new(out),
             err: Box::new(err),
@@ -67,6 +69,7 @@ impl Console {
         if let Some(now) = self.now {
             return now;
         }
+
         jiff::Timestamp::now()
     }
 
@@ -110,10 +113,10 @@ impl Console {
     /// Prints the warnings of a response. Returns true if the write is pending until a quorum is
     /// available.
     pub fn print_warnings(&mut self, warnings: &Warnings) -> bool {
-        warnings
-            .to_vec()
-            .iter()
-            .for_each(|warning| self.warn(&warning.message));
+        for warning in warnings.to_vec() {
+            self.warn(&warning.message);
+        }
+
         warnings.is_pending()
     }
 
@@ -139,13 +142,16 @@ impl Console {
             )
             .hint("add --yes to skip the confirmation"));
         }
+
         let _ = write!(self.err, "{question} [y/N] ");
         let _ = self.err.flush();
+
         let mut input = String::new();
         std::io::stdin()
             .lock()
             .read_line(&mut input)
             .map_err(|error| CliError::new(error.to_string()))?;
+
         Ok(matches!(
             input.trim().to_ascii_lowercase().as_str(),
             "y" | "yes"

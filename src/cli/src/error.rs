@@ -51,7 +51,8 @@ impl CliError {
     /// does not wait for the quorum.
     pub fn pending(service: &str) -> Self {
         let message = format!(
-            "{service}: change accepted, but not applied until a majority of the voters is available"
+            "{service}: change accepted, but not applied until a majority of the voters is \
+             available"
         );
         Self {
             code: EXIT_PENDING,
@@ -100,7 +101,7 @@ impl CliError {
         self.hint.as_deref()
     }
 
-    /// Copies the exit code of `other`. Used when several errors with the same code are combined.
+    /// Copies the exit code of `other`.
     pub fn with_code_of(self, other: &Self) -> Self {
         Self {
             code: other.code,
@@ -122,6 +123,7 @@ impl CliError {
     pub fn print(&self) {
         let mut stderr = std::io::stderr().lock();
         let colours = stderr.is_terminal() && colours_enabled();
+
         // If stderr is closed, the failure cannot be reported anywhere.
         let _ = stderr.write_all(self.render(colours).as_bytes());
     }
@@ -130,47 +132,53 @@ impl CliError {
         if self.message.is_empty() {
             return String::new();
         }
-        let label = |name: &str, code: &str| {
-            if colours {
-                format!("\x1b[{code}m{name}:\x1b[0m")
-            } else {
-                format!("{name}:")
-            }
-        };
-        let mut text = format!("{} {}\n", label("error", "1;31"), self.message);
+
+        let mut text = format!("{} {}\n", label("error", BOLD_RED, colours), self.message);
         if let Some(hint) = &self.hint {
-            text.push_str(&format!("{} {hint}\n", label("hint", "1;36")));
+            text.push_str(&format!("{} {hint}\n", label("hint", BOLD_CYAN, colours)));
         }
+
         text
+    }
+}
+
+/// ANSI styles of the labels.
+const BOLD_RED: &str = "1;31";
+const BOLD_CYAN: &str = "1;36";
+
+/// Returns `name:`, in the ANSI `style` if `colours` is set.
+fn label(name: &str, style: &str, colours: bool) -> String {
+    if colours {
+        format!("\x1b[{style}m{name}:\x1b[0m")
+    } else {
+        format!("{name}:")
     }
 }
 
 /// Combines errors into one that has all the messages and the first error's hint. Returns `Ok` if
 /// there are no errors.
 pub fn combine_errors(errors: Vec<CliError>) -> Result<(), CliError> {
-    let mut errors = errors.into_iter();
-    let Some(first) = errors.next() else {
+    let Some((first, rest)) = errors.split_first() else {
         return Ok(());
     };
-    let rest: Vec<CliError> = errors.collect();
     if rest.is_empty() {
-        return Err(first);
+        return Err(first.clone());
     }
-    let messages: Vec<&str> = std::iter::once(&first)
-        .chain(&rest)
+
+    // Printing adds the label of the first message.
+    let messages: Vec<&str> = errors
+        .iter()
         .map(CliError::message)
-        .filter(|m| !m.is_empty())
+        .filter(|message| !message.is_empty())
         .collect();
-    let combined = CliError::new(messages.join("\nerror: "));
-    let combined = if rest.iter().all(|error| error.code() == first.code()) {
-        combined.with_code_of(&first)
-    } else {
-        combined
-    };
-    Err(first
-        .hint_text()
-        .into_iter()
-        .fold(combined, |combined, hint| combined.hint(hint)))
+    let mut combined = CliError::new(messages.join("\nerror: "));
+
+    combined.hint.clone_from(&first.hint);
+    if rest.iter().all(|error| error.code == first.code) {
+        combined.code = first.code;
+    }
+
+    Err(combined)
 }
 
 /// Returns false if `NO_COLOR` is set to a non-empty value. See <https://no-color.org>.

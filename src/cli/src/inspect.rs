@@ -39,14 +39,15 @@ impl<'a, T> InspectFormat<'a, T> {
 const OPTIONAL_FIELDS: [&str; 4] = ["PreviousSpec", "UpdateStatus", "JobStatus", "ServiceStatus"];
 
 fn with_optional_fields(mut value: Value) -> Value {
-    if let Some(service) = value
-        .as_object_mut()
-        .filter(|object| object.contains_key("Endpoint"))
+    // Only a service has an endpoint.
+    if let Some(service) = value.as_object_mut()
+        && service.contains_key("Endpoint")
     {
         for name in OPTIONAL_FIELDS {
             service.entry(name).or_insert(Value::Null);
         }
     }
+
     value
 }
 
@@ -57,18 +58,27 @@ pub fn print_objects<T: DeserializeOwned>(
     console: &mut Console,
 ) -> Result<(), CliError> {
     match format {
-        InspectFormat::Json => console.line(&indented(&format!("[{}]", bodies.join(",")))),
-        InspectFormat::JsonLines => bodies.iter().try_for_each(|text| console.line(text.trim())),
-        InspectFormat::Template(template) => bodies.iter().try_for_each(|text| {
-            console.line(&template::render(
-                template,
-                &with_optional_fields(parse_response(text)?),
-            )?)
-        }),
-        InspectFormat::Pretty(pretty) => bodies
-            .iter()
-            .try_for_each(|text| console.print(&pretty(&parse_response(text)?, console.now()))),
+        InspectFormat::Json => console.line(&indented(&format!("[{}]", bodies.join(","))))?,
+        InspectFormat::JsonLines => {
+            for body in bodies {
+                console.line(body.trim())?;
+            }
+        }
+        InspectFormat::Template(template) => {
+            for body in bodies {
+                let object = with_optional_fields(parse_response(body)?);
+                console.line(&template::render(template, &object)?)?;
+            }
+        }
+        InspectFormat::Pretty(pretty) => {
+            for body in bodies {
+                let object = parse_response(body)?;
+                console.print(&pretty(&object, console.now()))?;
+            }
+        }
     }
+
+    Ok(())
 }
 
 /// Indents JSON text with four spaces, like the docker CLI. Key order and literals are preserved.
@@ -80,15 +90,15 @@ fn indented(text: &str) -> String {
         .filter(|c| !matches!(c, '\n' | '\r' | '\t'))
         .peekable();
     let mut in_string = false;
-    let newline = |out: &mut String, depth: usize| {
-        out.push('\n');
-        out.push_str(&"    ".repeat(depth));
-    };
+
     while let Some(c) = chars.next() {
         match c {
+            // The escaped character may be a quote, which does not end the string.
             '\\' if in_string => {
                 out.push(c);
-                out.extend(chars.next());
+                if let Some(escaped) = chars.next() {
+                    out.push(escaped);
+                }
             }
             '"' => {
                 in_string = !in_string;
@@ -97,8 +107,10 @@ fn indented(text: &str) -> String {
             _ if in_string => out.push(c),
             ' ' => {}
             '{' | '[' => {
-                while chars.next_if_eq(&' ').is_some() {}
                 out.push(c);
+
+                // An empty object or array stays on one line.
+                while chars.next_if_eq(&' ').is_some() {}
                 match chars.next_if(|next| matches!(next, '}' | ']')) {
                     Some(close) => out.push(close),
                     None => {
@@ -120,7 +132,14 @@ fn indented(text: &str) -> String {
             _ => out.push(c),
         }
     }
+
     out
+}
+
+/// Starts a new line that is indented `depth` times.
+fn newline(out: &mut String, depth: usize) {
+    out.push('\n');
+    out.push_str(&"    ".repeat(depth));
 }
 
 #[cfg(test)]

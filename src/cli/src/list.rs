@@ -60,12 +60,14 @@ pub fn encode_filters<S: AsRef<str>>(pairs: &[(S, S)]) -> Option<String> {
     if pairs.is_empty() {
         return None;
     }
+
     let mut map: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
     for (key, value) in pairs {
         map.entry(key.as_ref())
             .or_default()
             .insert(value.as_ref(), true);
     }
+
     Some(json!(map).to_string())
 }
 
@@ -98,53 +100,52 @@ pub fn print_rows(
     rows: Vec<Row>,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let mut text = String::new();
-    match args.format.as_str() {
-        "table" | "" if args.quiet => rows
-            .iter()
-            .for_each(|row| text.push_str(&format!("{}\n", row.id))),
+    let text = match args.format.as_str() {
+        "table" | "" if args.quiet => rows.iter().map(|row| format!("{}\n", row.id)).collect(),
         "table" | "" => {
             let cells: Vec<Vec<String>> = rows.into_iter().map(|row| row.cells).collect();
-            text = table::format_table(header, &cells);
+            table::format_table(header, &cells)
         }
         "json" => rows
             .into_iter()
-            .for_each(|row| text.push_str(&format!("{}\n", Value::Object(row.fields)))),
-        format => text = render_template(format, rows)?,
-    }
+            .map(|row| format!("{}\n", Value::Object(row.fields)))
+            .collect(),
+        format => render_template(format, rows)?,
+    };
+
     console.print(&text)
 }
 
+/// Renders a Go template for each row. With the prefix `table `, the results are aligned at their
+/// tabs, below a header.
 fn render_template(format: &str, rows: Vec<Row>) -> Result<String, CliError> {
     let table_template = format.strip_prefix("table ");
     let template = FormatTemplate::parse(table_template.unwrap_or(format).trim_matches(' '))?;
+
     // Not every row has every field. Missing fields are rendered as empty strings.
     let names: BTreeSet<String> = rows
         .iter()
         .flat_map(|row| row.fields.keys().cloned())
         .collect();
-    let render = |mut row: Row| {
+    let mut lines = Vec::new();
+    for mut row in rows {
         for name in &names {
             row.fields.entry(name.as_str()).or_insert_with(|| json!(""));
         }
-        template.render(&Value::Object(row.fields))
-    };
-    let lines = rows
-        .into_iter()
-        .map(render)
-        .collect::<Result<Vec<String>, _>>()?;
+        lines.push(template.render(&Value::Object(row.fields))?);
+    }
+
     if table_template.is_none() {
         return Ok(lines.iter().map(|line| format!("{line}\n")).collect());
     }
+
     let cells: Vec<Vec<String>> = lines
         .iter()
         .map(|line| line.split('\t').map(str::to_owned).collect())
         .collect();
-    let titles = template.header();
-    Ok(table::format_table(
-        &titles.split('\t').collect::<Vec<_>>(),
-        &cells,
-    ))
+    let header = template.header();
+    let titles: Vec<&str> = header.split('\t').collect();
+    Ok(table::format_table(&titles, &cells))
 }
 
 /// Truncates an id to twelve characters like the docker CLI, unless `no_trunc` is set.

@@ -8,69 +8,85 @@ const MIN_WIDTH: usize = 10;
 
 /// Formats a table. Every row must have as many cells as the header.
 pub fn format_table(header: &[&str], rows: &[Vec<String>]) -> String {
-    let width = |column: usize| {
-        let cells = rows
-            .iter()
-            .filter_map(|row| row.get(column))
-            .map(|cell| cell.chars().count());
-        let widest = cells
-            .chain(header.get(column).map(|title| title.chars().count()))
-            .max()
-            .unwrap_or(0);
-        (widest + GAP).max(MIN_WIDTH)
-    };
-    let widths: Vec<usize> = (0..header.len()).map(width).collect();
+    let widths: Vec<usize> = header
+        .iter()
+        .enumerate()
+        .map(|(column, title)| column_width(title, rows, column))
+        .collect();
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
+
     let mut out = String::new();
     for row in std::iter::once(&header).chain(rows) {
         for (column, cell) in row.iter().enumerate() {
             out.push_str(cell);
-            if column + 1 < row.len() {
-                let padding = widths
-                    .get(column)
-                    .copied()
-                    .unwrap_or(0)
-                    .saturating_sub(cell.chars().count());
+
+            let is_last = column + 1 == row.len();
+            if !is_last {
+                let width = widths.get(column).copied().unwrap_or(0);
+                let padding = width.saturating_sub(cell.chars().count());
                 out.push_str(&" ".repeat(padding));
             }
         }
         out.push('\n');
     }
+
     out
 }
 
+/// Returns the width of a column in characters, including the gap that follows it.
+fn column_width(title: &str, rows: &[Vec<String>], column: usize) -> usize {
+    let widest_cell = rows
+        .iter()
+        .filter_map(|row| row.get(column))
+        .map(|cell| cell.chars().count())
+        .max()
+        .unwrap_or(0);
+    let widest = widest_cell.max(title.chars().count());
+    (widest + GAP).max(MIN_WIDTH)
+}
+
 /// Compares strings in natural order: digits are compared as numbers, so web.2 sorts before web.10.
-pub fn natural_cmp(a: &str, b: &str) -> Ordering {
-    let (mut a, mut b) = (a, b);
+pub fn natural_cmp(mut a: &str, mut b: &str) -> Ordering {
     loop {
-        let (head_a, head_b) = (leading_digits(a), leading_digits(b));
-        if !head_a.is_empty() && !head_b.is_empty() {
-            let (trimmed_a, trimmed_b) = (
-                head_a.trim_start_matches('0'),
-                head_b.trim_start_matches('0'),
-            );
-            let order = trimmed_a
-                .len()
-                .cmp(&trimmed_b.len())
-                .then_with(|| trimmed_a.cmp(trimmed_b));
-            // Of two equal numbers, the one with fewer leading zeros sorts first.
-            let order = order.then_with(|| head_a.len().cmp(&head_b.len()));
+        // If both strings continue with a number, compare the whole numbers.
+        let digits_a = leading_digits(a);
+        let digits_b = leading_digits(b);
+        if !digits_a.is_empty() && !digits_b.is_empty() {
+            let order = compare_numbers(digits_a, digits_b);
             if order.is_ne() {
                 return order;
             }
-            (a, b) = (
-                a.strip_prefix(head_a).unwrap_or_default(),
-                b.strip_prefix(head_b).unwrap_or_default(),
-            );
+
+            a = a.strip_prefix(digits_a).unwrap_or_default();
+            b = b.strip_prefix(digits_b).unwrap_or_default();
             continue;
         }
-        let (mut chars_a, mut chars_b) = (a.chars(), b.chars());
-        match (chars_a.next(), chars_b.next()) {
-            (None, None) => return Ordering::Equal,
-            (x, y) if x != y => return x.cmp(&y),
-            _ => (a, b) = (chars_a.as_str(), chars_b.as_str()),
+
+        // Otherwise compare one character.
+        let mut chars_a = a.chars();
+        let mut chars_b = b.chars();
+        let next_a = chars_a.next();
+        let next_b = chars_b.next();
+        if next_a != next_b || next_a.is_none() {
+            return next_a.cmp(&next_b);
         }
+
+        a = chars_a.as_str();
+        b = chars_b.as_str();
     }
+}
+
+/// Compares two decimal numbers of any length. Of two equal numbers, the one with fewer leading
+/// zeros sorts first.
+fn compare_numbers(a: &str, b: &str) -> Ordering {
+    let trimmed_a = a.trim_start_matches('0');
+    let trimmed_b = b.trim_start_matches('0');
+
+    trimmed_a
+        .len()
+        .cmp(&trimmed_b.len())
+        .then_with(|| trimmed_a.cmp(trimmed_b))
+        .then_with(|| a.len().cmp(&b.len()))
 }
 
 fn leading_digits(text: &str) -> &str {

@@ -22,13 +22,16 @@ pub fn shorten(error: &str, max_chars: usize) -> String {
     if line.chars().count() <= max_chars {
         return line;
     }
+
     let cause = root_cause(&line);
-    match cause.char_indices().nth(max_chars.saturating_sub(1)) {
-        Some((end, last)) if end + last.len_utf8() < cause.len() => {
-            format!("{}…", cause.get(..end).unwrap_or_default())
-        }
-        _ => cause,
+    let kept_chars = max_chars.saturating_sub(1);
+    if cause.chars().count() <= kept_chars + 1 {
+        return cause;
     }
+
+    // The ellipsis takes the place of the last character that fits.
+    let kept: String = cause.chars().take(kept_chars).collect();
+    format!("{kept}…")
 }
 
 /// Splits an error that names `peer volume` commands into its cause and that advice.
@@ -48,6 +51,7 @@ fn root_cause(error: &str) -> String {
     {
         cause = rest;
     }
+
     // Skip the endpoint's name and id. The cause follows them.
     let cause = match cause.split_once("programming external connectivity on endpoint ") {
         Some((_, rest)) => rest.split_once("): ").map_or(cause, |(_, reason)| reason),
@@ -57,16 +61,16 @@ fn root_cause(error: &str) -> String {
         .strip_prefix("Error starting userland proxy: ")
         .unwrap_or(cause);
     let cause = cause.strip_suffix(": unknown").unwrap_or(cause);
+
     let is_manifest = cause.contains("manifest unknown") || cause.contains("manifest for ");
-    match () {
-        () if cause.contains("pull access denied for ") => {
-            "image not found or access denied".to_owned()
-        }
-        () if is_manifest && cause.contains(" not found") => {
-            "image not found: no such tag or digest".to_owned()
-        }
-        () if cause.starts_with("No such image: ") => "image not found".to_owned(),
-        () => cause.to_owned(),
+    if cause.contains("pull access denied for ") {
+        "image not found or access denied".to_owned()
+    } else if is_manifest && cause.contains(" not found") {
+        "image not found: no such tag or digest".to_owned()
+    } else if cause.starts_with("No such image: ") {
+        "image not found".to_owned()
+    } else {
+        cause.to_owned()
     }
 }
 

@@ -13,6 +13,7 @@ use super::units::{capitalize, format_ago};
 use clap::Args;
 use jiff::Timestamp;
 use peer_api_types::{Node, PortConfig, Service, Task, TaskState};
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 /// Options of the commands that list tasks.
@@ -62,11 +63,15 @@ pub async fn print_tasks(
     let tasks: Vec<Task> = client
         .get(&with_query("/tasks", &[("filters", &filters)]))
         .await?;
-    let (services, nodes): (Vec<Service>, Vec<Node>) = if args.no_resolve {
-        (Vec::new(), Vec::new())
-    } else {
-        (client.get("/services").await?, client.get("/nodes").await?)
-    };
+
+    // Without these lists, the table shows ids.
+    let mut services: Vec<Service> = Vec::new();
+    let mut nodes: Vec<Node> = Vec::new();
+    if !args.no_resolve {
+        services = client.get("/services").await?;
+        nodes = client.get("/nodes").await?;
+    }
+
     let rows = rows(&tasks, &services, &nodes, args.list.no_trunc, console.now());
     listing::print_rows(&args.list, &HEADER, rows, console)
 }
@@ -78,136 +83,141 @@ fn rows(
     no_trunc: bool,
     now: Timestamp,
 ) -> Vec<Row> {
-    let releases: BTreeMap<&str, _> = services
+    let services: BTreeMap<&str, &Service> = services
         .iter()
-        .filter_map(|service| Some((service.id.as_str(), canary::active(service)?)))
+        .map(|service| (service.id.as_str(), service))
         .collect();
-    let is_canary = |task: &Task| {
-        let slots = releases
-            .get(task.service_id.as_str())
-            .map_or(&[][..], |release| &release.slots);
-        !task.desired_state.is_terminal()
-            && slots.iter().any(|slot| task.slot == Some(u64::from(*slot)))
-    };
-    let services = services
-        .iter()
-        .map(|service| (service.id.as_str(), service.name()))
-        .collect();
-    let nodes = nodes
+    let hostnames: BTreeMap<&str, &str> = nodes
         .iter()
         .map(|node| (node.id.as_str(), node.hostname()))
         .collect();
-    let name_or_id = |names: &BTreeMap<&str, &str>, id: &str| {
-        names
-            .get(id)
-            .copied()
-            .filter(|name| !name.is_empty())
-            .unwrap_or(id)
-            .to_owned()
-    };
-    let name = |task: &Task| {
-        let service = name_or_id(&services, &task.service_id);
-        match task.slot {
-            None | Some(0) => format!("{service}.{}", task.node_id),
-            Some(slot) => format!("{service}.{slot}"),
-        }
-    };
-    let created = |task: &Task| task.created_at.parse::<Timestamp>().unwrap_or_default();
-    let mut named: Vec<(String, &Task)> = tasks.iter().map(|task| (name(task), task)).collect();
-    // Within a slot, the task that should be running sorts first, then the newest. Creation time
-    // alone is not reliable, because different leaders may have had different clocks.
-    let is_stopped =
-        |task: &Task| !matches!(task.desired_state, TaskState::Running | TaskState::Ready);
-    named.sort_by(|(a, x), (b, y)| {
-        natural_cmp(a, b)
-            .then_with(|| is_stopped(x).cmp(&is_stopped(y)))
-            .then_with(|| created(y).cmp(&created(x)))
-    });
-    let mut rows = Vec::with_capacity(named.len());
-    let mut previous_name = String::new();
-    for (name, task) in named {
-        let display_name = if name == previous_name {
-            format!(" \\_ {name}")
-        } else {
-            name.clone()
-        };
-        previous_name.clone_from(&name);
-        let mut row = row(
+
+    let mut listed = Vec::with_capacity(tasks.len());
+    for task in tasks {
+        let service = services.get(task.service_id.as_str()).copied();
+        let hostname = hostnames.get(task.node_id.as_str()).copied();
+        listed.push(ListedTask {
             task,
-            display_name,
-            name_or_id(&nodes, &task.node_id),
-            is_canary(task),
-            no_trunc,
-            now,
-        );
-        row.fields.insert("Name".to_owned(), name.into());
-        rows.push(row);
+            name: task_name(task, service),
+            node: name_or_id(hostname, &task.node_id),
+            is_canary: service.is_some_and(|service| is_canary(task, service)),
+        });
     }
+    listed.sort_by(display_order);
+
+    let mut rows = Vec::with_capacity(listed.len());
+    let mut previous_name = "";
+    for entry in &listed {
+        let display_name = if entry.name == previous_name {
+            format!(" \\_ {}", entry.name)
+        } else {
+            entry.name.clone()
+        };
+        rows.push(row(entry, display_name, no_trunc, now));
+        previous_name = &entry.name;
+    }
+
     rows
 }
 
-fn row(
-    task: &Task,
+/// A task, with the details that come from its service and its node.
+struct ListedTask<'a> {
+    task: &'a Task,
+    /// `SERVICE.SLOT`, or `SERVICE.NODE_ID` for a task without a slot.
     name: String,
-    node: String,
+    /// The hostname of the task's node, or its id.
+    node: &'a str,
     is_canary: bool,
-    no_trunc: bool,
-    now: Timestamp,
-) -> Row {
-    let id = short_id(&task.id, no_trunc);
+}
+
+fn name_or_id<'a>(name: Option<&'a str>, id: &'a str) -> &'a str {
+    name.filter(|name| !name.is_empty()).unwrap_or(id)
+}
+
+fn task_name(task: &Task, service: Option<&Service>) -> String {
+    let service = name_or_id(service.map(Service::name), &task.service_id);
+    match task.slot {
+        None | Some(0) => format!("{service}.{}", task.node_id),
+        Some(slot) => format!("{service}.{slot}"),
+    }
+}
+
+/// Returns true if the task fills a canary slot of the release that is in progress.
+fn is_canary(task: &Task, service: &Service) -> bool {
+    if task.desired_state.is_terminal() {
+        return false;
+    }
+
+    canary::active(service).is_some_and(|release| canary::has_slot_of(release, task))
+}
+
+/// Orders tasks by name. Within a slot, the task that should be running sorts first, then the
+/// newest. Creation time alone is not reliable, because different leaders may have had different
+/// clocks.
+fn display_order(a: &ListedTask, b: &ListedTask) -> Ordering {
+    natural_cmp(&a.name, &b.name)
+        .then_with(|| should_stop(a.task).cmp(&should_stop(b.task)))
+        .then_with(|| created_at(b.task).cmp(&created_at(a.task)))
+}
+
+fn should_stop(task: &Task) -> bool {
+    !matches!(task.desired_state, TaskState::Running | TaskState::Ready)
+}
+
+fn created_at(task: &Task) -> Timestamp {
+    task.created_at.parse().unwrap_or_default()
+}
+
+/// Returns the row of a task. `display_name` is its name as the table shows it.
+fn row(listed: &ListedTask, display_name: String, no_trunc: bool, now: Timestamp) -> Row {
+    let task = listed.task;
     let image = task.spec.image();
     let image = if no_trunc {
         image.to_owned()
     } else {
         familiar_name(image)
     };
-    let state = format!(
-        "{} {}{}{}",
+
+    let mut state = format!(
+        "{} {}",
         capitalize(task.status.state.as_str()),
         format_ago(&task.status.timestamp, now).to_lowercase(),
-        if task.peer_provisional {
-            " (provisional)"
-        } else {
-            ""
-        },
-        if is_canary { " (canary)" } else { "" },
     );
+    if task.peer_provisional {
+        state.push_str(" (provisional)");
+    }
+    if listed.is_canary {
+        state.push_str(" (canary)");
+    }
+
     let cells = vec![
-        id,
-        name,
+        short_id(&task.id, no_trunc),
+        display_name,
         image,
-        node,
+        listed.node.to_owned(),
         capitalize(task.desired_state.as_str()),
         state,
         error_cell(task, no_trunc),
         ports_cell(task),
     ];
+
     // Docker's `ps -q` prints full ids, unlike its `ls -q`.
-    Row::new(task.id.clone(), &FIELDS, cells)
+    let mut row = Row::new(task.id.clone(), &FIELDS, cells);
+
+    // JSON and templates get the name without the indentation.
+    row.fields
+        .insert("Name".to_owned(), listed.name.as_str().into());
+    row
 }
 
 fn error_cell(task: &Task, no_trunc: bool) -> String {
-    let error = match &task.status.closed_ports[..] {
-        _ if !task.status.err.is_empty() => task.status.err.clone(),
-        [] => String::new(),
-        [port] => format!("port {port} is closed"),
-        ports => format!(
-            "ports {} are closed",
-            ports
-                .iter()
-                .map(u16::to_string)
-                .collect::<Vec<_>>()
-                .join(", ")
-        ),
+    let max_chars = if no_trunc {
+        usize::MAX
+    } else {
+        MAX_ERROR_CHARS
     };
-    let message = task_error::shorten(
-        &error,
-        if no_trunc {
-            usize::MAX
-        } else {
-            MAX_ERROR_CHARS
-        },
-    );
+    let message = task_error::shorten(&error_text(task), max_chars);
+
     if message.is_empty() {
         message
     } else {
@@ -215,22 +225,35 @@ fn error_cell(task: &Task, no_trunc: bool) -> String {
     }
 }
 
+/// Returns the task's error. Without one, names the ports on which the task does not listen.
+fn error_text(task: &Task) -> String {
+    if !task.status.err.is_empty() {
+        return task.status.err.clone();
+    }
+
+    match &task.status.closed_ports[..] {
+        [] => String::new(),
+        [port] => format!("port {port} is closed"),
+        ports => {
+            let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
+            format!("ports {} are closed", ports.join(", "))
+        }
+    }
+}
+
 fn ports_cell(task: &Task) -> String {
-    let port = |port: &PortConfig| {
-        format!(
-            "*:{}->{}/{}",
-            port.published(),
-            port.target(),
-            port.protocol_name()
-        )
-    };
-    task.status
-        .port_status
-        .ports
-        .iter()
-        .map(port)
-        .collect::<Vec<_>>()
-        .join(",")
+    let ports = &task.status.port_status.ports;
+    let ports: Vec<String> = ports.iter().map(format_port).collect();
+    ports.join(",")
+}
+
+fn format_port(port: &PortConfig) -> String {
+    format!(
+        "*:{}->{}/{}",
+        port.published(),
+        port.target(),
+        port.protocol_name()
+    )
 }
 
 #[cfg(test)]

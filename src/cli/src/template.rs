@@ -54,23 +54,30 @@ pub fn render(template: &str, value: &Value) -> Result<String, CliError> {
 /// becomes CREATED.
 fn column_title(field: &str) -> String {
     let field = field.strip_suffix("At").unwrap_or(field);
+
     let mut out = String::new();
     let mut previous = None;
     let mut chars = field.chars().peekable();
     while let Some(c) = chars.next() {
-        let begins_word = c.is_uppercase()
-            && previous.is_some_and(|previous: char| {
-                previous.is_lowercase()
-                    || (previous.is_uppercase()
-                        && chars.peek().is_some_and(|next| next.is_lowercase()))
-            });
-        if begins_word {
+        if previous.is_some_and(|previous| begins_word(previous, c, chars.peek().copied())) {
             out.push(' ');
         }
         out.extend(c.to_uppercase());
         previous = Some(c);
     }
+
     out
+}
+
+/// Returns true if `current` is the first letter of a word in a name such as `DesiredState` or
+/// `TLSStatus`.
+fn begins_word(previous: char, current: char, next: Option<char>) -> bool {
+    if !current.is_uppercase() {
+        return false;
+    }
+
+    let follows_acronym = previous.is_uppercase() && next.is_some_and(char::is_lowercase);
+    previous.is_lowercase() || follows_acronym
 }
 
 fn template_error(template: &str, reason: &dyn std::error::Error) -> CliError {
