@@ -10,7 +10,7 @@ use super::units;
 use clap::{Args, Subcommand};
 use peer_api_types::{
     ClusterSettings, ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts,
-    NodeSummary, UpdateResponse,
+    NodeRole, NodeSummary, UpdateResponse,
 };
 use std::time::{Duration, Instant};
 
@@ -49,8 +49,9 @@ pub enum ClusterCommand {
     /// Form a new voter set from the live nodes after a permanent loss of quorum
     ///
     /// Without a quorum, containers keep running and crashed containers are restarted, but only
-    /// provisional replicas are scheduled. The cluster recovers automatically when a majority of the
-    /// voters returns. Use this command, on one of the remaining nodes, only if they will never return.
+    /// provisional replicas are scheduled. The cluster recovers automatically when a majority of
+    /// the voters returns. Use this command, on one of the remaining nodes, only if they will never
+    /// return.
     Recover(RecoverArgs),
     /// Replace the cluster key, the API's CA and the keys of all nodes
     ///
@@ -88,9 +89,10 @@ Examples:
 #[command(after_help = SETTINGS_EXAMPLES)]
 pub struct SettingsArgs {
     /// When the cluster moves tasks of stateless services to nodes that have been ready for three
-    /// minutes: never (off), if all replicas are on one node (spread, the default), or whenever they
-    /// are uneven (even)
-    #[arg(long, value_name = "off|spread|even", value_parser = ["off", "spread", "even"], hide_possible_values = true)]
+    /// minutes: never (off), if all replicas are on one node (spread, the default), or whenever
+    /// they are uneven (even)
+    #[arg(long, value_name = "off|spread|even")]
+    #[arg(value_parser = ["off", "spread", "even"], hide_possible_values = true)]
     rebalance: Option<String>,
     /// Encrypt the keys of full nodes on disk, so that a restarted node needs the unlock key
     #[arg(long, value_name = "on|off", hide_possible_values = true)]
@@ -121,6 +123,7 @@ async fn settings(
     console: &mut Console,
 ) -> Result<(), CliError> {
     const PATH: &str = "/peer/settings";
+
     let change = ClusterSettings {
         rebalance: args.rebalance.clone(),
         autolock: args.autolock.map(|state| state == Switch::On),
@@ -129,21 +132,19 @@ async fn settings(
         let response: UpdateResponse = client.post(PATH, &change).await?;
         console.print_warnings(&response.warnings);
     }
+
     match args.format.as_deref() {
         None | Some("") => {
             let settings: ClusterSettings = client.get(PATH).await?;
-            console.line(&format!(
-                "Rebalance:  {}",
-                settings.rebalance.unwrap_or_default()
-            ))?;
-            console.line(&format!(
-                "Autolock:   {}",
-                if settings.autolock == Some(true) {
-                    "on"
-                } else {
-                    "off"
-                }
-            ))?;
+            let rebalance = settings.rebalance.unwrap_or_default();
+            let autolock = if settings.autolock == Some(true) {
+                "on"
+            } else {
+                "off"
+            };
+            console.line(&format!("Rebalance:  {rebalance}"))?;
+            console.line(&format!("Autolock:   {autolock}"))?;
+
             if change.autolock == Some(true) {
                 console.line("")?;
                 super::autolock::print_key(client, console).await?;
@@ -197,13 +198,23 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         Some(leader) => format!("{}, term {}", leader.node.hostname, leader.term),
         None => "none".to_owned(),
     };
+
     let mut lines = vec![
         (
             "Cluster",
             format!("{}, created {created}", status.cluster_id),
         ),
         ("This node", format!("{hostname} ({id}) at {addr}, {state}")),
-        ("Agent", status.agent_version.clone()),
+    ];
+    if status.role == NodeRole::Worker {
+        lines.push(("Role", "worker".to_owned()));
+    }
+    lines.push(("Agent", status.agent_version.clone()));
+    if !status.mesh.is_empty() {
+        lines.push(("Mesh", status.mesh.clone()));
+    }
+
+    lines.extend([
         ("Network", format_network(&status.network)),
         ("Quorum", format_quorum(status)),
         ("Leader", leader),
@@ -212,21 +223,14 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         ("Services", status.services.to_string()),
         ("Tasks", format_tasks(status)),
         ("Records", status.records.to_string()),
-    ];
-    if !status.mesh.is_empty() {
-        lines.insert(3, ("Mesh", status.mesh.clone()));
-    }
-    if status.role == peer_api_types::NodeRole::Worker {
-        lines.insert(2, ("Role", "worker".to_owned()));
-    }
+    ]);
+
     if status.refused_records > 0 {
-        lines.push((
-            "Rejected",
-            format!(
-                "{} records (check for clock skew between nodes)",
-                status.refused_records
-            ),
-        ));
+        let text = format!(
+            "{} records (check for clock skew between nodes)",
+            status.refused_records
+        );
+        lines.push(("Rejected", text));
     }
     for pending in &status.pending {
         let subject = pending
@@ -241,6 +245,7 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         };
         lines.push(("Pending", format!("{subject}: {reason}")));
     }
+
     lines
         .iter()
         .map(|(label, value)| format!("{:<12}{value}\n", format!("{label}:")))
@@ -251,6 +256,7 @@ fn format_network(network: &NetworkStatus) -> String {
     if let Some(reason) = &network.unavailable {
         return format!("unavailable ({reason}): containers reach only containers on this node");
     }
+
     let mut text = match network.tunnel.as_str() {
         "wireguard" => "encrypted (WireGuard in the kernel)",
         "wireguard-userspace" => "encrypted (WireGuard in userspace)",
@@ -259,6 +265,7 @@ fn format_network(network: &NetworkStatus) -> String {
         other => other,
     }
     .to_owned();
+
     if !network.unreachable.is_empty() {
         let names: Vec<&str> = network
             .unreachable
@@ -267,40 +274,49 @@ fn format_network(network: &NetworkStatus) -> String {
             .collect();
         text.push_str(&format!(", cannot reach {}", names.join(", ")));
     }
+
     text
 }
 
 /// Describes the quorum. Suspect voters do not count as reachable, because they may already be
 /// down.
 fn format_quorum(status: &ClusterStatus) -> String {
-    let voters = &status.voters;
-    let alive = voters
+    let voters = status.voters.len();
+    let alive = count_alive(&status.voters);
+    if !status.quorum {
+        return format!("NO: only {alive} of {voters} voters reachable");
+    }
+
+    // A two-node cluster has one voter. With two voters, losing either node would lose the quorum.
+    if voters == 1 && status.nodes.total > 1 {
+        return format!(
+            "yes, but {} is the only voter: while it is down, changes stay pending",
+            format_voters(&status.voters)
+        );
+    }
+
+    let survives_another_failure = is_majority(alive.saturating_sub(1), voters);
+    if survives_another_failure || alive == voters {
+        "yes".to_owned()
+    } else if is_majority(alive, voters) {
+        format!(
+            "yes, but only {alive} of {voters} voters reachable: if one more fails, changes stay \
+             pending"
+        )
+    } else {
+        format!("uncertain: only {alive} of {voters} voters reachable")
+    }
+}
+
+fn count_alive(voters: &[NodeSummary]) -> usize {
+    voters
         .iter()
         .filter(|voter| voter.liveness == Liveness::Alive)
-        .count();
-    let is_majority = |count: usize| count * 2 > voters.len();
-    match status.quorum {
-        false => format!("NO: only {alive} of {} voters reachable", voters.len()),
-        // A two-node cluster has one voter. With two voters, losing either node would lose the
-        // quorum.
-        true if voters.len() == 1 && status.nodes.total > 1 => {
-            format!(
-                "yes, but {} is the only voter: while it is down, changes stay pending",
-                format_voters(voters)
-            )
-        }
-        true if is_majority(alive.saturating_sub(1)) || alive == voters.len() => "yes".to_owned(),
-        true if is_majority(alive) => {
-            format!(
-                "yes, but only {alive} of {} voters reachable: if one more fails, changes stay pending",
-                voters.len()
-            )
-        }
-        true => format!(
-            "uncertain: only {alive} of {} voters reachable",
-            voters.len()
-        ),
-    }
+        .count()
+}
+
+fn is_majority(count: usize, total: usize) -> bool {
+    count * 2 > total
 }
 
 fn format_nodes(nodes: NodeCounts) -> String {
@@ -310,29 +326,32 @@ fn format_nodes(nodes: NodeCounts) -> String {
         away: stopped,
         down,
     } = nodes;
+
     let mut parts = vec![format!("{ready} ready")];
-    parts.extend((stopped > 0).then(|| format!("{stopped} stopped")));
+    if stopped > 0 {
+        parts.push(format!("{stopped} stopped"));
+    }
     parts.push(format!("{down} down"));
+
     // The remaining nodes are alive, but their Docker Engine is unreachable.
     let engine_unreachable = total.saturating_sub(ready + stopped + down);
-    parts.extend(
-        (engine_unreachable > 0)
-            .then(|| format!("{engine_unreachable} with an unreachable engine")),
-    );
+    if engine_unreachable > 0 {
+        parts.push(format!("{engine_unreachable} with an unreachable engine"));
+    }
+
     format!("{total} ({})", parts.join(", "))
 }
 
 /// Summarizes the task counts. Finished tasks are only kept for `service ps`, so they are counted
 /// separately.
 fn format_tasks(status: &ClusterStatus) -> String {
-    let (running, finished, on_down_nodes) = (
-        status.tasks_running,
-        status.tasks_ended,
-        status.tasks_on_down_nodes,
-    );
+    let running = status.tasks_running;
+    let finished = status.tasks_ended;
+    let on_down_nodes = status.tasks_on_down_nodes;
     let not_started = status
         .tasks
         .saturating_sub(running + finished + on_down_nodes);
+
     let mut summary = format!(
         "{running} running ({} on this node)",
         status.tasks_running_here
@@ -346,27 +365,27 @@ fn format_tasks(status: &ClusterStatus) -> String {
     if finished > 0 {
         summary.push_str(&format!(", {finished} finished (kept as history)"));
     }
+
     summary
 }
 
 /// Lists the names of the voters, each followed by its liveness unless it is alive.
 fn format_voters(voters: &[NodeSummary]) -> String {
-    let format_voter = |voter: &NodeSummary| {
-        let name = if voter.hostname.is_empty() {
-            &voter.id
-        } else {
-            &voter.hostname
-        };
-        match &voter.liveness {
-            Liveness::Alive => name.clone(),
-            liveness => format!("{name} ({liveness})"),
-        }
+    let names: Vec<String> = voters.iter().map(format_voter).collect();
+    names.join(", ")
+}
+
+fn format_voter(voter: &NodeSummary) -> String {
+    let name = if voter.hostname.is_empty() {
+        &voter.id
+    } else {
+        &voter.hostname
     };
-    voters
-        .iter()
-        .map(format_voter)
-        .collect::<Vec<_>>()
-        .join(", ")
+
+    match &voter.liveness {
+        Liveness::Alive => name.clone(),
+        liveness => format!("{name} ({liveness})"),
+    }
 }
 
 /// How long the failure detector can take to suspect voters that have just failed.
@@ -381,24 +400,24 @@ async fn wait_for_lost_quorum(
     client: &Client,
     console: &mut Console,
 ) -> Result<ClusterStatus, CliError> {
-    let (started, mut has_explained) = (Instant::now(), false);
+    let started = Instant::now();
+    let mut has_explained = false;
+
     loop {
         let status: ClusterStatus = client.get("/peer/status").await?;
         if !status.quorum {
             return Ok(status);
         }
-        let alive = status
-            .voters
-            .iter()
-            .filter(|voter| voter.liveness == Liveness::Alive)
-            .count();
+
+        // If this node is the only voter, no other voter can turn out to be down.
         let is_sole_voter = matches!(&status.voters[..], [voter] if voter.id == status.node.id);
-        if is_sole_voter || alive * 2 > status.voters.len() && started.elapsed() >= suspicion_delay
-        {
+        let is_majority_alive = is_majority(count_alive(&status.voters), status.voters.len());
+        if is_sole_voter || (is_majority_alive && started.elapsed() >= suspicion_delay) {
             return Err(CliError::new(
                 "a majority of the voters is alive: there is nothing to recover",
             ));
         }
+
         if started.elapsed() >= SUSPICION_TIMEOUT {
             let voters = format_voters(&status.voters);
             return Err(CliError::new(format!(
@@ -406,7 +425,9 @@ async fn wait_for_lost_quorum(
             ))
             .hint("run this command again when `peer status` shows \"Quorum: NO\""));
         }
-        if !std::mem::replace(&mut has_explained, true) {
+
+        if !has_explained {
+            has_explained = true;
             console.note("Checking whether the voters are still alive...");
         }
         tokio::time::sleep(progress::POLL_INTERVAL).await;
@@ -420,19 +441,25 @@ async fn recover(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let status = wait_for_lost_quorum(suspicion_delay, client, console).await?;
+
     let unavailable = status.nodes.down + status.nodes.away;
     let live = status.nodes.total.saturating_sub(unavailable);
     console.note(&format!(
-        "The voters of cluster {} are: {}\nA new voter set will be formed from the {live} of {} nodes that this node ({}) currently sees as alive.\n\
-         The old voters lose their vote and rejoin as followers if they return. Writes that only they stored may be lost.",
+        "The voters of cluster {} are: {}\n\
+         A new voter set will be formed from the {live} of {} nodes that this node ({}) currently \
+         sees as alive.\n\
+         The old voters lose their vote and rejoin as followers if they return. Writes that only \
+         they stored may be lost.",
         status.cluster_id,
         format_voters(&status.voters),
         status.nodes.total,
         status.node.hostname,
     ));
+
     if !args.yes && !console.confirm("Form the new voter set?")? {
         return Err(CliError::new("recovery cancelled: nothing was changed"));
     }
+
     let response: UpdateResponse = client.post_empty("/peer/recover").await?;
     console.print_warnings(&response.warnings);
     console.line("Recovery started. Follow its progress with: peer status")

@@ -49,70 +49,122 @@ pub async fn leave(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let status = status_after_discovery(client).await?;
-    let (id, name) = (&status.node.id, &status.node.hostname);
-    let is_last_node = status.nodes.total <= 1;
-    if is_last_node && !args.force {
+    let id = &status.node.id;
+    let name = &status.node.hostname;
+    if !args.force {
+        check_may_leave(&status)?;
+    }
+
+    // A worker cannot change its own availability, so it is never drained.
+    let removal = if args.force || status.role == NodeRole::Worker {
+        client.post_empty("/swarm/leave?force=1").await
+    } else {
+        check_quorum(&status)?;
+        drain(id, name, args, client, console).await?;
+
+        // Unlike the request above, this one fails if the node has become the last node meanwhile.
+        client
+            .delete(&with_query(&node::node_path(id), &[("force", "1")]))
+            .await
+    };
+    let agent_state = confirm_removal(removal, name, client, console).await?;
+
+    console.line(&format!("Node {name} left the cluster."))?;
+    console.note(next_steps(agent_state, &status));
+    Ok(())
+}
+
+fn is_last_node(status: &ClusterStatus) -> bool {
+    status.nodes.total <= 1
+}
+
+/// Fails if this node can leave only with `--force`.
+fn check_may_leave(status: &ClusterStatus) -> Result<(), CliError> {
+    let name = &status.node.hostname;
+
+    if is_last_node(status) {
         return Err(CliError::new(format!(
             "{name} is the last node: leaving deletes the cluster and all its services"
         ))
         .hint("to leave anyway: peer leave --force"));
     }
-    // A worker cannot change its own availability.
-    let is_worker = status.role == NodeRole::Worker;
-    if is_worker && !args.force && status.tasks_running_here > 0 {
-        return Err(CliError::new(format!("{name} still runs tasks, and a worker cannot drain itself")).hint(format!(
-            "on a full node, run: peer node update --availability drain {name}\nto leave immediately: peer leave --force"
+
+    if status.role == NodeRole::Worker && status.tasks_running_here > 0 {
+        let message = format!("{name} still runs tasks, and a worker cannot drain itself");
+        return Err(CliError::new(message).hint(format!(
+            "on a full node, run: peer node update --availability drain {name}\n\
+             to leave immediately: peer leave --force"
         )));
     }
-    let removal = if args.force || is_worker {
-        client
-            .post_empty::<UpdateResponse>("/swarm/leave?force=1")
-            .await
-    } else {
-        check_quorum(&status)?;
-        drain(id, name, args, client, console).await?;
-        // Unlike the request above, this one fails if the node has become the last node meanwhile.
-        client
-            .delete::<UpdateResponse>(&with_query(&node::node_path(id), &[("force", "1")]))
-            .await
-    };
-    let unconfirmed = match removal {
-        Ok(response) => {
-            if response.warnings.is_pending() {
-                console.warn(&format!(
-                    "the other nodes have not confirmed the removal; if they still list this node, run on one of them: peer node rm {name}"
-                ));
-            }
-            None
-        }
-        // An agent that still responds has refused the removal.
-        Err(error @ ApiError::Rejected { .. }) if client.get_text("/peer/status").await.is_ok() => {
-            return Err(error.into());
-        }
-        // The agent may have exited before it could respond.
-        Err(
-            error @ (ApiError::Unreachable { sent: true, .. }
-            | ApiError::Rejected { status: 503, .. }),
-        ) => Some(error),
-        Err(error) => return Err(error.into()),
-    };
-    let agent_state = wait_for_exit(client).await;
-    match (agent_state, unconfirmed) {
-        (AgentState::Exited | AgentState::OnStandby, _) => {}
-        (AgentState::Running, Some(error)) => return Err(error.into()),
-        (AgentState::Running, None) => {
-            console.warn(
-                "the node has left, but its agent is still running; if it does not exit soon: systemctl stop peer",
-            );
-        }
-    }
-    console.line(&format!("Node {name} left the cluster."))?;
-    console.note(match (agent_state, is_last_node) {
-        (AgentState::OnStandby, _) => "The agent is now on standby. Use docker swarm join or docker swarm init to make it a cluster member again.",
-        (_, true) => "To create a new cluster on this machine, delete the file left-cluster in the data directory and run: peer start",
-        (_, false) => "To rejoin, delete the file left-cluster in the data directory and run: peer start --join HOST --token TOKEN\nRun `peer token` on another node to get HOST and TOKEN.",
-    });
+
     Ok(())
+}
+
+/// Checks the result of the request that removes the node `name`, and waits for its agent to exit.
+async fn confirm_removal(
+    removal: ApiResult<UpdateResponse>,
+    name: &str,
+    client: &Client,
+    console: &mut Console,
+) -> Result<AgentState, CliError> {
+    let response = match removal {
+        Ok(response) => response,
+        Err(error) => return confirm_despite_error(error, client).await,
+    };
+
+    if response.warnings.is_pending() {
+        console.warn(&format!(
+            "the other nodes have not confirmed the removal; if they still list this node, run on \
+             one of them: peer node rm {name}"
+        ));
+    }
+
+    let agent_state = wait_for_exit(client).await;
+    if agent_state == AgentState::Running {
+        console.warn(
+            "the node has left, but its agent is still running; if it does not exit soon: \
+             systemctl stop peer",
+        );
+    }
+
+    Ok(agent_state)
+}
+
+/// Returns `error`, unless the request has failed only because the agent exited before it could
+/// respond.
+async fn confirm_despite_error(error: ApiError, client: &Client) -> Result<AgentState, CliError> {
+    // An agent that still responds has refused the removal.
+    if matches!(error, ApiError::Rejected { .. }) && client.get_text("/peer/status").await.is_ok() {
+        return Err(error.into());
+    }
+
+    let may_have_exited = matches!(
+        error,
+        ApiError::Unreachable { sent: true, .. } | ApiError::Rejected { status: 503, .. }
+    );
+    if !may_have_exited {
+        return Err(error.into());
+    }
+
+    match wait_for_exit(client).await {
+        AgentState::Running => Err(error.into()),
+        agent_state => Ok(agent_state),
+    }
+}
+
+/// Explains how the machine can become a node again. `status` is from before it left.
+fn next_steps(agent_state: AgentState, status: &ClusterStatus) -> &'static str {
+    if agent_state == AgentState::OnStandby {
+        "The agent is now on standby. Use docker swarm join or docker swarm init to make it a \
+         cluster member again."
+    } else if is_last_node(status) {
+        "To create a new cluster on this machine, delete the file left-cluster in the data \
+         directory and run: peer start"
+    } else {
+        "To rejoin, delete the file left-cluster in the data directory and run: \
+         peer start --join HOST --token TOKEN\n\
+         Run `peer token` on another node to get HOST and TOKEN."
+    }
 }
 
 /// Fails without a quorum, because no leader can then move the node's tasks. A node that has just
@@ -121,8 +173,14 @@ fn check_quorum(status: &ClusterStatus) -> Result<(), CliError> {
     if status.quorum || status.voters.is_empty() {
         return Ok(());
     }
-    Err(CliError::new(format!("cannot drain {}: the cluster has no quorum", status.node.hostname)).hint(
-        "start the voters that `peer status` lists as down; if they are permanently lost, run: peer cluster recover",
+
+    let message = format!(
+        "cannot drain {}: the cluster has no quorum",
+        status.node.hostname
+    );
+    Err(CliError::new(message).hint(
+        "start the voters that `peer status` lists as down; if they are permanently lost, run: \
+         peer cluster recover",
     ))
 }
 
@@ -139,6 +197,7 @@ async fn status_after_discovery(client: &Client) -> ApiResult<ClusterStatus> {
         if discovered || started.elapsed() >= DISCOVERY_TIMEOUT {
             return Ok(status);
         }
+
         tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
 }
@@ -152,6 +211,7 @@ enum AgentState {
     Running,
 }
 
+/// Drains the node, and waits until its tasks have moved. It stays drained if this fails.
 async fn drain(
     id: &str,
     name: &str,
@@ -169,6 +229,7 @@ async fn drain(
         console,
     )
     .await?;
+
     let drained_hint = format!(
         "the node stays drained; reactivate it with: peer node update --availability active {name}"
     );
@@ -182,6 +243,7 @@ async fn drain(
     if drained {
         return Ok(());
     }
+
     Err(CliError::new(format!(
         "timed out: {name} still runs tasks and has not left the cluster"
     ))
@@ -196,7 +258,10 @@ async fn wait_until_drained(
     console: &mut Console,
 ) -> Result<bool, CliError> {
     let started = Instant::now();
-    let (mut last_count, mut last_change, mut explained) = (None, started, false);
+    let mut last_count = None;
+    let mut last_change = started;
+    let mut has_explained = false;
+
     loop {
         let remaining = count_active_tasks(id, client).await?;
         if last_count != Some(remaining) {
@@ -206,29 +271,43 @@ async fn wait_until_drained(
                 format!("{remaining} tasks")
             };
             console.line(&format!("draining: {tasks} remaining"))?;
-            (last_count, last_change) = (Some(remaining), Instant::now());
+            last_count = Some(remaining);
+            last_change = Instant::now();
         }
         if remaining == 0 {
             return Ok(true);
         }
+
         if last_change.elapsed() >= STUCK_AFTER {
             check_quorum(&client.get("/peer/status").await?)?;
-        }
-        if !explained && last_change.elapsed() >= STUCK_AFTER {
-            explained = true;
-            let reasons = pending_reasons(client).await?;
-            reasons.iter().for_each(|reason| console.note(reason));
-            if !reasons.is_empty() {
-                console.note(
-                    "these tasks stay on this node until another node can run them; to leave without waiting: peer leave --force",
-                );
+            if !has_explained {
+                has_explained = true;
+                explain_pending_tasks(client, console).await?;
             }
         }
+
         if timeout.is_some_and(|timeout| started.elapsed() >= Duration::from_nanos(timeout.0)) {
             return Ok(false);
         }
         tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
+}
+
+/// Prints why tasks have no node, if there are such tasks.
+async fn explain_pending_tasks(client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let reasons = pending_reasons(client).await?;
+    if reasons.is_empty() {
+        return Ok(());
+    }
+
+    for reason in &reasons {
+        console.note(reason);
+    }
+    console.note(
+        "these tasks stay on this node until another node can run them; to leave without waiting: \
+         peer leave --force",
+    );
+    Ok(())
 }
 
 async fn fetch_tasks(filters: &[(&str, &str)], client: &Client) -> ApiResult<Vec<Task>> {
@@ -248,25 +327,25 @@ async fn count_active_tasks(id: &str, client: &Client) -> ApiResult<usize> {
 
 /// Returns the reasons why tasks have not been assigned to a node.
 async fn pending_reasons(client: &Client) -> ApiResult<BTreeSet<String>> {
-    let tasks = fetch_tasks(
-        &[("desired-state", "running"), ("desired-state", "ready")],
-        client,
-    )
-    .await?;
-    let unassigned = tasks
-        .into_iter()
-        .filter(|task| task.node_id.is_empty())
-        .map(|task| task.status);
-    let reasons = unassigned.map(|status| {
-        if status.err.is_empty() {
-            status.message
+    let filters = [("desired-state", "running"), ("desired-state", "ready")];
+    let tasks = fetch_tasks(&filters, client).await?;
+
+    let mut reasons = BTreeSet::new();
+    for task in tasks.into_iter().filter(|task| task.node_id.is_empty()) {
+        let reason = if task.status.err.is_empty() {
+            task.status.message
         } else {
-            status.err
+            task.status.err
+        };
+        if !reason.is_empty() {
+            reasons.insert(reason);
         }
-    });
-    Ok(reasons.filter(|reason| !reason.is_empty()).collect())
+    }
+
+    Ok(reasons)
 }
 
+/// Polls the agent until it has exited or is on standby, for at most [`EXIT_TIMEOUT`].
 async fn wait_for_exit(client: &Client) -> AgentState {
     let started = Instant::now();
     while started.elapsed() < EXIT_TIMEOUT {
@@ -277,6 +356,7 @@ async fn wait_for_exit(client: &Client) -> AgentState {
         }
         tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
+
     AgentState::Running
 }
 
