@@ -13,8 +13,9 @@ const MAX_KEY_BYTES: u64 = 1_024;
 /// The character that Ctrl-C sends.
 const INTERRUPT: u8 = 3;
 
-const WRONG_KEY_HINT: &str = "enter the key that `peer unlock-key` shows on a running full node (SWMKEY-1-...), \
-                              or the previous key if this node was down or locked during a rotation";
+const WRONG_KEY_HINT: &str = "\
+    enter the key that `peer unlock-key` shows on a running full node (SWMKEY-1-...), or the \
+    previous key if this node was down or locked during a rotation";
 
 const UNLOCK_EXAMPLES: &str = "\
 Examples:
@@ -53,6 +54,7 @@ pub async fn unlock(client: &Client, console: &mut Console) -> Result<(), CliErr
     if line.as_bytes().last() == Some(&INTERRUPT) {
         return Err(CliError::interrupted());
     }
+
     let request = UnlockRequest {
         unlock_key: line.trim().to_owned(),
     };
@@ -66,16 +68,20 @@ pub async fn unlock(client: &Client, console: &mut Console) -> Result<(), CliErr
                 error.into()
             }
         })?;
+
     console.line("This node is unlocked.")
 }
 
 /// Reads one line from standard input. A terminal gets a prompt and does not show the input.
 fn read_key(console: &mut Console) -> io::Result<String> {
-    let (stdin, mut line) = (io::stdin(), String::new());
+    let stdin = io::stdin();
     let Ok(original) = tcgetattr(&stdin) else {
+        // Standard input is not a terminal.
+        let mut line = String::new();
         stdin.lock().take(MAX_KEY_BYTES).read_line(&mut line)?;
         return Ok(line);
     };
+
     // Ctrl-C ends the line instead of the process, so that the terminal is always restored.
     let mut hidden = original.clone();
     hidden
@@ -83,12 +89,14 @@ fn read_key(console: &mut Console) -> io::Result<String> {
         .remove(LocalModes::ECHO | LocalModes::ISIG);
     hidden.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;
     tcsetattr(&stdin, OptionalActions::Now, &hidden)?;
+
     console.print_to_err("Enter the unlock key: ");
     let result = stdin
         .lock()
         .fill_buf()
         .map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     console.print_to_err("\n");
+
     tcsetattr(&stdin, OptionalActions::Now, &original)?;
     result
 }
@@ -103,11 +111,16 @@ pub async fn unlock_key(
         let response: UpdateResponse = client.post_empty("/peer/unlock-key/rotate").await?;
         console.print_warnings(&response.warnings);
     }
+
     if args.quiet {
         return console.line(&fetch_key(client).await?);
     }
+
     if args.rotate {
-        console.line("The unlock key was rotated. Keep the previous key until every node has been up again.\n")?;
+        console.line(
+            "The unlock key was rotated. Keep the previous key until every node has been up \
+             again.\n",
+        )?;
     }
     print_key(client, console).await
 }
@@ -116,7 +129,8 @@ pub async fn unlock_key(
 pub async fn print_key(client: &Client, console: &mut Console) -> Result<(), CliError> {
     let key = fetch_key(client).await?;
     console.line(&format!(
-        "To unlock a node after it restarts, run `peer unlock` on it and enter this key:\n\n    {key}\n\n\
+        "To unlock a node after it restarts, run `peer unlock` on it and enter this key:\n\
+         \n    {key}\n\n\
          Store the key outside the cluster. Without it, a restarted node cannot start."
     ))
 }
@@ -127,5 +141,6 @@ async fn fetch_key(client: &Client) -> Result<String, CliError> {
         return Err(CliError::new("no unlock key is set")
             .hint("turn autolock on: peer cluster settings --autolock on"));
     }
+
     Ok(unlock_key)
 }

@@ -15,6 +15,7 @@ use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
+use tempfile::NamedTempFile;
 
 /// The maximum size of a file with a passphrase or with keys.
 const MAX_KEY_FILE_BYTES: usize = 64 * 1024;
@@ -50,48 +51,65 @@ pub async fn backup(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    // The error omits the value, which could be a private key.
-    let parse = |text: &String| {
-        text.parse()
-            .map_err(|error| CliError::usage(format!("--recipient: {error}")))
-    };
-    let mut recipients: Vec<Recipient> =
-        args.recipient.iter().map(parse).collect::<Result<_, _>>()?;
+    let mut recipients = parse_recipients(&args.recipient)?;
     let output_error = |error: io::Error| file_error("--output", &args.output, error);
     let directory = output_directory(&args.output).map_err(output_error)?;
-    let with_passphrase = if recipients.is_empty() {
+
+    // The agent never receives the passphrase. It encrypts the backup to a temporary key, which
+    // this process then replaces with the passphrase.
+    let mut key_and_passphrase = None;
+    if recipients.is_empty() {
         let (key, recipient) = DecryptionKey::generate();
+        let passphrase = new_passphrase(args.passphrase_file.as_deref())?;
         recipients.push(recipient);
-        Some((key, new_passphrase(args.passphrase_file.as_deref())?))
-    } else {
-        None
-    };
-    let mut temporary = tempfile::NamedTempFile::new_in(directory).map_err(output_error)?;
+        key_and_passphrase = Some((key, passphrase));
+    }
+
+    let temporary = NamedTempFile::new_in(directory).map_err(output_error)?;
     let request = BackupRequest {
         recipients: recipients.iter().map(Recipient::to_string).collect(),
     };
     let response: BackupResponse = client.post("/peer/backup", &request).await?;
-    let invalid =
-        |error: &dyn Display| CliError::new(format!("invalid backup from the agent: {error}"));
-    let mut file = STANDARD
-        .decode(&response.data)
-        .map_err(|error| invalid(&error))?;
-    if let Some((key, passphrase)) = with_passphrase {
-        file = peer_backup::protect_with_passphrase(&file, &key, passphrase)
-            .map_err(|error| invalid(&error))?;
+
+    let mut content = STANDARD.decode(&response.data).map_err(invalid_backup)?;
+    if let Some((key, passphrase)) = key_and_passphrase {
+        content = peer_backup::protect_with_passphrase(&content, &key, passphrase)
+            .map_err(invalid_backup)?;
     }
-    temporary
-        .write_all(&file)
-        .and_then(|()| temporary.as_file().sync_all())
-        .map_err(output_error)?;
-    temporary
-        .persist(&args.output)
-        .map_err(|error| output_error(error.error))?;
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(output_error)?;
+    replace_file(temporary, &content, &args.output, directory).map_err(output_error)?;
+
     console.print_warnings(&response.warnings);
     console.line(&format!("{}: {}", args.output.display(), response.summary))
+}
+
+/// Parses the values of `--recipient`. The error omits the value, which could be a private key.
+fn parse_recipients(texts: &[String]) -> Result<Vec<Recipient>, CliError> {
+    texts
+        .iter()
+        .map(|text| {
+            text.parse()
+                .map_err(|error| CliError::usage(format!("--recipient: {error}")))
+        })
+        .collect()
+}
+
+fn invalid_backup(error: impl Display) -> CliError {
+    CliError::new(format!("invalid backup from the agent: {error}"))
+}
+
+/// Writes `content` to `temporary`, and renames that to `path`. Both must be in `directory`. After
+/// a crash, `path` has either its old or its new content.
+fn replace_file(
+    mut temporary: NamedTempFile,
+    content: &[u8],
+    path: &Path,
+    directory: &Path,
+) -> io::Result<()> {
+    temporary.write_all(content)?;
+    temporary.as_file().sync_all()?;
+
+    temporary.persist(path).map_err(|error| error.error)?;
+    File::open(directory)?.sync_all()
 }
 
 /// Returns the directory of `path`. Fails if renaming a file to `path` would replace a device or a
@@ -104,6 +122,7 @@ fn output_directory(path: &Path) -> io::Result<&Path> {
     {
         return Err(io::Error::other("expected the path of a regular file"));
     }
+
     Ok(path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty())
@@ -132,38 +151,46 @@ pub struct RestoreArgs {
 impl RestoreArgs {
     /// Reads and decrypts the backup in `path`. Prompts for the passphrase if no flag gives a key.
     pub fn read(&self, path: &Path) -> Result<Backup, CliError> {
-        let error = |error| file_error("--restore", path, error);
+        let restore_error = |error| file_error("--restore", path, error);
         let file = read_file("--restore", path, MAX_BACKUP_BYTES)?;
-        let needs_passphrase = peer_backup::needs_passphrase(&file).map_err(error)?;
-        let key = match (
-            needs_passphrase,
-            &self.restore_identity,
-            &self.restore_passphrase_file,
-        ) {
-            (false, Some(keys), _) => {
-                let content = read_file("--restore-identity", keys, MAX_KEY_FILE_BYTES)?;
-                DecryptionKey::from_identity_file(&content)
-                    .map_err(|e| file_error("--restore-identity", keys, e))?
-            }
-            (false, None, _) => {
-                return Err(
-                    file_error("--restore", path, "the backup is encrypted to a key")
-                        .hint("add the file with that key: --restore-identity FILE"),
-                );
-            }
-            (true, Some(_), _) => {
-                return Err(file_error("--restore", path, "the backup is encrypted with a passphrase")
-                    .hint("replace --restore-identity with --restore-passphrase-file, or omit it for a prompt"));
-            }
-            (true, None, Some(file)) => {
-                DecryptionKey::from_passphrase(read_passphrase("--restore-passphrase-file", file)?)
-            }
-            (true, None, None) => DecryptionKey::from_passphrase(prompt(
-                "Passphrase of the backup: ",
-                "--restore-passphrase-file",
-            )?),
+
+        let key = if peer_backup::needs_passphrase(&file).map_err(restore_error)? {
+            self.key_from_passphrase(path)?
+        } else {
+            self.key_from_identity(path)?
         };
-        peer_backup::decrypt(&file, &key).map_err(error)
+        peer_backup::decrypt(&file, &key).map_err(restore_error)
+    }
+
+    /// Returns the key for the `backup` that is encrypted with a passphrase.
+    fn key_from_passphrase(&self, backup: &Path) -> Result<DecryptionKey, CliError> {
+        if self.restore_identity.is_some() {
+            let error = file_error(
+                "--restore",
+                backup,
+                "the backup is encrypted with a passphrase",
+            );
+            return Err(error.hint(
+"replace --restore-identity with --restore-passphrase-file, or omit it for a prompt"));
+        }
+
+        let passphrase = match &self.restore_passphrase_file {
+            Some(file) => read_passphrase("--restore-passphrase-file", file)?,
+            None => prompt("Passphrase of the backup: ", "--restore-passphrase-file")?,
+        };
+        Ok(DecryptionKey::from_passphrase(passphrase))
+    }
+
+    /// Returns the key for the `backup` that is encrypted to a public key.
+    fn key_from_identity(&self, backup: &Path) -> Result<DecryptionKey, CliError> {
+        let Some(identity) = &self.restore_identity else {
+            let error = file_error("--restore", backup, "the backup is encrypted to a key");
+            return Err(error.hint("add the file with that key: --restore-identity FILE"));
+        };
+
+        let content = read_file("--restore-identity", identity, MAX_KEY_FILE_BYTES)?;
+        DecryptionKey::from_identity_file(&content)
+            .map_err(|error| file_error("--restore-identity", identity, error))
     }
 }
 
@@ -172,24 +199,35 @@ fn file_error(flag: &str, path: &Path, reason: impl Display) -> CliError {
 }
 
 fn read_file(flag: &str, path: &Path, max_bytes: usize) -> Result<Vec<u8>, CliError> {
+    // Reading one more byte detects a file that is too large.
     let mut content = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut content));
-    if read.map_err(|error| file_error(flag, path, error))? > max_bytes {
+    File::open(path)
+        .and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut content))
+        .map_err(|error| file_error(flag, path, error))?;
+
+    if content.len() > max_bytes {
         return Err(file_error(
             flag,
             path,
             format!("the file is larger than the limit of {max_bytes} bytes"),
         ));
     }
+
     Ok(content)
 }
 
 fn read_passphrase(flag: &str, path: &Path) -> Result<String, CliError> {
     let text = String::from_utf8(read_file(flag, path, MAX_KEY_FILE_BYTES)?).unwrap_or_default();
-    let line = text.lines().next().filter(|line| !line.is_empty());
-    line.map(str::to_owned)
+    first_line(&text)
         .ok_or_else(|| file_error(flag, path, "expected a passphrase in the first line"))
+}
+
+/// Returns the first line without its line ending, or `None` if that line is empty.
+fn first_line(text: &str) -> Option<String> {
+    text.lines()
+        .next()
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned)
 }
 
 /// Reads the passphrase of a new backup from `file`, or twice from the terminal.
@@ -197,11 +235,13 @@ fn new_passphrase(file: Option<&Path>) -> Result<String, CliError> {
     if let Some(file) = file {
         return read_passphrase("--passphrase-file", file);
     }
+
     let flags = "--recipient or --passphrase-file";
     let passphrase = prompt("Passphrase for the backup: ", flags)?;
     if passphrase != prompt("Repeat the passphrase: ", flags)? {
         return Err(CliError::new("the passphrases differ"));
     }
+
     Ok(passphrase)
 }
 
@@ -214,26 +254,26 @@ fn prompt(question: &str, flags: &str) -> Result<String, CliError> {
         )
         .hint(format!("add {flags}")));
     }
-    let read = || {
-        let original = tcgetattr(&stdin)?;
-        let mut hidden = original.clone();
-        hidden.local_modes = (original.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
-        tcsetattr(&stdin, OptionalActions::Now, &hidden)?;
-        let mut line = String::new();
-        let result = io::stderr()
-            .write_all(question.as_bytes())
-            .and_then(|()| stdin.read_line(&mut line));
-        tcsetattr(&stdin, OptionalActions::Now, &original)?;
-        result.map(|_| line)
-    };
-    let line = read().map_err(|error: io::Error| {
-        CliError::new(format!("cannot read the passphrase: {error}"))
-    })?;
-    let passphrase = line
-        .lines()
-        .next()
-        .filter(|passphrase| !passphrase.is_empty());
-    passphrase
-        .map(str::to_owned)
-        .ok_or_else(|| CliError::usage("the passphrase is empty"))
+
+    let line = read_hidden_line(&stdin, question)
+        .map_err(|error| CliError::new(format!("cannot read the passphrase: {error}")))?;
+    first_line(&line).ok_or_else(|| CliError::usage("the passphrase is empty"))
+}
+
+/// Prints `question`, and reads a line while the terminal echoes only the line ending.
+fn read_hidden_line(stdin: &io::Stdin, question: &str) -> io::Result<String> {
+    let original = tcgetattr(stdin)?;
+    let mut hidden = original.clone();
+    hidden.local_modes = (original.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+    tcsetattr(stdin, OptionalActions::Now, &hidden)?;
+
+    let mut line = String::new();
+    let result = io::stderr()
+        .write_all(question.as_bytes())
+        .and_then(|()| stdin.read_line(&mut line));
+
+    // The terminal is restored even if the read has failed.
+    tcsetattr(stdin, OptionalActions::Now, &original)?;
+    result?;
+    Ok(line)
 }

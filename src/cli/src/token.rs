@@ -6,6 +6,7 @@ use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
 use super::units;
 use clap::{Args, Subcommand};
+use jiff::Timestamp;
 use peer_api_types::{
     ClusterStatus, ErrorBody, IssueTokenRequest, IssueTokenResponse, JoinTokenInfo,
     RotateTokenResponse, TokenResponse, UpdateResponse, percent_encode,
@@ -24,7 +25,8 @@ Examples:
 
 /// Issue, list or revoke join tokens, or show the metrics token
 ///
-/// Each run issues a new join token. The cluster does not store its secret, so it is shown only once.
+/// Each run issues a new join token. The cluster does not store its secret, so it is shown only
+/// once.
 #[derive(Debug, Default, Args)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 pub struct TokenArgs {
@@ -34,7 +36,8 @@ pub struct TokenArgs {
     #[arg(short, long)]
     quiet: bool,
     /// Role of the nodes that join with the token (default: full)
-    #[arg(long, value_name = "full|worker", value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
+    #[arg(long, value_name = "full|worker")]
+    #[arg(value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
     role: Option<String>,
     /// How long the token is valid, for example 10m or 7d (default: 1h)
     #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
@@ -42,7 +45,8 @@ pub struct TokenArgs {
     /// How many nodes can join with the token (default: no limit)
     #[arg(long, value_name = "N")]
     uses: Option<u32>,
-    /// First invalidate all join tokens, or replace the metrics token; existing nodes are not affected
+    /// First invalidate all join tokens, or replace the metrics token; existing nodes are not
+    /// affected
     #[arg(long)]
     rotate: bool,
     /// Select the token that reads /metrics on every node and grants nothing else
@@ -69,10 +73,10 @@ enum TokenCommand {
 
 /// Parses a duration in Go's syntax, or a number of days such as `7d`.
 fn parse_lifetime(text: &str) -> Result<Nanos, UnitError> {
-    match text
+    let days = text
         .strip_suffix('d')
-        .and_then(|days| days.parse::<u16>().ok())
-    {
+        .and_then(|days| days.parse::<u16>().ok());
+    match days {
         Some(days) => format!("{}h", u32::from(days) * 24).parse(),
         None => text.parse(),
     }
@@ -100,6 +104,7 @@ async fn issue(args: &TokenArgs, client: &Client, console: &mut Console) -> Resu
     } else {
         "/peer/tokens"
     };
+
     let IssueTokenResponse {
         token,
         id,
@@ -111,14 +116,17 @@ async fn issue(args: &TokenArgs, client: &Client, console: &mut Console) -> Resu
     if args.quiet {
         return console.line(&token);
     }
+
     let status: ClusterStatus = client.get("/peer/status").await?;
     let addr = match status.node.addr.as_str() {
         "" => "HOST",
         addr => addr,
     };
+
     if args.rotate {
         console.line("The join tokens were rotated. All earlier tokens are no longer valid.\n")?;
     }
+
     let noun = if role == "worker" { "worker" } else { "node" };
     let lifetime =
         units::format_age(expires_in.map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_nanos))
@@ -128,9 +136,12 @@ async fn issue(args: &TokenArgs, client: &Client, console: &mut Console) -> Resu
         Some(1) => ", and admits one node".to_owned(),
         Some(uses) => format!(", and admits {uses} nodes"),
     };
+
     console.line(&format!(
-        "To add a {noun} to this cluster, run the following command on it:\n\n    peer start --join {addr} --token {token}\n\n\
-         The token expires in {lifetime}{limit}.\nTo revoke it, run: peer token revoke {id}"
+        "To add a {noun} to this cluster, run the following command on it:\n\
+         \n    peer start --join {addr} --token {token}\n\n\
+         The token expires in {lifetime}{limit}.\n\
+         To revoke it, run: peer token revoke {id}"
     ))
 }
 
@@ -153,14 +164,14 @@ async fn metrics_token(
         console.print_warnings(&response.warnings);
         response.token
     } else {
-        client
-            .get::<TokenResponse>("/peer/metrics/token")
-            .await?
-            .token
+        let response: TokenResponse = client.get("/peer/metrics/token").await?;
+        response.token
     };
+
     if args.quiet {
         return console.line(&token);
     }
+
     if args.rotate {
         console.line("The metrics token was rotated. The old token is no longer valid.\n")?;
     }
@@ -169,44 +180,45 @@ async fn metrics_token(
     ))
 }
 
+const HEADER: [&str; 6] = ["ID", "ROLE", "STATUS", "USES", "CREATED", "EXPIRES"];
+const FIELDS: [&str; 6] = ["ID", "Role", "Status", "Uses", "Created", "Expires"];
+
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.reject_filters("tokens")?;
+
     let tokens: Vec<JoinTokenInfo> = client.get("/peer/tokens").await?;
     let now = console.now();
-    let row = |token: JoinTokenInfo| {
-        let uses = token
-            .uses
-            .zip(token.max_uses)
-            .map_or("unlimited".to_owned(), |(uses, max)| {
-                format!("{uses}/{max}")
-            });
-        let remaining = token.expires_at.parse::<jiff::Timestamp>().ok();
-        let expires = match remaining.and_then(|at| at.duration_since(now).try_into().ok()) {
-            Some(remaining) => format!("in {}", units::format_age(remaining).to_lowercase()),
-            None => units::format_ago(&token.expires_at, now),
-        };
-        let created = units::format_ago(&token.created_at, now);
-        let cells = vec![
-            token.id.clone(),
-            token.role,
-            token.status,
-            uses,
-            created,
-            expires,
-        ];
-        Row::new(
-            token.id,
-            &["ID", "Role", "Status", "Uses", "Created", "Expires"],
-            cells,
-        )
+    let rows = tokens.into_iter().map(|token| row(token, now)).collect();
+    list::print_rows(args, &HEADER, rows, console)
+}
+
+fn row(token: JoinTokenInfo, now: Timestamp) -> Row {
+    let uses = match token.uses.zip(token.max_uses) {
+        Some((uses, max)) => format!("{uses}/{max}"),
+        None => "unlimited".to_owned(),
     };
-    let rows = tokens.into_iter().map(row).collect();
-    list::print_rows(
-        args,
-        &["ID", "ROLE", "STATUS", "USES", "CREATED", "EXPIRES"],
-        rows,
-        console,
-    )
+
+    let cells = vec![
+        token.id.clone(),
+        token.role,
+        token.status,
+        uses,
+        units::format_ago(&token.created_at, now),
+        format_expiry(&token.expires_at, now),
+    ];
+    Row::new(token.id, &FIELDS, cells)
+}
+
+/// Formats an RFC 3339 timestamp as "in 5 minutes" or "5 minutes ago".
+fn format_expiry(expires_at: &str, now: Timestamp) -> String {
+    // The conversion fails for a time in the past.
+    if let Ok(time) = expires_at.parse::<Timestamp>()
+        && let Ok(remaining) = Duration::try_from(time.duration_since(now))
+    {
+        return format!("in {}", units::format_age(remaining).to_lowercase());
+    }
+
+    units::format_ago(expires_at, now)
 }
 
 async fn revoke(ids: &[String], client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -217,12 +229,11 @@ async fn revoke(ids: &[String], client: &Client, console: &mut Console) -> Resul
                 .hint("list the IDs with: peer token ls"),
         );
     }
+
     let mut errors = Vec::new();
     for id in ids {
-        match client
-            .post_empty::<UpdateResponse>(&format!("/peer/tokens/{}/revoke", percent_encode(id)))
-            .await
-        {
+        let path = format!("/peer/tokens/{}/revoke", percent_encode(id));
+        match client.post_empty::<UpdateResponse>(&path).await {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(id)?;
@@ -230,6 +241,7 @@ async fn revoke(ids: &[String], client: &Client, console: &mut Console) -> Resul
             Err(error) => errors.push(error.into()),
         }
     }
+
     combine_errors(errors)
 }
 
