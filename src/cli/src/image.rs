@@ -40,8 +40,10 @@ pub fn registry(image: &str) -> &str {
 /// The registry returned no digest for this image. The text is the docker CLI's warning.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "image {0} could not be accessed on a registry to record\nits digest. Each node will access {0} independently,\n\
-     possibly leading to different nodes running different\nversions of the image.\n"
+    "image {0} could not be accessed on a registry to record\n\
+     its digest. Each node will access {0} independently,\n\
+     possibly leading to different nodes running different\n\
+     versions of the image.\n"
 )]
 pub struct UnresolvedImage(String);
 
@@ -53,23 +55,17 @@ pub async fn pin_digest(
     auth: Option<&str>,
 ) -> Result<(), UnresolvedImage> {
     let image = spec.image().to_owned();
-    let path = format!(
-        "/distribution/{}/json",
-        image
-            .split('/')
-            .map(encode_segment)
-            .collect::<Vec<_>>()
-            .join("/")
-    );
+    let segments: Vec<String> = image.split('/').map(encode_segment).collect();
+    let path = format!("/distribution/{}/json", segments.join("/"));
+
     let response = client
         .get_with_timeout::<DistributionInspect>(&path, auth, LOOKUP_TIMEOUT)
         .await;
-    let Some(distribution) = response
-        .ok()
-        .filter(|response| !response.descriptor.digest.is_empty())
-    else {
-        return Err(UnresolvedImage(image));
+    let distribution = match response {
+        Ok(distribution) if !distribution.descriptor.digest.is_empty() => distribution,
+        _ => return Err(UnresolvedImage(image)),
     };
+
     if ImageRef::parse(&image).digest.is_none() {
         spec.container_mut().image = Some(format!("{image}@{}", distribution.descriptor.digest));
     }
@@ -77,6 +73,7 @@ pub async fn pin_digest(
         let platforms = distribution.platforms.into_iter().map(platform).collect();
         spec.task_mut().placement.get_or_insert_default().platforms = Some(platforms);
     }
+
     Ok(())
 }
 
@@ -145,34 +142,40 @@ pub fn stored_auth(image: &str) -> Result<Option<String>, CliError> {
 }
 
 fn config_file() -> PathBuf {
-    let dir = std::env::var_os("DOCKER_CONFIG")
-        .filter(|dir| !dir.is_empty())
-        .map(PathBuf::from);
-    let home =
-        || Path::new(&std::env::var_os("HOME").unwrap_or_else(|| "/".into())).join(".docker");
-    dir.unwrap_or_else(home).join("config.json")
+    let dir = match std::env::var_os("DOCKER_CONFIG") {
+        Some(dir) if !dir.is_empty() => PathBuf::from(dir),
+        _ => {
+            let home = std::env::var_os("HOME").unwrap_or_else(|| "/".into());
+            Path::new(&home).join(".docker")
+        }
+    };
+    dir.join("config.json")
 }
 
+/// Returns the `X-Registry-Auth` value for `registry`, given the text of `config.json`.
 fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliError> {
-    let invalid_config = |reason: String| {
-        CliError::new(format!("invalid Docker config.json: {reason}"))
-            .hint("log in again with: docker login")
-    };
     let config: DockerConfig =
         serde_json::from_str(config).map_err(|error| invalid_config(error.to_string()))?;
-    let Some((key, entry)) = config
-        .auths
-        .into_iter()
-        .flatten()
-        .find(|(key, _)| registry_of_config_key(key) == registry)
+    let mut entries = config.auths.into_iter().flatten();
+    let Some((key, entry)) = entries.find(|(key, _)| registry_of_config_key(key) == registry)
     else {
         return Ok(None);
     };
-    let entry = entry.unwrap_or_default();
-    let (mut user, mut password) = (
-        entry.username.unwrap_or_default(),
-        entry.password.unwrap_or_default(),
-    );
+
+    let auth = registry_auth(key, entry.unwrap_or_default())?;
+    if auth.username.is_empty() && auth.identitytoken.is_empty() {
+        let store = config.creds_store.unwrap_or_default();
+        return Err(missing_credentials(&auth.serveraddress, &store));
+    }
+
+    Ok(Some(URL_SAFE.encode(json!(auth).to_string())))
+}
+
+/// Converts the entry that `config.json` has under `key`.
+fn registry_auth(key: String, entry: StoredCredentials) -> Result<RegistryAuth, CliError> {
+    let mut username = entry.username.unwrap_or_default();
+    let mut password = entry.password.unwrap_or_default();
+
     let encoded = entry
         .auth
         .as_deref()
@@ -182,38 +185,48 @@ fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliE
         let decoded = AUTH_ENCODING
             .decode(encoded)
             .ok()
-            .and_then(|bytes| String::from_utf8(bytes).ok());
-        let decoded = decoded
+            .and_then(|bytes| String::from_utf8(bytes).ok())
             .ok_or_else(|| invalid_config(format!("the entry for {key} is not valid base64")))?;
         let (name, secret) = decoded
             .split_once(':')
             .ok_or_else(|| invalid_config(format!("the entry for {key} has no user name")))?;
-        (user, password) = (name.to_owned(), secret.trim_end_matches('\0').to_owned());
+        username = name.to_owned();
+        password = secret.trim_end_matches('\0').to_owned();
     }
-    let token = entry.identitytoken.unwrap_or_default();
-    if user.is_empty() && token.is_empty() {
-        let store = config.creds_store.unwrap_or_default();
-        let reason = if store.is_empty() {
-            "empty".to_owned()
-        } else {
-            format!("in the credential store {store:?}, which peer cannot read")
-        };
-        return Err(CliError::new(format!("the credentials for {key} are {reason}"))
-            .hint("store them in Docker's config.json: remove the credsStore setting and run docker login again"));
-    }
-    let auth = RegistryAuth {
-        username: user,
+
+    Ok(RegistryAuth {
+        username,
         password,
-        identitytoken: token,
+        identitytoken: entry.identitytoken.unwrap_or_default(),
         serveraddress: key,
-    };
-    Ok(Some(URL_SAFE.encode(json!(auth).to_string())))
+    })
 }
 
+fn invalid_config(reason: String) -> CliError {
+    CliError::new(format!("invalid Docker config.json: {reason}"))
+        .hint("log in again with: docker login")
+}
+
+/// Returns the error for an entry without credentials. `store` is the `credsStore` setting.
+fn missing_credentials(key: &str, store: &str) -> CliError {
+    let reason = if store.is_empty() {
+        "empty".to_owned()
+    } else {
+        format!("in the credential store {store:?}, which peer cannot read")
+    };
+
+    CliError::new(format!("the credentials for {key} are {reason}")).hint(
+        "store them in Docker's config.json: remove the credsStore setting and run docker login \
+         again",
+    )
+}
+
+/// Returns the registry that a key of `auths` stands for. A key is a host or a URL.
 fn registry_of_config_key(key: &str) -> &str {
     if key == DOCKER_HUB_CONFIG_KEY {
         return DOCKER_HUB;
     }
+
     let without_scheme = key.split_once("://").map_or(key, |(_, rest)| rest);
     match without_scheme.split('/').next().unwrap_or(without_scheme) {
         "index.docker.io" | "registry-1.docker.io" => DOCKER_HUB,

@@ -1,14 +1,14 @@
 //! `peer image`: commands that distribute images without a registry.
 //!
-//! A push reads the image with the `docker` program. It therefore uses the same engine as the user's
-//! `docker build`, whichever context or `DOCKER_HOST` selects it.
+//! A push reads the image with the `docker` program. It therefore uses the same engine as the
+//! user's `docker build`, whichever context or `DOCKER_HOST` selects it.
 
 use super::client::{Client, ResponseStream, parse_response, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
 use super::units::format_ago;
-use super::volume::{IDLE_TIMEOUT, MAX_LINE_BYTES, StatusLine, Upload, next_part};
+use super::volume::{IDLE_TIMEOUT, ProgressLines, StatusLine, Upload};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use peer_api_types::{ClusterImage, PushProgress, PushResult, UpdateResponse, percent_encode};
@@ -83,21 +83,24 @@ pub async fn run(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let mut errors = Vec::new();
     match command {
-        ImageCommand::Ls(args) => return ls(args, client, console).await,
+        ImageCommand::Ls(args) => ls(args, client, console).await,
         ImageCommand::Push(args) => {
             for image in &args.images {
                 push(image, client, console).await?;
             }
+            Ok(())
         }
         ImageCommand::Rm(args) => {
+            let mut errors = Vec::new();
             for image in &args.images {
-                errors.extend(remove(image, client, console).await.err());
+                if let Err(error) = remove(image, client, console).await {
+                    errors.push(error);
+                }
             }
+            combine_errors(errors)
         }
     }
-    combine_errors(errors)
 }
 
 const HEADER: [&str; 6] = ["NAME", "IMAGE ID", "PLATFORM", "SIZE", "PUSHED", "SERVICES"];
@@ -105,37 +108,38 @@ const FIELDS: [&str; 6] = ["Name", "ID", "Platform", "Size", "Pushed", "Services
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.list.reject_filters("images")?;
+
     let images: Vec<ClusterImage> = client.get("/peer/images").await?;
-    let row = |ClusterImage {
-                   name,
-                   id,
-                   size,
-                   platform,
-                   pushed_at,
-                   services,
-               }| {
-        let id = if args.list.no_trunc {
-            id
-        } else {
-            id.trim_start_matches("sha256:").chars().take(12).collect()
-        };
-        let pushed = format_ago(&pushed_at, console.now());
-        // `--quiet` prints the name, because `peer image rm` takes names.
-        Row::new(
-            name.clone(),
-            &FIELDS,
-            vec![
-                name,
-                id,
-                platform,
-                format_size(size),
-                pushed,
-                services.join(", "),
-            ],
-        )
-    };
-    let rows = images.into_iter().map(row).collect();
+    let now = console.now();
+    let rows = images
+        .into_iter()
+        .map(|image| row(image, args.list.no_trunc, now))
+        .collect();
     list::print_rows(&args.list, &HEADER, rows, console)
+}
+
+fn row(image: ClusterImage, no_trunc: bool, now: jiff::Timestamp) -> Row {
+    let id = if no_trunc {
+        image.id
+    } else {
+        image
+            .id
+            .trim_start_matches("sha256:")
+            .chars()
+            .take(12)
+            .collect()
+    };
+    let cells = vec![
+        image.name.clone(),
+        id,
+        image.platform,
+        format_size(image.size),
+        format_ago(&image.pushed_at, now),
+        image.services.join(", "),
+    ];
+
+    // `--quiet` prints the name, because `peer image rm` takes names.
+    Row::new(image.name, &FIELDS, cells)
 }
 
 async fn remove(image: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -162,13 +166,13 @@ fn docker_error(error: &std::io::Error) -> CliError {
 }
 
 async fn inspect_local(image: &str) -> Result<LocalImage, CliError> {
-    let mut inspect = Command::new("docker");
-    let output = inspect
+    let output = Command::new("docker")
         .args(["image", "inspect", image])
         .stdin(Stdio::null())
         .output()
-        .await;
-    let output = output.map_err(|error| docker_error(&error))?;
+        .await
+        .map_err(|error| docker_error(&error))?;
+
     let found = serde_json::from_slice::<Vec<LocalImage>>(&output.stdout)
         .ok()
         .and_then(|mut images| images.pop());
@@ -182,20 +186,30 @@ async fn inspect_local(image: &str) -> Result<LocalImage, CliError> {
     })
 }
 
-async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
+/// Validates an image's name, and adds the default tag. With a tag, docker cannot mistake the name
+/// for the prefix of an id.
+fn tagged_name(image: &str) -> Result<String, CliError> {
     let reference = ImageRef::parse(image);
     reference
         .validate()
         .map_err(|error| CliError::usage(format!("invalid image name {image:?}: {error}")))?;
+
     if reference.digest.is_some() || reference.name == "sha256" {
         return Err(CliError::usage(format!(
             "cannot push {image}: expected a name and a tag, without a digest"
         ))
         .hint("name the image with: docker tag IMAGE NAME:TAG"));
     }
-    // With a tag, docker cannot mistake the name for the prefix of an id.
-    let (name, started) = (reference.with_default_tag().to_string(), Instant::now());
+
+    Ok(reference.with_default_tag().to_string())
+}
+
+async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let name = tagged_name(image)?;
+    let started = Instant::now();
     let local = inspect_local(&name).await?;
+
+    // No upload is necessary if the agent's engine already has the image.
     let path = with_query(
         "/peer/images/push",
         &[("name", name.as_str()), ("id", local.id.as_str())],
@@ -211,16 +225,19 @@ async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(),
         failed_copies,
         warnings,
     } = result?;
+
     for reason in failed_copies {
         console.warn(&format!(
             "{name} was not copied to {reason}; that node fetches it when a task needs it"
         ));
     }
-    let (size, seconds) = (format_size(local.size), started.elapsed().as_secs_f64());
+    let size = format_size(local.size);
+    let seconds = started.elapsed().as_secs_f64();
     console.note(&format!(
         "{name}: pushed {size} to {} in {seconds:.1} s",
         nodes.join(", ")
     ));
+
     if console.print_warnings(&warnings) {
         return Err(CliError::pending(&name));
     }
@@ -230,6 +247,7 @@ async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(),
     console.line(&reference)
 }
 
+/// Streams the output of `docker image save` to the agent.
 async fn upload(
     name: &str,
     local: &LocalImage,
@@ -237,14 +255,12 @@ async fn upload(
     console: &mut Console,
 ) -> Result<PushResult, CliError> {
     // An older agent has neither route. This fails before docker starts to save the image.
-    if client
-        .get_text("/peer/images")
-        .await
-        .is_err_and(|error| error.is_not_found())
-    {
+    let listed = client.get_text("/peer/images").await;
+    if listed.is_err_and(|error| error.is_not_found()) {
         return Err(CliError::new("the agent is too old to accept images")
             .hint("upgrade peer on all nodes"));
     }
+
     let mut save = Command::new("docker");
     // If it fails, docker prints the reason, and the agent rejects the incomplete archive.
     save.args(["image", "save", &local.id])
@@ -255,68 +271,59 @@ async fn upload(
     let output = child
         .stdout
         .take()
-        .ok_or_else(|| std::io::Error::other("it has no output"));
-    let output = output
+        .ok_or_else(|| std::io::Error::other("it has no output"))
         .and_then(|output| output.into_owned_fd())
         .map_err(|error| docker_error(&error))?;
     let archive = Upload::new(tokio::fs::File::from_std(output.into()));
+
     let path = with_query("/peer/images/upload", &[("name", name)]);
-    follow_progress(
-        client
-            .post_stream(&path, Some(archive), IDLE_TIMEOUT)
-            .await?,
-        name,
-        local.size,
-        console,
-    )
-    .await
+    let response = client
+        .post_stream(&path, Some(archive), IDLE_TIMEOUT)
+        .await?;
+    follow_progress(response, name, local.size, console).await
 }
 
 /// Prints the progress of a push, and returns its result.
 async fn follow_progress(
-    mut response: ResponseStream,
+    response: ResponseStream,
     name: &str,
     size: u64,
     console: &mut Console,
 ) -> Result<PushResult, CliError> {
-    let (mut status, mut buffer) = (StatusLine::new(), Vec::new());
+    let mut status = StatusLine::new();
+    let mut lines = ProgressLines::new(response);
+
     let result = loop {
-        let Some(end) = buffer.iter().position(|byte| *byte == b'\n') else {
-            let lost = match next_part(&mut response).await {
-                Ok(Some(part)) if buffer.len() <= MAX_LINE_BYTES => {
-                    buffer.extend_from_slice(&part);
-                    continue;
-                }
-                Ok(_) => CliError::new("the agent's response ended without a result"),
-                Err(error) => error,
-            };
-            break Err(lost.hint(
-                "see the pushed images with: peer image ls; it is safe to repeat the command",
-            ));
+        let line = match lines.next().await {
+            Ok(line) => line,
+            Err(error) => {
+                break Err(error.hint(
+                    "see the pushed images with: peer image ls; it is safe to repeat the command",
+                ));
+            }
         };
-        let line: Vec<u8> = buffer.drain(..=end).collect();
-        match parse_response(&String::from_utf8_lossy(&line))? {
-            PushProgress {
-                result: Some(result),
-                ..
-            } => break Ok(result),
-            PushProgress {
-                error: Some(error), ..
-            } => {
-                let error = CliError::new(format!("cannot push {name}: {}", error.plain_message()));
-                break Err(error.hint("it is safe to repeat the command"));
-            }
-            PushProgress { nodes, .. } if nodes.is_empty() => {}
-            PushProgress { nodes, bytes, .. } => {
-                // The archive is larger than the image, because it has a header for each file.
-                let (sent, size) = (format_size(bytes.min(size)), format_size(size));
-                status.update(
-                    &format!("{name}: copying to {}: {sent} of {size}", nodes.join(", ")),
-                    console,
-                );
-            }
+
+        let progress: PushProgress = parse_response(&line)?;
+        if let Some(result) = progress.result {
+            break Ok(result);
+        }
+        if let Some(error) = progress.error {
+            let error = CliError::new(format!("cannot push {name}: {}", error.plain_message()));
+            break Err(error.hint("it is safe to repeat the command"));
+        }
+
+        if !progress.nodes.is_empty() {
+            // The archive is larger than the image, because it has a header for each file.
+            let sent = format_size(progress.bytes.min(size));
+            let total = format_size(size);
+            let nodes = progress.nodes.join(", ");
+            status.update(
+                &format!("{name}: copying to {nodes}: {sent} of {total}"),
+                console,
+            );
         }
     };
+
     status.clear(console);
     result
 }

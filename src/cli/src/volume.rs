@@ -29,9 +29,11 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const EXPORT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The interval between progress lines if they cannot be redrawn.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Moves a terminal's cursor to the start of the line, and erases that line.
+const ERASE_LINE: &str = "\r\x1b[K";
 const UPLOAD_PART_BYTES: usize = 256 * 1024;
 /// Maximum size of one line of progress.
-pub const MAX_LINE_BYTES: usize = 64 * 1024;
+const MAX_LINE_BYTES: usize = 64 * 1024;
 
 /// Manage the volumes of services
 #[derive(Debug, Subcommand)]
@@ -194,6 +196,7 @@ fn action_path(volume: &str, action: &str, parameters: &[(&str, &str)]) -> Strin
     with_query(&format!("{}/{action}", volume_path(volume)), parameters)
 }
 
+/// Returns a boolean as the value of a query parameter.
 fn flag(is_set: bool) -> &'static str {
     if is_set { "1" } else { "0" }
 }
@@ -203,43 +206,38 @@ const FIELDS: [&str; 5] = ["Name", "Node", "State", "Services", "OtherCopies"];
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.list.reject_filters("volumes")?;
+
     let VolumeList {
         volumes,
         unreachable,
     } = client.get("/peer/volumes").await?;
-    list::print_rows(
-        &args.list,
-        &HEADER,
-        volumes.iter().map(row).collect(),
-        console,
-    )?;
+    let rows = volumes.iter().map(row).collect();
+    list::print_rows(&args.list, &HEADER, rows, console)?;
+
     if !unreachable.is_empty() {
         console.warn(&format!(
             "copies on these nodes are not listed, because they did not respond: {}",
             unreachable.join(", ")
         ));
     }
+
     Ok(())
 }
 
 fn row(volume: &Volume) -> Row {
-    let others = volume
-        .copies
-        .iter()
-        .filter(|copy| copy.node_id != volume.node_id);
-    let others: Vec<String> = others
-        .map(|copy| {
-            format!(
-                "{}{}",
-                copy.hostname,
-                if copy.incomplete { " (incomplete)" } else { "" }
-            )
-        })
-        .collect();
+    let mut others = Vec::new();
+    for copy in &volume.copies {
+        if copy.node_id != volume.node_id {
+            let suffix = if copy.incomplete { " (incomplete)" } else { "" };
+            others.push(format!("{}{suffix}", copy.hostname));
+        }
+    }
+
     let mut state = capitalize(volume.state.as_str());
     if !volume.activity.is_empty() {
         state.push_str(&format!(" (being {})", volume.activity));
     }
+
     let cells = vec![
         volume.name.clone(),
         volume.hostname.clone(),
@@ -251,7 +249,8 @@ fn row(volume: &Volume) -> Row {
 }
 
 async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let (mut bodies, mut errors) = (Vec::new(), Vec::new());
+    let mut bodies = Vec::new();
+    let mut errors = Vec::new();
     for volume in &args.volumes {
         match client.get_text(&volume_path(volume)).await {
             Ok(body) => bodies.push(body),
@@ -259,25 +258,18 @@ async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Resu
             Err(error) => return Err(error.into()),
         }
     }
-    print_objects::<Volume>(
-        &bodies,
-        InspectFormat::from_flag(args.format.as_deref()),
-        console,
-    )?;
+
+    let format = InspectFormat::from_flag(args.format.as_deref());
+    print_objects::<Volume>(&bodies, format, console)?;
+
     combine_errors(errors)
 }
 
 async fn release(args: &Release, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for volume in &args.volumes {
-        match client
-            .post_empty::<UpdateResponse>(&action_path(
-                volume,
-                "release",
-                &[("force", flag(args.force))],
-            ))
-            .await
-        {
+        let path = action_path(volume, "release", &[("force", flag(args.force))]);
+        match client.post_empty::<UpdateResponse>(&path).await {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(volume)?;
@@ -285,6 +277,7 @@ async fn release(args: &Release, client: &Client, console: &mut Console) -> Resu
             Err(error) => errors.push(error.into()),
         }
     }
+
     combine_errors(errors)
 }
 
@@ -294,14 +287,9 @@ async fn move_volume(args: &Move, client: &Client, console: &mut Console) -> Res
         ("replace", flag(args.replace)),
         ("no-copy", flag(args.no_copy)),
     ];
-    let response = client
-        .post_stream(
-            &action_path(&args.volume, "move", &parameters),
-            None,
-            IDLE_TIMEOUT,
-        )
-        .await?;
-    follow_progress(response, console).await?;
+    let path = action_path(&args.volume, "move", &parameters);
+    transfer(&path, None, client, console).await?;
+
     console.line(&args.volume)
 }
 
@@ -312,16 +300,9 @@ pub async fn bind(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let path = action_path(
-        volume,
-        "move",
-        &[("node", node_id), ("no-copy", flag(true))],
-    );
-    follow_progress(
-        client.post_stream(&path, None, IDLE_TIMEOUT).await?,
-        console,
-    )
-    .await
+    let parameters = [("node", node_id), ("no-copy", flag(true))];
+    let path = action_path(volume, "move", &parameters);
+    transfer(&path, None, client, console).await
 }
 
 /// Returns the volumes that are bound to the node with this id.
@@ -342,15 +323,11 @@ pub async fn move_all(
     for volume in bound_to(node_id, client).await? {
         // It may have moved together with an earlier volume. The parameter prevents a second move.
         let path = action_path(&volume.name, "move", &[("from", node_id)]);
-        let moving = async {
-            follow_progress(
-                client.post_stream(&path, None, IDLE_TIMEOUT).await?,
-                console,
-            )
-            .await
-        };
-        errors.extend(moving.await.err());
+        if let Err(error) = transfer(&path, None, client, console).await {
+            errors.push(error);
+        }
     }
+
     combine_errors(errors)
 }
 
@@ -362,11 +339,9 @@ async fn import(args: &Import, client: &Client, console: &mut Console) -> Result
     };
     let input = input
         .map_err(|error| CliError::new(format!("cannot read {}: {error}", args.file.display())))?;
-    if input
-        .metadata()
-        .await
-        .is_ok_and(|metadata| metadata.is_dir())
-    {
+
+    let metadata = input.metadata().await;
+    if metadata.is_ok_and(|metadata| metadata.is_dir()) {
         return Err(CliError::usage(format!(
             "{} is a directory, not a tar archive",
             args.file.display()
@@ -376,19 +351,14 @@ async fn import(args: &Import, client: &Client, console: &mut Console) -> Result
             args.volume
         )));
     }
+
     let parameters = [
         ("node", args.node.as_deref().unwrap_or_default()),
         ("replace", flag(args.replace)),
     ];
     let path = action_path(&args.volume, "import", &parameters);
-    let upload = Upload::new(input);
-    follow_progress(
-        client
-            .post_stream(&path, Some(upload), IDLE_TIMEOUT)
-            .await?,
-        console,
-    )
-    .await?;
+    transfer(&path, Some(Upload::new(input)), client, console).await?;
+
     console.line(&args.volume)
 }
 
@@ -424,42 +394,85 @@ impl Body for Upload {
         let Self { input, buffer } = self.get_mut();
         let mut part = ReadBuf::new(buffer);
         ready!(Pin::new(input).poll_read(context, &mut part))?;
+
+        // An empty read is the end of the input.
         let part = part.filled();
-        Poll::Ready((!part.is_empty()).then(|| Ok(Frame::data(Bytes::copy_from_slice(part)))))
+        if part.is_empty() {
+            return Poll::Ready(None);
+        }
+
+        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(part)))))
     }
 }
 
 /// Returns the next part of the response to a transfer, or `None` at its end.
 pub async fn next_part(response: &mut ResponseStream) -> Result<Option<Bytes>, CliError> {
-    let silent = |_| {
-        CliError::new(format!(
+    match timeout(IDLE_TIMEOUT, response.next()).await {
+        Ok(part) => Ok(part?),
+        Err(_) => Err(CliError::new(format!(
             "the agent sent nothing for {} s",
             IDLE_TIMEOUT.as_secs()
-        ))
-    };
-    Ok(timeout(IDLE_TIMEOUT, response.next())
-        .await
-        .map_err(silent)??)
+        ))),
+    }
 }
 
-/// Prints the progress of a move or an import, and returns its result.
-async fn follow_progress(
-    mut response: ResponseStream,
+/// The response to a transfer: lines of progress, of which the last one has the result.
+pub struct ProgressLines {
+    response: ResponseStream,
+    buffer: Vec<u8>,
+}
+
+impl ProgressLines {
+    pub fn new(response: ResponseStream) -> Self {
+        Self {
+            response,
+            buffer: Vec::new(),
+        }
+    }
+
+    /// Returns the next line. The caller stops at the result, so the end of the response is an
+    /// error.
+    pub async fn next(&mut self) -> Result<String, CliError> {
+        loop {
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
+                return Ok(String::from_utf8_lossy(&line).into_owned());
+            }
+
+            match next_part(&mut self.response).await? {
+                Some(part) if self.buffer.len() <= MAX_LINE_BYTES => {
+                    self.buffer.extend_from_slice(&part)
+                }
+                _ => return Err(CliError::new("the agent's response ended without a result")),
+            }
+        }
+    }
+}
+
+/// Requests a move or an import, prints its progress, and returns its result.
+async fn transfer(
+    path: &str,
+    archive: Option<Upload>,
+    client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
+    let response = client.post_stream(path, archive, IDLE_TIMEOUT).await?;
+    let mut lines = ProgressLines::new(response);
     let mut status = StatusLine::new();
-    let mut buffer = Vec::new();
     let mut copy_started = Instant::now();
-    let lost = loop {
-        let Some(end) = buffer.iter().position(|byte| *byte == b'\n') else {
-            match next_part(&mut response).await {
-                Ok(Some(part)) if buffer.len() <= MAX_LINE_BYTES => buffer.extend_from_slice(&part),
-                Ok(_) => break CliError::new("the agent's response ended without a result"),
-                Err(error) => break error,
+
+    loop {
+        let line = match lines.next().await {
+            Ok(line) => line,
+            Err(error) => {
+                status.clear(console);
+                return Err(error.hint(
+                    "see where the volume is bound with: peer volume ls; it is safe to repeat the \
+                     command",
+                ));
             }
-            continue;
         };
-        let line: Vec<u8> = buffer.drain(..=end).collect();
+
         let VolumeProgress {
             stage,
             volume,
@@ -467,7 +480,7 @@ async fn follow_progress(
             bytes,
             sha256,
             error,
-        } = parse_response(&String::from_utf8_lossy(&line))?;
+        } = parse_response(&line)?;
         let size = format_size(bytes);
         match stage {
             TransferStage::Stopping => {
@@ -490,18 +503,15 @@ async fn follow_progress(
             }
             TransferStage::Failed => {
                 status.clear(console);
+                let error = error.unwrap_or_default();
                 return Err(CliError::new(format!(
                     "{volume}: {}",
-                    error.unwrap_or_default().plain_message()
+                    error.plain_message()
                 )));
             }
             TransferStage::Other(_) => {}
         }
-    };
-    status.clear(console);
-    Err(lost.hint(
-        "see where the volume is bound with: peer volume ls; it is safe to repeat the command",
-    ))
+    }
 }
 
 /// A line of progress on stderr. It is redrawn on a terminal, and repeated rarely otherwise.
@@ -518,52 +528,69 @@ impl StatusLine {
         }
     }
 
+    /// Shows `text`, unless the last update was too recent.
     pub fn update(&mut self, text: &str, console: &mut Console) {
         let interval = if self.is_terminal {
             Duration::from_millis(200)
         } else {
             LOG_INTERVAL
         };
-        if self.printed_at.is_none_or(|at| at.elapsed() >= interval) {
-            self.printed_at = Some(Instant::now());
-            console.print_to_err(&if self.is_terminal {
-                format!("\r\x1b[K{text}")
-            } else {
-                format!("{text}\n")
-            });
+        if self.printed_at.is_some_and(|at| at.elapsed() < interval) {
+            return;
+        }
+
+        self.printed_at = Some(Instant::now());
+        if self.is_terminal {
+            console.print_to_err(&format!("{ERASE_LINE}{text}"));
+        } else {
+            console.print_to_err(&format!("{text}\n"));
         }
     }
 
+    /// Erases the line from a terminal. The next update is shown at once.
     pub fn clear(&mut self, console: &mut Console) {
-        if self.printed_at.take().is_some() && self.is_terminal {
-            console.print_to_err("\r\x1b[K");
+        if self.is_terminal && self.printed_at.is_some() {
+            console.print_to_err(ERASE_LINE);
         }
+        self.printed_at = None;
     }
 }
 
 async fn export(args: &Export, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let Some(path) = &args.output else {
-        if std::io::stdout().is_terminal() {
-            return Err(CliError::usage("cannot write a tar archive to a terminal")
-                .hint("use --output FILE, or a pipe"));
-        }
-        let mut stdout = duplicate(std::io::stdout())
-            .map_err(|error| CliError::new(format!("cannot write to standard output: {error}")))?;
-        return download(args, &mut stdout, client, console).await;
-    };
-    // A failed export must not replace an earlier backup.
-    let mut partial = path.clone().into_os_string();
-    partial.push(".partial");
-    let write_error = |error| CliError::new(format!("cannot write {}: {error}", path.display()));
-    if tokio::fs::metadata(path)
-        .await
-        .is_ok_and(|metadata| !metadata.is_file())
-    {
+    if let Some(path) = &args.output {
+        return export_to_file(args, path, client, console).await;
+    }
+
+    if std::io::stdout().is_terminal() {
+        return Err(CliError::usage("cannot write a tar archive to a terminal")
+            .hint("use --output FILE, or a pipe"));
+    }
+
+    let mut stdout = duplicate(std::io::stdout())
+        .map_err(|error| CliError::new(format!("cannot write to standard output: {error}")))?;
+    download(args, &mut stdout, client, console).await
+}
+
+/// Writes the archive to `PATH.partial`, and renames that to `path` once it is complete. A failed
+/// export must not replace an earlier backup.
+async fn export_to_file(
+    args: &Export,
+    path: &Path,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let metadata = tokio::fs::metadata(path).await;
+    if metadata.is_ok_and(|metadata| !metadata.is_file()) {
         return Err(
             CliError::usage(format!("--output {}: not a regular file", path.display()))
                 .hint("redirect standard output instead"),
         );
     }
+
+    let mut partial = path.as_os_str().to_owned();
+    partial.push(".partial");
+    let write_error = |error| CliError::new(format!("cannot write {}: {error}", path.display()));
+
     // The file exists only if an earlier export was killed.
     let _ = tokio::fs::remove_file(&partial).await;
     let mut file = tokio::fs::OpenOptions::new()
@@ -573,6 +600,7 @@ async fn export(args: &Export, client: &Client, console: &mut Console) -> Result
         .open(&partial)
         .await
         .map_err(write_error)?;
+
     let saving = async {
         download(args, &mut file, client, console).await?;
         file.sync_all().await.map_err(write_error)?;
@@ -583,9 +611,11 @@ async fn export(args: &Export, client: &Client, console: &mut Console) -> Result
         // The export's own error is the one to report.
         let _ = tokio::fs::remove_file(&partial).await;
     }
+
     result
 }
 
+/// Requests the volume's archive, and writes it to `out`.
 async fn download(
     args: &Export,
     out: &mut File,
@@ -597,25 +627,44 @@ async fn download(
     let mut response = client
         .post_stream(&path, None, EXPORT_START_TIMEOUT)
         .await?;
+
+    let mut status = StatusLine::new();
+    let copied = copy_archive(volume, &mut response, out, &mut status, console).await;
+    status.clear(console);
+
+    let bytes = copied?;
+    console.note(&format!("{volume}: exported {}", format_size(bytes)));
+    Ok(())
+}
+
+/// Copies the body of `response` to `out`, and returns its size in bytes.
+async fn copy_archive(
+    volume: &str,
+    response: &mut ResponseStream,
+    out: &mut File,
+    status: &mut StatusLine,
+    console: &mut Console,
+) -> Result<u64, CliError> {
     let write_error = |error| CliError::new(format!("cannot write the archive: {error}"));
-    let (mut status, mut bytes) = (StatusLine::new(), 0);
-    let copying = async {
-        while let Some(part) = next_part(&mut response).await.map_err(|error| {
+
+    let mut bytes = 0;
+    loop {
+        let part = next_part(response).await.map_err(|error| {
             CliError::new(format!("the archive of {volume} is incomplete: {error}"))
                 .hint("the agent's log has the reason: journalctl -u peer")
-        })? {
-            out.write_all(&part).await.map_err(write_error)?;
-            bytes += part.len() as u64;
-            if status.is_terminal {
-                status.update(
-                    &format!("{volume}: exporting: {}", format_size(bytes)),
-                    console,
-                );
-            }
+        })?;
+        let Some(part) = part else { break };
+
+        out.write_all(&part).await.map_err(write_error)?;
+        bytes += part.len() as u64;
+        if status.is_terminal {
+            status.update(
+                &format!("{volume}: exporting: {}", format_size(bytes)),
+                console,
+            );
         }
-        out.flush().await.map_err(write_error)
-    };
-    let result = copying.await;
-    status.clear(console);
-    result.inspect(|()| console.note(&format!("{volume}: exported {}", format_size(bytes))))
+    }
+
+    out.flush().await.map_err(write_error)?;
+    Ok(bytes)
 }
