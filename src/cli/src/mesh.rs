@@ -25,11 +25,15 @@ Examples:
   peer mesh ls --format '{{.Port}} {{.Replica}} {{.State}} {{.Open}}'
   peer -H unix:///run/other.sock mesh ls  another node's view";
 
+const FILTER_HELP: &str = "Filter the output: port=9000, service=web, node=one or state=draining";
+const FORMAT_HELP: &str = "Format the output: table, json, a Go template such as '{{.Port}}', or \
+                           'table {{.Port}}\\t{{.Replica}}'";
+
 /// Arguments of `peer mesh ls`.
 #[derive(Debug, Args)]
 #[command(visible_alias = "list", after_help = EXAMPLES)]
-#[command(mut_arg("filter", |arg| arg.help("Filter the output: port=9000, service=web, node=one or state=draining")))]
-#[command(mut_arg("format", |arg| arg.help("Format the output: table, json, a Go template such as '{{.Port}}', or 'table {{.Port}}\\t{{.Replica}}'")))]
+#[command(mut_arg("filter", |arg| arg.help(FILTER_HELP)))]
+#[command(mut_arg("format", |arg| arg.help(FORMAT_HELP)))]
 pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
@@ -54,8 +58,33 @@ pub async fn run(
 }
 
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut filters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (key, value) in &args.list.filter {
+    let filters = filters_by_field(&args.list.filter)?;
+
+    let mesh: Mesh = client.get("/peer/mesh").await?;
+    let rows: Vec<Row> = mesh
+        .ports
+        .iter()
+        .flat_map(|port| port_rows(port, args.list.no_trunc))
+        .filter(|row| matches_filters(row, &filters))
+        .collect();
+    list::print_rows(&args.list, &HEADER, rows, console)?;
+
+    for port in mesh.ports.iter().filter(|port| !port.blocked.is_empty()) {
+        console.warn(&format!(
+            "port {} cannot be opened on this node: {}",
+            port.port, port.blocked
+        ));
+    }
+
+    Ok(())
+}
+
+/// The accepted values of each filtered field.
+type Filters<'a> = BTreeMap<&'static str, Vec<&'a str>>;
+
+fn filters_by_field(flags: &[(String, String)]) -> Result<Filters<'_>, CliError> {
+    let mut filters = Filters::new();
+    for (key, value) in flags {
         let field = match key.as_str() {
             "port" => "Port",
             "service" => "Service",
@@ -69,106 +98,126 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
         };
         filters.entry(field).or_default().push(value);
     }
-    let mesh: Mesh = client.get("/peer/mesh").await?;
-    let mut rows: Vec<Row> = mesh
-        .ports
+
+    Ok(filters)
+}
+
+/// Returns true if each filtered field of the row has one of the accepted values.
+fn matches_filters(row: &Row, filters: &Filters) -> bool {
+    FIELDS
         .iter()
-        .flat_map(|port| port_rows(port, args.list.no_trunc))
-        .collect();
-    rows.retain(|row| {
-        FIELDS.iter().zip(&row.cells).all(|(field, cell)| {
-            let matches =
-                |value: &&str| cell == value || *field == "Port" && includes_port(cell, value);
-            filters
-                .get(field)
-                .is_none_or(|values| values.iter().any(matches))
+        .zip(&row.cells)
+        .all(|(field, cell)| match filters.get(field) {
+            Some(values) => values.iter().any(|value| matches_value(field, cell, value)),
+            None => true,
         })
-    });
-    list::print_rows(&args.list, &HEADER, rows, console)?;
-    for port in mesh.ports.iter().filter(|port| !port.blocked.is_empty()) {
-        console.warn(&format!(
-            "port {} cannot be opened on this node: {}",
-            port.port, port.blocked
-        ));
-    }
-    Ok(())
+}
+
+fn matches_value(field: &str, cell: &str, value: &str) -> bool {
+    cell == value || (field == "Port" && includes_port(cell, value))
 }
 
 /// Returns true if a cell such as `80/tcp` or `10000-20000/udp` includes the port `number`.
 fn includes_port(cell: &str, number: &str) -> bool {
     let numbers = cell.split('/').next().unwrap_or_default();
     let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
-    matches!([first, number, last].map(str::parse::<u16>), [Ok(first), Ok(number), Ok(last)] if (first..=last).contains(&number))
+
+    match [first, number, last].map(str::parse::<u16>) {
+        [Ok(first), Ok(number), Ok(last)] => (first..=last).contains(&number),
+        _ => false,
+    }
+}
+
+/// The part of a row that describes one replica.
+#[derive(Default)]
+struct ReplicaCells<'a> {
+    task_id: &'a str,
+    name: String,
+    node: &'a str,
+    state: &'a str,
+    open: u64,
+    total: u64,
+    failed: u64,
 }
 
 /// Returns one row per replica. A port without replicas gets one row with the port's own counters.
 fn port_rows(port: &MeshPort, no_trunc: bool) -> Vec<Row> {
-    let row =
-        |id: &str, replica: String, node: &str, state: &str, [open, total, failed]: [u64; 3]| {
-            let cells = vec![
-                format!(
-                    "{}{}/{}",
-                    port.port,
-                    port.last_port
-                        .map(|last| format!("-{last}"))
-                        .unwrap_or_default(),
-                    port.protocol
-                ),
-                port.options.clone(),
-                port.path.to_string(),
-                port.service.clone(),
-                replica,
-                node.to_owned(),
-                if port.blocked.is_empty() {
-                    state
-                } else {
-                    "blocked"
-                }
-                .to_owned(),
-                open.to_string(),
-                // The kernel data plane does not count total connections.
-                if port.path == ForwardingPath::Kernel {
-                    "-".to_owned()
-                } else {
-                    total.to_string()
-                },
-                failed.to_string(),
-            ];
-            let mut row = Row::new(id.to_owned(), &FIELDS, cells);
-            row.fields.insert("TaskID".to_owned(), id.into());
-            row.fields
-                .insert("Blocked".to_owned(), port.blocked.as_str().into());
-            row
-        };
     if port.replicas.is_empty() {
-        return vec![row(
-            "",
-            String::new(),
-            "",
-            "empty",
-            [port.open, port.connections, port.failures],
-        )];
+        let cells = ReplicaCells {
+            state: "empty",
+            open: port.open,
+            total: port.connections,
+            failed: port.failures,
+            ..ReplicaCells::default()
+        };
+        return vec![row(port, cells)];
     }
-    let replica_row = |replica: &MeshReplica| {
-        let name = if replica.name.is_empty() {
-            short_id(&replica.task_id, no_trunc)
-        } else {
-            replica.name.clone()
-        };
-        let node = if replica.hostname.is_empty() {
-            &replica.node_id
-        } else {
-            &replica.hostname
-        };
-        row(
-            &replica.task_id,
-            name,
-            node,
-            replica.state.as_str(),
-            [replica.open, replica.total, replica.failures],
-        )
+
+    port.replicas
+        .iter()
+        .map(|replica| row(port, replica_cells(replica, no_trunc)))
+        .collect()
+}
+
+fn replica_cells(replica: &MeshReplica, no_trunc: bool) -> ReplicaCells<'_> {
+    let name = if replica.name.is_empty() {
+        short_id(&replica.task_id, no_trunc)
+    } else {
+        replica.name.clone()
     };
-    port.replicas.iter().map(replica_row).collect()
+    let node = if replica.hostname.is_empty() {
+        &replica.node_id
+    } else {
+        &replica.hostname
+    };
+
+    ReplicaCells {
+        task_id: &replica.task_id,
+        name,
+        node,
+        state: replica.state.as_str(),
+        open: replica.open,
+        total: replica.total,
+        failed: replica.failures,
+    }
+}
+
+fn row(port: &MeshPort, replica: ReplicaCells) -> Row {
+    let numbers = match port.last_port {
+        Some(last) => format!("{}-{last}", port.port),
+        None => port.port.to_string(),
+    };
+    let state = if port.blocked.is_empty() {
+        replica.state
+    } else {
+        "blocked"
+    };
+
+    // The kernel data plane does not count total connections.
+    let total = if port.path == ForwardingPath::Kernel {
+        "-".to_owned()
+    } else {
+        replica.total.to_string()
+    };
+
+    let cells = vec![
+        format!("{numbers}/{}", port.protocol),
+        port.options.clone(),
+        port.path.to_string(),
+        port.service.clone(),
+        replica.name,
+        replica.node.to_owned(),
+        state.to_owned(),
+        replica.open.to_string(),
+        total,
+        replica.failed.to_string(),
+    ];
+    let mut row = Row::new(replica.task_id.to_owned(), &FIELDS, cells);
+    row.fields
+        .insert("TaskID".to_owned(), replica.task_id.into());
+    row.fields
+        .insert("Blocked".to_owned(), port.blocked.as_str().into());
+    row
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! The subcommands match the docker CLI. The additional `update` subcommand stores new content and
 //! rolls it out to each service according to that service's update policy.
 
-use super::client::{Client, no_such, with_query};
+use super::client::{Client, no_such, with_optional_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
@@ -41,18 +41,42 @@ impl ObjectKind {
     fn path(self, name: &str) -> String {
         format!("/{}s/{}", self.noun(), percent_encode(name))
     }
+
+    /// Returns the column titles of `ls`.
+    fn header(self) -> &'static [&'static str] {
+        match self {
+            ObjectKind::Secret => &["ID", "NAME", "DRIVER", "CREATED", "UPDATED"],
+            ObjectKind::Config => &["ID", "NAME", "CREATED", "UPDATED"],
+        }
+    }
+
+    /// Returns the name of each column in JSON and in templates.
+    fn fields(self) -> &'static [&'static str] {
+        match self {
+            ObjectKind::Secret => &["ID", "Name", "Driver", "CreatedAt", "UpdatedAt"],
+            ObjectKind::Config => &["ID", "Name", "CreatedAt", "UpdatedAt"],
+        }
+    }
 }
 
 /// The largest content that the agent accepts. One more byte is read to detect larger input.
 const MAX_CONTENT_BYTES: u64 = 1024 * 1024;
 
+const SECRET_CREATE_EXAMPLES: &str = "\
+Examples:
+  peer secret create token ./token
+  openssl rand -hex 32 | peer secret create token -";
+
+const SECRET_UPDATE_EXAMPLES: &str = "\
+Examples:
+  peer secret update token ./token
+  peer secret update -d token -";
+
 /// Manage secrets
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
     /// Create a secret from a file or standard input
-    #[command(
-        after_help = "Examples:\n  peer secret create token ./token\n  openssl rand -hex 32 | peer secret create token -"
-    )]
+    #[command(after_help = SECRET_CREATE_EXAMPLES)]
     Create(CreateArgs),
     /// List secrets
     #[command(
@@ -71,7 +95,7 @@ pub enum SecretCommand {
     /// switched to it in one atomic write. Older versions are kept for rollbacks; remove them with
     /// `peer secret rm`.
     #[command(
-        after_help = "Examples:\n  peer secret update token ./token\n  peer secret update -d token -"
+        after_help = SECRET_UPDATE_EXAMPLES
     )]
     Update(UpdateArgs),
     /// Remove one or more unused secrets
@@ -82,13 +106,16 @@ pub enum SecretCommand {
     Rm(RmArgs),
 }
 
+const CONFIG_CREATE_EXAMPLES: &str = "\
+Examples:
+  peer config create motd ./motd
+  peer config create --label tier=front motd -";
+
 /// Manage configs
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     /// Create a config from a file or standard input
-    #[command(
-        after_help = "Examples:\n  peer config create motd ./motd\n  peer config create --label tier=front motd -"
-    )]
+    #[command(after_help = CONFIG_CREATE_EXAMPLES)]
     Create(CreateArgs),
     /// List configs
     #[command(
@@ -221,16 +248,19 @@ fn read_base64(file: &str) -> Result<String, CliError> {
         path => std::fs::File::open(path)
             .and_then(|file| file.take(MAX_CONTENT_BYTES + 1).read_to_end(&mut bytes)),
     };
+
     let name = if file == "-" { "standard input" } else { file };
     result.map_err(|error| {
         CliError::new(format!("cannot read {name}: {error}"))
             .hint("specify the file that contains the content, or - for standard input")
     })?;
+
     if bytes.len() as u64 > MAX_CONTENT_BYTES {
         return Err(CliError::new(format!(
             "{name} exceeds the size limit of {MAX_CONTENT_BYTES} bytes"
         )));
     }
+
     Ok(STANDARD.encode(bytes))
 }
 
@@ -249,6 +279,7 @@ async fn create(
     if args.template_driver.is_some() {
         spec.set_template_driver(args.template_driver.clone());
     }
+
     let response: CreateResponse = client
         .post(&format!("/{}s/create", kind.noun()), &spec)
         .await?;
@@ -263,53 +294,40 @@ async fn ls(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.list.filter);
-    let parameters: Vec<_> = filters
-        .as_deref()
-        .map(|filters| ("filters", filters))
-        .into_iter()
-        .collect();
-    let mut objects: Vec<Object> = client
-        .get(&with_query(&format!("/{}s", kind.noun()), &parameters))
-        .await?;
+    let path = with_optional_query(
+        &format!("/{}s", kind.noun()),
+        &[("filters", filters.as_deref())],
+    );
+    let mut objects: Vec<Object> = client.get(&path).await?;
     objects.sort_by(|a, b| natural_cmp(a.name(), b.name()));
-    let (header, names): (&[&str], &[&str]) = match kind {
-        ObjectKind::Secret => (
-            &["ID", "NAME", "DRIVER", "CREATED", "UPDATED"],
-            &["ID", "Name", "Driver", "CreatedAt", "UpdatedAt"],
-        ),
-        ObjectKind::Config => (
-            &["ID", "NAME", "CREATED", "UPDATED"],
-            &["ID", "Name", "CreatedAt", "UpdatedAt"],
-        ),
-    };
+
     let now = console.now();
-    let row = |object: &Object| {
-        let mut cells = vec![object.id.clone(), object.name().to_owned()];
-        if kind == ObjectKind::Secret {
-            cells.push(driver_name(object).to_owned());
-        }
-        cells.extend([
-            format_ago(&object.created_at, now),
-            format_ago(&object.updated_at, now),
-        ]);
-        let mut row = Row::new(object.id.clone(), names, cells);
-        let labels: Vec<String> = object
-            .spec
-            .labels
-            .iter()
-            .flatten()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
-        row.fields
-            .insert("Labels".to_owned(), labels.join(",").into());
-        row
-    };
-    list::print_rows(
-        &args.list,
-        header,
-        objects.iter().map(row).collect(),
-        console,
-    )
+    let rows = objects
+        .iter()
+        .map(|object| row(kind, object, now))
+        .collect();
+    list::print_rows(&args.list, kind.header(), rows, console)
+}
+
+fn row(kind: ObjectKind, object: &Object, now: Timestamp) -> Row {
+    let mut cells = vec![object.id.clone(), object.name().to_owned()];
+    if kind == ObjectKind::Secret {
+        cells.push(driver_name(object).to_owned());
+    }
+    cells.push(format_ago(&object.created_at, now));
+    cells.push(format_ago(&object.updated_at, now));
+    let mut row = Row::new(object.id.clone(), kind.fields(), cells);
+
+    let labels: Vec<String> = object
+        .spec
+        .labels
+        .iter()
+        .flatten()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    row.fields
+        .insert("Labels".to_owned(), labels.join(",").into());
+    row
 }
 
 async fn inspect(
@@ -318,7 +336,8 @@ async fn inspect(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let (mut objects, mut errors) = (Vec::new(), Vec::new());
+    let mut objects = Vec::new();
+    let mut errors = Vec::new();
     for name in &args.names {
         match client.get_text(&kind.path(name)).await {
             Ok(text) => objects.push(text),
@@ -326,19 +345,18 @@ async fn inspect(
             Err(error) => return Err(error.into()),
         }
     }
+
     let pretty = match kind {
         ObjectKind::Secret => pretty_secret,
         ObjectKind::Config => pretty_config,
     };
-    print_objects(
-        &objects,
-        if args.pretty {
-            InspectFormat::Pretty(pretty)
-        } else {
-            InspectFormat::from_flag(args.format.as_deref())
-        },
-        console,
-    )?;
+    let format = if args.pretty {
+        InspectFormat::Pretty(pretty)
+    } else {
+        InspectFormat::from_flag(args.format.as_deref())
+    };
+    print_objects(&objects, format, console)?;
+
     combine_errors(errors)
 }
 
@@ -356,11 +374,15 @@ fn driver_name(secret: &Object) -> &str {
 }
 
 fn pretty_labels(object: &Object) -> String {
-    let line = |(key, value): (&String, &String)| match value.as_str() {
-        "" => format!(" - {key}\n"),
-        value => format!(" - {key}={value}\n"),
-    };
-    let lines: String = object.spec.labels.iter().flatten().map(line).collect();
+    let mut lines = String::new();
+    for (key, value) in object.spec.labels.iter().flatten() {
+        if value.is_empty() {
+            lines.push_str(&format!(" - {key}\n"));
+        } else {
+            lines.push_str(&format!(" - {key}={value}\n"));
+        }
+    }
+
     if lines.is_empty() {
         lines
     } else {
@@ -370,7 +392,12 @@ fn pretty_labels(object: &Object) -> String {
 
 fn pretty_secret(secret: &Object, _: Timestamp) -> String {
     format!(
-        "ID:              {}\nName:              {}\n{}Driver:            {}\nCreated at:        {}\nUpdated at:        {}\n",
+        "ID:              {}\n\
+         Name:              {}\n\
+         {}\
+         Driver:            {}\n\
+         Created at:        {}\n\
+         Updated at:        {}\n",
         secret.id,
         secret.name(),
         pretty_labels(secret),
@@ -384,8 +411,14 @@ fn pretty_config(config: &Object, _: Timestamp) -> String {
     let data = STANDARD
         .decode(config.spec.data.as_deref().unwrap_or_default())
         .unwrap_or_default();
+
     format!(
-        "ID:\t\t\t{}\nName:\t\t\t{}\n{}Created at:            \t{}\nUpdated at:            \t{}\nData:\n{}\n",
+        "ID:\t\t\t{}\n\
+         Name:\t\t\t{}\n\
+         {}\
+         Created at:            \t{}\n\
+         Updated at:            \t{}\n\
+         Data:\n{}\n",
         config.id,
         config.name(),
         pretty_labels(config),
@@ -418,21 +451,24 @@ async fn update(
             error.into()
         }
     })?;
-    let pending = console.print_warnings(&response.warnings);
+
+    let is_pending = console.print_warnings(&response.warnings);
     console.line(&response.name)?;
     if response.unchanged {
         console.note("the content is identical: nothing was changed");
     }
+
     let mut errors = Vec::new();
     for ServiceRef { id, name } in &response.services {
         if args.detach {
             console.note(&format!("updating service {name} to the new version"));
             continue;
         }
-        if pending {
+        if is_pending {
             errors.push(CliError::pending(name));
             continue;
         }
+
         let target = progress::WaitTarget {
             id,
             display_name: name,
@@ -440,8 +476,11 @@ async fn update(
             options: WaitOptions::new(args.quiet, None),
             poll_interval: progress::POLL_INTERVAL,
         };
-        errors.extend(progress::wait(&target, client, console).await.err());
+        if let Err(error) = progress::wait(&target, client, console).await {
+            errors.push(error);
+        }
     }
+
     combine_errors(errors)
 }
 
@@ -459,5 +498,6 @@ async fn rm(
             Err(error) => errors.push(error.into()),
         }
     }
+
     combine_errors(errors)
 }
