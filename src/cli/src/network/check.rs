@@ -1,13 +1,13 @@
 //! `peer network check`: prints which nodes cannot reach each other, and what to open.
 
-use crate::client::{Client, parse_response};
+use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::table::format_table;
 use crate::template;
+use crate::units::with_count;
 use clap::Args;
 use peer_api_types::{CheckedNode, ClusterStatus, NetworkCheck, PathState};
-use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -26,8 +26,8 @@ Examples:
 /// Test the cluster network between every pair of nodes
 ///
 /// Every node sends probes through its tunnel to all other nodes. The command lists the pairs that
-/// are blocked and the ports to open. It exits with status 1 if a pair is blocked, or if a node does
-/// not respond or does not take part in the cluster network.
+/// are blocked and the ports to open. It exits with status 1 if a pair is blocked, or if a node
+/// does not respond or does not take part in the cluster network.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct CheckArgs {
@@ -47,33 +47,34 @@ pub async fn check(
         let status: ClusterStatus = client.get("/peer/status").await?;
         console.note(&format!(
             "Probing the cluster network from {}...",
-            count(status.nodes.total, "node")
+            with_count(status.nodes.total, "node")
         ));
     }
-    let response: Value = client
+
+    let check: NetworkCheck = client
         .get_with_timeout("/peer/network/check", None, TIMEOUT)
         .await?;
-    let check: NetworkCheck = parse_response(&response.to_string())?;
     match format {
         None => console.print(&format_check(&check))?,
-        Some("json") => console.line(&response.to_string())?,
-        Some(format) => console.line(&template::render(format, &response)?)?,
+        Some("json") => console.line(&serde_json::json!(check).to_string())?,
+        Some(format) => console.line(&template::render(format, &serde_json::json!(check))?)?,
     }
+
+    if check.healthy {
+        return Ok(());
+    }
+
     let is_disconnected =
         check.blocked_pairs > 0 || check.nodes.iter().any(|node| node.unavailable.is_some());
-    match (check.healthy, is_disconnected) {
-        (true, _) => Ok(()),
-        (false, true) => Err(CliError::new(
+    if is_disconnected {
+        Err(CliError::new(
             "the cluster network does not connect all nodes",
-        )),
-        (false, false) => Err(CliError::new(
+        ))
+    } else {
+        Err(CliError::new(
             "the check is incomplete: some nodes ran no probes",
-        )),
+        ))
     }
-}
-
-fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 fn name(node: &CheckedNode) -> &str {
@@ -84,30 +85,47 @@ fn name(node: &CheckedNode) -> &str {
     }
 }
 
-/// A listed pair of nodes, with its state and MTU.
-type Path<'a> = ([&'a CheckedNode; 2], &'a PathState, Option<u16>);
+/// A pair of nodes that is blocked or has a reduced MTU.
+struct Path<'a> {
+    first: &'a CheckedNode,
+    second: &'a CheckedNode,
+    state: &'a PathState,
+    mtu: Option<u16>,
+}
+
+/// Returns the paths of the report with their nodes. Skips a path whose nodes are not listed.
+fn resolve_paths(check: &NetworkCheck) -> Vec<Path<'_>> {
+    let nodes: BTreeMap<&String, &CheckedNode> =
+        check.nodes.iter().map(|node| (&node.id, node)).collect();
+
+    let mut paths = Vec::new();
+    for path in &check.paths {
+        let [first_id, second_id] = &path.node_ids;
+        if let Some(first) = nodes.get(first_id)
+            && let Some(second) = nodes.get(second_id)
+        {
+            paths.push(Path {
+                first,
+                second,
+                state: &path.state,
+                mtu: path.mtu,
+            });
+        }
+    }
+
+    paths
+}
 
 /// Formats the report as paragraphs. A healthy cluster with the default MTU has only the summary.
 fn format_check(check: &NetworkCheck) -> String {
-    let nodes: BTreeMap<&String, &CheckedNode> =
-        check.nodes.iter().map(|node| (&node.id, node)).collect();
-    let paths = check.paths.iter().filter_map(|path| {
-        Some((
-            [
-                *nodes.get(&path.node_ids[0])?,
-                *nodes.get(&path.node_ids[1])?,
-            ],
-            &path.state,
-            path.mtu,
-        ))
-    });
-    let paths: Vec<Path<'_>> = paths.collect();
+    let paths = resolve_paths(check);
     let paragraphs = [
         summary(check),
         node_problems(&check.nodes),
         path_table(&paths),
         advice(check, &paths),
     ];
+
     paragraphs
         .into_iter()
         .filter(|text| !text.is_empty())
@@ -141,18 +159,17 @@ fn summary(check: &NetworkCheck) -> String {
 fn node_problems(nodes: &[CheckedNode]) -> String {
     let mut groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for node in nodes {
-        let unavailable = node
-            .unavailable
-            .as_deref()
-            .map(|reason| ("The cluster network is unavailable on", reason));
-        if let Some(key) = unavailable.or(node
-            .error
-            .as_deref()
-            .map(|reason| ("No probes ran on", reason)))
-        {
-            groups.entry(key).or_default().insert(name(node));
-        }
+        let (title, reason) = match (&node.unavailable, &node.error) {
+            (Some(reason), _) => ("The cluster network is unavailable on", reason),
+            (None, Some(reason)) => ("No probes ran on", reason),
+            (None, None) => continue,
+        };
+        groups
+            .entry((title, reason.as_str()))
+            .or_default()
+            .insert(name(node));
     }
+
     groups
         .into_iter()
         .map(|((title, reason), names)| format!("{title} {}: {reason}.\n", join(names)))
@@ -163,52 +180,94 @@ fn path_table(paths: &[Path<'_>]) -> String {
     if paths.is_empty() {
         return String::new();
     }
-    let row = |([a, b], state, mtu): &Path<'_>| {
-        let (agents, tunnel) = match (state, mtu) {
-            (PathState::Blocked, _) => ("blocked", "blocked".to_owned()),
-            (_, Some(mtu)) => ("ok", format!("ok, MTU reduced to {mtu}")),
-            (_, None) => ("ok", "blocked".to_owned()),
-        };
-        vec![
-            name(a).to_owned(),
-            name(b).to_owned(),
-            agents.to_owned(),
-            tunnel,
-        ]
-    };
-    let rows: Vec<_> = paths.iter().take(MAX_ROWS).map(row).collect();
+
+    let rows: Vec<_> = paths.iter().take(MAX_ROWS).map(path_row).collect();
     let mut table = format_table(&["NODE", "OTHER NODE", "AGENTS", "TUNNEL"], &rows);
     if paths.len() > MAX_ROWS {
         table.push_str("To see more pairs, add --format json.\n");
     }
+
     table
 }
 
+fn path_row(path: &Path<'_>) -> Vec<String> {
+    let (agents, tunnel) = match (path.state, path.mtu) {
+        (PathState::Blocked, _) => ("blocked", "blocked".to_owned()),
+        (_, Some(mtu)) => ("ok", format!("ok, MTU reduced to {mtu}")),
+        (_, None) => ("ok", "blocked".to_owned()),
+    };
+
+    vec![
+        name(path.first).to_owned(),
+        name(path.second).to_owned(),
+        agents.to_owned(),
+        tunnel,
+    ]
+}
+
+/// Explains what to do about each kind of problem in the report.
 fn advice(check: &NetworkCheck, paths: &[Path<'_>]) -> String {
-    let mut sources: BTreeMap<(&str, SocketAddr), BTreeSet<String>> = BTreeMap::new();
-    for ([a, b], _, _) in paths
+    let mut text = ports_to_open(paths);
+
+    if paths
         .iter()
-        .filter(|(_, state, _)| **state != PathState::ReducedMtu)
+        .any(|path| *path.state == PathState::TunnelBlocked)
     {
-        if let (Ok(addr_a), Ok(addr_b)) =
-            (a.addr.parse::<SocketAddr>(), b.addr.parse::<SocketAddr>())
-        {
-            sources
-                .entry((name(a), addr_a))
-                .or_default()
-                .insert(addr_b.ip().to_string());
-            sources
-                .entry((name(b), addr_b))
-                .or_default()
-                .insert(addr_a.ip().to_string());
-        }
+        let protocol = if check.encrypted {
+            "WireGuard"
+        } else {
+            "VXLAN"
+        };
+        text.push_str(&format!(
+            "The agents and the tunnel share this port. Where only the tunnel is blocked, look for \
+             a firewall\n\
+             that drops {protocol} packets, and run `peer status` on both nodes.\n"
+        ));
     }
-    let mut text = String::new();
-    if !sources.is_empty() {
+    if paths
+        .iter()
+        .any(|path| *path.state == PathState::ReducedMtu)
+    {
         text.push_str(
-            "Check that these nodes are running, and that every firewall on the way allows:\n",
+            "A reduced MTU needs no action: the nodes send smaller packets on those paths.\n",
         );
     }
+    if check.untested_pairs > 0 {
+        text.push_str(
+            "A pair is not tested if neither node responds, or if one has just joined. Try again \
+             shortly.\n",
+        );
+    }
+
+    text
+}
+
+/// Lists the port of each node on a blocked path, with the addresses that must reach it.
+fn ports_to_open(paths: &[Path<'_>]) -> String {
+    // The source IP addresses, by the name and the address of the destination.
+    let mut sources: BTreeMap<(&str, SocketAddr), BTreeSet<String>> = BTreeMap::new();
+    for path in paths
+        .iter()
+        .filter(|path| *path.state != PathState::ReducedMtu)
+    {
+        for (from, to) in [(path.first, path.second), (path.second, path.first)] {
+            if let Ok(from_addr) = from.addr.parse::<SocketAddr>()
+                && let Ok(to_addr) = to.addr.parse::<SocketAddr>()
+            {
+                sources
+                    .entry((name(to), to_addr))
+                    .or_default()
+                    .insert(from_addr.ip().to_string());
+            }
+        }
+    }
+    if sources.is_empty() {
+        return String::new();
+    }
+
+    let mut text =
+        "Check that these nodes are running, and that every firewall on the way allows:\n"
+            .to_owned();
     for ((name, addr), from) in &sources {
         let from = join(from.iter().map(String::as_str));
         text.push_str(&format!(
@@ -217,22 +276,7 @@ fn advice(check: &NetworkCheck, paths: &[Path<'_>]) -> String {
             addr.ip()
         ));
     }
-    let has = |wanted: PathState| paths.iter().any(|(_, state, _)| **state == wanted);
-    if has(PathState::TunnelBlocked) {
-        text.push_str(&format!(
-            "The agents and the tunnel share this port. Where only the tunnel is blocked, look for a firewall\n\
-             that drops {} packets, and run `peer status` on both nodes.\n",
-            if check.encrypted { "WireGuard" } else { "VXLAN" }
-        ));
-    }
-    if has(PathState::ReducedMtu) {
-        text.push_str(
-            "A reduced MTU needs no action: the nodes send smaller packets on those paths.\n",
-        );
-    }
-    if check.untested_pairs > 0 {
-        text.push_str("A pair is not tested if neither node responds, or if one has just joined. Try again shortly.\n");
-    }
+
     text
 }
 
@@ -244,7 +288,7 @@ fn join<'a>(items: impl IntoIterator<Item = &'a str>) -> String {
 mod tests {
     use super::*;
     use crate::testing::from_json;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     fn node(n: u8) -> Value {
         json!({ "ID": format!("n{n}"), "Hostname": format!("node{n}"), "Addr": format!("10.0.0.{n}:737{n}") })

@@ -1,6 +1,6 @@
 //! `peer network create`.
 
-use crate::client::Client;
+use crate::client::{ApiError, Client};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::service::parse_pair;
@@ -83,42 +83,54 @@ impl CreateArgs {
 
     /// Assigns the address flags to the subnet of their IP version. The agent validates the rest.
     fn subnets(&self) -> Result<Vec<IpamConfig>, CliError> {
-        let is_same_version = |a: &str, b: &str| a.contains(':') == b.contains(':');
-        let mut addresses = self
-            .gateway
-            .iter()
-            .chain(&self.ip_range)
-            .chain(self.aux_address.iter().map(|(_, ip)| ip));
-        if let Some(address) =
-            addresses.find(|address| !self.subnet.iter().any(|net| is_same_version(net, address)))
-        {
-            return Err(CliError::usage(format!(
-                "{address} needs a --subnet of the same IP version"
-            )));
-        }
-        let config = |subnet: &String| {
-            let find = |values: &[String]| {
-                values
-                    .iter()
-                    .rfind(|value| is_same_version(subnet, value))
-                    .cloned()
-            };
-            let (gateway, ip_range) = (find(&self.gateway), find(&self.ip_range));
-            let mut config = IpamConfig {
-                subnet: Some(subnet.clone()),
-                gateway,
-                ip_range,
-                ..IpamConfig::default()
-            };
-            let auxiliary = self
-                .aux_address
+        let auxiliary = self.aux_address.iter().map(|(_, ip)| ip);
+        for address in self.gateway.iter().chain(&self.ip_range).chain(auxiliary) {
+            if !self
+                .subnet
                 .iter()
-                .filter(|(_, address)| is_same_version(subnet, address));
-            config.set_auxiliary_addresses(auxiliary.cloned().collect());
-            config
-        };
-        Ok(self.subnet.iter().map(config).collect())
+                .any(|subnet| is_same_version(subnet, address))
+            {
+                return Err(CliError::usage(format!(
+                    "{address} needs a --subnet of the same IP version"
+                )));
+            }
+        }
+
+        Ok(self
+            .subnet
+            .iter()
+            .map(|subnet| self.subnet_config(subnet))
+            .collect())
     }
+
+    fn subnet_config(&self, subnet: &str) -> IpamConfig {
+        let mut config = IpamConfig {
+            subnet: Some(subnet.to_owned()),
+            gateway: last_for_subnet(&self.gateway, subnet),
+            ip_range: last_for_subnet(&self.ip_range, subnet),
+            ..IpamConfig::default()
+        };
+
+        let auxiliary = self
+            .aux_address
+            .iter()
+            .filter(|(_, address)| is_same_version(subnet, address));
+        config.set_auxiliary_addresses(auxiliary.cloned().collect());
+        config
+    }
+}
+
+/// Returns true if two addresses or ranges are both IPv4 or both IPv6.
+fn is_same_version(a: &str, b: &str) -> bool {
+    a.contains(':') == b.contains(':')
+}
+
+/// Returns the last of a flag's `values` that has the IP version of `subnet`.
+fn last_for_subnet(values: &[String], subnet: &str) -> Option<String> {
+    values
+        .iter()
+        .rfind(|value| is_same_version(subnet, value))
+        .cloned()
 }
 
 /// Runs `peer network create`.
@@ -127,20 +139,23 @@ pub async fn create(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let response = client
-        .post::<NetworkCreateResponse>("/networks/create", &args.to_request()?)
-        .await;
-    let response =
-        response.map_err(
-            |error| match error.body().and_then(|body| body.field_and_reason()) {
-                Some(("Driver", reason)) => CliError::new(format!("--driver: {reason}")),
-                Some(("IPAM.Config", reason)) => CliError::new(reason),
-                _ => error.into(),
-            },
-        )?;
-    response
-        .peer_warnings
-        .iter()
-        .for_each(|warning| console.warn(&warning.message));
+    let request = args.to_request()?;
+    let response: NetworkCreateResponse = client
+        .post("/networks/create", &request)
+        .await
+        .map_err(error_for_flag)?;
+
+    for warning in &response.peer_warnings {
+        console.warn(&warning.message);
+    }
     console.line(&response.id)
+}
+
+/// Converts an API error, without the names of request fields that the user has not typed.
+fn error_for_flag(error: ApiError) -> CliError {
+    match error.body().and_then(|body| body.field_and_reason()) {
+        Some(("Driver", reason)) => CliError::new(format!("--driver: {reason}")),
+        Some(("IPAM.Config", reason)) => CliError::new(reason),
+        _ => error.into(),
+    }
 }

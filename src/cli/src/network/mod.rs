@@ -9,7 +9,7 @@ mod settings;
 
 pub use settings::{AddressPoolArgs, Switch};
 
-use crate::client::{Client, no_such, with_query};
+use crate::client::{Client, no_such, with_optional_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
@@ -18,6 +18,11 @@ use crate::table::natural_cmp;
 use crate::units::format_timestamp;
 use clap::{Args, Subcommand};
 use peer_api_types::{EmptyResponse, Network, StringMap, percent_encode};
+
+const INSPECT_EXAMPLES: &str = "\
+Examples:
+  peer network inspect front
+  peer network inspect --format '{{json .IPAM.Config}}' front";
 
 /// Manage networks
 #[derive(Debug, Subcommand)]
@@ -30,9 +35,7 @@ pub enum NetworkCommand {
     )]
     Ls(ListArgs),
     /// Display detailed information on one or more networks
-    #[command(
-        after_help = "Examples:\n  peer network inspect front\n  peer network inspect --format '{{json .IPAM.Config}}' front"
-    )]
+    #[command(after_help = INSPECT_EXAMPLES)]
     Inspect(InspectArgs),
     /// Remove one or more unused networks
     #[command(
@@ -95,30 +98,27 @@ fn network_path(reference: &str) -> String {
     format!("/networks/{}", percent_encode(reference))
 }
 
+const HEADER: [&str; 5] = ["NETWORK ID", "NAME", "DRIVER", "SCOPE", "SUBNET"];
+const FIELDS: [&str; 5] = ["ID", "Name", "Driver", "Scope", "Subnet"];
+
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.filter);
-    let parameters: Vec<_> = filters
-        .as_deref()
-        .map(|filters| ("filters", filters))
-        .into_iter()
-        .collect();
-    let mut networks: Vec<Network> = client.get(&with_query("/networks", &parameters)).await?;
+    let path = with_optional_query("/networks", &[("filters", filters.as_deref())]);
+    let mut networks: Vec<Network> = client.get(&path).await?;
     networks.sort_by(|a, b| natural_cmp(&a.name, &b.name));
+
     let rows = networks
         .iter()
         .map(|network| row(network, args.no_trunc))
         .collect();
-    list::print_rows(
-        args,
-        &["NETWORK ID", "NAME", "DRIVER", "SCOPE", "SUBNET"],
-        rows,
-        console,
-    )?;
+    list::print_rows(args, &HEADER, rows, console)?;
+
     for network in &networks {
         if let Some(reason) = &network.peer_subnet_error {
             console.warn(&format!("network {} has no subnet: {reason}", network.name));
         }
     }
+
     Ok(())
 }
 
@@ -138,7 +138,9 @@ fn row(network: &Network, no_trunc: bool) -> Row {
         network.scope.to_string(),
         subnets.join(", "),
     ];
-    let mut row = Row::new(id, &["ID", "Name", "Driver", "Scope", "Subnet"], cells);
+    let mut row = Row::new(id, &FIELDS, cells);
+
+    // Only JSON and templates have these fields.
     let labels: Vec<String> = network
         .labels
         .iter()
@@ -160,7 +162,8 @@ async fn inspect(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let (mut bodies, mut errors) = (Vec::new(), Vec::new());
+    let mut bodies = Vec::new();
+    let mut errors = Vec::new();
     for reference in &args.networks {
         match client.get_text(&network_path(reference)).await {
             Ok(text) => bodies.push(text),
@@ -168,11 +171,9 @@ async fn inspect(
             Err(error) => return Err(error.into()),
         }
     }
-    print_objects(
-        &bodies,
-        InspectFormat::<Network>::from_flag(args.format.as_deref()),
-        console,
-    )?;
+
+    let format = InspectFormat::<Network>::from_flag(args.format.as_deref());
+    print_objects(&bodies, format, console)?;
     combine_errors(errors)
 }
 
@@ -185,10 +186,13 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
         {
             Ok(_) => console.line(reference)?,
             Err(error) if error.is_not_found() => {
-                errors.extend((!args.force).then(|| no_such("network", reference)))
+                if !args.force {
+                    errors.push(no_such("network", reference));
+                }
             }
             Err(error) => errors.push(error.into()),
         }
     }
+
     combine_errors(errors)
 }

@@ -53,7 +53,7 @@ impl AddressPoolArgs {
         &self,
         encryption: Option<Switch>,
     ) -> Result<NetworkSettingsChange, CliError> {
-        let to_error = |error: NetworkSpecError| flag_error((error.field, &error.reason));
+        let to_error = |error: NetworkSpecError| flag_error(error.field, &error.reason);
         let change =
             NetworkSettingsChange::parse(&self.to_request(encryption)).map_err(to_error)?;
         change
@@ -64,7 +64,7 @@ impl AddressPoolArgs {
 }
 
 /// Converts an error about a field of the settings to an error about its flag.
-fn flag_error((field, reason): (&str, &str)) -> CliError {
+fn flag_error(field: &str, reason: &str) -> CliError {
     let flag = match field {
         "SubnetSize" => "--default-addr-pool-mask-length",
         "DirectPorts" => "--direct-ports",
@@ -106,18 +106,16 @@ pub async fn settings(
         ..args.address_pools.to_request(args.encryption)
     };
     if change != ClusterNetworkSettings::default() {
-        let response = client
-            .post::<UpdateResponse>(PATH, &change)
-            .await
-            .map_err(|error| {
-                error
-                    .body()
-                    .and_then(|body| body.field_and_reason())
-                    .map(flag_error)
-                    .unwrap_or_else(|| error.into())
+        let response: UpdateResponse =
+            client.post(PATH, &change).await.map_err(|error| {
+                match error.body().and_then(|body| body.field_and_reason()) {
+                    Some((field, reason)) => flag_error(field, reason),
+                    None => error.into(),
+                }
             })?;
         console.print_warnings(&response.warnings);
     }
+
     match args.format.as_deref() {
         None | Some("") => console.print(&format_settings(client.get(PATH).await?)),
         Some("json") => console.line(client.get_text(PATH).await?.trim()),
@@ -126,19 +124,23 @@ pub async fn settings(
 }
 
 fn format_settings(settings: ClusterNetworkSettings) -> String {
+    let encryption = if settings.encrypted == Some(true) {
+        "on (WireGuard)"
+    } else {
+        "off (VXLAN)"
+    };
+    let direct_ports = if settings.direct_ports == Some(true) {
+        "on"
+    } else {
+        "off"
+    };
+    let pools = settings.default_addr_pool.unwrap_or_default().join(", ");
+    let mask_length = settings.subnet_size.unwrap_or_default();
+
     format!(
-        "Encryption:     {}\nDirect ports:   {}\nAddress pools:  {}\nMask length:    {}\n",
-        if settings.encrypted == Some(true) {
-            "on (WireGuard)"
-        } else {
-            "off (VXLAN)"
-        },
-        if settings.direct_ports == Some(true) {
-            "on"
-        } else {
-            "off"
-        },
-        settings.default_addr_pool.unwrap_or_default().join(", "),
-        settings.subnet_size.unwrap_or_default(),
+        "Encryption:     {encryption}\n\
+         Direct ports:   {direct_ports}\n\
+         Address pools:  {pools}\n\
+         Mask length:    {mask_length}\n"
     )
 }
