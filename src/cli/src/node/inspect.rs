@@ -8,7 +8,7 @@ use crate::inspect::{InspectFormat, print_objects};
 use crate::units::{capitalize, format_timestamp};
 use clap::Args;
 use jiff::Timestamp;
-use peer_api_types::{Node, NodeAdmission, NodeDescription, StringMap, TlsInfo};
+use peer_api_types::{ManagerStatus, Node, NodeAdmission, NodeDescription, StringMap, TlsInfo};
 use peer_model::units::format_size;
 use std::collections::BTreeMap;
 
@@ -45,6 +45,7 @@ pub async fn inspect(
     } else {
         &args.nodes
     };
+
     let mut bodies = Vec::new();
     let mut errors = Vec::new();
     for node in requested {
@@ -54,6 +55,7 @@ pub async fn inspect(
             Err(error) => return Err(error.into()),
         }
     }
+
     let format = if args.pretty {
         InspectFormat::Pretty(format_pretty)
     } else {
@@ -72,30 +74,22 @@ fn format_pretty(node: &Node, _now: Timestamp) -> String {
         "Joined at:             \t{}",
         format_timestamp(&node.created_at)
     ));
+
     push_status(&mut lines, node);
     if let Some(manager) = &node.manager_status {
-        lines.push("Manager Status:".to_owned());
-        lines.push(format!(" Address:\t\t{}", manager.addr));
-        lines.push(format!(
-            " Raft Status:\t\t{}",
-            capitalize(manager.reachability.as_str())
-        ));
-        lines.push(format!(
-            " Leader:\t\t{}",
-            if manager.leader { "Yes" } else { "No" }
-        ));
+        push_manager_status(&mut lines, manager);
     }
-    if let Some(admission) = node
-        .peer_status
-        .as_ref()
-        .and_then(|status| status.admission.as_ref())
+    if let Some(status) = &node.peer_status
+        && let Some(admission) = &status.admission
     {
         push_admission(&mut lines, admission);
     }
+
     push_description(&mut lines, &node.description);
     if let Some(tls_info) = &node.description.tls_info {
         push_tls_info(&mut lines, tls_info);
     }
+
     lines.join("\n") + "\n"
 }
 
@@ -103,13 +97,13 @@ fn push_labels(lines: &mut Vec<String>, title: &str, labels: &StringMap) {
     if !labels.is_empty() {
         lines.push(title.to_owned());
     }
-    lines.extend(labels.iter().map(|(key, value)| {
+    for (key, value) in labels {
         if value.is_empty() {
-            format!(" - {key}")
+            lines.push(format!(" - {key}"));
         } else {
-            format!(" - {key}={value}")
+            lines.push(format!(" - {key}={value}"));
         }
-    }));
+    }
 }
 
 fn push_status(lines: &mut Vec<String>, node: &Node) {
@@ -128,6 +122,16 @@ fn push_status(lines: &mut Vec<String>, node: &Node) {
     if !node.status.addr.is_empty() {
         lines.push(format!(" Address:\t\t{}", node.status.addr));
     }
+}
+
+fn push_manager_status(lines: &mut Vec<String>, manager: &ManagerStatus) {
+    let reachability = capitalize(manager.reachability.as_str());
+    let is_leader = if manager.leader { "Yes" } else { "No" };
+
+    lines.push("Manager Status:".to_owned());
+    lines.push(format!(" Address:\t\t{}", manager.addr));
+    lines.push(format!(" Raft Status:\t\t{reachability}"));
+    lines.push(format!(" Leader:\t\t{is_leader}"));
 }
 
 fn push_admission(lines: &mut Vec<String>, admission: &NodeAdmission) {
@@ -153,6 +157,7 @@ fn push_description(lines: &mut Vec<String>, description: &NodeDescription) {
         engine,
         ..
     } = description;
+
     lines.push("Platform:".to_owned());
     lines.push(format!(
         " Operating System:\t{}",
@@ -162,6 +167,7 @@ fn push_description(lines: &mut Vec<String>, description: &NodeDescription) {
         " Architecture:\t\t{}",
         platform.architecture.as_deref().unwrap_or_default()
     ));
+
     lines.push("Resources:".to_owned());
     lines.push(format!(
         " CPUs:\t\t\t{}",
@@ -172,6 +178,7 @@ fn push_description(lines: &mut Vec<String>, description: &NodeDescription) {
         " Memory:\t\t{}",
         memory.map(format_size).unwrap_or_default()
     ));
+
     let mut plugins: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for plugin in engine.plugins.iter().flatten() {
         plugins.entry(&plugin.kind).or_default().push(&plugin.name);
@@ -179,11 +186,10 @@ fn push_description(lines: &mut Vec<String>, description: &NodeDescription) {
     if !plugins.is_empty() {
         lines.push("Plugins:".to_owned());
     }
-    lines.extend(
-        plugins
-            .iter()
-            .map(|(kind, names)| format!(" {kind}:\t\t{}", names.join(", "))),
-    );
+    for (kind, names) in &plugins {
+        lines.push(format!(" {kind}:\t\t{}", names.join(", ")));
+    }
+
     lines.push(format!("Engine Version:\t\t{}", engine.engine_version));
     if let Some(labels) = &engine.labels {
         push_labels(lines, "Engine Labels:", labels);
@@ -200,6 +206,7 @@ fn push_tls_info(lines: &mut Vec<String>, tls_info: &TlsInfo) {
     if root.is_empty() && subject.is_empty() && key.is_empty() {
         return;
     }
+
     lines.push("TLS Info:".to_owned());
     lines.push(format!(" TrustRoot:\n{root}"));
     lines.push(format!(" Issuer Subject:\t{subject}"));

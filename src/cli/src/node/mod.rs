@@ -2,7 +2,7 @@
 
 mod inspect;
 
-use super::client::{ApiResult, Client, no_such, with_query};
+use super::client::{ApiResult, Client, no_such, with_optional_query, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
@@ -117,13 +117,15 @@ pub struct Update {
     #[arg(value_name = "NODE")]
     node: String,
     /// Availability of the node: active, pause (no new tasks) or drain (no tasks)
-    #[arg(long, value_name = "active|pause|drain", value_parser = ["active", "pause", "drain"], hide_possible_values = true)]
+    #[arg(long, value_name = "active|pause|drain")]
+    #[arg(value_parser = ["active", "pause", "drain"], hide_possible_values = true)]
     availability: Option<String>,
     /// Before a drain, move the volumes that are bound to the node; each task stops during its copy
     #[arg(long)]
     move_volumes: bool,
     /// Role of the node: full (or manager), or worker
-    #[arg(long, value_name = "full|worker", value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
+    #[arg(long, value_name = "full|worker")]
+    #[arg(value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
     role: Option<String>,
     /// Add or update a node label
     #[arg(long, value_name = "KEY=VALUE", value_parser = super::service::parse_pair)]
@@ -161,43 +163,7 @@ pub async fn run(
         NodeCommand::Ls(args) => ls(&args, client, console).await,
         NodeCommand::Ps(args) => ps(&args, client, console).await,
         NodeCommand::Inspect(args) => inspect::inspect(&args, client, console).await,
-        NodeCommand::Update(args) => {
-            let is_drain = args.availability.as_deref() == Some("drain");
-            if args.move_volumes && !is_drain {
-                return Err(CliError::usage(
-                    "--move-volumes requires --availability drain",
-                ));
-            }
-            if args.is_empty() {
-                return Err(CliError::usage(format!("node update {}: no changes specified", args.node)).hint(
-                    "use one or more of --availability active|pause|drain, --label-add KEY=VALUE and --label-rm KEY",
-                ));
-            }
-            if args.move_volumes {
-                // Moving first keeps each task running until its own volume is copied.
-                let node: Node = client.get(&node_path(&args.node)).await?;
-                let hint = format!(
-                    "{} was not drained; resolve this and repeat the command",
-                    args.node
-                );
-                volume::move_all(&node.id, client, console)
-                    .await
-                    .map_err(|error| error.hint(hint))?;
-            }
-            let is_pending = update(&args.node, |spec| args.edit(spec), client, console).await?;
-            console.line(&args.node)?;
-            if is_drain
-                && !is_pending
-                && let Ok(node) = client.get::<Node>(&node_path(&args.node)).await
-                && let Ok(nodes) = client.get::<Vec<Node>>("/nodes").await
-            {
-                console.note(&drain_notice(&args.node, node.is_down(), &nodes));
-                for volume in volume::bound_to(&node.id, client).await.unwrap_or_default() {
-                    console.warn(&bound_volume_warning(&volume));
-                }
-            }
-            Ok(())
-        }
+        NodeCommand::Update(args) => run_update(&args, client, console).await,
         NodeCommand::Rm(args) => remove(&args, client, console).await,
         NodeCommand::Promote(args) => {
             set_role(&args.nodes, NodeRole::Manager, client, console).await
@@ -206,6 +172,60 @@ pub async fn run(
     }
 }
 
+/// Runs `peer node update`.
+async fn run_update(args: &Update, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let is_drain = args.availability.as_deref() == Some("drain");
+    if args.move_volumes && !is_drain {
+        return Err(CliError::usage(
+            "--move-volumes requires --availability drain",
+        ));
+    }
+    if args.is_empty() {
+        let message = format!("node update {}: no changes specified", args.node);
+        return Err(CliError::usage(message).hint(
+            "use one or more of --availability active|pause|drain, --label-add KEY=VALUE and \
+             --label-rm KEY",
+        ));
+    }
+
+    // Moving first keeps each task running until its own volume is copied.
+    if args.move_volumes {
+        let node: Node = client.get(&node_path(&args.node)).await?;
+        let hint = format!(
+            "{} was not drained; resolve this and repeat the command",
+            args.node
+        );
+        volume::move_all(&node.id, client, console)
+            .await
+            .map_err(|error| error.hint(hint))?;
+    }
+
+    let is_pending = update(&args.node, |spec| args.edit(spec), client, console).await?;
+    console.line(&args.node)?;
+
+    if is_drain && !is_pending {
+        explain_drain(&args.node, client, console).await;
+    }
+    Ok(())
+}
+
+/// Prints what happens to the tasks and the volumes of a drained node. The update has already
+/// succeeded, so a failed request only omits these notes.
+async fn explain_drain(name: &str, client: &Client, console: &mut Console) {
+    let Ok(node) = client.get::<Node>(&node_path(name)).await else {
+        return;
+    };
+    let Ok(nodes) = client.get::<Vec<Node>>("/nodes").await else {
+        return;
+    };
+
+    console.note(&drain_notice(name, node.is_down(), &nodes));
+    for volume in volume::bound_to(&node.id, client).await.unwrap_or_default() {
+        console.warn(&bound_volume_warning(&volume));
+    }
+}
+
+/// Runs `peer node promote` or `peer node demote`.
 async fn set_role(
     nodes: &[String],
     role: NodeRole,
@@ -217,58 +237,70 @@ async fn set_role(
     } else {
         ("a full node", "promoted")
     };
-    let edit = |spec: &mut NodeSpec| {
-        spec.role = role.clone();
-        Ok(())
-    };
+
     for node in nodes {
-        match client.get::<Node>(&node_path(node)).await {
-            Ok(current) if current.spec.role == role => {
-                console.line(&format!("Node {node} is already {name}."))?
-            }
-            Ok(_) => {
-                update(node, edit, client, console).await?;
-                console.line(&format!("Node {node} {verb} to {name}."))?;
-            }
+        let current: Node = match client.get(&node_path(node)).await {
+            Ok(current) => current,
             Err(error) if error.is_not_found() => return Err(no_such_node(node)),
             Err(error) => return Err(error.into()),
+        };
+        if current.spec.role == role {
+            console.line(&format!("Node {node} is already {name}."))?;
+            continue;
         }
+
+        let edit = |spec: &mut NodeSpec| {
+            spec.role = role.clone();
+            Ok(())
+        };
+        update(node, edit, client, console).await?;
+        console.line(&format!("Node {node} {verb} to {name}."))?;
     }
+
     Ok(())
 }
 
-fn bound_volume_warning(
-    Volume {
+fn bound_volume_warning(volume: &Volume) -> String {
+    let Volume {
         name,
         hostname,
         services,
         ..
-    }: &Volume,
-) -> String {
+    } = volume;
     let effect = if services.is_empty() {
         String::new()
     } else {
         format!(", so {} cannot run elsewhere", services.join(", "))
     };
+
     format!(
-        "volume {name} is bound to {hostname}{effect}; move the data with `peer volume move {name} NODE`, or start \
-         without it with `peer volume release {name}`"
+        "volume {name} is bound to {hostname}{effect}; move the data with \
+         `peer volume move {name} NODE`, or start without it with `peer volume release {name}`"
     )
 }
 
+/// Describes what happens to the tasks of the drained `node`. `nodes` are all nodes.
 fn drain_notice(node: &str, is_down: bool, nodes: &[Node]) -> String {
-    let is_schedulable = |node: &Node| {
+    let has_destination = nodes.iter().any(|node| {
         node.spec.availability == Availability::Active && node.status.state == NodeState::Ready
-    };
-    match nodes.iter().any(is_schedulable) {
-        true if is_down => format!("{node} is down: its tasks are replaced on other nodes, as after any node failure"),
-        false if is_down => {
-            format!("{node} is down, and its tasks cannot be replaced until another node is ready and active (see: peer node ls)")
-        }
-        true => {
-            format!("Moving the node's tasks according to each service's update policy; check progress with: peer node ps {node}")
-        }
-        false => "No other node can run tasks: this node keeps its tasks until another node is ready and active (see: peer node ls)".to_owned(),
+    });
+
+    if is_down && has_destination {
+        format!("{node} is down: its tasks are replaced on other nodes, as after any node failure")
+    } else if is_down {
+        format!(
+            "{node} is down, and its tasks cannot be replaced until another node is ready and \
+             active (see: peer node ls)"
+        )
+    } else if has_destination {
+        format!(
+            "Moving the node's tasks according to each service's update policy; check progress \
+             with: peer node ps {node}"
+        )
+    } else {
+        "No other node can run tasks: this node keeps its tasks until another node is ready and \
+         active (see: peer node ls)"
+            .to_owned()
     }
 }
 
@@ -296,12 +328,10 @@ const FIELDS: [&str; 6] = [
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.list.filter);
-    let parameters: Vec<(&str, &str)> = filters
-        .iter()
-        .map(|filters| ("filters", filters.as_str()))
-        .collect();
-    let mut nodes: Vec<Node> = client.get(&with_query("/nodes", &parameters)).await?;
+    let path = with_optional_query("/nodes", &[("filters", filters.as_deref())]);
+    let mut nodes: Vec<Node> = client.get(&path).await?;
     nodes.sort_by(|a, b| natural_cmp(a.hostname(), b.hostname()));
+
     let local_id = local_node_id(&nodes, client).await?;
     let rows = nodes.iter().map(|node| row(node, &local_id)).collect();
     list::print_rows(&args.list, &HEADER, rows, console)
@@ -318,6 +348,7 @@ async fn local_node_id(nodes: &[Node], client: &Client) -> ApiResult<String> {
         });
         return Ok(local_node.map(|node| node.id.clone()).unwrap_or_default());
     }
+
     let info: SystemInfo = client.get("/info").await?;
     Ok(info.swarm.unwrap_or_default().node_id)
 }
@@ -338,21 +369,23 @@ fn row(node: &Node, local_id: &str) -> Row {
         node.description.engine.engine_version.clone(),
     ];
     let mut row = Row::new(id.clone(), &FIELDS, cells);
-    let has_disk_pressure = node
-        .peer_status
-        .as_ref()
-        .is_some_and(|status| status.disk_pressure.is_some());
-    // The `Status` field of templates keeps Docker's value.
-    if let Some(status) = row.cells.get_mut(2).filter(|_| has_disk_pressure) {
-        status.push_str(" (low disk)");
-    }
     row.fields
         .insert("Self".to_owned(), (id == local_id).into());
     row.fields
         .insert("Role".to_owned(), node.spec.role.as_str().into());
-    if let Some(first) = row.cells.first_mut() {
-        first.push_str(if id == local_id { " *" } else { "  " });
+
+    // Only the table has these marks. The fields for templates keep Docker's values.
+    let has_disk_pressure = node
+        .peer_status
+        .as_ref()
+        .is_some_and(|status| status.disk_pressure.is_some());
+    if let [id_cell, _, status_cell, ..] = &mut row.cells[..] {
+        id_cell.push_str(if id == local_id { " *" } else { "  " });
+        if has_disk_pressure {
+            status_cell.push_str(" (low disk)");
+        }
     }
+
     row
 }
 
@@ -363,6 +396,7 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
     } else {
         &args.nodes
     };
+
     let mut ids = Vec::new();
     let mut errors = Vec::new();
     for node in requested {
@@ -372,6 +406,7 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
             Err(error) => return Err(error.into()),
         }
     }
+
     if !ids.is_empty() {
         tasks::print_tasks(&args.tasks, "node", &ids, client, console).await?;
     }
@@ -383,6 +418,7 @@ fn no_such_node(node: &str) -> CliError {
 }
 
 impl Update {
+    /// Returns true if the flags change nothing.
     fn is_empty(&self) -> bool {
         self.availability.is_none()
             && self.role.is_none()
@@ -390,6 +426,7 @@ impl Update {
             && self.label_rm.is_empty()
     }
 
+    /// Applies the flags to `spec`. Fails if a label to remove does not exist.
     fn edit(&self, spec: &mut NodeSpec) -> Result<(), CliError> {
         if let Some(availability) = &self.availability {
             spec.availability = availability.as_str().into();
@@ -401,6 +438,7 @@ impl Update {
                 NodeRole::Manager
             };
         }
+
         spec.labels.extend(self.label_add.iter().cloned());
         for key in &self.label_rm {
             if spec.labels.remove(key).is_none() {
@@ -410,6 +448,7 @@ impl Update {
                 )));
             }
         }
+
         Ok(())
     }
 }
@@ -434,6 +473,7 @@ pub async fn update(
             ..
         } = client.get(&node_path(node)).await?;
         edit(&mut spec)?;
+
         let path = with_query(
             &format!("{}/update", node_path(&id)),
             &[("version", &version.index.to_string())],
@@ -442,19 +482,19 @@ pub async fn update(
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {
                 attempt += 1
             }
-            response => return Ok(console.print_warnings(&response?.warnings)),
+            Err(error) => return Err(error.into()),
+            Ok(response) => return Ok(console.print_warnings(&response.warnings)),
         }
     }
 }
 
 async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let parameters: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
+
     let mut errors = Vec::new();
     for node in &args.nodes {
-        match client
-            .delete::<UpdateResponse>(&with_query(&node_path(node), parameters))
-            .await
-        {
+        let path = with_query(&node_path(node), parameters);
+        match client.delete::<UpdateResponse>(&path).await {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(node)?;
@@ -463,6 +503,7 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
             Err(error) => errors.push(error.into()),
         }
     }
+
     combine_errors(errors)
 }
 
