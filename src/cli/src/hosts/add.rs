@@ -1,7 +1,7 @@
 //! `peer node add`: installs the agent on hosts over SSH, and joins them to the cluster.
 
 use super::release::{self, ReleaseFile};
-use super::shell::{HostShell, Installation};
+use super::shell::{HostShell, Installation, Platform};
 use super::{SSH_LABEL, close_all, find_quorum_problem, interruptible, wait_until_healthy};
 use crate::client::{Client, with_query};
 use crate::console::Console;
@@ -45,7 +45,12 @@ pub struct AddArgs {
     #[arg(long, value_name = "FILE")]
     file: Vec<PathBuf>,
     /// Role of the nodes that join (default: full)
-    #[arg(long, value_name = "full|worker", value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
+    #[arg(
+        long,
+        value_name = "full|worker",
+        value_parser = ["full", "manager", "worker"],
+        hide_possible_values = true
+    )]
     role: Option<String>,
     /// Add a label to the nodes
     #[arg(long, value_name = "KEY=VALUE", value_parser = crate::service::parse_pair)]
@@ -61,9 +66,11 @@ fn parse_advertise_addr(text: &str) -> Result<String, CliError> {
         && text
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "-._:[]".contains(c));
-    is_word
-        .then(|| text.to_owned())
-        .ok_or_else(|| CliError::usage("expected an IP address or an interface"))
+    if !is_word {
+        return Err(CliError::usage("expected an IP address or an interface"));
+    }
+
+    Ok(text.to_owned())
 }
 
 /// What the checks found on a host.
@@ -74,11 +81,19 @@ enum HostState {
     New { needs_installation: bool },
 }
 
+/// A host that needs a release file.
+struct PendingUpload {
+    /// The index of the host's shell.
+    shell: usize,
+    platform: Platform,
+}
+
 /// The state of one run. It outlives an interruption, so that the cleanup can use it.
 struct NodeAdder<'a> {
     args: &'a AddArgs,
     /// An agent of the cluster. It is `None` until `--init` has a first node.
     cluster: Option<Client>,
+    /// The shells that are open, in the order of the hosts in `args`.
     shells: Vec<HostShell>,
     /// The id of the token for the host that is joining.
     token_id: Option<String>,
@@ -86,25 +101,13 @@ struct NodeAdder<'a> {
 
 /// Runs `peer node add`.
 pub async fn run(args: &AddArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let is_ip = |text: &str| {
-        text.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-            || text.parse::<SocketAddr>().is_ok()
+    check_args(args)?;
+
+    let cluster = if args.init {
+        None
+    } else {
+        Some(client.clone())
     };
-    if args.hosts.len() > 1 && args.advertise_addr.as_deref().is_some_and(is_ip) {
-        return Err(CliError::usage(
-            "--advertise-addr: several hosts cannot advertise the same address",
-        )
-        .hint("specify an interface, or add the hosts one at a time"));
-    }
-    if let Some((_, host)) = args
-        .hosts
-        .iter()
-        .enumerate()
-        .find(|(index, host)| args.hosts[..*index].contains(host))
-    {
-        return Err(CliError::usage(format!("{host} is listed twice")));
-    }
-    let cluster = (!args.init).then(|| client.clone());
     let mut adder = NodeAdder {
         args,
         cluster,
@@ -112,16 +115,24 @@ pub async fn run(args: &AddArgs, client: &Client, console: &mut Console) -> Resu
         token_id: None,
     };
     let result = interruptible(adder.add_all(console)).await;
+
+    // Closing a shell undoes its uncommitted change. A token id remains only if its host failed.
     close_all(std::mem::take(&mut adder.shells), console).await;
-    if let (Some(client), Some(token_id)) = (&adder.cluster, &adder.token_id)
-        && let Err(error) = revoke_admission(token_id, client).await
+    if let Some(client) = &adder.cluster
+        && let Some(token_id) = &adder.token_id
     {
-        console.warn(&format!(
-            "if `peer node ls` lists the failed host, remove it with `peer node rm`: {error}"
-        ));
+        let revoked = revoke_admission(token_id, client).await;
+        if let Err(error) = revoked {
+            console.warn(&format!(
+                "if `peer node ls` lists the failed host, remove it with `peer node rm`: {error}"
+            ));
+        }
     }
     result?;
-    if let Some(first) = args.hosts.first().filter(|_| args.init) {
+
+    if args.init
+        && let Some(first) = args.hosts.first()
+    {
         console.note(&format!(
             "To use the cluster from this machine, run: export PEER_HOST=ssh://{first}"
         ));
@@ -129,81 +140,89 @@ pub async fn run(args: &AddArgs, client: &Client, console: &mut Console) -> Resu
     Ok(())
 }
 
+/// Rejects the arguments that contradict each other.
+fn check_args(args: &AddArgs) -> Result<(), CliError> {
+    if args.hosts.len() > 1 && args.advertise_addr.as_deref().is_some_and(is_ip_address) {
+        return Err(CliError::usage(
+            "--advertise-addr: several hosts cannot advertise the same address",
+        )
+        .hint("specify an interface, or add the hosts one at a time"));
+    }
+
+    for (index, host) in args.hosts.iter().enumerate() {
+        if args.hosts[..index].contains(host) {
+            return Err(CliError::usage(format!("{host} is listed twice")));
+        }
+    }
+
+    Ok(())
+}
+
+/// Returns true for an IP address with or without a port, and false for an interface.
+fn is_ip_address(text: &str) -> bool {
+    text.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok()
+}
+
 impl NodeAdder<'_> {
     async fn add_all(&mut self, console: &mut Console) -> Result<(), CliError> {
         let states = self.prepare(console).await?;
+
         for (index, state) in states.into_iter().enumerate() {
-            let outcome = match state {
-                HostState::Member(status) => {
-                    self.label(index, &status, console).await?;
-                    let is_worker = status.role == NodeRole::Worker;
-                    if self
-                        .args
-                        .role
-                        .as_ref()
-                        .is_some_and(|role| (role == "worker") != is_worker)
-                    {
-                        let name = &status.node.hostname;
-                        console.warn(&format!(
-                            "{name} keeps its role; to change it, run: peer node update --role"
-                        ));
-                    }
-                    format!("{} is already a member", status.node.hostname)
-                }
+            match state {
+                HostState::Member(status) => self.keep(index, &status, console).await?,
                 HostState::New { needs_installation } => {
                     let verb = if self.cluster.is_some() {
                         "joined"
                     } else {
                         "created"
                     };
-                    let status = self.add(index, needs_installation, console).await.map_err(|error| {
-                        error.hint("correct the problem and repeat the command; it keeps the hosts that have joined")
+                    let added = self.add(index, needs_installation, console).await;
+                    let status = added.map_err(|error| {
+                        error.hint(
+                            "correct the problem and repeat the command; it keeps the hosts that \
+                             have joined",
+                        )
                     })?;
-                    format!(
+                    console.line(&format!(
                         "{} {verb} the cluster, with the address {}",
                         status.node.hostname, status.node.addr
-                    )
+                    ))?;
                 }
-            };
-            console.line(&outcome)?;
+            }
         }
+
         Ok(())
     }
 
     /// Checks all hosts, and uploads the release to those that need it.
     async fn prepare(&mut self, console: &mut Console) -> Result<Vec<HostState>, CliError> {
-        let mut files = self
-            .args
-            .file
-            .iter()
-            .map(|path| ReleaseFile::verify(path))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut files = release::verify_all(&self.args.file)?;
         let mut cluster_id = match &self.cluster {
             Some(client) => Some(check_cluster(client).await?),
             None => None,
         };
-        let (mut states, mut uploads) = (Vec::new(), Vec::new());
+
+        let mut states = Vec::new();
+        let mut uploads = Vec::new();
         for (index, host) in self.args.hosts.iter().enumerate() {
             console.note(&format!("{host}: checking"));
             self.shells
                 .push(HostShell::open(host.to_string(), Some(host.clone())).await?);
             let shell = &mut self.shells[index];
+
             if let Some(status) = shell.membership().await? {
+                // With `--init`, the other hosts join the cluster that the first one already has.
                 if self.args.init && index == 0 {
-                    (cluster_id, self.cluster) =
-                        (Some(status.cluster_id.clone()), client_of(shell));
+                    cluster_id = Some(status.cluster_id.clone());
+                    self.cluster = client_of(shell);
                 }
                 if cluster_id.as_ref() != Some(&status.cluster_id) {
-                    return Err(shell
-                        .error(&format!(
-                            "the host is a node of another cluster ({})",
-                            status.cluster_id
-                        ))
-                        .hint("to move it, first run on that host: peer leave"));
+                    return Err(other_cluster_error(shell, &status));
                 }
                 states.push(HostState::Member(Box::new(status)));
                 continue;
             }
+
             shell.step("check_new_node", &[]).await?;
             let platform = shell.platform().await?;
             let needs_installation = platform.installation == Installation::None;
@@ -211,8 +230,13 @@ impl NodeAdder<'_> {
                 if files.is_empty() {
                     files.push(ReleaseFile::running_binary()?);
                 }
+
+                // Fail before the first upload if no file suits this host.
                 release::select(&files, &shell.name, &platform)?;
-                uploads.push((index, platform));
+                uploads.push(PendingUpload {
+                    shell: index,
+                    platform,
+                });
             } else {
                 console.note(&format!(
                     "{host}: keeping the version of peer that is installed"
@@ -220,12 +244,36 @@ impl NodeAdder<'_> {
             }
             states.push(HostState::New { needs_installation });
         }
-        for (index, platform) in uploads {
-            let shell = &mut self.shells[index];
-            let file = release::select(&files, &shell.name, &platform)?;
+
+        for upload in uploads {
+            let shell = &mut self.shells[upload.shell];
+            let file = release::select(&files, &shell.name, &upload.platform)?;
             shell.stage(file, console).await?;
         }
+
         Ok(states)
+    }
+
+    /// Handles a host that is already a member. Only its labels change.
+    async fn keep(
+        &self,
+        index: usize,
+        status: &ClusterStatus,
+        console: &mut Console,
+    ) -> Result<(), CliError> {
+        self.label(index, status, console).await?;
+
+        let name = &status.node.hostname;
+        let is_worker = status.role == NodeRole::Worker;
+        if let Some(role) = &self.args.role
+            && (role == "worker") != is_worker
+        {
+            console.warn(&format!(
+                "{name} keeps its role; to change it, run: peer node update --role"
+            ));
+        }
+
+        console.line(&format!("{name} is already a member"))
     }
 
     /// Makes one host a node. Creates the cluster if there is none yet.
@@ -241,37 +289,39 @@ impl NodeAdder<'_> {
             console.note(&format!("{}: installing", shell.name));
             shell.step("install_agent", &[]).await?;
         }
-        let mut options: Vec<String> = self
-            .args
-            .advertise_addr
-            .iter()
-            .map(|addr| format!("--advertise-addr={addr}"))
-            .collect();
+
+        let mut options = Vec::new();
+        if let Some(addr) = &self.args.advertise_addr {
+            options.push(format!("--advertise-addr={addr}"));
+        }
+
+        // The first node of a new cluster needs no token.
         let mut token = String::new();
         if let Some(client) = &self.cluster {
-            let status: ClusterStatus = client.get("/peer/status").await?;
-            let addr: SocketAddr = status
-                .node
-                .addr
-                .parse()
-                .map_err(|_| CliError::new("the agent has no address yet"))?;
+            let addr = join_address(client).await?;
             let request = IssueTokenRequest {
                 role: self.args.role.clone(),
                 expires_in: Some(TOKEN_LIFETIME_NANOS),
                 max_uses: Some(1),
             };
             let issued: IssueTokenResponse = client.post("/peer/tokens", &request).await?;
-            (token, self.token_id) = (issued.token, Some(issued.id));
+            token = issued.token;
+            self.token_id = Some(issued.id);
             options.push(format!("--join={addr}"));
         }
+
         console.note(&format!("{}: starting the agent", shell.name));
         shell
             .step("start_node", &[&token, &options.join(" ")])
             .await?;
         let status =
             wait_until_healthy(shell, self.cluster.as_ref(), Duration::ZERO, console).await?;
-        self.cluster = self.cluster.take().or_else(|| client_of(shell));
+
+        if self.cluster.is_none() {
+            self.cluster = client_of(shell);
+        }
         self.label(index, &status, console).await?;
+
         // After an interruption, the script may still complete the commit. The node must then stay.
         self.token_id = None;
         let shell = &mut self.shells[index];
@@ -290,15 +340,15 @@ impl NodeAdder<'_> {
         let Some(client) = &self.cluster else {
             return Ok(());
         };
+
         let edit = |spec: &mut NodeSpec| {
             spec.labels
                 .insert(SSH_LABEL.to_owned(), self.args.hosts[index].to_string());
             spec.labels.extend(self.args.label.iter().cloned());
             Ok(())
         };
-        node::update(&status.node.id, edit, client, console)
-            .await
-            .map(drop)
+        node::update(&status.node.id, edit, client, console).await?;
+        Ok(())
     }
 }
 
@@ -309,6 +359,7 @@ async fn check_cluster(client: &Client) -> Result<String, CliError> {
             "select a node of the cluster with -H ssh://USER@HOST, or create a cluster with --init",
         )
     })?;
+
     match find_quorum_problem(&status) {
         Some(problem) => Err(CliError::new(format!("cannot add a node: {problem}"))
             .hint("check it with: peer status")),
@@ -316,13 +367,33 @@ async fn check_cluster(client: &Client) -> Result<String, CliError> {
     }
 }
 
+fn other_cluster_error(shell: &HostShell, status: &ClusterStatus) -> CliError {
+    let reason = format!(
+        "the host is a node of another cluster ({})",
+        status.cluster_id
+    );
+    shell
+        .error(&reason)
+        .hint("to move it, first run on that host: peer leave")
+}
+
+/// Returns the address at which a new node reaches the agent.
+async fn join_address(client: &Client) -> Result<SocketAddr, CliError> {
+    let status: ClusterStatus = client.get("/peer/status").await?;
+    status
+        .node
+        .addr
+        .parse()
+        .map_err(|_| CliError::new("the agent has no address yet"))
+}
+
+/// Returns a client for the host's agent that shares the shell's SSH connection.
 fn client_of(shell: &HostShell) -> Option<Client> {
-    shell.session.clone().map(|session| {
-        Client::over_ssh(SshAgent {
-            session,
-            socket: None,
-        })
-    })
+    let session = shell.session.clone()?;
+    Some(Client::over_ssh(SshAgent {
+        session,
+        socket: None,
+    }))
 }
 
 /// Revokes a token, and removes the node that has joined with it and could not leave by itself.
@@ -330,16 +401,14 @@ async fn revoke_admission(token_id: &str, client: &Client) -> Result<(), CliErro
     let _: UpdateResponse = client
         .post_empty(&format!("/peer/tokens/{token_id}/revoke"))
         .await?;
+
     for node in client.get::<Vec<Node>>("/nodes").await? {
-        if node
-            .peer_status
-            .and_then(|status| status.admission)
-            .is_some_and(|admission| admission.token == token_id)
-        {
-            let _: UpdateResponse = client
-                .delete(&with_query(&node::node_path(&node.id), &[("force", "1")]))
-                .await?;
+        let admission = node.peer_status.and_then(|status| status.admission);
+        if admission.is_some_and(|admission| admission.token == token_id) {
+            let path = with_query(&node::node_path(&node.id), &[("force", "1")]);
+            let _: UpdateResponse = client.delete(&path).await?;
         }
     }
+
     Ok(())
 }

@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 const SSH_LABEL: &str = "peer.ssh";
 /// How long a node may take to become healthy after its agent has started.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(90);
+/// After this time, the wait for a healthy node prints what is still wrong.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs `work` until it ends or the user presses Ctrl-C.
@@ -35,11 +37,18 @@ async fn interruptible(work: impl Future<Output = Result<(), CliError>>) -> Resu
 
 /// Ends the script on all hosts, and reports the changes that they undo.
 async fn close_all(mut shells: Vec<HostShell>, console: &mut Console) {
-    shells.iter_mut().for_each(HostShell::end_input);
+    // End all inputs first, so that the hosts undo their changes at the same time.
+    for shell in &mut shells {
+        shell.end_input();
+    }
+
     for shell in shells {
         tokio::select! {
             () = shell.close(console) => {}
-            _ = tokio::signal::ctrl_c() => return console.note("The hosts continue to undo their changes."),
+            _ = tokio::signal::ctrl_c() => {
+                console.note("The hosts continue to undo their changes.");
+                return;
+            }
         }
     }
 }
@@ -52,36 +61,57 @@ async fn wait_until_healthy(
     stable_for: Duration,
     console: &mut Console,
 ) -> Result<ClusterStatus, CliError> {
-    let (started, mut healthy_since) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut healthy_since = None;
+
     loop {
-        let problem = match shell.probe().await? {
-            Probe::Responding(status) => match find_problem(&status, cluster).await {
-                Ok(None)
-                    if healthy_since.get_or_insert_with(Instant::now).elapsed() >= stable_for =>
-                {
+        match check_health(shell, cluster).await? {
+            Health::Healthy(status) => {
+                let since = *healthy_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= stable_for {
                     return Ok(*status);
                 }
-                Ok(problem) => problem,
-                // The CLI may be connected to the agent that is restarting.
-                Err(error) => Some(CliError::from(error).to_string()),
-            },
-            Probe::NotResponding(reason) => Some(reason),
-        };
-        if let Some(problem) = problem {
-            healthy_since = None;
-            if started.elapsed() >= HEALTH_TIMEOUT {
-                let reason = format!(
-                    "the node was not healthy within {} s: {problem}",
-                    HEALTH_TIMEOUT.as_secs()
-                );
-                return Err(shell.error(&reason));
             }
-            if started.elapsed() >= HEALTH_TIMEOUT / 9 {
-                console.note_once(&format!("{}: still waiting: {problem}", shell.name));
+            Health::Unhealthy(problem) => {
+                healthy_since = None;
+                if started.elapsed() >= HEALTH_TIMEOUT {
+                    let reason = format!(
+                        "the node was not healthy within {} s: {problem}",
+                        HEALTH_TIMEOUT.as_secs()
+                    );
+                    return Err(shell.error(&reason));
+                }
+                if started.elapsed() >= EXPLAIN_AFTER {
+                    console.note_once(&format!("{}: still waiting: {problem}", shell.name));
+                }
             }
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The result of one check of a node.
+enum Health {
+    /// The node is healthy, and has this status.
+    Healthy(Box<ClusterStatus>),
+    /// The node is not healthy, for this reason.
+    Unhealthy(String),
+}
+
+/// Checks the node once. Fails if its agent has exited or its shell is lost.
+async fn check_health(shell: &mut HostShell, cluster: Option<&Client>) -> Result<Health, CliError> {
+    let status = match shell.probe().await? {
+        Probe::Responding(status) => status,
+        Probe::NotResponding(reason) => return Ok(Health::Unhealthy(reason)),
+    };
+
+    Ok(match find_problem(&status, cluster).await {
+        Ok(None) => Health::Healthy(status),
+        Ok(Some(problem)) => Health::Unhealthy(problem),
+        // The CLI may be connected to the agent that is restarting.
+        Err(error) => Health::Unhealthy(CliError::from(error).to_string()),
+    })
 }
 
 /// Returns the reason why the node that reported `own` is not healthy, if there is one.
@@ -89,25 +119,33 @@ async fn find_problem(own: &ClusterStatus, cluster: Option<&Client>) -> ApiResul
     if own.node.state != NodeState::Ready {
         return Ok(Some("its Docker Engine does not respond".to_owned()));
     }
+
     let Some(client) = cluster else {
         return Ok(find_quorum_problem(own));
     };
+
     let nodes: Vec<Node> = client.get("/nodes").await?;
-    if !nodes
+    let is_listed_as_ready = nodes
         .iter()
-        .any(|node| node.id == own.node.id && node.status.state == NodeState::Ready)
-    {
+        .any(|node| node.id == own.node.id && node.status.state == NodeState::Ready);
+    if !is_listed_as_ready {
         return Ok(Some(
             "the cluster does not list it as ready (is UDP port 7373 open?)".to_owned(),
         ));
     }
+
     Ok(find_quorum_problem(&client.get("/peer/status").await?))
 }
 
+/// Returns a description of the problem unless the cluster has a quorum and a live leader.
 fn find_quorum_problem(status: &ClusterStatus) -> Option<String> {
     let has_leader = status
         .leader
         .as_ref()
         .is_some_and(|leader| leader.node.liveness == Liveness::Alive);
-    (!status.quorum || !has_leader).then(|| "the cluster has no leader".to_owned())
+    if status.quorum && has_leader {
+        return None;
+    }
+
+    Some("the cluster has no leader".to_owned())
 }

@@ -27,38 +27,46 @@ pub struct ReleaseFile {
 impl ReleaseFile {
     /// Reads a tarball or a `.deb`, and verifies it against the `SHA256SUMS` in its directory.
     pub fn verify(path: &Path) -> Result<Self, CliError> {
-        let invalid =
-            |reason: &dyn std::fmt::Display| CliError::new(format!("{}: {reason}", path.display()));
         let name = path
             .file_name()
             .and_then(|name| name.to_str())
             .unwrap_or_default();
-        let is_plain = name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-._~+".contains(c));
-        if !is_plain || !(name.ends_with(".tar.gz") || name.ends_with(".deb")) {
-            return Err(invalid(&"not a release file")
+        if !is_release_name(name) {
+            return Err(file_error(path, "not a release file")
                 .hint("expected peer-VERSION-linux-ARCH.tar.gz or peer_VERSION_ARCH.deb"));
         }
+
         let machine = ARCHITECTURES
             .iter()
             .find(|(debian, _)| name.contains(debian))
             .map(|(_, machine)| *machine);
-        let file = Self::read(path, name, machine).map_err(|error| invalid(&error))?;
-        let hint =
-            format!("download the file and the release's {CHECKSUMS} into the same directory");
-        let checksums = std::fs::read_to_string(path.with_file_name(CHECKSUMS))
-            .map_err(|error| invalid(&format!("cannot read {CHECKSUMS}: {error}")).hint(&hint))?;
-        // `sha256sum` marks a name with a space or an asterisk.
-        let mut entries = checksums.lines().filter_map(|line| line.split_once(' '));
-        match entries.find(|(_, listed)| listed.trim_start_matches([' ', '*']) == name) {
-            Some((sha256, _)) if sha256.eq_ignore_ascii_case(&file.sha256) => Ok(file),
-            Some(_) => Err(invalid(&format!(
-                "the file is corrupt: its checksum differs from {CHECKSUMS}"
+        let file = Self::read(path, name, machine).map_err(|error| file_error(path, error))?;
+
+        file.verify_checksum().map_err(|error| {
+            error.hint(format!(
+                "download the file and the release's {CHECKSUMS} into the same directory"
             ))
-            .hint(hint)),
-            None => Err(invalid(&format!("the file is not listed in {CHECKSUMS}")).hint(hint)),
-        }
+        })?;
+        Ok(file)
+    }
+
+    fn verify_checksum(&self) -> Result<(), CliError> {
+        let path = &self.path;
+        let checksums = std::fs::read_to_string(path.with_file_name(CHECKSUMS))
+            .map_err(|error| file_error(path, format!("cannot read {CHECKSUMS}: {error}")))?;
+
+        // `sha256sum` marks a name with a space or an asterisk.
+        let entry = checksums
+            .lines()
+            .filter_map(|line| line.split_once(' '))
+            .find(|(_, listed)| listed.trim_start_matches([' ', '*']) == self.name);
+
+        let reason = match entry {
+            Some((sha256, _)) if sha256.eq_ignore_ascii_case(&self.sha256) => return Ok(()),
+            Some(_) => format!("the file is corrupt: its checksum differs from {CHECKSUMS}"),
+            None => format!("the file is not listed in {CHECKSUMS}"),
+        };
+        Err(file_error(path, reason))
     }
 
     /// Reads the binary of this process.
@@ -67,18 +75,23 @@ impl ReleaseFile {
             return Err(CliError::new("this binary does not run on Linux")
                 .hint("pass a release file with --file"));
         }
+
         let file = std::env::current_exe()
             .and_then(|path| Self::read(&path, "peer", Some(std::env::consts::ARCH)));
         file.map_err(|error| CliError::new(format!("cannot read the running binary: {error}")))
     }
 
+    /// Computes the size and the digest of a file.
     fn read(path: &Path, name: &str, machine: Option<&'static str>) -> io::Result<Self> {
-        let (mut file, mut buffer) = (std::fs::File::open(path)?, vec![0; 64 * 1024]);
-        let (mut digest, mut size) = (ring::digest::Context::new(&ring::digest::SHA256), 0);
+        let mut file = std::fs::File::open(path)?;
+        let mut buffer = vec![0; 64 * 1024];
+        let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+        let mut size = 0;
         while let length @ 1.. = file.read(&mut buffer)? {
             digest.update(&buffer[..length]);
             size += length as u64;
         }
+
         Ok(Self {
             path: path.to_owned(),
             name: name.to_owned(),
@@ -95,11 +108,29 @@ impl ReleaseFile {
             Installation::Package => is_package,
             Installation::Binary => !is_package,
         };
-        is_same_kind
-            && self
-                .machine
-                .is_none_or(|machine| machine == platform.machine)
+        let is_same_machine = self
+            .machine
+            .is_none_or(|machine| machine == platform.machine);
+
+        is_same_kind && is_same_machine
     }
+}
+
+fn is_release_name(name: &str) -> bool {
+    let is_plain = name
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-._~+".contains(c));
+    let has_known_extension = name.ends_with(".tar.gz") || name.ends_with(".deb");
+    is_plain && has_known_extension
+}
+
+fn file_error(path: &Path, reason: impl std::fmt::Display) -> CliError {
+    CliError::new(format!("{}: {reason}", path.display()))
+}
+
+/// Calls [`ReleaseFile::verify`] for each path.
+pub fn verify_all(paths: &[PathBuf]) -> Result<Vec<ReleaseFile>, CliError> {
+    paths.iter().map(|path| ReleaseFile::verify(path)).collect()
 }
 
 /// Returns the first file that has the host's architecture and keeps its kind of installation.
@@ -111,24 +142,23 @@ pub fn select<'a>(
     files
         .iter()
         .find(|file| file.suits(platform))
-        .ok_or_else(|| {
-            let known = ARCHITECTURES
-                .iter()
-                .find(|(_, machine)| *machine == platform.machine);
-            let architecture = known.map_or(platform.machine.as_str(), |(debian, _)| *debian);
-            let (kind, hint) = match platform.installation {
-                Installation::None => ("a release file", "pass it with --file"),
-                Installation::Package => (
-                    "the .deb",
-                    "add it to the command; each host gets the first file that suits it",
-                ),
-                Installation::Binary => (
-                    "the tarball",
-                    "add it to the command; each host gets the first file that suits it",
-                ),
-            };
-            CliError::new(format!("{host} needs {kind} for {architecture}")).hint(hint)
-        })
+        .ok_or_else(|| no_suitable_file(host, platform))
+}
+
+fn no_suitable_file(host: &str, platform: &Platform) -> CliError {
+    const ADD_HINT: &str = "add it to the command; each host gets the first file that suits it";
+
+    let architecture = ARCHITECTURES
+        .iter()
+        .find(|(_, machine)| *machine == platform.machine)
+        .map_or(platform.machine.as_str(), |(debian, _)| *debian);
+    let (kind, hint) = match platform.installation {
+        Installation::None => ("a release file", "pass it with --file"),
+        Installation::Package => ("the .deb", ADD_HINT),
+        Installation::Binary => ("the tarball", ADD_HINT),
+    };
+
+    CliError::new(format!("{host} needs {kind} for {architecture}")).hint(hint)
 }
 
 #[cfg(test)]
@@ -145,9 +175,9 @@ mod tests {
 
     fn release() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        NAMES
-            .iter()
-            .for_each(|name| std::fs::write(dir.path().join(name), "abc").unwrap());
+        for name in NAMES {
+            std::fs::write(dir.path().join(name), "abc").unwrap();
+        }
         std::fs::write(
             dir.path().join(CHECKSUMS),
             NAMES.map(|name| format!("{DIGEST}  {name}\n")).concat(),

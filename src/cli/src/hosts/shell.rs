@@ -55,6 +55,7 @@ pub enum Probe {
 
 /// The result of a step.
 struct Reply {
+    /// The exit status, as a decimal number.
     status: String,
     output: String,
 }
@@ -77,28 +78,24 @@ pub struct HostShell {
 impl HostShell {
     /// Logs in and starts the script. Without a destination, it runs on this machine.
     pub async fn open(name: String, destination: Option<Destination>) -> Result<Self, CliError> {
-        let bootstrap = format!(r#"eval "$(head -c {})""#, SCRIPT.len());
         let session = destination.map(Session::new).transpose()?.map(Arc::new);
-        let mut command = if let Some(session) = &session {
+        if let Some(session) = &session {
             session.log_in().await?;
-            session.command(&format!("sh -c {} {}", quote(AS_ROOT), quote(&bootstrap)))
-        } else {
-            let mut sh = Command::new("sh");
-            sh.args(["-c", AS_ROOT, &bootstrap]).process_group(0);
-            sh
-        };
+        }
+
         let failed = |error| CliError::new(format!("{name}: cannot start a shell: {error}"));
-        let spawned = command
+        let mut child = bootstrap_command(session.as_deref())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .spawn();
-        let mut child = spawned.map_err(failed)?;
+            .spawn()
+            .map_err(failed)?;
         let output = child
             .stdout
             .take()
             .ok_or_else(|| failed(std::io::ErrorKind::BrokenPipe.into()))?;
         let input = child.stdin.take();
+
         let mut shell = Self {
             name,
             session,
@@ -109,8 +106,10 @@ impl HostShell {
             unparsed: Vec::new(),
         };
         shell.request(SCRIPT.as_bytes()).await.map_err(|error| {
-            error
-                .hint("the host must run Linux with systemd, and the user must be root or have sudo without a password")
+            error.hint(
+                "the host must run Linux with systemd, and the user must be root or have sudo \
+                 without a password",
+            )
         })?;
         Ok(shell)
     }
@@ -118,9 +117,9 @@ impl HostShell {
     /// Runs a step and returns its output.
     pub async fn step(&mut self, name: &str, args: &[&str]) -> Result<String, CliError> {
         let args: Vec<String> = args.iter().map(|arg| quote(arg)).collect();
-        let reply = self
-            .request(format!("step {name} {}\n", args.join(" ")).as_bytes())
-            .await?;
+        let line = format!("step {name} {}\n", args.join(" "));
+
+        let reply = self.request(line.as_bytes()).await?;
         if reply.status == "0" {
             Ok(reply.output)
         } else {
@@ -146,9 +145,11 @@ impl HostShell {
     /// Returns the status of the host's agent, or `None` if the host is not a node.
     pub async fn membership(&mut self) -> Result<Option<ClusterStatus>, CliError> {
         let output = self.step("membership", &[]).await?;
-        (!output.is_empty())
-            .then(|| self.parse_status(&output))
-            .transpose()
+        if output.is_empty() {
+            return Ok(None);
+        }
+
+        self.parse_status(&output).map(Some)
     }
 
     /// Checks the agent that the last step started. Fails with its log if it has exited.
@@ -174,9 +175,9 @@ impl HostShell {
 
     /// Lets the script unlock the agent after each restart. The key stays in the script's memory.
     pub async fn set_unlock_key(&mut self, key: &str) -> Result<(), CliError> {
-        self.request(format!("unlock_key={}; step true\n", quote(key)).as_bytes())
-            .await
-            .map(drop)
+        let line = format!("unlock_key={}; step true\n", quote(key));
+        self.request(line.as_bytes()).await?;
+        Ok(())
     }
 
     /// Uploads a release file with the installer. Returns the version that its binary prints.
@@ -191,6 +192,7 @@ impl HostShell {
             file.name,
             file.size.div_ceil(1 << 20)
         ));
+
         self.upload("install.sh", INSTALLER.len() as u64, INSTALLER.as_bytes())
             .await?;
         self.upload("peer.service", UNIT.len() as u64, UNIT.as_bytes())
@@ -199,9 +201,11 @@ impl HostShell {
             .await
             .map_err(|error| self.error(&error.to_string()))?;
         self.upload(&file.name, file.size, content).await?;
+
         self.step("stage", &[&file.name, &file.sha256]).await
     }
 
+    /// Sends exactly `size` bytes of `content` to the script, which stores them as the file `name`.
     async fn upload(
         &mut self,
         name: &str,
@@ -210,8 +214,10 @@ impl HostShell {
     ) -> Result<(), CliError> {
         self.write(format!("receive {} {size}\n", quote(name)).as_bytes())
             .await?;
+
         // The script would run any further bytes as commands.
-        let (mut content, mut buffer) = (content.take(size), vec![0; 256 * 1024]);
+        let mut content = content.take(size);
+        let mut buffer = vec![0; 256 * 1024];
         while content.limit() > 0 {
             match content.read(&mut buffer).await {
                 Ok(0) => return Err(self.error(&format!("{name} changed during the upload"))),
@@ -219,7 +225,10 @@ impl HostShell {
                 Err(error) => return Err(self.error(&format!("cannot read {name}: {error}"))),
             }
         }
-        self.request(b"").await.map(drop)
+
+        // The script replies once it has received the whole file.
+        self.request(b"").await?;
+        Ok(())
     }
 
     /// Makes the script undo its uncommitted change and exit.
@@ -233,6 +242,7 @@ impl HostShell {
         if self.is_changing {
             console.note(&format!("{}: undoing the changes", self.name));
         }
+
         // An interrupted step replies first. The last reply is that of `undo`.
         let mut last = None;
         while let Ok(Some(reply)) = self.read_reply().await {
@@ -240,19 +250,23 @@ impl HostShell {
         }
         let exit = tokio::time::timeout(Duration::from_secs(5), self.child.wait()).await;
         let has_completed = matches!(exit, Ok(Ok(status)) if status.success());
+
         match last.filter(|_| has_completed) {
             Some(Reply { status, output }) if status != "0" => {
                 console.warn(&format!("{}: cannot undo the changes: {output}", self.name));
             }
-            Some(Reply { output, .. }) => output
-                .lines()
-                .for_each(|line| console.note(&format!("{}: {line}", self.name))),
+            Some(Reply { output, .. }) => {
+                for line in output.lines() {
+                    console.note(&format!("{}: {line}", self.name));
+                }
+            }
             None if self.is_changing => console.warn(&format!(
                 "{}: the host undoes the changes when it detects the lost connection",
                 self.name
             )),
             None => {}
         }
+
         let _ = self.child.start_kill();
     }
 
@@ -266,6 +280,7 @@ impl HostShell {
             .map_err(|error| self.error(&format!("invalid status from the agent: {error}")))
     }
 
+    /// Writes `bytes` to the script, and returns its next reply.
     async fn request(&mut self, bytes: &[u8]) -> Result<Reply, CliError> {
         self.write(bytes).await?;
         match self.read_reply().await? {
@@ -278,6 +293,7 @@ impl HostShell {
         let Some(input) = &mut self.input else {
             return Err(self.exit_error().await);
         };
+
         match tokio::time::timeout(STEP_TIMEOUT, input.write_all(bytes)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.exit_error().await),
@@ -292,11 +308,13 @@ impl HostShell {
             if let Some(reply) = take_reply(&mut self.unparsed) {
                 return Ok(Some(reply));
             }
+
             if self.unparsed.len() > MAX_OUTPUT_BYTES {
                 return Err(self.error("the host sent too much output"));
             }
-            match tokio::time::timeout_at(deadline, self.output.read_buf(&mut self.unparsed)).await
-            {
+
+            let reading = self.output.read_buf(&mut self.unparsed);
+            match tokio::time::timeout_at(deadline, reading).await {
                 Ok(Ok(0) | Err(_)) => return Ok(None),
                 Ok(Ok(_)) => {}
                 Err(_) => return Err(self.timeout_error()),
@@ -304,6 +322,7 @@ impl HostShell {
         }
     }
 
+    /// Returns the error for a script that has exited, with the last line of its error output.
     async fn exit_error(&mut self) -> CliError {
         let reason = ssh::last_line(&ssh::read_stderr(&mut self.child).await);
         self.error(reason.as_deref().unwrap_or("the connection was lost"))
@@ -314,6 +333,24 @@ impl HostShell {
     }
 }
 
+/// Returns the command that starts a root shell, over `session` or on this machine. The shell reads
+/// [`SCRIPT`] from the start of its input and runs it. The rest of the input is for the script.
+fn bootstrap_command(session: Option<&Session>) -> Command {
+    let bootstrap = format!(r#"eval "$(head -c {})""#, SCRIPT.len());
+
+    match session {
+        Some(session) => {
+            session.command(&format!("sh -c {} {}", quote(AS_ROOT), quote(&bootstrap)))
+        }
+        None => {
+            // In its own process group, the shell survives Ctrl-C and can undo its changes.
+            let mut sh = Command::new("sh");
+            sh.args(["-c", AS_ROOT, &bootstrap]).process_group(0);
+            sh
+        }
+    }
+}
+
 /// Removes the first complete reply from `buffer`.
 fn take_reply(buffer: &mut Vec<u8>) -> Option<Reply> {
     let marker = buffer
@@ -321,10 +358,12 @@ fn take_reply(buffer: &mut Vec<u8>) -> Option<Reply> {
         .position(|window| window == RESULT_MARKER)?;
     let start = marker + RESULT_MARKER.len();
     let end = start + buffer[start..].iter().position(|byte| *byte == b'\n')?;
+
     let reply = Reply {
         status: ssh::printable(&buffer[start..end]),
         output: ssh::printable(&buffer[..marker]),
     };
+
     buffer.drain(..=end);
     Some(reply)
 }

@@ -48,6 +48,16 @@ pub struct UpgradeArgs {
     ssh_user: Option<String>,
 }
 
+/// A node whose host has passed the checks.
+struct CheckedHost<'a> {
+    /// The release file that suits the host.
+    file: &'a ReleaseFile,
+    /// The node's role in the cluster's records.
+    role: NodeRole,
+    /// The node's status before the upgrade.
+    before: ClusterStatus,
+}
+
 /// A node that does not run the new binary yet.
 struct PendingNode {
     /// The index of the node's shell.
@@ -62,11 +72,9 @@ pub async fn run(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let files = args
-        .files
-        .iter()
-        .map(|path| ReleaseFile::verify(path))
-        .collect::<Result<Vec<_>, _>>()?;
+    let files = release::verify_all(&args.files)?;
+
+    // The shells outlive an interruption, so that they can undo an uncommitted change.
     let mut shells = Vec::new();
     let result = interruptible(async {
         let pending = prepare(args, &files, &mut shells, client, console).await?;
@@ -74,6 +82,7 @@ pub async fn run(
     })
     .await;
     close_all(shells, console).await;
+
     if result.as_ref().is_err_and(CliError::is_interrupt) {
         console.note("The upgrade was interrupted. Run the same command to continue it.");
     }
@@ -88,46 +97,14 @@ async fn prepare(
     client: &Client,
     console: &mut Console,
 ) -> Result<Vec<PendingNode>, CliError> {
-    let (mut uploads, mut pending) = (Vec::new(), Vec::new());
-    for (index, node) in healthy_nodes(client).await?.iter().enumerate() {
-        let name = crate::ssh::printable(node.hostname().as_bytes());
-        let destination = destination(node, args.ssh_user.as_deref(), client)?;
-        let place = destination
-            .as_ref()
-            .map_or("this machine".to_owned(), Destination::to_string);
-        console.note(&format!("{name}: checking {place}"));
-        let label_hint = format!(
-            "to use another destination, run: peer node update --label-add {SSH_LABEL}=USER@HOST {name}"
-        );
-        shells.push(HostShell::open(name, destination).await.map_err(|error| {
-            let hint = format!(
-                "{}; {label_hint}",
-                error.hint_text().unwrap_or("no node was changed")
-            );
-            error.hint(hint)
-        })?);
-        let shell = &mut shells[index];
-        let Some(before) = shell
-            .membership()
-            .await?
-            .filter(|status| status.node.id == node.id)
-        else {
-            return Err(shell
-                .error(&format!("{place} does not run this node in /var/lib/peer"))
-                .hint(label_hint));
-        };
-        let platform = shell.platform().await?;
-        if platform.installation == Installation::None {
-            return Err(shell.error("the systemd unit peer.service is not installed"));
-        }
-        uploads.push((
-            release::select(files, &shell.name, &platform)?,
-            node.spec.role.clone(),
-            before,
-        ));
+    let mut hosts = Vec::new();
+    for node in healthy_nodes(client).await? {
+        hosts.push(check_host(&node, args, files, shells, client, console).await?);
     }
+
     let UnlockKeyResponse { unlock_key } = client.get("/swarm/unlockkey").await?;
-    for (index, (file, role, before)) in uploads.into_iter().enumerate() {
+    let mut pending = Vec::new();
+    for (index, CheckedHost { file, role, before }) in hosts.into_iter().enumerate() {
         let shell = &mut shells[index];
         let version = shell.stage(file, console).await?;
         if shell.step("compare", &[]).await? == "current" {
@@ -137,6 +114,7 @@ async fn prepare(
             ))?;
             continue;
         }
+
         // A worker is not trusted with the key.
         if role == NodeRole::Manager {
             shell.set_unlock_key(&unlock_key).await?;
@@ -146,9 +124,60 @@ async fn prepare(
             before,
         });
     }
+
     Ok(pending)
 }
 
+/// Opens a shell on the node's host and appends it to `shells`. Then checks that the host runs this
+/// node, and that one of `files` suits it.
+async fn check_host<'a>(
+    node: &Node,
+    args: &UpgradeArgs,
+    files: &'a [ReleaseFile],
+    shells: &mut Vec<HostShell>,
+    client: &Client,
+    console: &mut Console,
+) -> Result<CheckedHost<'a>, CliError> {
+    let name = crate::ssh::printable(node.hostname().as_bytes());
+    let destination = destination(node, args.ssh_user.as_deref(), client)?;
+    let place = destination
+        .as_ref()
+        .map_or("this machine".to_owned(), Destination::to_string);
+    let label_hint = format!(
+        "to use another destination, run: peer node update --label-add {SSH_LABEL}=USER@HOST {name}"
+    );
+
+    console.note(&format!("{name}: checking {place}"));
+    let shell = HostShell::open(name, destination).await.map_err(|error| {
+        let hint = format!(
+            "{}; {label_hint}",
+            error.hint_text().unwrap_or("no node was changed")
+        );
+        error.hint(hint)
+    })?;
+    let index = shells.len();
+    shells.push(shell);
+    let shell = &mut shells[index];
+
+    let status = shell.membership().await?;
+    let Some(before) = status.filter(|status| status.node.id == node.id) else {
+        let reason = format!("{place} does not run this node in /var/lib/peer");
+        return Err(shell.error(&reason).hint(label_hint));
+    };
+
+    let platform = shell.platform().await?;
+    if platform.installation == Installation::None {
+        return Err(shell.error("the systemd unit peer.service is not installed"));
+    }
+
+    Ok(CheckedHost {
+        file: release::select(files, &shell.name, &platform)?,
+        role: node.spec.role.clone(),
+        before,
+    })
+}
+
+/// Upgrades the nodes one at a time, and stops at the first failure.
 async fn upgrade_all(
     mut pending: Vec<PendingNode>,
     shells: &mut [HostShell],
@@ -157,6 +186,9 @@ async fn upgrade_all(
 ) -> Result<(), CliError> {
     while !pending.is_empty() {
         let nodes = wait_for_healthy_nodes(client).await?;
+
+        // The leader can change at any time, so look it up again for each node. It is next only if
+        // no other node is left.
         let leader = nodes
             .iter()
             .find(|node| node.is_leader())
@@ -167,9 +199,12 @@ async fn upgrade_all(
             .unwrap_or_default();
         let PendingNode { shell, before } = pending.remove(next);
         let shell = &mut shells[shell];
-        let after = upgrade_node(shell, &before, client, console).await.map_err(|error| {
+
+        let upgraded = upgrade_node(shell, &before, client, console).await;
+        let after = upgraded.map_err(|error| {
             error.hint(format!(
-                "the upgrade has stopped at this node; read its log with `journalctl -u peer` on {}",
+                "the upgrade has stopped at this node; read its log with `journalctl -u peer` \
+                 on {}",
                 shell.name
             ))
         })?;
@@ -178,9 +213,12 @@ async fn upgrade_all(
             shell.name, before.agent_version, after.agent_version
         ))?;
     }
+
     Ok(())
 }
 
+/// Restarts one agent with the new binary, and commits the change once the node is healthy. Returns
+/// the node's new status.
 async fn upgrade_node(
     shell: &mut HostShell,
     before: &ClusterStatus,
@@ -191,14 +229,19 @@ async fn upgrade_node(
         "{}: restarting the agent with the new binary",
         shell.name
     ));
+
     shell.is_changing = true;
     shell.step("try_new_binary", &[]).await?;
+
     let after = wait_until_healthy(shell, Some(client), STABLE_FOR, console).await?;
-    if let (None, Some(reason)) = (&before.network.unavailable, &after.network.unavailable) {
+    if before.network.unavailable.is_none()
+        && let Some(reason) = &after.network.unavailable
+    {
         return Err(shell.error(&format!(
             "the new agent cannot start the cluster network: {reason}"
         )));
     }
+
     shell.step("commit_upgrade", &[]).await?;
     shell.is_changing = false;
     Ok(after)
@@ -219,10 +262,11 @@ async fn wait_for_healthy_nodes(client: &Client) -> Result<Vec<Node>, CliError> 
 async fn healthy_nodes(client: &Client) -> Result<Vec<Node>, CliError> {
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     nodes.sort_by(|a, b| natural_cmp(a.hostname(), b.hostname()));
-    let problem = match nodes
+
+    let not_ready = nodes
         .iter()
-        .find(|node| node.status.state != NodeState::Ready)
-    {
+        .find(|node| node.status.state != NodeState::Ready);
+    let problem = match not_ready {
         Some(node) => Some(format!(
             "the state of {} is {}",
             node.hostname(),
@@ -230,10 +274,12 @@ async fn healthy_nodes(client: &Client) -> Result<Vec<Node>, CliError> {
         )),
         None => find_quorum_problem(&client.get("/peer/status").await?),
     };
-    problem.map_or(Ok(nodes), |problem| {
-        Err(CliError::new(format!("cannot upgrade: {problem}"))
-            .hint("start, unlock or remove the nodes that `peer node ls` does not list as ready"))
-    })
+    if let Some(problem) = problem {
+        return Err(CliError::new(format!("cannot upgrade: {problem}"))
+            .hint("start, unlock or remove the nodes that `peer node ls` does not list as ready"));
+    }
+
+    Ok(nodes)
 }
 
 /// Returns the SSH destination of a node, or `None` if the node is this machine.
@@ -249,6 +295,7 @@ fn destination(
     if is_connected_node && client.socket() == Some(Path::new(SYSTEM_SOCKET)) {
         return Ok(None);
     }
+
     let connection = client.ssh_session().map(|session| session.destination());
     let text = match (connection, node.spec.labels.get(SSH_LABEL)) {
         (Some(connection), _) if is_connected_node => connection.to_string(),
@@ -261,11 +308,17 @@ fn destination(
             .map(|ip| ip.to_string())
             .unwrap_or_default(),
     };
-    let (own_user, host) = text
-        .rsplit_once('@')
-        .map_or((None, text.as_str()), |(user, host)| (Some(user), host));
-    let user = user.or(own_user).or(connection.and_then(Destination::user));
-    let text = user.map_or(host.to_owned(), |user| format!("{user}@{host}"));
+
+    // `--ssh-user` takes precedence. The user of `-H ssh://` is the last resort.
+    let (own_user, host) = match text.rsplit_once('@') {
+        Some((user, host)) => (Some(user), host),
+        None => (None, text.as_str()),
+    };
+    let text = match user.or(own_user).or(connection.and_then(Destination::user)) {
+        Some(user) => format!("{user}@{host}"),
+        None => host.to_owned(),
+    };
+
     text.parse().map(Some).map_err(|reason| {
         CliError::new(format!(
             "{}: invalid SSH destination: {reason}",
