@@ -15,10 +15,18 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct CanaryProgress {
     /// The release at the last poll, if the rollout has one.
     status: Option<CanaryStatus>,
-    /// The change id and the task template of the first release that was seen, until a promotion.
-    candidate: Option<(String, Option<TaskSpec>)>,
+    /// The first release that was observed, until a promotion.
+    candidate: Option<Candidate>,
     /// When the traffic counts were last displayed.
     counts_shown_at: Option<Instant>,
+}
+
+/// The identity of a release, for detecting that another update has replaced it.
+struct Candidate {
+    /// The id of the change that started the release.
+    change: String,
+    /// The spec of the release's tasks.
+    task_template: Option<TaskSpec>,
 }
 
 impl CanaryProgress {
@@ -28,27 +36,35 @@ impl CanaryProgress {
         self.status = canary::of_latest_rollout(service)
             .filter(|status| is_updating || !canary::is_active(status))
             .cloned();
+
         if self.is_promoted() {
             self.candidate = None;
-        } else if let Some(change) = self
-            .active()
-            .filter(|_| self.candidate.is_none())
-            .map(|status| status.change.clone())
+        } else if self.candidate.is_none()
+            && let Some(status) = self.active()
         {
-            self.candidate = Some((change, service.spec.task_template.clone()));
+            self.candidate = Some(Candidate {
+                change: status.change.clone(),
+                task_template: service.spec.task_template.clone(),
+            });
         }
     }
 
-    /// Returns true if another update has replaced the tasks of the observed release. An update that
-    /// changes only the policy still delivers them.
+    /// Returns true if another update has replaced the tasks of the observed release.
     pub fn is_superseded(&self, service: &Service) -> bool {
-        let Some((change, template)) = &self.candidate else {
+        let Some(candidate) = &self.candidate else {
             return false;
         };
-        let continues = canary::active(service).is_some_and(|status| status.change == *change);
-        !continues
-            && service.spec.task_template != *template
-            && !service.update_state().is_some_and(UpdateState::is_rollback)
+        if canary::active(service).is_some_and(|status| status.change == candidate.change) {
+            return false;
+        }
+
+        // An update that changes only the policy still delivers the same tasks.
+        if service.spec.task_template == candidate.task_template {
+            return false;
+        }
+
+        // A rollback is reported separately, with its cause.
+        !service.update_state().is_some_and(UpdateState::is_rollback)
     }
 
     /// Returns true if the rollout has a canary release.
@@ -74,22 +90,27 @@ impl CanaryProgress {
     /// change rarely and there is no countdown.
     pub fn update_display(&mut self, display: &mut ProgressDisplay, console: &Console) {
         let Some(status) = &self.status else { return };
-        display.set("canary steps", &canary::steps(status), None);
-        display.set(
-            CANARY_LINE,
-            &canary::state(status, console.is_terminal.then(|| console.now())),
-            None,
-        );
+
+        let countdown_from = if console.is_terminal {
+            Some(console.now())
+        } else {
+            None
+        };
+        display.set("canary steps", &canary::steps(status));
+        display.set(CANARY_LINE, &canary::state(status, countdown_from));
+
+        if status.stable.total + status.canary.total == 0 {
+            return;
+        }
+
         let is_final = !canary::is_active(status) || canary::is_waiting(status);
-        let is_due = console.is_terminal
-            || is_final
-            || self
-                .counts_shown_at
-                .is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
-        if is_due && status.stable.total + status.canary.total > 0 {
+        let was_shown_recently = self
+            .counts_shown_at
+            .is_some_and(|at| at.elapsed() < LOG_INTERVAL);
+        if console.is_terminal || is_final || !was_shown_recently {
             self.counts_shown_at = Some(Instant::now());
-            display.set("stable revision", &canary::traffic(&status.stable), None);
-            display.set("new revision", &canary::traffic(&status.canary), None);
+            display.set("stable revision", &canary::traffic(&status.stable));
+            display.set("new revision", &canary::traffic(&status.canary));
         }
     }
 
@@ -97,10 +118,9 @@ impl CanaryProgress {
     /// would cut its lines off.
     pub fn print_result(&self, service: &str, console: &mut Console) {
         let Some(status) = &self.status else { return };
-        let (release, verdict) = (
-            format!("the canary release of {service}"),
-            canary::verdict(status),
-        );
+
+        let release = format!("the canary release of {service}");
+        let verdict = canary::verdict(status);
         match (self.is_promoted(), status.verdict.as_str()) {
             (true, "acceptable") => console.note(&format!("{release} passed: {verdict}")),
             (true, "inconclusive") => console.warn(&format!(
@@ -108,6 +128,7 @@ impl CanaryProgress {
             )),
             _ => console.note(&format!("canary analysis of {service}: {verdict}")),
         }
+
         if canary::is_waiting(status) {
             console.note(&format!(
                 "The canary release of {service} waits at {}% of the traffic.",
@@ -124,6 +145,7 @@ impl CanaryProgress {
         let status = self.status.as_ref()?;
         let history =
             format!("see the revisions and their verdicts with: peer service history {service}");
+
         let (outcome, hint) = match status.state.as_str() {
             "aborted" => ("aborted by an operator".to_owned(), history),
             "rolled_back" if canary::is_worse(status) => {
@@ -138,6 +160,7 @@ impl CanaryProgress {
             ),
             _ => return None,
         };
+
         Some(CliError::new(format!("the canary release of {service} was {outcome}")).hint(hint))
     }
 }

@@ -1,7 +1,7 @@
 //! Counts of a service's up-to-date tasks. One task is counted per slot, or per node for a
 //! global service.
 
-use super::display::{OVERALL_LINE, ProgressDisplay};
+use super::display::{Bar, OVERALL_LINE, ProgressDisplay};
 use crate::{task_error, units};
 use jiff::Timestamp;
 use peer_api_types::{Availability, ModeKind, Node, NodeState, Service, Task, TaskState};
@@ -23,10 +23,16 @@ pub struct RolloutState {
     pub serving: Option<u64>,
 }
 
+/// The task that is counted for one slot or node.
+struct TaskLine<'a> {
+    /// The id of the progress line, such as `2/5`.
+    id: String,
+    task: &'a Task,
+}
+
 /// The progress of a service's tasks at one poll.
 pub struct TaskCounts<'a> {
-    /// The counted task of each slot or node, with the id of its progress line.
-    lines: Vec<(String, &'a Task)>,
+    lines: Vec<TaskLine<'a>>,
     /// Number of running tasks. For a job, the number of completed tasks.
     running: usize,
     /// Desired number of tasks. `None` for a global service that has no tasks yet.
@@ -45,18 +51,16 @@ impl<'a> TaskCounts<'a> {
             .map(|node| node.id.as_str())
             .collect();
         let is_alive = |node: &str| alive.contains(node);
-        let slots = |count: Option<u64>| usize::try_from(count.unwrap_or(1)).unwrap_or(usize::MAX);
+
         match service.spec.mode_kind() {
             Some(ModeKind::Global) => {
-                // A drained or ineligible node keeps its last task in the list. That task must not
-                // count.
-                let is_wanted =
-                    |task: &Task| !task.desired_state.is_terminal() || task.peer_restarts_exhausted;
                 let mut counts =
                     Self::per_node(tasks, |task| is_alive(&task.node_id) && is_wanted(task));
+
                 // If no node can run the service, there is nothing to wait for.
-                if !nodes.is_empty() && !nodes.iter().any(is_schedulable) {
-                    counts.desired.get_or_insert(0);
+                let has_no_candidate = !nodes.is_empty() && !nodes.iter().any(is_schedulable);
+                if counts.desired.is_none() && has_no_candidate {
+                    counts.desired = Some(0);
                 }
                 counts
             }
@@ -66,27 +70,35 @@ impl<'a> TaskCounts<'a> {
                     .spec
                     .replicated_job()
                     .and_then(|job| job.total_completions);
-                Self::per_slot(tasks, slots(total), |_| true).into_job()
+                Self::per_slot(tasks, slot_count(total), |_| true).into_job()
             }
-            _ => Self::per_slot(tasks, slots(service.spec.replicas()), is_alive),
+            _ => Self::per_slot(tasks, slot_count(service.spec.replicas()), is_alive),
         }
     }
 
     /// Converts the counts for a job, which counts completed tasks instead of running tasks.
     fn into_job(self) -> Self {
-        let tasks = self.lines.iter().map(|(_, task)| *task);
-        let (complete, others): (Vec<_>, Vec<_>) =
-            tasks.partition(|task| task.status.state == TaskState::Complete);
-        let not_restarted = others
-            .into_iter()
-            .filter(|task| task.peer_restarts_exhausted);
-        let failures = not_restarted.map(|task| task.status.err.as_str()).collect();
+        let mut completed = 0;
+        let mut failures = Vec::new();
+        for task in self.tasks() {
+            if task.status.state == TaskState::Complete {
+                completed += 1;
+            } else if task.peer_restarts_exhausted {
+                failures.push(task.status.err.as_str());
+            }
+        }
+
         Self {
-            running: complete.len(),
+            running: completed,
             failures,
             is_job: true,
             ..self
         }
+    }
+
+    /// Returns the counted tasks.
+    fn tasks(&self) -> impl Iterator<Item = &'a Task> {
+        self.lines.iter().map(|line| line.task)
     }
 
     /// Returns an error message if all tasks of a job have finished and at least one failed.
@@ -113,12 +125,17 @@ impl<'a> TaskCounts<'a> {
                 keep_least_advanced(&mut slots, task.slot.unwrap_or_default(), task);
             }
         }
+
         let running = slots.values().filter(|task| is_running(task)).count();
         let lines = slots
             .into_values()
             .zip(1..)
-            .map(|(task, n): (_, usize)| (format!("{n}/{replicas}"), task))
+            .map(|(task, number): (_, usize)| TaskLine {
+                id: format!("{number}/{replicas}"),
+                task,
+            })
             .collect();
+
         Self {
             lines,
             running,
@@ -135,12 +152,21 @@ impl<'a> TaskCounts<'a> {
         for task in tasks.iter().filter(|task| is_counted(task)) {
             keep_least_advanced(&mut by_node, task.node_id.as_str(), task);
         }
-        let desired = Some(by_node.len()).filter(|_| !tasks.is_empty());
+
+        let desired = if tasks.is_empty() {
+            None
+        } else {
+            Some(by_node.len())
+        };
         let running = by_node.values().filter(|task| is_running(task)).count();
         let lines = by_node
             .into_iter()
-            .map(|(node, task)| (node.chars().take(12).collect(), task))
+            .map(|(node, task)| TaskLine {
+                id: node.chars().take(12).collect(),
+                task,
+            })
             .collect();
+
         Self {
             lines,
             running,
@@ -162,9 +188,9 @@ impl<'a> TaskCounts<'a> {
 
     /// Returns how long the most recently started task has been running.
     pub fn min_uptime(&self, now: Timestamp) -> Duration {
-        let running = self.lines.iter().filter(|(_, task)| is_running(task));
-        running
-            .map(|(_, task)| units::age(&task.status.timestamp, now).unwrap_or_default())
+        self.tasks()
+            .filter(|task| is_running(task))
+            .map(|task| units::age(&task.status.timestamp, now).unwrap_or_default())
             .min()
             .unwrap_or_default()
     }
@@ -177,121 +203,161 @@ impl<'a> TaskCounts<'a> {
     /// Returns the first task error, prefixed with its line id. Returns `None` once the service has
     /// converged.
     pub fn first_task_error(&self) -> Option<String> {
-        let describe_error = |(name, task): &(String, &Task)| match task.status.err.as_str() {
-            "" => None,
-            error => Some(format!("{name}: {}", shorten(error))),
-        };
         if self.converged() {
-            None
-        } else {
-            self.lines.iter().find_map(describe_error)
+            return None;
         }
+
+        let line = self
+            .lines
+            .iter()
+            .find(|line| !line.task.status.err.is_empty())?;
+        Some(format!("{}: {}", line.id, shorten(&line.task.status.err)))
     }
 
     /// Returns the advice of the first task that waits for its volume.
     pub fn volume_advice(&self) -> Option<&str> {
-        self.lines
-            .iter()
-            .find_map(|(_, task)| Some(task_error::split_volume_advice(&task.status.err)?.1))
+        self.tasks()
+            .find_map(|task| task_error::split_volume_advice(&task.status.err))
+            .map(|(_cause, advice)| advice)
     }
 
     /// Returns true if a task reports an error or has stopped.
     pub fn has_failure(&self) -> bool {
-        self.has_task_error()
-            || self
-                .lines
-                .iter()
-                .any(|(_, task)| task.status.state.is_terminal())
+        self.has_task_error() || self.tasks().any(|task| task.status.state.is_terminal())
     }
 
     /// Updates the overall line and the task lines of `display`.
     pub fn update_display(&self, display: &mut ProgressDisplay, rollout: RolloutState) {
         let Some(desired) = self.desired else {
-            return display.set(OVERALL_LINE, "waiting for new tasks", None);
+            display.set(OVERALL_LINE, "waiting for new tasks");
+            return;
         };
+
         if self.is_job {
-            display.set(
-                "job progress",
-                &format!("{} out of {desired} complete", self.running),
-                None,
-            );
+            let text = format!("{} out of {desired} complete", self.running);
+            display.set("job progress", &text);
         } else {
-            let (prefix, done) = if rollout.rolling_back {
-                ("rolling back update: ", "done")
-            } else {
-                ("", "updated")
-            };
-            let mut overall = format!("{prefix}{} out of {desired} tasks", self.running);
-            if let Some(serving) = rollout.serving {
-                // In a start-first update, the old and the new task both run briefly. Do not show
-                // more than the desired number.
-                let serving = serving.min(u64::try_from(desired).unwrap_or(u64::MAX));
-                overall.push_str(&format!(" {done}, {serving} of {desired} serving"));
-            }
-            display.set(OVERALL_LINE, &overall, None);
+            display.set(OVERALL_LINE, &self.overall_text(desired, rollout));
         }
-        let target_rank = if self.is_job {
-            TaskState::Complete.rank()
-        } else {
-            TaskState::Running.rank()
-        };
+
         if desired > MAX_LINES {
             return;
         }
-        for n in self.lines.len() + 1..=desired {
-            display.reserve(&format!("{n}/{desired}"));
+
+        // The tasks that do not exist yet get empty lines.
+        for number in self.lines.len() + 1..=desired {
+            display.reserve(&format!("{number}/{desired}"));
         }
-        for (name, task) in self.lines.iter().take(desired) {
-            let (error, state) = (&task.status.err, &task.status.state);
-            if !error.is_empty() {
-                display.set(name, &shorten(error), None);
-            } else if *state == TaskState::Preparing
-                && !matches!(task.status.message.as_str(), "" | "preparing")
-            {
-                // The message has the progress of a fetch from another node.
-                display.set(name, &shorten(&task.status.message), None);
-            } else if task.desired_state.rank() <= target_rank && state.rank() <= target_rank {
-                display.set(
-                    name,
-                    &format!("{state:<9}"),
-                    Some((state.rank(), target_rank)),
-                );
-            }
+
+        let goal = if self.is_job {
+            TaskState::Complete
+        } else {
+            TaskState::Running
+        };
+        for line in self.lines.iter().take(desired) {
+            line.update_display(display, &goal);
+        }
+    }
+
+    fn overall_text(&self, desired: usize, rollout: RolloutState) -> String {
+        let (prefix, done) = if rollout.rolling_back {
+            ("rolling back update: ", "done")
+        } else {
+            ("", "updated")
+        };
+        let mut text = format!("{prefix}{} out of {desired} tasks", self.running);
+
+        if let Some(serving) = rollout.serving {
+            // In a start-first update, the old and the new task both run briefly. Do not show more
+            // than the desired number.
+            let serving = serving.min(u64::try_from(desired).unwrap_or(u64::MAX));
+            text.push_str(&format!(" {done}, {serving} of {desired} serving"));
+        }
+
+        text
+    }
+}
+
+impl TaskLine<'_> {
+    /// Shows the task's error, or else its progress towards the state `goal`.
+    fn update_display(&self, display: &mut ProgressDisplay, goal: &TaskState) {
+        let status = &self.task.status;
+        let state = &status.state;
+        if !status.err.is_empty() {
+            display.set(&self.id, &shorten(&status.err));
+            return;
+        }
+
+        // The message has the progress of a fetch from another node.
+        let has_details = !matches!(status.message.as_str(), "" | "preparing");
+        if *state == TaskState::Preparing && has_details {
+            display.set(&self.id, &shorten(&status.message));
+            return;
+        }
+
+        // The line of a task that is stopping or has stopped keeps its last text.
+        if self.task.desired_state.rank() <= goal.rank() && state.rank() <= goal.rank() {
+            let bar = Bar {
+                done: state.rank(),
+                total: goal.rank(),
+            };
+            display.set_with_bar(&self.id, &format!("{state:<9}"), bar);
         }
     }
 }
 
+/// Returns the number of slots that a spec's replica count stands for. The default is one.
+fn slot_count(replicas: Option<u64>) -> usize {
+    usize::try_from(replicas.unwrap_or(1)).unwrap_or(usize::MAX)
+}
+
+/// Returns false for the last task that a drained or ineligible node keeps in the list of a global
+/// service. That task must not count.
+fn is_wanted(task: &Task) -> bool {
+    !task.desired_state.is_terminal() || task.peer_restarts_exhausted
+}
+
 /// Shortens a task's error. Advice about a volume is omitted, because it gets its own lines.
 fn shorten(error: &str) -> String {
-    task_error::shorten(
-        task_error::split_volume_advice(error).map_or(error, |(cause, _)| cause),
-        MAX_ERROR_CHARS,
-    )
+    let cause = task_error::split_volume_advice(error).map_or(error, |(cause, _)| cause);
+    task_error::shorten(cause, MAX_ERROR_CHARS)
 }
 
 /// Selects the least advanced task for `key`: the lowest desired state, then the lowest observed
 /// state. During a start-first update a slot has two tasks, and this selects the new one.
 fn keep_least_advanced<'a, K: Ord>(selected: &mut BTreeMap<K, &'a Task>, key: K, task: &'a Task) {
-    let is_ignored = |state: &TaskState| {
-        matches!(
-            state,
-            TaskState::Remove | TaskState::Orphaned | TaskState::Other(_)
-        )
-    };
     if is_ignored(&task.desired_state) || is_ignored(&task.status.state) {
         return;
     }
-    // The last attempt of a finished task has the same desired state as its earlier attempts.
-    let order = |task: &Task| {
-        (
-            task.desired_state.rank(),
-            !task.peer_restarts_exhausted,
-            task.status.state.rank(),
-        )
-    };
-    let slot = selected.entry(key).or_insert(task);
-    if order(slot) > order(task) {
-        *slot = task;
+
+    let current = selected.entry(key).or_insert(task);
+    if advancement(task) < advancement(current) {
+        *current = task;
+    }
+}
+
+fn is_ignored(state: &TaskState) -> bool {
+    matches!(
+        state,
+        TaskState::Remove | TaskState::Orphaned | TaskState::Other(_)
+    )
+}
+
+/// How far a task has advanced. The fields are compared in this order.
+#[derive(PartialEq, PartialOrd)]
+struct Advancement {
+    desired_rank: u64,
+    /// The last attempt of a finished task has the same desired state as its earlier attempts.
+    /// This field makes it sort before them.
+    is_not_last_attempt: bool,
+    observed_rank: u64,
+}
+
+fn advancement(task: &Task) -> Advancement {
+    Advancement {
+        desired_rank: task.desired_state.rank(),
+        is_not_last_attempt: !task.peer_restarts_exhausted,
+        observed_rank: task.status.state.rank(),
     }
 }
 
@@ -310,9 +376,5 @@ fn is_schedulable(node: &Node) -> bool {
 /// Returns the ids of the counted tasks.
 #[cfg(test)]
 pub fn counted_task_ids<'a>(counts: &'a TaskCounts<'_>) -> Vec<&'a str> {
-    counts
-        .lines
-        .iter()
-        .map(|(_, task)| task.id.as_str())
-        .collect()
+    counts.tasks().map(|task| task.id.as_str()).collect()
 }

@@ -4,6 +4,7 @@
 use crate::console::Console;
 use crate::error::CliError;
 
+/// ANSI sequences that turn a terminal's line wrapping off and on.
 const NO_WRAP: &str = "\x1b[?7l";
 const WRAP: &str = "\x1b[?7h";
 const BAR_WIDTH: u64 = 50;
@@ -11,6 +12,10 @@ const BAR_WIDTH: u64 = 50;
 pub const OVERALL_LINE: &str = "overall progress";
 /// Id of the line that shows the step of a canary release.
 pub const CANARY_LINE: &str = "canary";
+/// Id of the line that counts down the monitor period.
+pub const VERIFY_LINE: &str = "verify";
+/// Id of the line that shows the reason for a rollback.
+pub const ROLLBACK_LINE: &str = "rollback";
 
 /// An ordered set of progress lines. Each line has an id, which is printed as its prefix.
 pub struct ProgressDisplay {
@@ -23,8 +28,16 @@ pub struct ProgressDisplay {
 struct Line {
     id: String,
     text: String,
-    bar: Option<(u64, u64)>,
+    bar: Option<Bar>,
+    /// True if the line has changed since the last draw.
     changed: bool,
+}
+
+/// A progress bar that is filled to `done` of `total`.
+#[derive(Clone, Copy, PartialEq)]
+pub struct Bar {
+    pub done: u64,
+    pub total: u64,
 }
 
 impl ProgressDisplay {
@@ -49,38 +62,45 @@ impl ProgressDisplay {
         }
     }
 
-    /// Sets a line's text. `bar` is an optional progress bar, as (done, total).
-    pub fn set(&mut self, id: &str, text: &str, bar: Option<(u64, u64)>) {
+    /// Sets a line's text.
+    pub fn set(&mut self, id: &str, text: &str) {
+        self.update(id, text, None);
+    }
+
+    /// Sets a line's text, and the progress bar that follows it on a terminal.
+    pub fn set_with_bar(&mut self, id: &str, text: &str, bar: Bar) {
+        self.update(id, text, Some(bar));
+    }
+
+    fn update(&mut self, id: &str, text: &str, bar: Option<Bar>) {
         self.reserve(id);
-        if let Some(line) = self
-            .lines
-            .iter_mut()
-            .find(|line| line.id == id && (line.text != text || line.bar != bar))
-        {
-            (line.text, line.bar, line.changed) = (text.to_owned(), bar, true);
+        let Some(line) = self.lines.iter_mut().find(|line| line.id == id) else {
+            return;
+        };
+
+        if line.text != text || line.bar != bar {
+            line.text = text.to_owned();
+            line.bar = bar;
+            line.changed = true;
         }
     }
 
     /// Joins the overall, canary, verify and rollback lines into one, for commands that wait for
     /// several services.
     pub fn summary(&self) -> String {
-        let is_summary_line = |line: &&Line| {
-            matches!(
-                line.id.as_str(),
-                OVERALL_LINE | CANARY_LINE | "verify" | "rollback"
-            )
-        };
-        let text = |line: &Line| match line.id.as_str() {
-            CANARY_LINE => format!("{CANARY_LINE} {}", line.text),
-            _ => line.text.trim_end().to_owned(),
-        };
-        let texts = self
-            .lines
-            .iter()
-            .filter(is_summary_line)
-            .map(text)
-            .filter(|text| !text.is_empty());
-        texts.collect::<Vec<_>>().join("; ")
+        let mut parts = Vec::new();
+        for line in &self.lines {
+            let part = match line.id.as_str() {
+                CANARY_LINE => format!("{CANARY_LINE} {}", line.text),
+                OVERALL_LINE | VERIFY_LINE | ROLLBACK_LINE => line.text.trim_end().to_owned(),
+                _ => continue,
+            };
+            if !part.is_empty() {
+                parts.push(part);
+            }
+        }
+
+        parts.join("; ")
     }
 
     /// Prints the changes since the last call.
@@ -88,40 +108,56 @@ impl ProgressDisplay {
         if self.quiet || !self.lines.iter().any(|line| line.changed) {
             return Ok(());
         }
-        let mut out = String::new();
-        if console.is_terminal {
-            if self.drawn > 0 {
-                out.push_str(&format!("\x1b[{}A", self.drawn));
-            }
-            // Disable line wrapping. A wrapped line takes two rows, so the next redraw would not
-            // move the cursor up far enough.
-            out.push_str(NO_WRAP);
-            self.lines
-                .iter()
-                .for_each(|line| out.push_str(&format!("\r\x1b[2K{}\n", line.render())));
-            out.push_str(WRAP);
-            self.drawn = self.lines.len();
+
+        let out = if console.is_terminal {
+            self.redraw()
         } else {
-            let changed = self.lines.iter().filter(|line| line.changed);
-            changed
-                .for_each(|line| out.push_str(&format!("{}: {}\n", line.id, line.text.trim_end())));
+            self.changed_lines()
+        };
+        for line in &mut self.lines {
+            line.changed = false;
         }
-        self.lines.iter_mut().for_each(|line| line.changed = false);
         console.print(&out)
+    }
+
+    /// Returns the output that overwrites the previous drawing on a terminal with all lines.
+    fn redraw(&mut self) -> String {
+        // Move the cursor up to the first line.
+        let mut out = String::new();
+        if self.drawn > 0 {
+            out.push_str(&format!("\x1b[{}A", self.drawn));
+        }
+
+        // Disable line wrapping. A wrapped line takes two rows, so the next redraw would not move
+        // the cursor up far enough.
+        out.push_str(NO_WRAP);
+        for line in &self.lines {
+            out.push_str(&format!("\r\x1b[2K{}\n", line.render()));
+        }
+        out.push_str(WRAP);
+
+        self.drawn = self.lines.len();
+        out
+    }
+
+    fn changed_lines(&self) -> String {
+        self.lines
+            .iter()
+            .filter(|line| line.changed)
+            .map(|line| format!("{}: {}\n", line.id, line.text.trim_end()))
+            .collect()
     }
 }
 
 impl Line {
     fn render(&self) -> String {
-        let Some((done, total)) = self.bar else {
+        let Some(Bar { done, total }) = self.bar else {
             return format!("{}: {} ", self.id, self.text);
         };
+
         let filled = (done * BAR_WIDTH / total.max(1)).min(BAR_WIDTH);
-        let count = |n: u64| usize::try_from(n).unwrap_or_default();
-        let (bar, rest) = (
-            "=".repeat(count(filled)),
-            " ".repeat(count(BAR_WIDTH - filled)),
-        );
+        let bar = "=".repeat(usize::try_from(filled).unwrap_or_default());
+        let rest = " ".repeat(usize::try_from(BAR_WIDTH - filled).unwrap_or_default());
         format!("{}: {} [{bar}>{rest}] ", self.id, self.text)
     }
 }
@@ -147,12 +183,12 @@ mod tests {
         ] {
             let (mut console, out, _) = console(terminal);
             let mut display = ProgressDisplay::new(false);
-            display.set("overall progress", "0 out of 2 tasks", None);
+            display.set("overall progress", "0 out of 2 tasks");
             display.reserve("1/2");
             display.draw(&mut console).unwrap();
             display.draw(&mut console).unwrap();
-            display.set("overall progress", "1 out of 2 tasks", None);
-            display.set("1/2", "running  ", Some((9, 9)));
+            display.set("overall progress", "1 out of 2 tasks");
+            display.set_with_bar("1/2", "running  ", Bar { done: 9, total: 9 });
             display.draw(&mut console).unwrap();
             assert_eq!(out.text(), expected);
         }

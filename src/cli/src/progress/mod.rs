@@ -20,9 +20,10 @@ use super::task_error;
 use super::units;
 use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
-use display::{OVERALL_LINE, ProgressDisplay};
+use display::{OVERALL_LINE, ProgressDisplay, ROLLBACK_LINE, VERIFY_LINE};
 use peer_api_types::{
-    Node, Revision, Service, Task, TaskState, UpdateState, UpdateStatus, percent_encode,
+    CanaryStatus, Node, Revision, Service, Task, TaskState, UpdateState, UpdateStatus,
+    percent_encode,
 };
 use peer_model::spec::DEFAULT_MONITOR;
 use peer_model::units::Nanos;
@@ -85,7 +86,8 @@ impl WaitOptions {
 pub enum Operation {
     /// The service was created or updated. A rollback is a failure.
     Deploy,
-    /// The replica count was changed. Unlike `Deploy`, it does not wait for a canary release to end.
+    /// The replica count was changed. Unlike `Deploy`, it does not wait for a canary release to
+    /// end.
     Scale,
     /// The user aborted a canary release, so the wait is for its rollback.
     Abort,
@@ -107,16 +109,17 @@ pub async fn wait(
 ) -> Result<(), CliError> {
     let mut watcher =
         ServiceWatcher::new(target, ProgressDisplay::new(target.options.quiet), client);
-    let interrupted = tokio::select! {
-        result = watcher.run(console) => return result,
-        _ = tokio::signal::ctrl_c() => CliError::interrupted(),
-    };
+    tokio::select! {
+            result = watcher.run(console) => return result,
+            _ = tokio::signal::ctrl_c() => {}
+    }
+
     console.line("Operation continuing in background.")?;
     console.line(&format!(
         "Use `peer service ps {}` to check progress.",
         target.display_name
     ))?;
-    Err(interrupted)
+    Err(CliError::interrupted())
 }
 
 /// Waits for several services, with one progress line each. Waits for all of them even if some
@@ -126,13 +129,31 @@ pub async fn wait_all(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let watching = watch_all(targets, client, console);
-    let interrupted = tokio::select! {
-        result = watching => return result,
-        _ = tokio::signal::ctrl_c() => CliError::interrupted(),
-    };
+    tokio::select! {
+            result = watch_all(targets, client, console) => return result,
+            _ = tokio::signal::ctrl_c() => {}
+    }
+
     console.line("Operation continuing in background.")?;
-    Err(interrupted)
+    Err(CliError::interrupted())
+}
+
+/// One of several services that a command waits for.
+struct WatchedService<'a> {
+    watcher: ServiceWatcher<'a>,
+    /// The result of the wait, or `None` while it continues.
+    outcome: Option<Result<(), CliError>>,
+}
+
+impl WatchedService<'_> {
+    fn status_line(&self) -> String {
+        match &self.outcome {
+            Some(Ok(())) if self.watcher.canary.active().is_some() => self.watcher.summary(),
+            Some(Ok(())) => "converged".to_owned(),
+            Some(Err(error)) => error.message().to_owned(),
+            None => self.watcher.summary(),
+        }
+    }
 }
 
 async fn watch_all(
@@ -140,57 +161,57 @@ async fn watch_all(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let mut watchers: Vec<(ServiceWatcher<'_>, Option<Result<(), CliError>>)> = targets
+    // Each watcher's own display is quiet. It only supplies the summary for the shared display.
+    let mut services: Vec<WatchedService> = targets
         .iter()
-        .map(|target| {
-            (
-                ServiceWatcher::new(target, ProgressDisplay::new(true), client),
-                None,
-            )
+        .map(|target| WatchedService {
+            watcher: ServiceWatcher::new(target, ProgressDisplay::new(true), client),
+            outcome: None,
         })
         .collect();
     let mut display = ProgressDisplay::new(targets.iter().all(|target| target.options.quiet));
-    while watchers.iter().any(|(_, outcome)| outcome.is_none()) {
-        for (watcher, outcome) in watchers.iter_mut().filter(|(_, outcome)| outcome.is_none()) {
-            *outcome = watcher.step(console).await;
-            let line = match outcome {
-                Some(Ok(())) if watcher.canary.active().is_some() => watcher.summary(),
-                Some(Ok(())) => "converged".to_owned(),
-                Some(Err(error)) => error.message().to_owned(),
-                None => watcher.summary(),
-            };
-            display.set(watcher.target.display_name, &line, None);
+
+    while services.iter().any(|service| service.outcome.is_none()) {
+        for service in &mut services {
+            if service.outcome.is_none() {
+                service.outcome = service.watcher.step(console).await;
+                display.set(service.watcher.target.display_name, &service.status_line());
+            }
         }
-        // Show the hint for the first stalled service only. Setting it for each service would
-        // change the line, and so print it again, on every poll.
-        if let Some((watcher, _)) = watchers.iter().find(|(watcher, _)| watcher.stalled) {
-            display.set(
-                HINT_LINE,
-                &interrupt_hint(watcher.target.display_name),
-                None,
-            );
-        }
-        if let Some(advice) = watchers
-            .iter()
-            .find_map(|(watcher, _)| watcher.volume_advice.as_ref())
-        {
-            show_advice(&mut display, advice);
-        }
+
+        show_hints(&mut display, &services);
         display.draw(console)?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    for (watcher, _) in watchers
-        .iter()
-        .filter(|(_, outcome)| *outcome == Some(Ok(())))
-    {
-        watcher.print_closing_lines(console);
+
+    let mut errors = Vec::new();
+    for service in services {
+        match service.outcome {
+            Some(Ok(())) => service.watcher.print_closing_lines(console),
+            Some(Err(error)) => errors.push(error),
+            None => {}
+        }
     }
-    combine_errors(
-        watchers
-            .into_iter()
-            .filter_map(|(_, outcome)| outcome?.err())
-            .collect(),
-    )
+
+    combine_errors(errors)
+}
+
+/// Shows each hint for the first service that needs it. Setting it for each service would change
+/// the line, and so print it again, on every poll.
+fn show_hints(display: &mut ProgressDisplay, services: &[WatchedService]) {
+    if let Some(service) = services.iter().find(|service| service.watcher.stalled) {
+        display.set(
+            HINT_LINE,
+            &interrupt_hint(service.watcher.target.display_name),
+        );
+    }
+
+    let advice = services
+        .iter()
+        .find_map(|service| service.watcher.volume_advice.as_ref());
+    if let Some(advice) = advice {
+        show_advice(display, advice);
+    }
 }
 
 /// The state of the wait for one service.
@@ -200,6 +221,7 @@ struct ServiceWatcher<'a> {
     display: ProgressDisplay,
     /// The local time since which all desired tasks have been running.
     converged_since: Option<Instant>,
+    /// The number of polls that have counted the tasks.
     poll_count: usize,
     /// True once the service appears unable to converge by itself. The hints have then been
     /// displayed.
@@ -210,6 +232,7 @@ struct ServiceWatcher<'a> {
     volume_advice: Option<String>,
     /// The reason for an automatic rollback, if one was observed.
     rollback_reason: Option<String>,
+    /// When the last poll succeeded.
     last_response: Instant,
     /// One warning for each published port and node on which the port cannot be opened.
     port_warnings: Vec<String>,
@@ -222,7 +245,7 @@ fn show_advice(display: &mut ProgressDisplay, advice: &str) {
         .into_iter()
         .zip(advice.splitn(2, ", or "))
     {
-        display.set(id, text, None);
+        display.set(id, text);
     }
 }
 
@@ -258,7 +281,6 @@ impl From<CliError> for PollError {
 
 impl<'a> ServiceWatcher<'a> {
     fn new(target: &'a WaitTarget<'a>, display: ProgressDisplay, client: &'a Client) -> Self {
-        let (last_response, port_warnings) = (Instant::now(), Vec::new());
         Self {
             target,
             client,
@@ -269,41 +291,44 @@ impl<'a> ServiceWatcher<'a> {
             task_error: None,
             volume_advice: None,
             rollback_reason: None,
-            last_response,
-            port_warnings,
+            last_response: Instant::now(),
+            port_warnings: Vec::new(),
             canary: CanaryProgress::default(),
         }
     }
 
     /// Returns the progress and the current task error, if any, on one line.
     fn summary(&self) -> String {
-        let parts = [Some(self.display.summary()), self.task_error.clone()]
-            .into_iter()
-            .flatten();
-        parts
-            .filter(|part| !part.is_empty())
-            .collect::<Vec<_>>()
-            .join("; ")
+        let mut parts = vec![self.display.summary()];
+        if let Some(error) = &self.task_error {
+            parts.push(error.clone());
+        }
+
+        parts.retain(|part| !part.is_empty());
+        parts.join("; ")
     }
 
     fn timeout_error(&self) -> CliError {
-        let mut message = format!(
-            "timed out waiting for service {} to converge",
-            self.target.display_name
-        );
-        if !self.summary().is_empty() {
-            message.push_str(&format!(": {}", self.summary()));
+        let name = self.target.display_name;
+        let mut message = format!("timed out waiting for service {name} to converge");
+        let summary = self.summary();
+        if !summary.is_empty() {
+            message.push_str(&format!(": {summary}"));
         }
+
         CliError::new(message).hint(format!(
-            "the operation continues in the background; see task errors with: peer service ps --no-trunc {}",
-            self.target.display_name
+            "the operation continues in the background; see task errors with: \
+             peer service ps --no-trunc {name}"
         ))
     }
 
+    /// Polls until the wait has a result.
     async fn run(&mut self, console: &mut Console) -> Result<(), CliError> {
         loop {
             if let Some(outcome) = self.step(console).await {
-                return outcome.inspect(|()| self.print_closing_lines(console));
+                outcome?;
+                self.print_closing_lines(console);
+                return Ok(());
             }
             tokio::time::sleep(self.target.poll_interval).await;
         }
@@ -315,82 +340,145 @@ impl<'a> ServiceWatcher<'a> {
             Ok(PollOutcome::Converged) => return Some(self.finish(console)),
             Ok(PollOutcome::CanaryContinues) => return Some(Ok(())),
             Ok(PollOutcome::Continue) => self.last_response = Instant::now(),
+            // The agent may be restarting.
             Err(PollError::Api(ApiError::Unreachable { .. }))
                 if self.last_response.elapsed() < UNREACHABLE_TIMEOUT => {}
-            Err(PollError::Api(error @ ApiError::Unreachable { .. })) => {
-                let hint = format!(
-                    "the operation continues in the background; check progress with: peer service ps {}",
-                    self.target.display_name
-                );
-                return Some(Err(CliError::from(error).hint(hint)));
-            }
-            Err(PollError::Api(error)) if error.is_not_found() => {
-                return Some(Err(CliError::new(format!(
-                    "service {} was removed before it converged",
-                    self.target.display_name
-                ))));
-            }
-            Err(PollError::Api(error)) => return Some(Err(error.into())),
+            Err(PollError::Api(error)) => return Some(Err(self.explain_api_error(error))),
             Err(PollError::Fatal(error)) => return Some(Err(error)),
         }
-        self.target
-            .options
-            .has_timed_out()
-            .then(|| Err(self.timeout_error()))
+
+        if self.target.options.has_timed_out() {
+            return Some(Err(self.timeout_error()));
+        }
+        None
     }
 
+    fn explain_api_error(&self, error: ApiError) -> CliError {
+        let name = self.target.display_name;
+        match error {
+            ApiError::Unreachable { .. } => CliError::from(error).hint(format!(
+                "the operation continues in the background; check progress with: \
+                 peer service ps {name}"
+            )),
+            _ if error.is_not_found() => {
+                CliError::new(format!("service {name} was removed before it converged"))
+            }
+            _ => error.into(),
+        }
+    }
+
+    /// Reads the service and fails if its rollout has failed. Then polls either its canary release
+    /// or its tasks.
     async fn poll_once(&mut self, console: &mut Console) -> Result<PollOutcome, PollError> {
         let service: Service = self.client.get(&service_path(self.target.id)).await?;
         let update = service.update_status.clone().unwrap_or_default();
+
         self.canary.observe(&service);
-        if self.target.operation == Operation::Deploy && self.canary.is_superseded(&service) {
-            let name = self.target.display_name;
-            let error = CliError::new(format!(
-                "the canary release of {name} was superseded by another update"
-            ));
-            return Err(error
-                .hint(format!(
-                    "see the revisions with: peer service history {name}"
-                ))
-                .into());
-        }
+        self.check_not_superseded(&service)?;
         self.canary.update_display(&mut self.display, console);
         self.check_update_state(&update).await?;
+        self.check_abort_in_time()?;
+
+        if update.state == UpdateState::Updating {
+            if let Some(release) = self.canary.active().cloned() {
+                return self.poll_canary(&service, &release, console).await;
+            }
+
+            // The rollback that the abort causes has not started yet.
+            if self.target.operation == Operation::Abort {
+                return Ok(PollOutcome::Continue);
+            }
+        }
+
+        self.poll_tasks(&service, &update, console).await
+    }
+
+    /// Fails if another update has replaced the canary release that this command started.
+    fn check_not_superseded(&self, service: &Service) -> Result<(), CliError> {
+        if self.target.operation == Operation::Deploy && self.canary.is_superseded(service) {
+            let name = self.target.display_name;
+            let message = format!("the canary release of {name} was superseded by another update");
+            let hint = format!("see the revisions with: peer service history {name}");
+            return Err(CliError::new(message).hint(hint));
+        }
+
+        Ok(())
+    }
+
+    /// Fails if this command aborts a canary release that was promoted first.
+    fn check_abort_in_time(&self) -> Result<(), CliError> {
         if self.target.operation == Operation::Abort && self.canary.is_promoted() {
             let name = self.target.display_name;
-            let error = CliError::new(format!(
-                "the canary release of {name} passed its last step before the abort"
-            ));
-            return Err(error
-                .hint(format!("roll back with: peer service rollback {name}"))
-                .into());
+            let message =
+                format!("the canary release of {name} passed its last step before the abort");
+            let hint = format!("roll back with: peer service rollback {name}");
+            return Err(CliError::new(message).hint(hint));
         }
-        let awaits_abort = self.target.operation == Operation::Abort && !update.state.is_rollback();
-        if update.state == UpdateState::Updating && (self.canary.active().is_some() || awaits_abort)
-        {
-            return self.poll_canary(&service, console).await;
-        }
-        let filters = filters(&[("_up-to-date", "true"), ("service", self.target.id)]);
-        let tasks: Vec<Task> = self
-            .client
+
+        Ok(())
+    }
+
+    /// Lists the service's tasks that match the filter `key=value`.
+    async fn tasks(&self, key: &str, value: &str) -> Result<Vec<Task>, ApiError> {
+        let filters = filters(&[(key, value), ("service", self.target.id)]);
+        self.client
             .get(&with_query("/tasks", &[("filters", &filters)]))
-            .await?;
+            .await
+    }
+
+    /// Counts and displays the tasks that have the current spec, and checks whether they are
+    /// stable.
+    async fn poll_tasks(
+        &mut self,
+        service: &Service,
+        update: &UpdateStatus,
+        console: &mut Console,
+    ) -> Result<PollOutcome, PollError> {
+        let tasks = self.tasks("_up-to-date", "true").await?;
         let nodes: Vec<Node> = self.client.get("/nodes").await?;
-        let rolling_back = update.state.is_rollback();
-        let counts = TaskCounts::new(&service, &tasks, &nodes);
-        if self.target.operation == Operation::Rollback
-            && update.state == UpdateState::default()
-            && !counts.is_job()
-        {
-            // Until the rollback starts, the leader has not checked whether the running tasks may
-            // stay on their nodes. They would wrongly count as done.
+        let counts = TaskCounts::new(service, &tasks, &nodes);
+
+        // Until a requested rollback starts, the leader has not checked whether the running tasks
+        // may stay on their nodes. They would wrongly count as done.
+        let has_no_rollout = update.state == UpdateState::default();
+        if self.target.operation == Operation::Rollback && has_no_rollout && !counts.is_job() {
             self.display
-                .set(OVERALL_LINE, "waiting for the rollback to begin", None);
+                .set(OVERALL_LINE, "waiting for the rollback to begin");
             self.display.draw(console)?;
             return Ok(PollOutcome::Continue);
         }
+
         self.poll_count += 1;
-        let in_progress = update.state.is_in_progress() && !counts.is_job();
+        self.show_progress(&counts, &update.state).await?;
+
+        if let Some(reason) = counts.job_failure() {
+            self.display.draw(console)?;
+            return Err(job_error(self.target.display_name, &reason).into());
+        }
+
+        // A finished job needs no monitor period.
+        let monitor = if counts.is_job() {
+            Duration::ZERO
+        } else {
+            monitor_period(service, update.state.is_rollback())
+        };
+        let completed =
+            update.state.is_completed() && completion_covers_tasks(update, &counts, console.now());
+        let outcome = self.check_stability(&counts, monitor, completed, console);
+
+        self.port_warnings = blocked_port_warnings(service, &nodes);
+        self.display.draw(console)?;
+        Ok(outcome)
+    }
+
+    /// Updates the lines of the tasks. Adds hints if the service appears unable to converge.
+    async fn show_progress(
+        &mut self,
+        counts: &TaskCounts<'_>,
+        state: &UpdateState,
+    ) -> Result<(), ApiError> {
+        let rolling_back = state.is_rollback();
+        let in_progress = state.is_in_progress() && !counts.is_job();
         let serving = if in_progress {
             self.serving_task_count().await?
         } else {
@@ -403,48 +491,27 @@ impl<'a> ServiceWatcher<'a> {
                 serving,
             },
         );
+
         self.task_error = counts.first_task_error();
         self.volume_advice = counts.volume_advice().map(str::to_owned);
-        if !self.stalled && (counts.has_task_error() || self.is_rollback_stalled(&counts)) {
+
+        let is_stalled = counts.has_task_error() || self.is_rollback_stalled(counts);
+        if is_stalled && !self.stalled {
             self.stalled = true;
             self.display
-                .set(HINT_LINE, &interrupt_hint(self.target.display_name), None);
+                .set(HINT_LINE, &interrupt_hint(self.target.display_name));
+
             // A rollback would wait for the same volume.
             let can_roll_back = in_progress && self.volume_advice.is_none();
-            let command = if can_roll_back {
-                self.recovery_command(rolling_back).await
-            } else {
-                None
-            };
-            command
-                .iter()
-                .for_each(|command| self.display.set(RECOVERY_LINE, command, None));
+            if can_roll_back && let Some(command) = self.recovery_command(state).await {
+                self.display.set(RECOVERY_LINE, &command);
+            }
         }
+
         if let Some(advice) = &self.volume_advice {
             show_advice(&mut self.display, advice);
         }
-        if let Some(reason) = counts.job_failure() {
-            self.display.draw(console)?;
-            let hint = format!(
-                "see task errors with: peer service ps --no-trunc {}; run the job again with: peer service update --force {0}",
-                self.target.display_name
-            );
-            return Err(CliError::new(format!("job failed: {reason}"))
-                .hint(hint)
-                .into());
-        }
-        // A finished job needs no monitor period.
-        let monitor = if counts.is_job() {
-            Duration::ZERO
-        } else {
-            monitor_period(&service, rolling_back)
-        };
-        let completed =
-            update.state.is_completed() && completion_covers_tasks(&update, &counts, console.now());
-        let outcome = self.check_stability(&counts, monitor, completed, console);
-        self.port_warnings = blocked_port_warnings(&service, &nodes);
-        self.display.draw(console)?;
-        Ok(outcome)
+        Ok(())
     }
 
     /// Displays the tasks of the canary release in progress. The release, not the number of updated
@@ -452,65 +519,54 @@ impl<'a> ServiceWatcher<'a> {
     async fn poll_canary(
         &mut self,
         service: &Service,
+        release: &CanaryStatus,
         console: &mut Console,
     ) -> Result<PollOutcome, PollError> {
-        let Some(status) = self.canary.active().cloned() else {
-            return Ok(PollOutcome::Continue);
-        };
-        let filters = filters(&[("desired-state", "running"), ("service", self.target.id)]);
-        let tasks: Vec<Task> = self
-            .client
-            .get(&with_query("/tasks", &[("filters", &filters)]))
-            .await?;
-        let is_canary = |task: &&Task| {
-            status
-                .slots
-                .iter()
-                .any(|slot| task.slot == Some(u64::from(*slot)))
-        };
-        let (new, old): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(is_canary);
-        let running = |tasks: &[&Task]| {
-            let running = tasks
-                .iter()
-                .filter(|task| task.status.state == TaskState::Running);
-            running.map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64
-        };
-        let (replicas, slots) = (
-            service.spec.replicas().unwrap_or(1),
-            status.slots.len() as u64,
-        );
-        let (new_running, old_running) = (running(&new), running(&old));
+        let tasks = self.tasks("desired-state", "running").await?;
+        let (new, old): (Vec<&Task>, Vec<&Task>) = tasks
+            .iter()
+            .partition(|task| crate::canary::has_slot_of(release, task));
+
+        let replicas = service.spec.replicas().unwrap_or(1);
+        let slots = release.slots.len() as u64;
+        let new_running = count_running_slots(&new);
+        let old_running = count_running_slots(&old);
         let overall = format!(
-            "{new_running} of {slots} new tasks running beside {old_running} of {replicas} stable tasks"
+            "{new_running} of {slots} new tasks running beside {old_running} of {replicas} stable \
+             tasks"
         );
-        self.display.set(OVERALL_LINE, &overall, None);
+        self.display.set(OVERALL_LINE, &overall);
+
         let error = new
             .iter()
             .chain(&old)
             .map(|task| task.status.plain_error())
-            .find(|error| !error.is_empty());
-        let error = error.map(|error| task_error::shorten(error, MAX_ERROR_CHARS));
-        if error.is_some() || self.task_error.is_some() {
-            self.display
-                .set("task error", error.as_deref().unwrap_or("resolved"), None);
+            .find(|error| !error.is_empty())
+            .map(|error| task_error::shorten(error, MAX_ERROR_CHARS));
+        if let Some(error) = &error {
+            self.display.set("task error", error);
+        } else if self.task_error.is_some() {
+            self.display.set("task error", "resolved");
         }
         self.task_error = error;
         self.display.draw(console)?;
+
         let is_done = match self.target.operation {
-            Operation::Scale => (new_running, old_running) == (slots, replicas),
+            Operation::Scale => new_running == slots && old_running == replicas,
             Operation::Abort | Operation::Rollback => false,
-            Operation::Deploy | Operation::Unchanged => crate::canary::is_waiting(&status),
+            Operation::Deploy | Operation::Unchanged => crate::canary::is_waiting(release),
         };
-        Ok(if is_done {
-            PollOutcome::CanaryContinues
+        if is_done {
+            Ok(PollOutcome::CanaryContinues)
         } else {
-            PollOutcome::Continue
-        })
+            Ok(PollOutcome::Continue)
+        }
     }
 
     fn print_closing_lines(&self, console: &mut Console) {
         let has_result =
             !self.target.options.quiet && self.target.operation != Operation::Unchanged;
+
         // An unfinished release is reported even with `--quiet`.
         if has_result || self.canary.active().is_some() {
             self.canary.print_result(self.target.display_name, console);
@@ -525,13 +581,8 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Returns the number of running tasks of the service, across all revisions.
     async fn serving_task_count(&self) -> Result<Option<u64>, ApiError> {
-        let path = with_query(
-            "/services",
-            &[
-                ("status", "true"),
-                ("filters", &filters(&[("id", self.target.id)])),
-            ],
-        );
+        let filters = filters(&[("id", self.target.id)]);
+        let path = with_query("/services", &[("status", "true"), ("filters", &filters)]);
         let services: Vec<Service> = self.client.get(&path).await?;
         Ok(services
             .first()
@@ -540,9 +591,10 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Returns the command that recovers from a failing rollout: a rollback to the revision that is
     /// still serving, if known. A rollback without `--to` could select a revision that also fails.
-    async fn recovery_command(&self, rolling_back: bool) -> Option<String> {
+    async fn recovery_command(&self, state: &UpdateState) -> Option<String> {
         let display_name = self.target.display_name;
         let path = format!("/peer/services/{}/history", percent_encode(self.target.id));
+
         // Ignore errors: without the history, the hint is only less specific.
         let history: Vec<Revision> = self.client.get(&path).await.unwrap_or_default();
         match history.iter().find(|revision| revision.fallback) {
@@ -550,8 +602,9 @@ impl<'a> ServiceWatcher<'a> {
                 "peer service rollback --to {} {display_name}",
                 revision.number
             )),
-            None if rolling_back => Some(format!(
-                "peer service rollback --to N {display_name} (find N with: peer service history {display_name})"
+            None if state.is_rollback() => Some(format!(
+                "peer service rollback --to N {display_name} (find N with: peer service history \
+                 {display_name})"
             )),
             None => None,
         }
@@ -562,12 +615,14 @@ impl<'a> ServiceWatcher<'a> {
         let Some(id) = &update.peer_failed_task_id else {
             return String::new();
         };
+
         // Ignore errors: the detail is optional, and the task may have been deleted.
         let task: Task = self
             .client
             .get(&format!("/tasks/{}", percent_encode(id)))
             .await
             .unwrap_or_default();
+
         match task.status.plain_error() {
             "" => String::new(),
             error => format!(" ({})", task_error::shorten(error, MAX_ERROR_CHARS)),
@@ -577,56 +632,71 @@ impl<'a> ServiceWatcher<'a> {
     /// Checks the update state. Fails if the update or rollback is paused. Records an automatic
     /// rollback, so that the wait fails once the service has converged.
     async fn check_update_state(&mut self, update: &UpdateStatus) -> Result<(), CliError> {
-        let (display_name, message) = (self.target.display_name, update.message.as_str());
+        let is_rollback_unexpected =
+            matches!(self.target.operation, Operation::Deploy | Operation::Scale);
+
         match update.state {
-            UpdateState::Paused => {
-                let command = self
-                    .recovery_command(false)
-                    .await
-                    .unwrap_or_else(|| format!("peer service rollback {display_name}"));
-                let detail = self.failed_task_detail(update).await;
-                Err(CliError::new(format!("service update paused: {message}{detail}")).hint(format!(
-                    "see task errors with: peer service ps --no-trunc {display_name}; roll back with: {command}"
-                )))
-            }
-            UpdateState::RollbackPaused => {
-                let command = self.recovery_command(true).await.unwrap_or_default();
-                let detail = self.failed_task_detail(update).await;
-                Err(CliError::new(format!("service rollback paused: {message}{detail}")).hint(format!(
-                    "see task errors with: peer service ps --no-trunc {display_name}; try another revision with: {command}"
-                )))
+            UpdateState::Paused | UpdateState::RollbackPaused => {
+                return Err(self.paused_error(update).await);
             }
             UpdateState::RollbackStarted | UpdateState::RollbackCompleted
-                if matches!(self.target.operation, Operation::Deploy | Operation::Scale) =>
+                if is_rollback_unexpected =>
             {
-                if self.rollback_reason.is_none() {
-                    // The rollback may finish between two polls. The message then reports its
-                    // completion instead of its cause, except after a canary release.
-                    let has_cause =
-                        update.state == UpdateState::RollbackStarted || self.canary.exists();
-                    let has_cause = has_cause && !message.is_empty();
-                    let reason = if has_cause {
-                        message
-                    } else {
-                        "update rolled back due to failure of new tasks"
-                    };
-                    let line = if self.canary.exists() {
-                        "returning to the stable revision"
-                    } else {
-                        reason
-                    };
-                    self.display.set("rollback", line, None);
-                    self.rollback_reason = Some(reason.to_owned());
-                }
-                Ok(())
+                self.record_automatic_rollback(update);
             }
             UpdateState::RollbackStarted => {
                 self.display
-                    .set("rollback", "manually requested rollback", None);
-                Ok(())
+                    .set(ROLLBACK_LINE, "manually requested rollback");
             }
-            _ => Ok(()),
+            _ => {}
         }
+
+        Ok(())
+    }
+
+    /// Returns the error for a paused update or rollback, with the command that recovers from it.
+    async fn paused_error(&self, update: &UpdateStatus) -> CliError {
+        let name = self.target.display_name;
+        let message = &update.message;
+        let command = self
+            .recovery_command(&update.state)
+            .await
+            .unwrap_or_else(|| format!("peer service rollback {name}"));
+        let detail = self.failed_task_detail(update).await;
+
+        let (rollout, action) = if update.state == UpdateState::RollbackPaused {
+            ("rollback", "try another revision")
+        } else {
+            ("update", "roll back")
+        };
+        CliError::new(format!("service {rollout} paused: {message}{detail}")).hint(format!(
+            "see task errors with: peer service ps --no-trunc {name}; {action} with: {command}"
+        ))
+    }
+
+    /// Stores and displays the reason for a rollback, unless an earlier poll has done that.
+    fn record_automatic_rollback(&mut self, update: &UpdateStatus) {
+        if self.rollback_reason.is_some() {
+            return;
+        }
+
+        // The rollback may finish between two polls. The message then reports its completion
+        // instead of its cause, except after a canary release.
+        let message_has_cause =
+            update.state == UpdateState::RollbackStarted || self.canary.exists();
+        let reason = if message_has_cause && !update.message.is_empty() {
+            update.message.as_str()
+        } else {
+            "update rolled back due to failure of new tasks"
+        };
+
+        let line = if self.canary.exists() {
+            "returning to the stable revision"
+        } else {
+            reason
+        };
+        self.display.set(ROLLBACK_LINE, line);
+        self.rollback_reason = Some(reason.to_owned());
     }
 
     /// Counts down the monitor period, which starts when the last task starts running. `completed`
@@ -639,7 +709,8 @@ impl<'a> ServiceWatcher<'a> {
         console: &Console,
     ) -> PollOutcome {
         if !counts.converged() {
-            if self.converged_since.take().is_some() {
+            let was_converged = self.converged_since.take().is_some();
+            if was_converged {
                 // The count also drops when more tasks are replaced or a node is lost. Those are
                 // not task failures.
                 let status = if counts.has_failure() {
@@ -647,63 +718,72 @@ impl<'a> ServiceWatcher<'a> {
                 } else {
                     "Waiting for the rest of the tasks"
                 };
-                self.display.set("verify", status, None);
+                self.display.set(VERIFY_LINE, status);
             }
             return PollOutcome::Continue;
         }
-        let since = *self.converged_since.get_or_insert_with(Instant::now);
+
+        let since = self.converged_since.get_or_insert_with(Instant::now);
+
         // If the tasks were already running at the first poll, that time counts towards the monitor
         // period.
-        let already_running = if self.poll_count == 1 {
-            counts.min_uptime(console.now())
-        } else {
-            Duration::ZERO
-        };
-        if let Some(earlier) = Instant::now()
-            .checked_sub(already_running)
-            .filter(|earlier| *earlier < since)
+        if self.poll_count == 1
+            && let Some(last_start) = Instant::now().checked_sub(counts.min_uptime(console.now()))
         {
-            self.converged_since = Some(earlier);
+            *since = last_start.min(*since);
         }
-        let remaining = monitor.saturating_sub(
-            self.converged_since
-                .map_or(Duration::ZERO, |since| since.elapsed()),
-        );
+
+        let remaining = monitor.saturating_sub(since.elapsed());
         if completed || remaining.is_zero() || counts.is_empty() {
             return PollOutcome::Converged;
         }
+
         let seconds = remaining.as_nanos().div_ceil(1_000_000_000);
-        self.display.set(
-            "verify",
-            &format!("Waiting {seconds} seconds to verify that tasks are stable..."),
-            None,
-        );
+        let text = format!("Waiting {seconds} seconds to verify that tasks are stable...");
+        self.display.set(VERIFY_LINE, &text);
         PollOutcome::Continue
     }
 
+    /// Ends the wait for a service that has converged. Fails if it did so through an automatic
+    /// rollback.
     fn finish(&mut self, console: &mut Console) -> Result<(), CliError> {
-        self.display.set(
-            "verify",
-            &format!("Service {} converged", self.target.id),
-            None,
-        );
+        let text = format!("Service {} converged", self.target.id);
+        self.display.set(VERIFY_LINE, &text);
         self.display.draw(console)?;
+
         for warning in &self.port_warnings {
             console.warn(warning);
         }
-        match &self.rollback_reason {
-            None => Ok(()),
-            Some(reason) => Err(self
-                .canary
-                .failure(self.target.display_name, reason)
-                .unwrap_or_else(|| {
-                    CliError::new(format!("service update rolled back: {reason}")).hint(format!(
-                        "see task errors with: peer service ps --no-trunc {}",
-                        self.target.display_name
-                    ))
-                })),
+
+        let Some(reason) = &self.rollback_reason else {
+            return Ok(());
+        };
+
+        let name = self.target.display_name;
+        if let Some(error) = self.canary.failure(name, reason) {
+            return Err(error);
         }
+
+        let hint = format!("see task errors with: peer service ps --no-trunc {name}");
+        Err(CliError::new(format!("service update rolled back: {reason}")).hint(hint))
     }
+}
+
+fn job_error(name: &str, reason: &str) -> CliError {
+    CliError::new(format!("job failed: {reason}")).hint(format!(
+        "see task errors with: peer service ps --no-trunc {name}; run the job again with: \
+         peer service update --force {name}"
+    ))
+}
+
+/// Counts the slots in which at least one of `tasks` runs.
+fn count_running_slots(tasks: &[&Task]) -> u64 {
+    let slots: BTreeSet<Option<u64>> = tasks
+        .iter()
+        .filter(|task| task.status.state == TaskState::Running)
+        .map(|task| task.slot)
+        .collect();
+    slots.len() as u64
 }
 
 /// Returns true if all running tasks started before the update completed. A task that started later
@@ -728,6 +808,7 @@ fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
         let Some(status) = &node.peer_status else {
             continue;
         };
+
         for port in service.endpoint.ports.iter().map(|port| port.published()) {
             if let Some(reason) = status.blocked_ports.get(&port) {
                 warnings.push(format!(
@@ -737,6 +818,7 @@ fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
             }
         }
     }
+
     warnings
 }
 
@@ -753,11 +835,7 @@ fn monitor_period(service: &Service, rolling_back: bool) -> Duration {
 }
 
 fn filters(pairs: &[(&str, &str)]) -> String {
-    let pairs: Vec<_> = pairs
-        .iter()
-        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-        .collect();
-    encode_filters(&pairs).unwrap_or_default()
+    encode_filters(pairs).unwrap_or_default()
 }
 
 #[cfg(test)]
