@@ -1,9 +1,9 @@
 //! The flags that set a canary policy, and `peer service promote` and `peer service abort`.
 
 use super::flags::{WaitArgs, edit_list, set_label};
-use super::{fetch_service, wait_unless_detached};
+use super::{AcceptedWrite, fetch_service};
 use crate::canary;
-use crate::client::{Client, with_query};
+use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::progress::Operation;
@@ -28,7 +28,12 @@ pub struct CanaryFlags {
     blue_green: bool,
     /// Also publish the service on this port, which reaches only the new revision during a canary
     /// release
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), help_heading = "Updates")]
+    #[arg(
+        long,
+        value_name = "PORT",
+        value_parser = clap::value_parser!(u16).range(1..),
+        help_heading = "Updates"
+    )]
     preview_port: Option<u16>,
 }
 
@@ -44,30 +49,29 @@ fn parse_steps(text: &str) -> Result<String, CanaryStepsError> {
 impl CanaryFlags {
     /// Applies the flags to `spec`, which must already have its other ports.
     pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
-        if let Some(steps) = self
-            .canary
-            .as_deref()
-            .or(self.blue_green.then_some(BLUE_GREEN_STEPS))
-        {
+        if let Some(steps) = &self.canary {
             set_label(spec, CANARY_LABEL, steps);
+        } else if self.blue_green {
+            set_label(spec, CANARY_LABEL, BLUE_GREEN_STEPS);
         }
-        self.preview_port
-            .map_or(Ok(()), |number| set_preview_port(spec, number))
+
+        if let Some(number) = self.preview_port {
+            set_preview_port(spec, number)?;
+        }
+        Ok(())
     }
 }
 
 /// Publishes the service's only target port again as `number`. It replaces earlier preview ports.
 fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError> {
-    let options_of = |port: &PortConfig| {
-        PortOptions::parse(mesh_options(spec, port.published(), port.target()).unwrap_or_default())
-            .unwrap_or_default()
-    };
     let ingress = spec
         .ports()
         .iter()
         .filter(|port| port.publish_mode != Some(PublishMode::Host));
-    let (previews, others): (Vec<PortConfig>, Vec<PortConfig>) =
-        ingress.cloned().partition(|port| options_of(port).preview);
+    let (previews, others): (Vec<PortConfig>, Vec<PortConfig>) = ingress
+        .cloned()
+        .partition(|port| port_options(spec, port).preview);
+
     let Some(main) = others
         .first()
         .filter(|first| others.iter().all(|port| port.target() == first.target()))
@@ -84,29 +88,37 @@ fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError>
             "--preview-port: the service already publishes port {number}: use another port"
         )));
     }
+
     let options = PortOptions {
         preview: true,
-        ..options_of(main)
+        ..port_options(spec, main)
     };
     let preview = PortConfig {
         name: None,
         published_port: Some(number),
         ..main.clone()
     };
-    previews
-        .iter()
-        .for_each(|old| remove_options(spec, &options_label_of(old)));
+
+    for old in &previews {
+        remove_options(spec, &options_label_of(old));
+    }
     set_label(spec, &options_label_of(&preview), &options.to_string());
-    edit_list(
-        &mut spec.endpoint_spec.get_or_insert_default().ports,
-        |ports| {
-            ports.retain(|port| *port == preview || !previews.contains(port));
-            if !ports.contains(&preview) {
-                ports.push(preview);
-            }
-        },
-    );
+
+    // A preview port that stays the same keeps its position, so that the spec does not change.
+    let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
+    edit_list(ports, |ports| {
+        ports.retain(|port| *port == preview || !previews.contains(port));
+        if !ports.contains(&preview) {
+            ports.push(preview);
+        }
+    });
     Ok(())
+}
+
+/// Returns the routing mesh options of one of the spec's ports.
+fn port_options(spec: &ServiceSpec, port: &PortConfig) -> PortOptions {
+    let text = mesh_options(spec, port.published(), port.target()).unwrap_or_default();
+    PortOptions::parse(text).unwrap_or_default()
 }
 
 const PROMOTE_EXAMPLES: &str = "\
@@ -151,26 +163,28 @@ pub async fn promote(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let service = fetch_service(&args.service, client).await?;
-    // Naming the step keeps this command from ending a later step, if the release advances meanwhile.
-    let release =
-        canary::active(&service).map(|canary| (canary.change.as_str(), canary.step.to_string()));
-    let mut parameters: Vec<_> = release
-        .iter()
-        .flat_map(|(change, step)| [("change", *change), ("step", step)])
-        .collect();
-    parameters.extend(args.full.then_some(("full", "true")));
+
+    // Naming the step keeps this command from ending a later step, if the release advances
+    // meanwhile.
+    let release = canary::active(&service);
+    let step = release.map(|release| release.step.to_string());
+    let parameters = [
+        ("change", release.map(|release| release.change.as_str())),
+        ("step", step.as_deref()),
+        ("full", args.full.then_some("true")),
+    ];
     let is_pending = send(&service.id, "promote", &parameters, client, console).await?;
+
     console.line(&args.service)?;
-    wait_unless_detached(
-        &service.id,
-        &args.service,
-        Operation::Deploy,
-        args.wait_args,
+    let write = AcceptedWrite {
+        id: &service.id,
+        display_name: &args.service,
+        operation: Operation::Deploy,
         is_pending,
-        client,
-        console,
-    )
-    .await
+    };
+    write
+        .wait_unless_detached(args.wait_args, client, console)
+        .await
 }
 
 /// Runs `peer service abort`.
@@ -182,28 +196,28 @@ pub async fn abort(args: &Abort, client: &Client, console: &mut Console) -> Resu
             "the nodes that have received the abort no longer send traffic to the new revision",
         );
     }
+
     console.line(&args.service)?;
-    wait_unless_detached(
-        &id,
-        &args.service,
-        Operation::Abort,
-        args.wait_args,
+    let write = AcceptedWrite {
+        id: &id,
+        display_name: &args.service,
+        operation: Operation::Abort,
         is_pending,
-        client,
-        console,
-    )
-    .await
+    };
+    write
+        .wait_unless_detached(args.wait_args, client, console)
+        .await
 }
 
 /// Sends a command and prints its warnings. Returns true if it is pending.
 async fn send(
     id: &str,
     command: &str,
-    parameters: &[(&str, &str)],
+    parameters: &[(&str, Option<&str>)],
     client: &Client,
     console: &mut Console,
 ) -> Result<bool, CliError> {
-    let path = with_query(
+    let path = with_optional_query(
         &format!("/peer/services/{}/{command}", percent_encode(id)),
         parameters,
     );

@@ -162,7 +162,10 @@ pub fn lookup_field<'f>(
 ) -> Option<(&'static str, &'f str)> {
     table.iter().find_map(|(path, entry)| {
         let rest = field.strip_prefix(path)?;
-        (rest.is_empty() || rest.starts_with(['.', '['])).then_some((*entry, rest))
+
+        // The path must end at a whole name: `Mode` is no ancestor of `Model`.
+        let is_match = rest.is_empty() || rest.starts_with(['.', '[']);
+        is_match.then_some((*entry, rest))
     })
 }
 
@@ -197,12 +200,14 @@ pub fn short_name(field: &str) -> String {
 /// Returns `<flag>: <reason>` for a message about `field`, or `None` if the field has no flag.
 fn message_with_flag((field, reason): (&str, &str), command: SpecCommand) -> Option<String> {
     let (flag, rest) = flag_for_field(field)?;
-    let flag = match (flag.strip_suffix('+'), flag, command) {
-        (Some(flag), _, SpecCommand::Create) => flag.to_owned(),
-        (Some(flag), _, SpecCommand::Update) => format!("{flag}-add"),
-        (None, "the image", SpecCommand::Update) => "--image".to_owned(),
-        (None, flag, _) => flag.to_owned(),
+    let is_update = command == SpecCommand::Update;
+    let flag = match flag.strip_suffix('+') {
+        Some(flag) if is_update => format!("{flag}-add"),
+        Some(flag) => flag.to_owned(),
+        None if is_update && flag == "the image" => "--image".to_owned(),
+        None => flag.to_owned(),
     };
+
     Some(match last_field_name(rest) {
         Some(part) => format!("{flag}: {part}: {reason}"),
         None => format!("{flag}: {reason}"),
@@ -222,27 +227,40 @@ pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
     else {
         return error.into();
     };
-    let is_conflict = body.is(ErrorCode::PortInUse) || body.is(ErrorCode::ReferenceNotFound);
-    match body
+
+    let translated = body
         .field_and_reason()
-        .and_then(|parts| message_with_flag(parts, command))
-    {
-        Some(message) if *status != 501 && !is_conflict => CliError::usage(message),
-        Some(message) => CliError::new(message),
-        None => error.into(),
+        .and_then(|parts| message_with_flag(parts, command));
+    let Some(message) = translated else {
+        return error.into();
+    };
+
+    let is_unsupported = *status == 501;
+    let is_conflict = body.is(ErrorCode::PortInUse) || body.is(ErrorCode::ReferenceNotFound);
+    if is_unsupported || is_conflict {
+        CliError::new(message)
+    } else {
+        CliError::usage(message)
     }
 }
 
 /// Replaces field paths with flags in the warnings of a response.
 pub fn translate_warnings(warnings: &Warnings, command: SpecCommand) -> Warnings {
-    let translate = |warning: Warning| match warning
+    let translated = warnings
+        .to_vec()
+        .into_iter()
+        .map(|warning| translate_warning(warning, command));
+    Warnings::new(translated.collect())
+}
+
+fn translate_warning(warning: Warning, command: SpecCommand) -> Warning {
+    let translated = warning
         .field_and_reason()
-        .and_then(|parts| message_with_flag(parts, command))
-    {
+        .and_then(|parts| message_with_flag(parts, command));
+    match translated {
         Some(message) => Warning::new(warning.code, message),
         None => warning,
-    };
-    Warnings::new(warnings.to_vec().into_iter().map(translate).collect())
+    }
 }
 
 /// Returns all field paths in the table. A test checks that the Compose key table covers them.

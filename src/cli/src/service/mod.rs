@@ -27,7 +27,7 @@ pub use error_paths::{last_field_name, lookup_field};
 pub use logs::FrameDecoder;
 pub use values::parse_pair;
 
-use super::client::{ApiResult, Client, no_such, service_path, with_query};
+use super::client::{ApiError, ApiResult, Client, no_such, service_path, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::image;
@@ -161,14 +161,8 @@ pub async fn run(
         ServiceCommand::Update(args) => update(&args, client, console).await,
         ServiceCommand::Scale(args) => scale(&args, client, console).await,
         ServiceCommand::Rollback(args) => {
-            roll_back(
-                &args.service,
-                args.to.as_deref(),
-                args.wait_args,
-                client,
-                console,
-            )
-            .await
+            let to = args.to.as_deref();
+            roll_back(&args.service, to, args.wait_args, client, console).await
         }
         ServiceCommand::Promote(args) => canary::promote(&args, client, console).await,
         ServiceCommand::Abort(args) => canary::abort(&args, client, console).await,
@@ -190,26 +184,27 @@ async fn create(
     let mut spec = args.to_spec()?;
     args.references.apply(&mut spec, client).await?;
     let image = resolve_image(&mut spec, options, client).await?;
-    let response = client
+
+    let CreateResponse { id, warnings } = client
         .post_with_auth("/services/create", &spec, image.auth.as_deref())
-        .await;
-    let CreateResponse { id, warnings } =
-        response.map_err(|error| translate_error(error, SpecCommand::Create))?;
+        .await
+        .map_err(|error| translate_error(error, SpecCommand::Create))?;
+
     image.print_warnings(console);
     let is_pending = console.print_warnings(&translate_warnings(&warnings, SpecCommand::Create));
     console.line(&id)?;
+
     // The response does not include a generated name, so use the id if no name was given.
     let display_name = spec.name.as_deref().unwrap_or(&id);
-    wait_unless_detached(
-        &id,
+    let write = AcceptedWrite {
+        id: &id,
         display_name,
-        Operation::Deploy,
-        options.wait_args,
+        operation: Operation::Deploy,
         is_pending,
-        client,
-        console,
-    )
-    .await
+    };
+    write
+        .wait_unless_detached(options.wait_args, client, console)
+        .await
 }
 
 /// The results of image resolution, apart from the digest that is written into the spec.
@@ -223,9 +218,9 @@ struct ImageResolution {
 
 impl ImageResolution {
     fn print_warnings(&self, console: &mut Console) {
-        self.warnings
-            .iter()
-            .for_each(|warning| console.note(warning));
+        for warning in &self.warnings {
+            console.note(warning);
+        }
     }
 }
 
@@ -237,6 +232,7 @@ async fn resolve_image(
 ) -> Result<ImageResolution, CliError> {
     let image = image::with_default_tag(spec.image());
     spec.container_mut().image = Some(image.clone());
+
     let send_auth = options.with_registry_auth == Some(true);
     let stored = match image::stored_auth(&image) {
         Ok(auth) => auth,
@@ -244,14 +240,13 @@ async fn resolve_image(
         // The credentials are only needed for the digest lookup, which may succeed without them.
         Err(_) => None,
     };
+
     let mut warnings = Vec::new();
     if options.no_resolve_image != Some(true) {
-        warnings.extend(
-            image::pin_digest(client, spec, stored.as_deref())
-                .await
-                .err()
-                .map(|warning| warning.to_string()),
-        );
+        let pinned = image::pin_digest(client, spec, stored.as_deref()).await;
+        if let Err(warning) = pinned {
+            warnings.push(warning.to_string());
+        }
     }
     if send_auth && stored.is_none() {
         let host = image::registry(&image);
@@ -259,8 +254,9 @@ async fn resolve_image(
             "warning: --with-registry-auth: Docker's config.json has no credentials for {host}"
         ));
     }
+
     Ok(ImageResolution {
-        auth: stored.filter(|_| send_auth),
+        auth: if send_auth { stored } else { None },
         warnings,
     })
 }
@@ -270,7 +266,7 @@ async fn update(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let options = &args.shared.options;
+    let wait_args = args.shared.options.wait_args;
     if args.rollback {
         let (service, spec) = fetch_and_edit(args, client).await?;
         if spec != service.spec {
@@ -278,74 +274,115 @@ async fn update(
                 "other flags may not be combined with --rollback",
             ));
         }
-        return roll_back(&args.service, None, options.wait_args, client, console).await;
+        return roll_back(&args.service, None, wait_args, client, console).await;
     }
-    // Resolve the image only once, even if the write is retried.
+
+    let SentUpdate {
+        service,
+        response,
+        image,
+        is_same_spec,
+    } = send_update(args, client).await?;
+    image.print_warnings(console);
+    let is_pending =
+        console.print_warnings(&translate_warnings(&response.warnings, SpecCommand::Update));
+
+    // Sending the same spec again retries an update that was paused or rolled back.
+    let is_retry = service
+        .update_state()
+        .is_some_and(|state| state.is_paused() || state.is_rollback());
+    let is_unchanged = is_same_spec && image.auth.is_none();
+    if is_unchanged && !is_retry {
+        console.note(&format!(
+            "nothing to change: {} already matches the given flags",
+            args.service
+        ));
+        for hint in args.publish_rm_hints(&service.spec) {
+            console.note(&hint);
+        }
+
+        // There is something to wait for only if an earlier update is still in progress.
+        if service.update_state() != Some(&UpdateState::Updating) {
+            return Ok(());
+        }
+    }
+
+    console.line(&args.service)?;
+    let write = AcceptedWrite {
+        id: &service.id,
+        display_name: &args.service,
+        operation: Operation::Deploy,
+        is_pending,
+    };
+    write.wait_unless_detached(wait_args, client, console).await
+}
+
+/// An update that the agent has accepted.
+struct SentUpdate {
+    /// The service before the update.
+    service: Service,
+    response: UpdateResponse,
+    image: ImageResolution,
+    /// True if the flags did not change the spec.
+    is_same_spec: bool,
+}
+
+/// Reads the service, applies the flags and writes it back. Retries if another client updated the
+/// service in between.
+async fn send_update(args: &update::Update, client: &Client) -> Result<SentUpdate, CliError> {
+    let options = &args.shared.options;
+    let send_auth = options.with_registry_auth == Some(true);
     let mut pinned: Option<ServiceSpec> = None;
     let mut image = ImageResolution::default();
     let mut attempt = 1;
-    let (service, response, unchanged) = loop {
+
+    loop {
         let (service, mut spec) = fetch_and_edit(args, client).await?;
+
+        // Resolve the image only once, even if the write is retried.
         if let Some(pinned) = &pinned {
             copy_image(pinned, &mut spec);
         } else if args.image.is_some() {
             image = resolve_image(&mut spec, options, client).await?;
             pinned = Some(spec.clone());
-        } else if attempt == 1 && options.with_registry_auth == Some(true) {
+        } else if attempt == 1 && send_auth {
             image.auth = image::stored_auth(spec.image())?;
         }
-        let same_spec = spec_diff::equal_ignoring_empty(&service.spec, &spec);
+
+        // Without new credentials, the service keeps those that it has.
         let version = service.version.index.to_string();
-        let mut parameters = vec![("version", version.as_str())];
-        if options.with_registry_auth != Some(true) {
-            parameters.insert(0, ("registryAuthFrom", "spec"));
+        let mut parameters = Vec::new();
+        if !send_auth {
+            parameters.push(("registryAuthFrom", "spec"));
         }
+        parameters.push(("version", version.as_str()));
         let path = with_query(
             &format!("{}/update", service_path(&service.id)),
             &parameters,
         );
-        let body = if same_spec { &service.spec } else { &spec };
+
+        // An equivalent spec is sent exactly as it was read, so that the agent finds no change.
+        let is_same_spec = spec_diff::equal_ignoring_empty(&service.spec, &spec);
+        let body = if is_same_spec { &service.spec } else { &spec };
+
         match client
-            .post_with_auth::<UpdateResponse>(&path, body, image.auth.as_deref())
+            .post_with_auth(&path, body, image.auth.as_deref())
             .await
         {
-            Ok(response) => break (service, response, same_spec && image.auth.is_none()),
+            Ok(response) => {
+                return Ok(SentUpdate {
+                    service,
+                    response,
+                    image,
+                    is_same_spec,
+                });
+            }
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {
-                attempt += 1
+                attempt += 1;
             }
             Err(error) => return Err(translate_error(error, SpecCommand::Update)),
         }
-    };
-    image.print_warnings(console);
-    let is_pending =
-        console.print_warnings(&translate_warnings(&response.warnings, SpecCommand::Update));
-    // Sending the same spec again retries an update that was paused or rolled back.
-    let is_retry = service
-        .update_state()
-        .is_some_and(|state| state.is_paused() || state.is_rollback());
-    if unchanged && !is_retry {
-        console.note(&format!(
-            "nothing to change: {} already matches the given flags",
-            args.service
-        ));
-        args.publish_rm_hints(&service.spec)
-            .iter()
-            .for_each(|hint| console.note(hint));
-        if service.update_state() != Some(&UpdateState::Updating) {
-            return Ok(());
-        }
     }
-    console.line(&args.service)?;
-    wait_unless_detached(
-        &service.id,
-        &args.service,
-        Operation::Deploy,
-        options.wait_args,
-        is_pending,
-        client,
-        console,
-    )
-    .await
 }
 
 /// Fetches the service. Returns it together with a copy of its spec that has the flags applied.
@@ -357,6 +394,7 @@ async fn fetch_and_edit(
     let mut spec = service.spec.clone();
     args.apply(&mut spec)?;
     args.references.apply(&mut spec, client).await?;
+
     Ok((service, spec))
 }
 
@@ -376,43 +414,58 @@ async fn fetch_service(name_or_id: &str, client: &Client) -> ApiResult<Service> 
 }
 
 async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut scaled = Vec::new();
+    // Scale all services before waiting for any.
+    let mut to_wait_for = Vec::new();
     let mut errors = Vec::new();
-    for (service, replicas) in &args.services {
-        match scale_one(service, *replicas, client, console).await {
-            Ok(to_wait_for) => {
-                console.line(&format!("{service} scaled to {replicas}"))?;
-                scaled.extend(to_wait_for.map(|id_and_pending| (service, id_and_pending)));
+    for (name, replicas) in &args.services {
+        match scale_one(name, *replicas, client, console).await {
+            Ok(scaled) => {
+                console.line(&format!("{name} scaled to {replicas}"))?;
+
+                // A paused update never completes, so do not wait for it. A pending write must
+                // still be reported.
+                if scaled.is_pending || !scaled.stays_paused {
+                    to_wait_for.push((name, scaled));
+                }
             }
             Err(error) => errors.push(error),
         }
     }
-    for (service, (id, is_pending)) in scaled {
-        if let Err(error) = wait_unless_detached(
-            &id,
-            service,
-            Operation::Scale,
-            args.wait_args,
-            is_pending,
-            client,
-            console,
-        )
-        .await
+
+    for (name, scaled) in to_wait_for {
+        let write = AcceptedWrite {
+            id: &scaled.id,
+            display_name: name,
+            operation: Operation::Scale,
+            is_pending: scaled.is_pending,
+        };
+        if let Err(error) = write
+            .wait_unless_detached(args.wait_args, client, console)
+            .await
         {
             errors.push(error);
         }
     }
+
     combine_errors(errors)
 }
 
-/// Scales one service. Returns its id and whether the write is pending, or `None` if there is
-/// nothing to wait for.
+/// A service whose new replica count the agent has accepted.
+struct ScaledService {
+    id: String,
+    /// True if the write has not reached a quorum.
+    is_pending: bool,
+    /// True if the service has a paused update that this write does not retry.
+    stays_paused: bool,
+}
+
+/// Scales one service. Retries if another client updated it between the read and the write.
 async fn scale_one(
     service: &str,
     replicas: u64,
     client: &Client,
     console: &mut Console,
-) -> Result<Option<(String, bool)>, CliError> {
+) -> Result<ScaledService, CliError> {
     let mut attempt = 1;
     loop {
         let current = fetch_service(service, client).await?;
@@ -423,33 +476,41 @@ async fn scale_one(
             ))
         })?;
         *field = Some(replicas);
+
         let version = current.version.index.to_string();
         let path = with_query(
             &format!("{}/update", service_path(&current.id)),
             &[("version", &version)],
         );
-        match client.post::<UpdateResponse>(&path, &spec).await {
+        let response: UpdateResponse = match client.post(&path, &spec).await {
+            Ok(response) => response,
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {
-                attempt += 1
+                attempt += 1;
+                continue;
             }
-            response => {
-                let is_pending = console.print_warnings(&response?.warnings);
-                // Scaling to the current number retries a paused update. Any other number leaves it
-                // paused.
-                let is_paused =
-                    current.update_state() == Some(&UpdateState::Paused) && current.spec != spec;
-                if is_paused {
-                    console.note(&format!(
-                        "the update of {service} stays paused and the previous revision keeps running; retry it with: peer service update {service}"
-                    ));
-                }
-                // A paused update never completes, so do not wait for it.
-                return Ok((is_pending || !is_paused).then_some((current.id, is_pending)));
-            }
+            Err(error) => return Err(error.into()),
+        };
+        let is_pending = console.print_warnings(&response.warnings);
+
+        // Scaling to the current number retries a paused update. Any other number leaves it paused.
+        let stays_paused =
+            current.update_state() == Some(&UpdateState::Paused) && current.spec != spec;
+        if stays_paused {
+            console.note(&format!(
+                "the update of {service} stays paused and the previous revision keeps running; \
+                 retry it with: peer service update {service}"
+            ));
         }
+
+        return Ok(ScaledService {
+            id: current.id,
+            is_pending,
+            stays_paused,
+        });
     }
 }
 
+/// Rolls a service back to the revision `to`, or to the previous one.
 async fn roll_back(
     service: &str,
     to: Option<&str>,
@@ -459,43 +520,52 @@ async fn roll_back(
 ) -> Result<(), CliError> {
     let current = fetch_service(service, client).await?;
     let id = &current.id;
+
     let version = current.version.index.to_string();
     let mut parameters = vec![("version", version.as_str())];
-    parameters.extend(to.map(|to| ("to", to)));
+    if let Some(to) = to {
+        parameters.push(("to", to));
+    }
     let path = with_query(
         &format!("/peer/services/{}/rollback", percent_encode(id)),
         &parameters,
     );
-    let response: UpdateResponse = client.post_empty(&path).await.map_err(|error| {
-        // If the revision is missing, the default hint to list services does not help.
-        let revision_missing = to.is_some() && error.is_not_found();
-        let error = CliError::from(error);
-        if error.hint_text().is_some() && !revision_missing {
-            error
-        } else {
-            error.hint(format!(
-                "list the available revisions with: peer service history {service}"
-            ))
-        }
-    })?;
+    let response: UpdateResponse = client
+        .post_empty(&path)
+        .await
+        .map_err(|error| rollback_error(error, service, to))?;
+
     if to.is_none() && current.update_state().is_some_and(UpdateState::is_rollback) {
         let image = current.rollback_spec().map_or("", ServiceSpec::image);
         console.note(&format!(
-            "{service} was already rolled back, so this rollback returns it to {image}; list other revisions with: peer service history {service}"
+            "{service} was already rolled back, so this rollback returns it to {image}; list other \
+             revisions with: peer service history {service}"
         ));
     }
+
     let is_pending = console.print_warnings(&response.warnings);
     console.line(service)?;
-    wait_unless_detached(
+    let write = AcceptedWrite {
         id,
-        service,
-        Operation::Rollback,
-        wait_args,
+        display_name: service,
+        operation: Operation::Rollback,
         is_pending,
-        client,
-        console,
-    )
-    .await
+    };
+    write.wait_unless_detached(wait_args, client, console).await
+}
+
+/// Converts the error of a rollback. Points to the history unless the error has a better hint.
+fn rollback_error(error: ApiError, service: &str, to: Option<&str>) -> CliError {
+    // If the revision is missing, the default hint to list services does not help.
+    let is_revision_missing = to.is_some() && error.is_not_found();
+    let error = CliError::from(error);
+    if error.hint_text().is_some() && !is_revision_missing {
+        return error;
+    }
+
+    error.hint(format!(
+        "list the available revisions with: peer service history {service}"
+    ))
 }
 
 async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -512,39 +582,45 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
             Err(error) => errors.push(error.into()),
         }
     }
+
     combine_errors(errors)
 }
 
-/// Waits for the service to converge, unless `--detach` is set. If the write is pending, returns an
-/// error immediately, because it is only applied once a quorum is available.
-async fn wait_unless_detached(
-    id: &str,
-    display_name: &str,
+/// A change of a service that the agent has accepted.
+struct AcceptedWrite<'a> {
+    id: &'a str,
+    /// The name or id that the user gave, for use in messages.
+    display_name: &'a str,
     operation: Operation,
-    wait_args: WaitArgs,
+    /// True if the write has not reached a quorum.
     is_pending: bool,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    if wait_args.detach == Some(true) {
-        return Ok(());
-    }
-    if is_pending {
-        return Err(CliError::pending(display_name));
-    }
-    let options = WaitOptions::new(wait_args.quiet == Some(true), wait_args.timeout);
-    progress::wait(
-        &progress::WaitTarget {
-            id,
-            display_name,
-            operation,
-            options,
+}
+
+impl AcceptedWrite<'_> {
+    /// Waits for the service to converge, unless `--detach` is set. If the write is pending,
+    /// returns an error immediately, because it is only applied once a quorum is available.
+    async fn wait_unless_detached(
+        &self,
+        wait_args: WaitArgs,
+        client: &Client,
+        console: &mut Console,
+    ) -> Result<(), CliError> {
+        if wait_args.detach == Some(true) {
+            return Ok(());
+        }
+        if self.is_pending {
+            return Err(CliError::pending(self.display_name));
+        }
+
+        let target = progress::WaitTarget {
+            id: self.id,
+            display_name: self.display_name,
+            operation: self.operation,
+            options: WaitOptions::new(wait_args.quiet == Some(true), wait_args.timeout),
             poll_interval: progress::POLL_INTERVAL,
-        },
-        client,
-        console,
-    )
-    .await
+        };
+        progress::wait(&target, client, console).await
+    }
 }
 
 async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -559,6 +635,7 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
             Err(error) => return Err(error.into()),
         }
     }
+
     if !ids.is_empty() {
         tasks::print_tasks(&args.tasks, "service", &ids, client, console).await?;
     }
