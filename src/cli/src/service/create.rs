@@ -22,20 +22,30 @@ Examples:
   peer service create --name db --mount type=volume,source=data,target=/data \\
       --constraint node.labels.disk==ssd postgres:18
   peer service create --name agent --mode global acme/agent:7 --verbose
-  peer service create --name migrate --mode replicated-job --restart-max-attempts 3 acme/web:7 ./migrate
+  peer service create --name migrate --mode replicated-job --restart-max-attempts 3 \
+acme/web:7 ./migrate
   peer service create -d --name api --health-cmd 'curl -f localhost' \\
       --update-order start-first --update-failure-action rollback acme/api:3";
 
 /// Create a service and wait until its tasks are running
 #[derive(Debug, Args)]
-#[command(override_usage = "peer service create [OPTIONS] IMAGE [COMMAND] [ARG...]", after_help = EXAMPLES)]
+#[command(
+    override_usage = "peer service create [OPTIONS] IMAGE [COMMAND] [ARG...]",
+    after_help = EXAMPLES
+)]
 pub struct Create {
     /// Service name (generated if omitted)
     #[arg(long)]
     name: Option<String>,
     /// Service mode: replicated, global (one task per node), replicated-job or global-job (run to
     /// completion)
-    #[arg(long, value_name = "MODE", value_parser = ["replicated", "global", "replicated-job", "global-job"], hide_possible_values = true, default_value = "replicated")]
+    #[arg(
+        long,
+        value_name = "MODE",
+        value_parser = ["replicated", "global", "replicated-job", "global-job"],
+        hide_possible_values = true,
+        default_value = "replicated"
+    )]
     mode: String,
     /// Publish a port on every node (e.g. 80:8080[/udp] or published=80,target=8080,mode=host). The
     /// long form also accepts routing mesh options: protocol=http|h2c, sticky=source, prefer=local,
@@ -58,13 +68,28 @@ pub struct Create {
     #[arg(long, value_name = "MOUNT", value_parser = mounts::parse)]
     mount: Vec<Mount>,
     /// Add a placement constraint (e.g. node.labels.zone==east)
-    #[arg(long, value_name = "EXPRESSION", value_parser = values::parse_constraint, help_heading = "Resources and placement")]
+    #[arg(
+        long,
+        value_name = "EXPRESSION",
+        value_parser = values::parse_constraint,
+        help_heading = "Resources and placement"
+    )]
     constraint: Vec<String>,
     /// Reserve a user-defined resource (e.g. gpu=2)
-    #[arg(long, value_name = "KIND=NUMBER", value_parser = values::parse_generic_resource, help_heading = "Resources and placement")]
+    #[arg(
+        long,
+        value_name = "KIND=NUMBER",
+        value_parser = values::parse_generic_resource,
+        help_heading = "Resources and placement"
+    )]
     generic_resource: Vec<(String, u64)>,
     /// Add a placement preference (e.g. spread=node.labels.zone)
-    #[arg(long, value_name = "PREFERENCE", value_parser = values::parse_spread, help_heading = "Resources and placement")]
+    #[arg(
+        long,
+        value_name = "PREFERENCE",
+        value_parser = values::parse_spread,
+        help_heading = "Resources and placement"
+    )]
     placement_pref: Vec<String>,
     /// Set a custom DNS server
     #[arg(long, value_name = "IP", value_parser = values::parse_ip)]
@@ -97,7 +122,12 @@ pub struct Create {
     #[command(flatten)]
     pub shared: ServiceFlags,
     /// Image to run, optionally followed by a command that overrides the image's CMD
-    #[arg(value_name = "IMAGE [COMMAND] [ARG...]", required = true, num_args = 1.., trailing_var_arg = true)]
+    #[arg(
+        value_name = "IMAGE [COMMAND] [ARG...]",
+        required = true,
+        num_args = 1..,
+        trailing_var_arg = true
+    )]
     image: Vec<String>,
 }
 
@@ -118,16 +148,16 @@ impl Create {
             }),
             ..Default::default()
         };
+
         for port in ports.filter(|port| port.options != PortOptions::default()) {
+            // Docker's spec has no field for routing mesh options, so they become labels.
             port.store_options(&mut spec);
         }
         if !self.device.is_empty() {
-            set_label(
-                &mut spec,
-                devices::DEVICES_LABEL,
-                &devices::format_devices(&self.device),
-            );
+            let label = devices::format_devices(&self.device);
+            set_label(&mut spec, devices::DEVICES_LABEL, &label);
         }
+
         self.shared.apply(&mut spec)?;
         Ok(spec)
     }
@@ -157,6 +187,7 @@ impl Create {
             .generic_resource
             .iter()
             .map(|(kind, count)| GenericResource::discrete(kind, *count));
+
         Ok(TaskSpec {
             container_spec: Some(self.container()?),
             resources: Some(ResourceRequirements {
@@ -190,28 +221,18 @@ impl Create {
         if image.is_empty() {
             return Err(CliError::usage("the image name is empty"));
         }
-        let mut env = Vec::new();
-        for file in &self.env_file {
-            env.extend(values::read_env_file(file).map_err(|error| {
-                CliError::new(format!("--env-file {}: {error}", file.display()))
-                    .hint("expected a file with one KEY=VALUE per line; use --env to set a single variable")
-            })?);
-        }
-        env.extend(self.env.iter().cloned());
-        let mut targets: Vec<&str> = self.mount.iter().map(mounts::target).collect();
-        targets.sort_unstable();
-        if let Some([duplicate, _]) = targets.windows(2).find(|pair| pair.first() == pair.last()) {
-            return Err(CliError::usage(format!(
-                "--mount: two mounts have the target {duplicate}"
-            )));
-        }
+
+        let env = self.environment()?;
+        self.check_mount_targets()?;
+
         let mut ulimits = self.ulimit.clone();
         ulimits.sort_by(|a, b| a.name.cmp(&b.name));
+
         Ok(ContainerSpec {
             image: Some(image.clone()),
             args: omit_empty(args.to_vec()),
             init: Some(false),
-            env: omit_empty(values::dedup_env(env)),
+            env: omit_empty(env),
             labels: omit_empty(self.container_label.iter().cloned().collect()),
             mounts: omit_empty(self.mount.clone()),
             hosts: omit_empty(self.host.clone()),
@@ -226,5 +247,35 @@ impl Create {
             ulimits: omit_empty(ulimits),
             ..Default::default()
         })
+    }
+
+    /// Returns the variables of the env files and of `--env`. The last assignment wins.
+    fn environment(&self) -> Result<Vec<String>, CliError> {
+        let mut env = Vec::new();
+        for file in &self.env_file {
+            let variables = values::read_env_file(file).map_err(|error| {
+                CliError::new(format!("--env-file {}: {error}", file.display())).hint(
+                    "expected a file with one KEY=VALUE per line; use --env to set a single \
+                     variable",
+                )
+            })?;
+            env.extend(variables);
+        }
+
+        env.extend(self.env.iter().cloned());
+        Ok(values::dedup_env(env))
+    }
+
+    /// Fails if two mounts have the same target.
+    fn check_mount_targets(&self) -> Result<(), CliError> {
+        let mut targets: Vec<&str> = self.mount.iter().map(mounts::target).collect();
+        targets.sort_unstable();
+
+        if let Some([duplicate, _]) = targets.windows(2).find(|pair| pair.first() == pair.last()) {
+            return Err(CliError::usage(format!(
+                "--mount: two mounts have the target {duplicate}"
+            )));
+        }
+        Ok(())
     }
 }

@@ -38,13 +38,35 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "WORDS")]
     entrypoint: Option<ShellWords>,
     /// Run an init process inside each container to forward signals and reap processes
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL"
+    )]
     init: Option<bool>,
     /// Mount the container's root filesystem as read-only
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL"
+    )]
     read_only: Option<bool>,
     /// Allocate a pseudo-TTY
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
+    #[arg(
+        short,
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL"
+    )]
     tty: Option<bool>,
     /// Signal to stop the container
     #[arg(long, value_name = "SIGNAL")]
@@ -65,7 +87,14 @@ pub struct ServiceFlags {
     security_opt: Vec<String>,
     /// Give the containers all capabilities and host devices, and disable the engine's security
     /// profiles
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL"
+    )]
     privileged: Option<bool>,
     /// Size of /dev/shm (e.g. 256m; 0 for the engine's default)
     #[arg(long, value_name = "BYTES")]
@@ -100,7 +129,12 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
     health_timeout: Option<Nanos>,
     /// Consecutive failures needed to report unhealthy
-    #[arg(long, value_name = "N", value_parser = values::parse_count::<u32>, help_heading = "Health")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = values::parse_count::<u32>,
+        help_heading = "Health"
+    )]
     health_retries: Option<u32>,
     /// Start period during which failed checks are not counted
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
@@ -109,7 +143,15 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
     health_start_interval: Option<Nanos>,
     /// Disable the image's HEALTHCHECK
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL", help_heading = "Health")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL",
+        help_heading = "Health"
+    )]
     no_healthcheck: Option<bool>,
 
     /// Limit CPUs (e.g. 0.5)
@@ -119,7 +161,12 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "BYTES", help_heading = "Resources and placement")]
     limit_memory: Option<Bytes>,
     /// Limit the number of processes (0 for unlimited)
-    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Resources and placement")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = values::parse_count::<u64>,
+        help_heading = "Resources and placement"
+    )]
     limit_pids: Option<u64>,
     /// Reserve CPUs for each task
     #[arg(long, value_name = "CPUS", help_heading = "Resources and placement")]
@@ -128,33 +175,66 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "BYTES", help_heading = "Resources and placement")]
     reserve_memory: Option<Bytes>,
     /// Maximum number of tasks per node (0 for unlimited)
-    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Resources and placement")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = values::parse_count::<u64>,
+        help_heading = "Resources and placement"
+    )]
     replicas_max_per_node: Option<u64>,
 
     /// Restart a stopped task when this condition is met (default any)
-    #[arg(long, value_name = "none|on-failure|any", value_parser = ["none", "on-failure", "any"], hide_possible_values = true, help_heading = "Restart")]
+    #[arg(
+        long,
+        value_name = "none|on-failure|any",
+        value_parser = ["none", "on-failure", "any"],
+        hide_possible_values = true,
+        help_heading = "Restart"
+    )]
     restart_condition: Option<String>,
     /// Delay between restart attempts (default 5s)
     #[arg(long, value_name = "DURATION", help_heading = "Restart")]
     restart_delay: Option<Nanos>,
     /// Maximum number of restarts (default 0: unlimited)
-    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Restart")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = values::parse_count::<u64>,
+        help_heading = "Restart"
+    )]
     restart_max_attempts: Option<u64>,
     /// Window in which restart attempts are counted (default 0: unlimited)
     #[arg(long, value_name = "DURATION", help_heading = "Restart")]
     restart_window: Option<Nanos>,
 
     /// Maximum number of tasks updated simultaneously (default 1; 0 to update all at once)
-    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Updates")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = values::parse_count::<u64>,
+        help_heading = "Updates"
+    )]
     update_parallelism: Option<u64>,
     /// Delay between task updates (default 0s)
     #[arg(long, value_name = "DURATION", help_heading = "Updates")]
     update_delay: Option<Nanos>,
     /// Update order: stop the old task first, or start the new task first (default stop-first)
-    #[arg(long, value_name = "stop-first|start-first", value_parser = ["stop-first", "start-first"], hide_possible_values = true, help_heading = "Updates")]
+    #[arg(
+        long,
+        value_name = "stop-first|start-first",
+        value_parser = ["stop-first", "start-first"],
+        hide_possible_values = true,
+        help_heading = "Updates"
+    )]
     update_order: Option<String>,
     /// Action on update failure (default pause)
-    #[arg(long, value_name = "pause|continue|rollback", value_parser = ["pause", "continue", "rollback"], hide_possible_values = true, help_heading = "Updates")]
+    #[arg(
+        long,
+        value_name = "pause|continue|rollback",
+        value_parser = ["pause", "continue", "rollback"],
+        hide_possible_values = true,
+        help_heading = "Updates"
+    )]
     update_failure_action: Option<String>,
     /// Duration to monitor each updated task for failure (default 5s; 0 to disable)
     #[arg(long, value_name = "DURATION", help_heading = "Updates")]
@@ -166,22 +246,44 @@ pub struct ServiceFlags {
     canary: CanaryFlags,
 
     /// Maximum number of tasks rolled back simultaneously (default 1; 0 to roll back all at once)
-    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Rollbacks")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = values::parse_count::<u64>,
+        help_heading = "Rollbacks"
+    )]
     rollback_parallelism: Option<u64>,
     /// Delay between task rollbacks (default 0s)
     #[arg(long, value_name = "DURATION", help_heading = "Rollbacks")]
     rollback_delay: Option<Nanos>,
     /// Rollback order: stop the old task first, or start the new task first (default stop-first)
-    #[arg(long, value_name = "stop-first|start-first", value_parser = ["stop-first", "start-first"], hide_possible_values = true, help_heading = "Rollbacks")]
+    #[arg(
+        long,
+        value_name = "stop-first|start-first",
+        value_parser = ["stop-first", "start-first"],
+        hide_possible_values = true,
+        help_heading = "Rollbacks"
+    )]
     rollback_order: Option<String>,
     /// Action on rollback failure (default pause)
-    #[arg(long, value_name = "pause|continue", value_parser = ["pause", "continue"], hide_possible_values = true, help_heading = "Rollbacks")]
+    #[arg(
+        long,
+        value_name = "pause|continue",
+        value_parser = ["pause", "continue"],
+        hide_possible_values = true,
+        help_heading = "Rollbacks"
+    )]
     rollback_failure_action: Option<String>,
     /// Duration to monitor each rolled-back task for failure (default 5s; 0 to disable)
     #[arg(long, value_name = "DURATION", help_heading = "Rollbacks")]
     rollback_monitor: Option<Nanos>,
     /// Failure rate to tolerate during a rollback (default 0)
-    #[arg(long, value_name = "RATIO", value_parser = values::parse_ratio, help_heading = "Rollbacks")]
+    #[arg(
+        long,
+        value_name = "RATIO",
+        value_parser = values::parse_ratio,
+        help_heading = "Rollbacks"
+    )]
     rollback_max_failure_ratio: Option<f64>,
 
     /// The flags that are not stored in the spec.
@@ -193,10 +295,25 @@ pub struct ServiceFlags {
 #[derive(Debug, Default, Args)]
 pub struct CommandOptions {
     /// Send the registry credentials stored by `docker login` to the nodes
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL", action = ArgAction::Set)]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL",
+        action = ArgAction::Set
+    )]
     pub with_registry_auth: Option<bool>,
     /// Do not query the registry to resolve the image digest and supported platforms
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL"
+    )]
     pub no_resolve_image: Option<bool>,
     /// The flags that control the wait for convergence.
     #[command(flatten)]
@@ -207,10 +324,26 @@ pub struct CommandOptions {
 #[derive(Debug, Default, Clone, Copy, Args)]
 pub struct WaitArgs {
     /// Exit immediately instead of waiting for the service to converge
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
+    #[arg(
+        short,
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL"
+    )]
     pub detach: Option<bool>,
     /// Suppress progress output
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
+    #[arg(
+        short,
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = parse_bool,
+        value_name = "BOOL"
+    )]
     pub quiet: Option<bool>,
     /// Fail if the service has not converged after this time (e.g. 2m); the operation continues in
     /// the background
@@ -232,6 +365,8 @@ pub fn replicas_mut(spec: &mut ServiceSpec) -> Option<&mut Option<u64>> {
 }
 
 const SECOND: u64 = 1_000_000_000;
+/// The value of `--cap-add` or `--cap-drop` that clears that list.
+const RESET: &str = "RESET";
 
 impl ServiceFlags {
     /// Applies the flags to `spec`. Fails if the flags conflict with each other or with the
@@ -241,6 +376,7 @@ impl ServiceFlags {
         self.apply_labels(spec);
         self.canary.apply(spec)?;
         self.apply_container(spec.container_mut())?;
+
         let task = spec.task_mut();
         self.apply_resources(task);
         self.apply_restart_policy(task);
@@ -248,9 +384,11 @@ impl ServiceFlags {
         if let Some(max) = self.replicas_max_per_node {
             task.placement.get_or_insert_default().max_replicas = omit_empty(max);
         }
+
         if let Some(mode) = self.endpoint_mode.as_deref() {
             spec.endpoint_spec.get_or_insert_default().mode = Some(mode.into());
         }
+
         self.update_config().apply(&mut spec.update_config);
         self.rollback_config().apply(&mut spec.rollback_config);
         Ok(())
@@ -265,6 +403,7 @@ impl ServiceFlags {
             })?;
             *replicas = self.replicas;
         }
+
         if self.max_concurrent.is_some() {
             let job = spec
                 .mode
@@ -275,37 +414,30 @@ impl ServiceFlags {
             })?;
             job.max_concurrent = self.max_concurrent;
         }
+
         Ok(())
     }
 
     /// Stores the settings for which Docker's spec has no field in service labels.
     fn apply_labels(&self, spec: &mut ServiceSpec) {
-        let labels = [
-            (
-                devices::PRIVILEGED_LABEL,
-                self.privileged
-                    .map(|on| if on { "true".to_owned() } else { String::new() }),
-            ),
-            (
-                devices::SHM_SIZE_LABEL,
-                self.shm_size.map(|bytes| {
-                    if bytes.0 == 0 {
-                        String::new()
-                    } else {
-                        bytes.0.to_string()
-                    }
-                }),
-            ),
-            (devices::GPUS_LABEL, self.gpus.clone()),
-            (
-                STOP_AFTER_DISCONNECT_LABEL,
-                self.stop_after_disconnect.clone(),
-            ),
-        ];
-        for (key, value) in labels {
-            if let Some(value) = value {
-                set_label(spec, key, &value);
-            }
+        // An empty value removes the label, which restores the default.
+        if let Some(is_privileged) = self.privileged {
+            let value = if is_privileged { "true" } else { "" };
+            set_label(spec, devices::PRIVILEGED_LABEL, value);
+        }
+        if let Some(Bytes(size)) = self.shm_size {
+            let value = if size == 0 {
+                String::new()
+            } else {
+                size.to_string()
+            };
+            set_label(spec, devices::SHM_SIZE_LABEL, &value);
+        }
+        if let Some(gpus) = &self.gpus {
+            set_label(spec, devices::GPUS_LABEL, gpus);
+        }
+        if let Some(duration) = &self.stop_after_disconnect {
+            set_label(spec, STOP_AFTER_DISCONNECT_LABEL, duration);
         }
     }
 
@@ -326,6 +458,7 @@ impl ServiceFlags {
             &mut container.stop_grace_period,
             nanos(self.stop_grace_period),
         );
+
         self.apply_capabilities(container);
         self.apply_security_options(container)?;
         self.apply_healthcheck(container)
@@ -347,40 +480,30 @@ impl ServiceFlags {
     /// - `ALL` replaces all other entries of its list, and `RESET` clears the list.
     /// - If one command both adds and drops a capability, the add wins.
     fn apply_capabilities(&self, container: &mut ContainerSpec) {
-        const RESET: &str = "RESET";
         if self.cap_add.is_empty() && self.cap_drop.is_empty() {
             return;
         }
-        let existing = |list: Option<Vec<String>>, flags: &[String]| -> BTreeSet<String> {
-            if flags.iter().any(|cap| cap == RESET) {
-                BTreeSet::new()
-            } else {
-                list.into_iter().flatten().collect()
+
+        let mut add = kept_capabilities(container.capability_add.take(), &self.cap_add);
+        let mut drop = kept_capabilities(container.capability_drop.take(), &self.cap_drop);
+
+        for cap in &self.cap_drop {
+            if cap == RESET || self.cap_add.contains(cap) {
+                continue;
             }
-        };
-        let mut add = existing(container.capability_add.take(), &self.cap_add);
-        let mut drop = existing(container.capability_drop.take(), &self.cap_drop);
-        for cap in self
-            .cap_drop
-            .iter()
-            .filter(|cap| *cap != RESET && !self.cap_add.contains(cap))
-        {
-            if !add.remove(cap) {
+            let was_added = add.remove(cap);
+            if !was_added {
                 drop.insert(cap.clone());
             }
         }
+
         for cap in self.cap_add.iter().filter(|cap| *cap != RESET) {
-            if !drop.remove(cap) {
+            let was_dropped = drop.remove(cap);
+            if !was_dropped {
                 add.insert(cap.clone());
             }
         }
-        let collapse_all = |caps: BTreeSet<String>| {
-            if caps.contains("ALL") {
-                vec!["ALL".to_owned()]
-            } else {
-                caps.into_iter().collect()
-            }
-        };
+
         container.capability_add = omit_empty(collapse_all(add));
         container.capability_drop = omit_empty(collapse_all(drop));
     }
@@ -395,6 +518,7 @@ impl ServiceFlags {
         let any_flag_set = self.health_cmd.is_some()
             || self.health_retries.is_some()
             || durations.iter().any(Option::is_some);
+
         let disabled = Some(vec!["NONE".to_owned()]);
         if self.no_healthcheck == Some(true) {
             if any_flag_set {
@@ -408,10 +532,13 @@ impl ServiceFlags {
             });
             return Ok(());
         }
+
         if !any_flag_set {
             return Ok(());
         }
+
         let check = container.healthcheck.get_or_insert_default();
+        // Any health flag enables a check that was disabled.
         if check.test == disabled {
             check.test = None;
         }
@@ -420,6 +547,7 @@ impl ServiceFlags {
             Some(command) => check.test = Some(vec!["CMD-SHELL".to_owned(), command.to_owned()]),
             None => {}
         }
+
         set_or_clear(&mut check.interval, nanos(self.health_interval));
         set_or_clear(&mut check.timeout, nanos(self.health_timeout));
         set_or_clear(&mut check.start_period, nanos(self.health_start_period));
@@ -442,6 +570,7 @@ impl ServiceFlags {
             );
             set_or_clear(&mut limits.pids, self.limit_pids);
         }
+
         if self.reserve_cpu.is_some() || self.reserve_memory.is_some() {
             let reservations = task
                 .resources
@@ -467,12 +596,14 @@ impl ServiceFlags {
         if !any_flag_set {
             return;
         }
+
         let policy = task.restart_policy.get_or_insert_with(|| RestartPolicy {
             condition: Some(RestartCondition::Any),
             delay: Some(5 * SECOND),
             max_attempts: Some(0),
             ..Default::default()
         });
+
         set(
             &mut policy.condition,
             self.restart_condition
@@ -499,6 +630,7 @@ impl ServiceFlags {
                 });
             }
         }
+
         Ok(())
     }
 
@@ -525,6 +657,24 @@ impl ServiceFlags {
     }
 }
 
+/// Returns the entries of a capability list, or none if its `flags` contain [`RESET`].
+fn kept_capabilities(list: Option<Vec<String>>, flags: &[String]) -> BTreeSet<String> {
+    if flags.iter().any(|cap| cap == RESET) {
+        return BTreeSet::new();
+    }
+
+    list.into_iter().flatten().collect()
+}
+
+/// Returns the capabilities as a list. `ALL` replaces all other entries.
+fn collapse_all(caps: BTreeSet<String>) -> Vec<String> {
+    if caps.contains("ALL") {
+        vec!["ALL".to_owned()]
+    } else {
+        caps.into_iter().collect()
+    }
+}
+
 /// The values of either the `--update-*` or the `--rollback-*` flags.
 #[derive(PartialEq, Default)]
 struct RolloutFlags<'a> {
@@ -541,6 +691,7 @@ impl RolloutFlags<'_> {
         if *self == RolloutFlags::default() {
             return;
         }
+
         let config = config.get_or_insert_with(|| UpdateConfig {
             parallelism: Some(1),
             failure_action: Some(FailureAction::Pause),
@@ -549,13 +700,9 @@ impl RolloutFlags<'_> {
             order: Some(UpdateOrder::StopFirst),
             ..Default::default()
         });
+
         set(&mut config.parallelism, self.parallelism);
         set_or_clear(&mut config.delay, nanos(self.delay));
-        // In the API, zero means the default of five seconds. One nanosecond disables monitoring.
-        set(
-            &mut config.monitor,
-            nanos(self.monitor).map(|monitor| monitor.max(1)),
-        );
         set(
             &mut config.max_failure_ratio,
             self.max_failure_ratio.and_then(ratio_as_number),
@@ -565,13 +712,19 @@ impl RolloutFlags<'_> {
             &mut config.failure_action,
             self.failure_action.map(FailureAction::from),
         );
+
+        // In the API, zero means the default of five seconds. One nanosecond disables monitoring.
+        let monitor = nanos(self.monitor).map(|monitor| monitor.max(1));
+        set(&mut config.monitor, monitor);
     }
 }
 
 /// Converts a ratio from 0 to 1. Like Go, it writes whole numbers without a fraction.
 fn ratio_as_number(ratio: f64) -> Option<Number> {
-    if ratio == 0.0 || ratio == 1.0 {
-        Some(u8::from(ratio == 1.0).into())
+    if ratio == 0.0 {
+        Some(0.into())
+    } else if ratio == 1.0 {
+        Some(1.into())
     } else {
         Number::from_f64(ratio)
     }
@@ -597,10 +750,11 @@ fn set_or_clear<T: Default + PartialEq>(field: &mut Option<T>, flag: Option<T>) 
 
 /// Sets a service label, or removes it if `value` is empty.
 pub fn set_label(spec: &mut ServiceSpec, key: &str, value: &str) {
-    match value {
-        "" => spec.labels_mut().remove(key),
-        value => spec.labels_mut().insert(key.to_owned(), value.to_owned()),
-    };
+    if value.is_empty() {
+        spec.labels_mut().remove(key);
+    } else {
+        spec.labels_mut().insert(key.to_owned(), value.to_owned());
+    }
 }
 
 /// Applies `edit` to a list field. Removes the field if the list ends up empty.
