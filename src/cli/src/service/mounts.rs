@@ -18,8 +18,8 @@ pub enum MountError {
     #[error("tmpfs-mode: expected an octal mode, for example 1777")]
     InvalidMode,
     #[error(
-        "unknown field {0:?}: expected type, source, target, readonly or another Docker mount field, \
-         for example type=bind,source=/srv,target=/data"
+        "unknown field {0:?}: expected type, source, target, readonly or another Docker mount \
+         field, for example type=bind,source=/srv,target=/data"
     )]
     UnknownField(String),
     #[error("invalid type {0:?}: expected bind, volume or tmpfs")]
@@ -48,11 +48,14 @@ pub fn parse(text: &str) -> Result<Mount, MountError> {
         ..Default::default()
     };
     for field in split_fields(text)? {
-        let (key, value) = field
-            .split_once('=')
-            .map_or((field.as_str(), None), |(key, value)| (key, Some(value)));
-        apply_field(&mut mount, &key.trim().to_ascii_lowercase(), value)?;
+        let (key, value) = match field.split_once('=') {
+            Some((key, value)) => (key, Some(value)),
+            None => (field.as_str(), None),
+        };
+        let key = key.trim().to_ascii_lowercase();
+        apply_field(&mut mount, &Field { key: &key, value })?;
     }
+
     validate(&mount)?;
     Ok(mount)
 }
@@ -67,75 +70,93 @@ pub fn target(mount: &Mount) -> &str {
     mount.target.as_deref().unwrap_or_default()
 }
 
-fn apply_field(mount: &mut Mount, key: &str, value: Option<&str>) -> Result<(), MountError> {
-    let text = || {
-        value
+/// One `KEY[=VALUE]` of a mount. Its methods parse the value.
+struct Field<'a> {
+    key: &'a str,
+    value: Option<&'a str>,
+}
+
+impl Field<'_> {
+    fn text(&self) -> Result<String, MountError> {
+        self.value
             .map(str::to_owned)
-            .ok_or_else(|| MountError::MissingValue(key.to_owned()))
-    };
-    let lowercase = || text().map(|text| text.to_ascii_lowercase());
-    let pair = || {
-        text().map(|text| match text.split_once('=') {
-            Some((name, value)) => (name.to_owned(), value.to_owned()),
-            None => (text, String::new()),
-        })
-    };
-    // A boolean field without a value means true.
-    let boolean = || {
-        let parsed = value.map_or(Ok(true), parse_bool);
+            .ok_or_else(|| MountError::MissingValue(self.key.to_owned()))
+    }
+
+    fn lowercase(&self) -> Result<String, MountError> {
+        Ok(self.text()?.to_ascii_lowercase())
+    }
+
+    /// Parses `NAME=VALUE`, or `NAME` with an empty value.
+    fn pair(&self) -> Result<(String, String), MountError> {
+        let text = self.text()?;
+        let (name, value) = text.split_once('=').unwrap_or((&text, ""));
+        Ok((name.to_owned(), value.to_owned()))
+    }
+
+    /// Parses a boolean. A field without a value means true. False is `None`, because the spec
+    /// omits it.
+    fn boolean(&self) -> Result<Option<bool>, MountError> {
+        let parsed = self.value.map_or(Ok(true), parse_bool);
         parsed
             .map(omit_empty)
             .map_err(|reason| MountError::InvalidBool {
-                field: key.to_owned(),
+                field: self.key.to_owned(),
                 reason,
             })
-    };
+    }
+}
+
+fn apply_field(mount: &mut Mount, field: &Field) -> Result<(), MountError> {
     let Mount {
         bind_options: bind,
         volume_options: volume,
         tmpfs_options: tmpfs,
         ..
     } = mount;
-    match key {
-        "type" => mount.kind = Some(lowercase()?.as_str().into()),
-        "source" | "src" => mount.source = omit_empty(text()?),
-        "target" | "dst" | "destination" => mount.target = Some(text()?),
-        "readonly" | "ro" => mount.read_only = boolean()?,
-        "consistency" => mount.consistency = omit_empty(lowercase()?),
-        "bind-propagation" => bind.get_or_insert_default().propagation = Some(lowercase()?),
-        "bind-nonrecursive" => bind.get_or_insert_default().non_recursive = boolean()?,
-        "bind-create-src" => bind.get_or_insert_default().create_mountpoint = boolean()?,
-        "volume-nocopy" => volume.get_or_insert_default().no_copy = boolean()?,
-        "volume-subpath" => volume.get_or_insert_default().subpath = Some(text()?),
-        "volume-label" => volume
-            .get_or_insert_default()
-            .labels
-            .get_or_insert_default()
-            .extend([pair()?]),
+
+    match field.key {
+        "type" => mount.kind = Some(field.lowercase()?.as_str().into()),
+        "source" | "src" => mount.source = omit_empty(field.text()?),
+        "target" | "dst" | "destination" => mount.target = Some(field.text()?),
+        "readonly" | "ro" => mount.read_only = field.boolean()?,
+        "consistency" => mount.consistency = omit_empty(field.lowercase()?),
+
+        "bind-propagation" => bind.get_or_insert_default().propagation = Some(field.lowercase()?),
+        "bind-nonrecursive" => bind.get_or_insert_default().non_recursive = field.boolean()?,
+        "bind-create-src" => bind.get_or_insert_default().create_mountpoint = field.boolean()?,
+
+        "volume-nocopy" => volume.get_or_insert_default().no_copy = field.boolean()?,
+        "volume-subpath" => volume.get_or_insert_default().subpath = Some(field.text()?),
+        "volume-label" => {
+            let (name, value) = field.pair()?;
+            let options = volume.get_or_insert_default();
+            options.labels.get_or_insert_default().insert(name, value);
+        }
         "volume-driver" => {
-            volume
-                .get_or_insert_default()
-                .driver_config
-                .get_or_insert_default()
-                .name = Some(text()?)
+            let options = volume.get_or_insert_default();
+            options.driver_config.get_or_insert_default().name = Some(field.text()?);
         }
         "volume-opt" => {
-            let driver = volume
-                .get_or_insert_default()
-                .driver_config
-                .get_or_insert_default();
-            driver.options.get_or_insert_default().extend([pair()?]);
+            let (name, value) = field.pair()?;
+            let options = volume.get_or_insert_default();
+            let driver = options.driver_config.get_or_insert_default();
+            driver.options.get_or_insert_default().insert(name, value);
         }
+
         "tmpfs-size" => {
-            let size: Bytes = text()?.parse().map_err(MountError::InvalidSize)?;
-            tmpfs.get_or_insert_default().size_bytes = Some(size.0);
+            let Bytes(size) = field.text()?.parse().map_err(MountError::InvalidSize)?;
+            tmpfs.get_or_insert_default().size_bytes = Some(size);
         }
         "tmpfs-mode" => {
-            let mode = u32::from_str_radix(&text()?, 8).map_err(|_| MountError::InvalidMode)?;
+            let mode =
+                u32::from_str_radix(&field.text()?, 8).map_err(|_| MountError::InvalidMode)?;
             tmpfs.get_or_insert_default().mode = Some(mode);
         }
-        _ => return Err(MountError::UnknownField(key.to_owned())),
+
+        key => return Err(MountError::UnknownField(key.to_owned())),
     }
+
     Ok(())
 }
 
@@ -144,6 +165,7 @@ fn validate(mount: &Mount) -> Result<(), MountError> {
     if let MountType::Other(name) = kind {
         return Err(MountError::UnknownType(name));
     }
+
     for (options_of, is_set) in [
         (MountType::Bind, mount.bind_options.is_some()),
         (MountType::Volume, mount.volume_options.is_some()),
@@ -153,12 +175,17 @@ fn validate(mount: &Mount) -> Result<(), MountError> {
             return Err(MountError::OptionsOfOtherType { options_of, kind });
         }
     }
-    // A path that contains a template is validated on the node, after expansion.
-    let is_relative = |path: &str| !path.starts_with('/') && !path.contains("{{");
-    let (source, target) = (source(mount), target(mount));
+
+    let target = target(mount);
+    if target.is_empty() {
+        return Err(MountError::MissingTarget);
+    }
+    if is_relative(target) {
+        return Err(MountError::RelativeTarget(target.to_owned()));
+    }
+
+    let source = source(mount);
     match kind {
-        _ if target.is_empty() => Err(MountError::MissingTarget),
-        _ if is_relative(target) => Err(MountError::RelativeTarget(target.to_owned())),
         MountType::Bind if source.is_empty() => Err(MountError::MissingBindSource),
         MountType::Bind if is_relative(source) => {
             Err(MountError::RelativeBindSource(source.to_owned()))
@@ -166,6 +193,12 @@ fn validate(mount: &Mount) -> Result<(), MountError> {
         MountType::Tmpfs if !source.is_empty() => Err(MountError::TmpfsWithSource),
         _ => Ok(()),
     }
+}
+
+/// Returns true for a relative path. A path that contains a template passes, because the node
+/// validates it after expansion.
+fn is_relative(path: &str) -> bool {
+    !path.starts_with('/') && !path.contains("{{")
 }
 
 #[cfg(test)]

@@ -58,6 +58,7 @@ impl FromStr for FileReferenceFlag {
             gid: "0".to_owned(),
             mode: 0o444,
         };
+
         if !text.contains(['=', ',']) {
             text.clone_into(&mut file.source);
         } else {
@@ -75,6 +76,7 @@ impl FromStr for FileReferenceFlag {
                 }
             }
         }
+
         if file.source.is_empty() {
             return Err(ReferenceFlagError::MissingSource);
         }
@@ -112,6 +114,7 @@ impl FromStr for NetworkFlag {
             aliases: Vec::new(),
             driver_options: StringMap::new(),
         };
+
         if !text.contains(['=', ',']) {
             text.clone_into(&mut network.name);
         } else {
@@ -133,6 +136,7 @@ impl FromStr for NetworkFlag {
                 }
             }
         }
+
         if network.name.is_empty() {
             return Err(ReferenceFlagError::MissingNetworkName);
         }
@@ -188,45 +192,63 @@ struct WindowsFlags {
     #[arg(long, hide = true)]
     isolation: Option<String>,
     #[arg(long, hide = true, value_parser = parse_credential_spec)]
-    credential_spec: Option<(&'static str, String)>,
+    credential_spec: Option<CredentialSpecFlag>,
 }
 
-/// Parses `SCHEME://NAME` into the key of Docker's `CredentialSpec` and the name.
-fn parse_credential_spec(text: &str) -> Result<(&'static str, String), ReferenceFlagError> {
+/// The value of `--credential-spec`: `SCHEME://NAME`.
+#[derive(Debug, Clone)]
+struct CredentialSpecFlag {
+    /// The key in Docker's `CredentialSpec` that the scheme stands for.
+    key: &'static str,
+    name: String,
+}
+
+fn parse_credential_spec(text: &str) -> Result<CredentialSpecFlag, ReferenceFlagError> {
     let (scheme, name) = text.split_once("://").unwrap_or_default();
-    let key = ["File", "Registry", "Config"]
-        .into_iter()
-        .find(|key| key.to_lowercase() == scheme);
-    Ok((
-        key.ok_or(ReferenceFlagError::CredentialSpec)?,
-        name.to_owned(),
-    ))
+    let key = match scheme {
+        "file" => "File",
+        "registry" => "Registry",
+        "config" => "Config",
+        _ => return Err(ReferenceFlagError::CredentialSpec),
+    };
+
+    Ok(CredentialSpecFlag {
+        key,
+        name: name.to_owned(),
+    })
 }
 
 impl WindowsFlags {
     async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
         let container = spec.container_mut();
-        container.isolation = self.isolation.clone().or(container.isolation.take());
-        let Some((key, mut source)) = self.credential_spec.clone() else {
+        if let Some(isolation) = &self.isolation {
+            container.isolation = Some(isolation.clone());
+        }
+        let Some(CredentialSpecFlag { key, name }) = self.credential_spec.clone() else {
             return Ok(());
         };
-        if key == "Config" {
-            let id = resolve_object_id("config", &source, client).await?;
-            let name = std::mem::replace(&mut source, id.clone());
-            let runtime = Some(StringMap::new());
+
+        // A config is named by its id. It also needs a reference, which has a runtime instead of a
+        // file.
+        let source = if key == "Config" {
+            let id = resolve_object_id("config", &name, client).await?;
             let config = ConfigReference {
-                id: Some(id),
+                id: Some(id.clone()),
                 name: Some(name),
-                runtime,
+                runtime: Some(StringMap::new()),
                 ..Default::default()
             };
             edit_list(&mut container.configs, |list| {
                 list.retain(|entry| entry.runtime.is_none());
                 list.push(config);
             });
-        }
-        container.privileges.get_or_insert_default().credential_spec =
-            Some([(key.to_owned(), source)].into());
+            id
+        } else {
+            name
+        };
+
+        let privileges = container.privileges.get_or_insert_default();
+        privileges.credential_spec = Some([(key.to_owned(), source)].into());
         Ok(())
     }
 }
@@ -314,28 +336,20 @@ async fn edit_file_references<R: FileReference>(
     if add.is_empty() && rm.is_empty() {
         return Ok(());
     }
+
     let mut added = Vec::with_capacity(add.len());
-    for FileReferenceFlag {
-        source,
-        target,
-        uid,
-        gid,
-        mode,
-    } in add.iter().cloned()
-    {
+    for flag in add.iter().cloned() {
+        let id = resolve_object_id(R::NOUN, &flag.source, client).await?;
         let file = FileTarget {
-            name: Some(target),
-            uid: Some(uid),
-            gid: Some(gid),
-            mode: Some(mode),
+            name: Some(flag.target),
+            uid: Some(flag.uid),
+            gid: Some(flag.gid),
+            mode: Some(flag.mode),
             ..Default::default()
         };
-        added.push(R::new(
-            resolve_object_id(R::NOUN, &source, client).await?,
-            source,
-            file,
-        ));
+        added.push(R::new(id, flag.source, file));
     }
+
     edit_list(R::list(spec.container_mut()), |list| {
         list.retain(|entry| !rm.iter().any(|rm| rm == entry.name()));
         list.retain(|entry| {
@@ -353,6 +367,7 @@ async fn resolve_object_id(noun: &str, name: &str, client: &Client) -> Result<St
     let objects: Vec<Object> = client
         .get(&with_query(&format!("/{noun}s"), &[("filters", &filters)]))
         .await?;
+
     // The name filter also matches prefixes, so look for the exact name.
     objects
         .into_iter()
@@ -364,6 +379,7 @@ async fn resolve_object_id(noun: &str, name: &str, client: &Client) -> Result<St
         })
 }
 
+/// Adds and removes network attachments. An added network replaces an attachment to it.
 async fn edit_networks(
     add: &[NetworkFlag],
     rm: &[String],
@@ -379,21 +395,20 @@ async fn edit_networks(
             ..Default::default()
         });
     }
+
+    // A spec can refer to a network by its id or by its name.
     let mut removed = Vec::with_capacity(rm.len());
     for name in rm {
         removed.extend([resolve_network_id(name, client).await?, name.clone()]);
     }
+
     if added.is_empty() && removed.is_empty() {
         return Ok(());
     }
+
     crate::spec_diff::migrate_networks(spec);
     edit_list(&mut spec.task_mut().networks, |list| {
-        list.retain(|entry| {
-            !entry
-                .target
-                .as_ref()
-                .is_some_and(|target| removed.contains(target))
-        });
+        list.retain(|entry| !removed.iter().any(|rm| entry.target.as_ref() == Some(rm)));
         list.retain(|entry| !added.iter().any(|new| new.target == entry.target));
         list.extend(added);
     });
@@ -405,6 +420,7 @@ async fn resolve_network_id(name: &str, client: &Client) -> Result<String, CliEr
     if [HOST_NETWORK, BRIDGE_NETWORK].contains(&name) {
         return Ok(name.to_owned());
     }
+
     match client
         .get::<Network>(&format!("/networks/{}", percent_encode(name)))
         .await

@@ -166,6 +166,7 @@ impl Update {
     pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         self.lists.edit_labels(spec);
         self.lists.edit_devices(spec);
+
         let container = spec.container_mut();
         if let Some(image) = &self.image {
             if image.is_empty() {
@@ -177,9 +178,11 @@ impl Update {
             container.args = omit_empty(words.0.clone());
         }
         self.lists.edit_container(container)?;
+
         self.lists.edit_placement(spec.task_mut());
         self.lists.edit_generic_resources(spec.task_mut());
         self.lists.edit_ports(spec);
+
         if self.force {
             let count = spec.task_mut().force_update.get_or_insert_default();
             *count = count.saturating_add(1);
@@ -191,21 +194,28 @@ impl Update {
     /// port.
     pub fn publish_rm_hints(&self, spec: &ServiceSpec) -> Vec<String> {
         let entries = spec.ports();
-        let given = self
-            .lists
-            .publish_rm
-            .iter()
-            .flat_map(|ports| &ports.0)
-            .filter(|port| port.published == 0);
-        let unmatched = given.filter(|port| !entries.iter().any(|entry| port.matches(entry)));
-        let hints = unmatched.filter_map(|port| {
-            let target = entries.iter().find(|entry| entry.published() == port.target)?.target();
-            Some(format!(
-                "hint: --publish-rm takes the target port: use --publish-rm {target} to remove published port {}",
-                port.target
-            ))
-        });
-        hints.collect()
+
+        let mut hints = Vec::new();
+        for port in all_ports(&self.lists.publish_rm) {
+            // Only a single number that is no target port can be this mistake.
+            if port.published != 0 || entries.iter().any(|entry| port.matches(entry)) {
+                continue;
+            }
+
+            if let Some(entry) = entries
+                .iter()
+                .find(|entry| entry.published() == port.target)
+            {
+                let target = entry.target();
+                hints.push(format!(
+                    "hint: --publish-rm takes the target port: use --publish-rm {target} to remove \
+                     published port {}",
+                    port.target
+                ));
+            }
+        }
+
+        hints
     }
 }
 
@@ -220,23 +230,30 @@ impl ListEdits {
         if self.device_add.is_empty() && self.device_rm.is_empty() {
             return;
         }
+
         let label = spec.label(devices::DEVICES_LABEL).unwrap_or_default();
         // No entry should fail to parse, because the API validated the label.
         let mut devices: Vec<Device> = label
             .split(',')
             .filter_map(|entry| entry.trim().parse().ok())
             .collect();
+
         devices.retain(|device| {
-            let is_removed = |path: &String| *path == device.host || *path == device.container;
-            let is_replaced = |new: &Device| new.container == device.container;
-            !self.device_rm.iter().any(is_removed) && !self.device_add.iter().any(is_replaced)
+            !self
+                .device_rm
+                .iter()
+                .any(|path| *path == device.host || *path == device.container)
+        });
+        devices.retain(|device| {
+            !self
+                .device_add
+                .iter()
+                .any(|new| new.container == device.container)
         });
         devices.extend(self.device_add.iter().cloned());
-        set_label(
-            spec,
-            devices::DEVICES_LABEL,
-            &devices::format_devices(&devices),
-        );
+
+        let label = devices::format_devices(&devices);
+        set_label(spec, devices::DEVICES_LABEL, &label);
     }
 
     fn edit_container(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
@@ -259,12 +276,13 @@ impl ListEdits {
         if self.ulimit_add.is_empty() && self.ulimit_rm.is_empty() {
             return;
         }
+
         edit_list(&mut container.ulimits, |list| {
             list.retain(|entry| {
-                !entry
-                    .name
-                    .as_ref()
-                    .is_some_and(|name| self.ulimit_rm.contains(name))
+                !self
+                    .ulimit_rm
+                    .iter()
+                    .any(|rm| entry.name.as_ref() == Some(rm))
             });
             list.retain(|entry| !self.ulimit_add.iter().any(|add| add.name == entry.name));
             list.extend(self.ulimit_add.iter().cloned());
@@ -277,6 +295,7 @@ impl ListEdits {
         if self.env_add.is_empty() && self.env_rm.is_empty() {
             return;
         }
+
         edit_list(&mut container.env, |env| {
             env.retain(|entry| !self.env_rm.iter().any(|rm| rm == env_name(entry)));
             for new in &self.env_add {
@@ -295,23 +314,22 @@ impl ListEdits {
         if self.mount_add.is_empty() && self.mount_rm.is_empty() {
             return Ok(());
         }
-        for (n, mount) in self.mount_add.iter().enumerate() {
-            if self
-                .mount_add
-                .iter()
-                .take(n)
-                .any(|other| other.target == mount.target)
-            {
+
+        for (index, mount) in self.mount_add.iter().enumerate() {
+            let earlier = &self.mount_add[..index];
+            if earlier.iter().any(|other| other.target == mount.target) {
                 let target = mounts::target(mount);
                 return Err(CliError::usage(format!(
                     "--mount-add: two mounts have the target {target}"
                 )));
             }
         }
+
         edit_list(&mut container.mounts, |list| {
             list.retain(|entry| !self.mount_rm.iter().any(|rm| rm == mounts::target(entry)));
             list.retain(|entry| !self.mount_add.iter().any(|add| add.target == entry.target));
             list.extend(self.mount_add.iter().cloned());
+
             // This is the docker CLI's order.
             list.sort_by(|a, b| {
                 (mounts::source(a), mounts::target(a)).cmp(&(mounts::source(b), mounts::target(b)))
@@ -320,22 +338,14 @@ impl ListEdits {
         Ok(())
     }
 
-    /// Updates the hosts entries, which have the form "IP host [alias...]". `--host-rm` matches the
-    /// host, and also the address if one is given.
+    /// Updates the hosts entries, which have the form "IP host [alias...]".
     fn edit_hosts(&self, container: &mut ContainerSpec) {
         if self.host_add.is_empty() && self.host_rm.is_empty() {
             return;
         }
-        let is_removed = |entry: &String| {
-            let mut words = entry.split_whitespace();
-            let (ip, host) = (words.next(), words.next());
-            self.host_rm.iter().any(|rm| match rm.split_once(':') {
-                Some((name, address)) => host == Some(name) && ip == Some(address),
-                None => host == Some(rm),
-            })
-        };
+
         edit_list(&mut container.hosts, |hosts| {
-            hosts.retain(|entry| !is_removed(entry));
+            hosts.retain(|entry| !self.host_rm.iter().any(|rm| removes_host(rm, entry)));
             for new in &self.host_add {
                 if !hosts.contains(new) {
                     hosts.push(new.clone());
@@ -356,6 +366,7 @@ impl ListEdits {
         if flags.iter().all(|flag| flag.is_empty()) {
             return;
         }
+
         let dns = container.dns_config.get_or_insert_default();
         edit_sorted(&mut dns.nameservers, &self.dns_add, &self.dns_rm);
         edit_sorted(&mut dns.search, &self.dns_search_add, &self.dns_search_rm);
@@ -367,23 +378,17 @@ impl ListEdits {
             let constraints = &mut task.placement.get_or_insert_default().constraints;
             edit_sorted(constraints, &self.constraint_add, &self.constraint_rm);
         }
+
         if !self.placement_pref_add.is_empty() || !self.placement_pref_rm.is_empty() {
-            edit_list(
-                &mut task.placement.get_or_insert_default().preferences,
-                |list| {
-                    list.retain(|entry| {
-                        !self
-                            .placement_pref_rm
-                            .iter()
-                            .any(|rm| rm == entry.descriptor())
-                    });
-                    list.extend(
-                        self.placement_pref_add
-                            .iter()
-                            .map(PlacementPreference::spread_over),
-                    );
-                },
-            );
+            let preferences = &mut task.placement.get_or_insert_default().preferences;
+            edit_list(preferences, |list| {
+                for descriptor in &self.placement_pref_rm {
+                    list.retain(|entry| entry.descriptor() != descriptor);
+                }
+                for descriptor in &self.placement_pref_add {
+                    list.push(PlacementPreference::spread_over(descriptor));
+                }
+            });
         }
     }
 
@@ -391,32 +396,22 @@ impl ListEdits {
         if self.generic_resource_add.is_empty() && self.generic_resource_rm.is_empty() {
             return;
         }
-        let kind_of = |entry: &GenericResource| {
-            entry
-                .discrete_resource_spec
-                .as_ref()
-                .and_then(|spec| spec.kind.clone())
-                .unwrap_or_default()
-        };
+
         let reservations = task
             .resources
             .get_or_insert_default()
             .reservations
             .get_or_insert_default();
         edit_list(&mut reservations.generic_resources, |list| {
-            list.retain(|entry| !self.generic_resource_rm.contains(&kind_of(entry)));
-            list.retain(|entry| {
-                !self
-                    .generic_resource_add
-                    .iter()
-                    .any(|(kind, _)| *kind == kind_of(entry))
-            });
-            list.extend(
-                self.generic_resource_add
-                    .iter()
-                    .map(|(kind, count)| GenericResource::discrete(kind, *count)),
-            );
-            list.sort_by_key(kind_of);
+            let added_kinds = self.generic_resource_add.iter().map(|(kind, _)| kind);
+            for kind in self.generic_resource_rm.iter().chain(added_kinds) {
+                list.retain(|entry| resource_kind(entry) != kind);
+            }
+
+            for (kind, count) in &self.generic_resource_add {
+                list.push(GenericResource::discrete(kind, *count));
+            }
+            list.sort_by(|a, b| resource_kind(a).cmp(resource_kind(b)));
         });
     }
 
@@ -424,36 +419,64 @@ impl ListEdits {
         if self.publish_add.is_empty() && self.publish_rm.is_empty() {
             return;
         }
-        let added = || self.publish_add.iter().flat_map(|ports| &ports.0);
-        let is_removed = |entry: &PortConfig| {
-            self.publish_rm
-                .iter()
-                .flat_map(|ports| &ports.0)
-                .any(|port| port.matches(entry))
-        };
-        let mut removed_labels = Vec::new();
-        edit_list(
-            &mut spec.endpoint_spec.get_or_insert_default().ports,
-            |list| {
-                removed_labels.extend(
-                    list.iter()
-                        .filter(|entry| is_removed(entry))
-                        .map(options_label_of),
-                );
-                list.retain(|entry| !is_removed(entry));
-                for port in added().map(Port::to_config) {
-                    if !list.contains(&port) {
-                        list.push(port);
-                    }
-                }
-                list.sort_by_cached_key(port_sort_key);
-            },
-        );
-        removed_labels
+
+        // The routing mesh options of each port are in a label.
+        let removed_labels: Vec<_> = spec
+            .ports()
             .iter()
-            .for_each(|label| remove_options(spec, label));
-        added().for_each(|port| port.store_options(spec));
+            .filter(|entry| self.removes_port(entry))
+            .map(options_label_of)
+            .collect();
+
+        let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
+        edit_list(ports, |list| {
+            list.retain(|entry| !self.removes_port(entry));
+            for port in all_ports(&self.publish_add).map(Port::to_config) {
+                if !list.contains(&port) {
+                    list.push(port);
+                }
+            }
+            list.sort_by_cached_key(port_sort_key);
+        });
+
+        for label in &removed_labels {
+            remove_options(spec, label);
+        }
+        for port in all_ports(&self.publish_add) {
+            port.store_options(spec);
+        }
     }
+
+    fn removes_port(&self, entry: &PortConfig) -> bool {
+        all_ports(&self.publish_rm).any(|port| port.matches(entry))
+    }
+}
+
+/// Returns the single ports of a repeated flag, each of whose values can be a range.
+fn all_ports(values: &[Ports]) -> impl Iterator<Item = &Port> {
+    values.iter().flat_map(|ports| &ports.0)
+}
+
+/// Returns true if the `--host-rm` value `rm` matches the hosts `entry`. It matches the host, and
+/// also the address if it has one.
+fn removes_host(rm: &str, entry: &str) -> bool {
+    let mut words = entry.split_whitespace();
+    let ip = words.next();
+    let host = words.next();
+
+    match rm.split_once(':') {
+        Some((name, address)) => host == Some(name) && ip == Some(address),
+        None => host == Some(rm),
+    }
+}
+
+/// Returns the kind of a resource that is reserved by number, or "".
+fn resource_kind(resource: &GenericResource) -> &str {
+    resource
+        .discrete_resource_spec
+        .as_ref()
+        .and_then(|spec| spec.kind.as_deref())
+        .unwrap_or_default()
 }
 
 /// Returns the docker CLI's sort key for a port, so that both CLIs produce the same list.
@@ -477,8 +500,10 @@ fn edit_optional_map(field: &mut Option<StringMap>, add: &[(String, String)], rm
     if add.is_empty() && rm.is_empty() {
         return;
     }
-    edit_map(field.get_or_insert_default(), add, rm);
-    field.take_if(|map| map.is_empty());
+
+    let mut map = field.take().unwrap_or_default();
+    edit_map(&mut map, add, rm);
+    *field = omit_empty(map);
 }
 
 /// Adds and removes entries, then sorts the list so that the order of the flags does not affect the
@@ -487,6 +512,7 @@ fn edit_sorted(field: &mut Option<Vec<String>>, add: &[String], rm: &[String]) {
     if add.is_empty() && rm.is_empty() {
         return;
     }
+
     edit_list(field, |list| {
         list.extend(add.iter().cloned());
         list.retain(|entry| !rm.contains(entry));

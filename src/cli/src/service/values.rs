@@ -55,6 +55,7 @@ pub fn parse_pair(text: &str) -> Result<(String, String), ValueError> {
     if key.trim().is_empty() {
         return Err(ValueError::Pair);
     }
+
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -80,6 +81,7 @@ pub fn parse_gpus(text: &str) -> Result<String, peer_model::spec::devices::Hardw
     if ["", "none"].contains(&text) {
         return Ok(String::new());
     }
+
     text.parse::<peer_model::spec::devices::Gpus>()
         .map(|_| text.to_owned())
 }
@@ -91,6 +93,7 @@ pub fn parse_stop_after_disconnect(
     if ["", "none"].contains(&text) {
         return Ok(String::new());
     }
+
     peer_model::spec::parse_stop_after_disconnect(text).map(|_| text.to_owned())
 }
 
@@ -107,26 +110,26 @@ pub fn parse_generic_resource(text: &str) -> Result<(String, u64), ValueError> {
 
 /// Like [`parse_pair`], but the `=` is required.
 pub fn parse_pair_with_value(text: &str) -> Result<(String, String), ValueError> {
-    parse_pair(text).and_then(|pair| {
-        if text.contains('=') {
-            Ok(pair)
-        } else {
-            Err(ValueError::Pair)
-        }
-    })
+    if !text.contains('=') {
+        return Err(ValueError::Pair);
+    }
+
+    parse_pair(text)
 }
 
 /// Parses `KEY=VALUE`. A `KEY` alone takes its value from the CLI's environment, if it is set
 /// there.
 pub fn parse_env(text: &str) -> Result<String, ValueError> {
-    match text.split_once('=') {
-        Some(("", _)) => Err(ValueError::Env),
-        Some(_) => Ok(text.to_owned()),
-        None if text.is_empty() => Err(ValueError::Env),
-        None => {
-            Ok(std::env::var(text)
-                .map_or_else(|_| text.to_owned(), |value| format!("{text}={value}")))
-        }
+    if env_name(text).is_empty() {
+        return Err(ValueError::Env);
+    }
+    if text.contains('=') {
+        return Ok(text.to_owned());
+    }
+
+    match std::env::var(text) {
+        Ok(value) => Ok(format!("{text}={value}")),
+        Err(_) => Ok(text.to_owned()),
     }
 }
 
@@ -134,13 +137,17 @@ pub fn parse_env(text: &str) -> Result<String, ValueError> {
 /// its value from the CLI's environment.
 pub fn read_env_file(path: &Path) -> Result<Vec<String>, EnvFileError> {
     let text = std::fs::read_to_string(path)?;
+
+    // Skip a byte order mark.
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+
     let mut variables = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let name = env_name(line);
         if name.trim_end().is_empty() {
             return Err(EnvFileError::EmptyName(number));
@@ -148,31 +155,32 @@ pub fn read_env_file(path: &Path) -> Result<Vec<String>, EnvFileError> {
         if name.contains(char::is_whitespace) {
             return Err(EnvFileError::WhitespaceInName(number));
         }
-        match line.contains('=') {
-            true => variables.push(line.to_owned()),
-            // Skip a variable that is not set in the CLI's environment.
-            false => variables.extend(
-                std::env::var(line)
-                    .ok()
-                    .map(|value| format!("{line}={value}")),
-            ),
+
+        // A `KEY` that is not set in the CLI's environment is skipped.
+        if line.contains('=') {
+            variables.push(line.to_owned());
+        } else if let Ok(value) = std::env::var(line) {
+            variables.push(format!("{line}={value}"));
         }
     }
+
     Ok(variables)
 }
 
 /// Keeps only the last assignment of each variable, at its original position.
 pub fn dedup_env(variables: Vec<String>) -> Vec<String> {
-    let last: BTreeMap<&str, usize> = variables
+    let last_index: BTreeMap<&str, usize> = variables
         .iter()
         .enumerate()
-        .map(|(n, env)| (env_name(env), n))
+        .map(|(index, variable)| (env_name(variable), index))
         .collect();
-    let kept = variables
+
+    variables
         .iter()
         .enumerate()
-        .filter(|(n, env)| last.get(env_name(env)) == Some(n));
-    kept.map(|(_, env)| env.clone()).collect()
+        .filter(|(index, variable)| last_index.get(env_name(variable)) == Some(index))
+        .map(|(_, variable)| variable.clone())
+        .collect()
 }
 
 /// Returns the `KEY` of `KEY=VALUE` or of `KEY` alone.
@@ -189,6 +197,7 @@ pub fn parse_host(text: &str) -> Result<String, ValueError> {
     if name.is_empty() || name.contains(char::is_whitespace) || address.parse::<IpAddr>().is_err() {
         return Err(ValueError::Host);
     }
+
     Ok(format!("{address} {name}"))
 }
 
@@ -229,12 +238,11 @@ pub fn parse_scale(text: &str) -> Result<(String, u64), ValueError> {
         .split_once('=')
         .filter(|(service, _)| !service.is_empty())
         .ok_or(ValueError::Scale)?;
-    Ok((
-        service.to_owned(),
-        count
-            .parse()
-            .map_err(|_| ValueError::ScaleCount(count.to_owned()))?,
-    ))
+    let count = count
+        .parse()
+        .map_err(|_| ValueError::ScaleCount(count.to_owned()))?;
+
+    Ok((service.to_owned(), count))
 }
 
 /// Parses a failure ratio from 0 to 1.
