@@ -4,18 +4,17 @@
 
 use super::running::{self, RunningTask};
 use super::values::parse_env;
-use crate::client::{ApiError, Client};
+use crate::client::Client;
 use crate::error::CliError;
 use clap::Args;
 use peer_api_types::percent_encode;
 use rustix::termios::{self, OptionalActions, Termios};
-use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 use tokio::io::{
-    AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
+    AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -64,12 +63,35 @@ pub struct Exec {
     workdir: Option<String>,
 }
 
+/// The body of `POST /containers/{id}/exec`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ExecCreateRequest<'a> {
+    cmd: &'a [String],
+    env: &'a [String],
+    user: Option<&'a str>,
+    working_dir: Option<&'a str>,
+    tty: bool,
+    attach_stdin: bool,
+    attach_stdout: bool,
+    attach_stderr: bool,
+}
+
+/// The body of `POST /exec/{id}/start`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ExecStartRequest {
+    tty: bool,
+}
+
+/// The response of `POST /containers/{id}/exec`.
 #[derive(Deserialize)]
 struct CreatedExec {
     #[serde(rename = "Id")]
     id: String,
 }
 
+/// The response of `GET /exec/{id}/json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ExecState {
@@ -84,75 +106,111 @@ pub async fn exec(args: &Exec, client: &Client) -> Result<(), CliError> {
             CliError::usage("--tty: standard input is not a terminal").hint("use -i without -t")
         );
     }
+
     let task = running::find(client, &args.target).await?;
-    let body = json!({
-        "Cmd": args.command, "Env": args.env, "User": args.user, "WorkingDir": args.workdir, "Tty": args.tty,
-        "AttachStdin": args.interactive, "AttachStdout": true, "AttachStderr": true,
-    });
-    let created: CreatedExec = client.post(&task.container_path("exec"), &body).await?;
+    let request = ExecCreateRequest {
+        cmd: &args.command,
+        env: &args.env,
+        user: args.user.as_deref(),
+        working_dir: args.workdir.as_deref(),
+        tty: args.tty,
+        attach_stdin: args.interactive,
+        attach_stdout: true,
+        attach_stderr: true,
+    };
+    let created: CreatedExec = client.post(&task.container_path("exec"), &request).await?;
+
     let path = format!("/exec/{}", percent_encode(&created.id));
-    let connection = client
-        .upgrade(&format!("{path}/start"), &json!({ "Tty": args.tty }))
-        .await?;
-    let (output, input) = tokio::io::split(connection);
-    let failed = |error: io::Error| match error.kind() {
-        io::ErrorKind::BrokenPipe => CliError::silent(),
-        _ => CliError::new(format!(
+    let start = ExecStartRequest { tty: args.tty };
+    let connection = client.upgrade(&format!("{path}/start"), &start).await?;
+
+    match run_session(args, connection, client, &path).await {
+        Ok(SessionEnd::OutputEnded) => exit_status(client, &path, &task).await,
+        Ok(SessionEnd::Interrupted) => Err(CliError::interrupted()),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(CliError::silent()),
+        Err(error) => Err(CliError::new(format!(
             "the session with {} on {} failed: {error}",
             task.name, task.hostname
-        )),
+        ))),
+    }
+}
+
+/// Why a session has ended.
+enum SessionEnd {
+    OutputEnded,
+    /// This process has received Ctrl-C or SIGTERM.
+    Interrupted,
+}
+
+/// Connects the standard streams to the exec at `path`, until its output ends.
+async fn run_session(
+    args: &Exec,
+    connection: impl AsyncRead + AsyncWrite,
+    client: &Client,
+    path: &str,
+) -> io::Result<SessionEnd> {
+    let (output, input) = tokio::io::split(connection);
+    let output = BufReader::with_capacity(BUFFER_BYTES, output);
+
+    // SIGTERM must not kill this process while the terminal is in raw mode.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let _raw_terminal = if args.tty && args.interactive {
+        Some(RawTerminal::enter()?)
+    } else {
+        None
     };
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let terminal = (args.tty && args.interactive)
-        .then(RawTerminal::enter)
-        .transpose()
-        .map_err(failed)?;
+
+    // The session continues after the end of the input, so this never completes.
     let background = async {
         tokio::join!(
             send_input(args.interactive, input),
-            follow_window_size(args.tty, client, &path)
+            follow_window_size(args.tty, client, path)
         );
-        std::future::pending::<()>().await;
+        std::future::pending::<SessionEnd>().await
     };
-    let (mut stdout, mut stderr) = (io::stdout(), io::stderr());
+
+    let mut stdout = io::stdout();
+    let mut stderr = io::stderr();
     tokio::select! {
-        result = copy_output(BufReader::with_capacity(BUFFER_BYTES, output), args.tty, &mut stdout, &mut stderr) => {
-            result.map_err(failed)?;
-        }
-        () = background => {}
-        _ = tokio::signal::ctrl_c() => return Err(CliError::interrupted()),
-        _ = terminate.recv() => return Err(CliError::interrupted()),
+            result = copy_output(output, args.tty, &mut stdout, &mut stderr) => {
+                result.map(|()| SessionEnd::OutputEnded)
+            }
+            end = background => Ok(end),
+            _ = tokio::signal::ctrl_c() => Ok(SessionEnd::Interrupted),
+            _ = terminate.recv() => Ok(SessionEnd::Interrupted),
     }
-    drop(terminal);
-    exit_status(client, &path, &task).await
 }
 
 /// Returns the command's exit status as the result of this command.
 async fn exit_status(client: &Client, path: &str, task: &RunningTask) -> Result<(), CliError> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
-    let unknown = |reason: &str| {
-        CliError::new(format!(
-            "the session with {} ended without an exit status: {reason}",
-            task.name
-        ))
-    };
     loop {
-        let state = client.get(&format!("{path}/json")).await;
-        match state.map_err(|error: ApiError| unknown(CliError::from(error).message()))? {
-            ExecState {
-                running: false,
-                exit_code: Some(0),
-            } => return Ok(()),
-            ExecState {
-                running: false,
-                exit_code: Some(code),
-            } => {
-                return Err(CliError::exit_status(u8::try_from(code).unwrap_or(u8::MAX)));
-            }
-            _ if Instant::now() >= deadline => return Err(unknown("the command is still running")),
-            _ => tokio::time::sleep(RETRY_INTERVAL).await,
+        let state: ExecState = client
+            .get(&format!("{path}/json"))
+            .await
+            .map_err(|error| no_exit_status(task, CliError::from(error).message()))?;
+
+        if !state.running
+            && let Some(code) = state.exit_code
+        {
+            return match code {
+                0 => Ok(()),
+                _ => Err(CliError::exit_status(u8::try_from(code).unwrap_or(u8::MAX))),
+            };
         }
+
+        if Instant::now() >= deadline {
+            return Err(no_exit_status(task, "the command is still running"));
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
+}
+
+fn no_exit_status(task: &RunningTask, reason: &str) -> CliError {
+    CliError::new(format!(
+        "the session with {} ended without an exit status: {reason}",
+        task.name
+    ))
 }
 
 /// Copies standard input if `is_interactive`, and then closes the sending half of the connection.
@@ -160,25 +218,37 @@ async fn send_input(is_interactive: bool, mut connection: impl AsyncWrite + Unpi
     if !is_interactive {
         return;
     }
-    let (sender, mut chunks) = mpsc::channel(1);
+
     // A read of standard input cannot be cancelled, so it has its own thread.
-    std::thread::spawn(move || {
-        let mut buffer = vec![0; BUFFER_BYTES];
-        loop {
-            match io::stdin().read(&mut buffer) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(length @ 1..) if sender.blocking_send(buffer[..length].to_vec()).is_ok() => {}
-                _ => return,
-            }
-        }
-    });
+    let (sender, mut chunks) = mpsc::channel(1);
+    std::thread::spawn(move || read_input(&sender));
+
     // A write fails if the command has exited. Its output and its exit status are still needed.
     while let Some(chunk) = chunks.recv().await {
-        if connection.write_all(&chunk).await.is_err() || connection.flush().await.is_err() {
+        if connection.write_all(&chunk).await.is_err() {
+            return;
+        }
+        if connection.flush().await.is_err() {
             return;
         }
     }
+
     let _ = connection.shutdown().await;
+}
+
+/// Sends standard input to `chunks`, until it ends or the receiver is dropped. This blocks.
+fn read_input(chunks: &mpsc::Sender<Vec<u8>>) {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        let length = match io::stdin().read(&mut buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Ok(0) | Err(_) => return,
+            Ok(length) => length,
+        };
+        if chunks.blocking_send(buffer[..length].to_vec()).is_err() {
+            return;
+        }
+    }
 }
 
 /// Copies the command's output until it ends. Without a terminal, the output consists of frames: a
@@ -192,18 +262,23 @@ async fn copy_output(
     if is_tty {
         return copy(&mut output, stdout).await;
     }
+
     while !output.fill_buf().await?.is_empty() {
         let [stream, ..] = output.read_u32().await?.to_be_bytes();
         let length = output.read_u32().await?;
+
         let mut payload = (&mut output).take(length.into());
         match stream {
             0 | 1 => copy(&mut payload, stdout).await?,
             _ => copy(&mut payload, stderr).await?,
         }
+
+        // The output has ended in the middle of a frame.
         if payload.limit() > 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
+
     Ok(())
 }
 
@@ -214,6 +289,7 @@ async fn copy(from: &mut (impl AsyncBufRead + Unpin), to: &mut impl Write) -> io
         if length == 0 {
             return Ok(());
         }
+
         to.write_all(bytes).and_then(|()| to.flush())?;
         from.consume(length);
     }
@@ -221,9 +297,13 @@ async fn copy(from: &mut (impl AsyncBufRead + Unpin), to: &mut impl Write) -> io
 
 /// Keeps the size of the command's terminal equal to that of the local one.
 async fn follow_window_size(is_tty: bool, client: &Client, path: &str) {
-    let Some(Ok(mut resized)) = is_tty.then(|| signal(SignalKind::window_change())) else {
+    if !is_tty {
+        return;
+    }
+    let Ok(mut resized) = signal(SignalKind::window_change()) else {
         return;
     };
+
     while let Ok(size) =
         termios::tcgetwinsize(io::stdout()).or_else(|_| termios::tcgetwinsize(io::stdin()))
     {
@@ -234,6 +314,7 @@ async fn follow_window_size(is_tty: bool, client: &Client, path: &str) {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
+
         resized.recv().await;
     }
 }

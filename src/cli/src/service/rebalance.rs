@@ -6,9 +6,9 @@ use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::progress::{self, Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
 use crate::table::format_table;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use peer_api_types::{
-    RebalanceRequest, RebalanceResponse, Service, ServiceRebalance, Task, TaskState,
+    RebalanceRequest, RebalanceResponse, Service, ServiceRebalance, Task, TaskMove, TaskState,
 };
 
 const EXAMPLES: &str = "\
@@ -19,8 +19,8 @@ Examples:
 
 /// Even out the tasks of services over the nodes, with the fewest moves
 ///
-/// Each move replaces a task as a drain does, within the service's update policy. Services that keep
-/// data on their nodes are not moved.
+/// Each move replaces a task as a drain does, within the service's update policy. Services that
+/// keep data on their nodes are not moved.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Rebalance {
@@ -38,10 +38,16 @@ pub struct Rebalance {
     #[arg(long)]
     dry_run: bool,
     /// Format of the list of moves
-    #[arg(long, value_name = "FORMAT", default_value = "table", value_parser = ["table", "json"])]
-    format: String,
+    #[arg(long, value_name = "FORMAT", default_value = "table")]
+    format: MovesFormat,
     #[command(flatten)]
     wait_args: WaitArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum MovesFormat {
+    Table,
+    Json,
 }
 
 /// Runs `peer service rebalance`.
@@ -57,122 +63,146 @@ pub async fn rebalance(
     };
     let RebalanceResponse { services, warnings } = client.post("/peer/rebalance", &request).await?;
     let is_pending = console.print_warnings(&warnings);
+
     let mut errors = Vec::new();
-    for ServiceRebalance {
-        name,
-        moves,
-        skipped,
-        ..
-    } in &services
-    {
-        match skipped {
+    for service in &services {
+        let name = &service.name;
+        match &service.skipped {
             Some(reason) if args.all => console.note(&format!("skipped {name}: {reason}")),
             Some(reason) => {
                 errors.push(CliError::new(format!("cannot rebalance {name}: {reason}")))
             }
-            None if moves.is_empty() => console.note(&format!("{name} is already balanced")),
+            None if service.moves.is_empty() => {
+                console.note(&format!("{name} is already balanced"))
+            }
             None => {}
         }
     }
-    print_moves(&services, &args.format, console)?;
-    if !args.dry_run && args.wait_args.detach != Some(true) {
-        let options = WaitOptions::new(
-            args.wait_args.quiet == Some(true) || args.format == "json",
-            args.wait_args.timeout,
-        );
-        for service in services.iter().filter(|service| !service.moves.is_empty()) {
-            match is_pending {
-                true => errors.push(CliError::pending(&service.name)),
-                false => errors.extend(
-                    wait_for_moves(service, options, client, console)
-                        .await
-                        .err(),
-                ),
-            }
+    print_moves(&services, args.format, console)?;
+
+    if args.dry_run || args.wait_args.detach == Some(true) {
+        return combine_errors(errors);
+    }
+
+    // Progress lines would mix with the JSON on standard output.
+    let is_quiet = args.wait_args.quiet == Some(true) || args.format == MovesFormat::Json;
+    let options = WaitOptions::new(is_quiet, args.wait_args.timeout);
+    for service in services.iter().filter(|service| !service.moves.is_empty()) {
+        if is_pending {
+            errors.push(CliError::pending(&service.name));
+        } else if let Err(error) = wait_for_rebalancing(service, options, client, console).await {
+            errors.push(error);
         }
     }
+
     combine_errors(errors)
 }
 
 fn print_moves(
     services: &[ServiceRebalance],
-    format: &str,
+    format: MovesFormat,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    if format == "json" {
-        return services
-            .iter()
-            .try_for_each(|service| console.line(&serde_json::json!(service).to_string()));
+    if format == MovesFormat::Json {
+        for service in services {
+            console.line(&serde_json::json!(service).to_string())?;
+        }
+        return Ok(());
     }
+
     let mut rows = Vec::new();
-    for ServiceRebalance { name, moves, .. } in services {
-        rows.extend(
-            moves
-                .iter()
-                .map(|m| vec![format!("{name}.{}", m.slot), m.from.clone(), m.to.clone()]),
-        );
+    for service in services {
+        for TaskMove { slot, from, to, .. } in &service.moves {
+            let task = format!("{}.{slot}", service.name);
+            rows.push(vec![task, from.clone(), to.clone()]);
+        }
     }
-    if rows.is_empty() {
-        Ok(())
-    } else {
-        console.print(&format_table(&["TASK", "FROM", "TO"], &rows))
+
+    if !rows.is_empty() {
+        console.print(&format_table(&["TASK", "FROM", "TO"], &rows))?;
     }
+    Ok(())
 }
 
 /// Waits until the service has no remaining moves and has converged. Fails if a task stayed.
+async fn wait_for_rebalancing(
+    service: &ServiceRebalance,
+    options: WaitOptions,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    wait_for_moves(service, options, client, console).await?;
+    check_tasks_moved(service, client).await?;
+
+    let target = WaitTarget {
+        id: &service.id,
+        display_name: &service.name,
+        operation: Operation::Unchanged,
+        options,
+        poll_interval: POLL_INTERVAL,
+    };
+    progress::wait(&target, client, console).await
+}
+
+/// Waits until the service has no remaining moves, and prints each change of their number.
 async fn wait_for_moves(
     service: &ServiceRebalance,
     options: WaitOptions,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let ServiceRebalance {
-        id, name, moves, ..
-    } = service;
-    let failure = |message: String| {
-        CliError::new(message).hint(format!("see the tasks with: peer service ps {name}"))
-    };
-    let mut reported = 0;
-    while let Some(remaining) = client
-        .get::<Service>(&service_path(id))
-        .await?
-        .peer_remaining_moves
-    {
+    let name = &service.name;
+    let total = service.moves.len();
+    let mut last_remaining = 0;
+
+    loop {
+        let current: Service = client.get(&service_path(&service.id)).await?;
+        let Some(remaining) = current.peer_remaining_moves else {
+            return Ok(());
+        };
+
         if options.has_timed_out() {
-            return Err(failure(format!(
-                "{name}: timed out with {remaining} moves left; the rebalancing continues"
-            )));
+            let message =
+                format!("{name}: timed out with {remaining} moves left; the rebalancing continues");
+            return Err(move_error(name, message));
         }
-        if std::mem::replace(&mut reported, remaining) != remaining && !options.quiet {
-            console.note(&format!(
-                "{name}: {} of {} tasks moved",
-                moves.len().saturating_sub(remaining),
-                moves.len()
-            ));
+
+        if remaining != last_remaining && !options.quiet {
+            let moved = total.saturating_sub(remaining);
+            console.note(&format!("{name}: {moved} of {total} tasks moved"));
         }
+        last_remaining = remaining;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    for task_move in moves {
-        match client
-            .get::<Task>(&format!("/tasks/{}", task_move.task_id))
-            .await
-        {
-            Ok(task) if task.desired_state == TaskState::Running => {
-                let (slot, from, to) = (task_move.slot, &task_move.from, &task_move.to);
-                return Err(failure(format!(
-                    "{name}.{slot} stays on {from}, because its move to {to} was cancelled"
-                )));
-            }
-            Err(error) if !error.is_not_found() => return Err(error.into()),
-            _ => {}
+}
+
+/// Fails if a task that was to be replaced is still meant to run.
+async fn check_tasks_moved(service: &ServiceRebalance, client: &Client) -> Result<(), CliError> {
+    let name = &service.name;
+
+    for TaskMove {
+        task_id,
+        slot,
+        from,
+        to,
+    } in &service.moves
+    {
+        let task: Task = match client.get(&format!("/tasks/{task_id}")).await {
+            Ok(task) => task,
+            Err(error) if error.is_not_found() => continue,
+            Err(error) => return Err(error.into()),
+        };
+
+        if task.desired_state == TaskState::Running {
+            let message =
+                format!("{name}.{slot} stays on {from}, because its move to {to} was cancelled");
+            return Err(move_error(name, message));
         }
     }
-    let target = WaitTarget {
-        id,
-        display_name: name,
-        operation: Operation::Unchanged,
-        options,
-        poll_interval: POLL_INTERVAL,
-    };
-    progress::wait(&target, client, console).await
+
+    Ok(())
+}
+
+fn move_error(name: &str, message: String) -> CliError {
+    CliError::new(message).hint(format!("see the tasks with: peer service ps {name}"))
 }

@@ -18,6 +18,20 @@ pub struct RunningTask {
 }
 
 impl RunningTask {
+    fn new(task: &Task, service: &str, hostname: &str) -> Self {
+        let name = match task.slot {
+            None | Some(0) => format!("{service}.{hostname}"),
+            Some(slot) => format!("{service}.{slot}"),
+        };
+
+        Self {
+            id: task.id.clone(),
+            name,
+            node_id: task.node_id.clone(),
+            hostname: hostname.to_owned(),
+        }
+    }
+
     /// Returns the path of a container route. It uses the task's id, because the container's id is
     /// only a claim of the task's node.
     pub fn container_path(&self, action: &str) -> String {
@@ -25,8 +39,8 @@ impl RunningTask {
     }
 }
 
-/// Returns the running tasks of these services, or of all services if `references` is empty. They are
-/// sorted by name, and a task that is being stopped comes after its successor.
+/// Returns the running tasks of these services, or of all services if `references` is empty. They
+/// are sorted by name, and a task that is being stopped comes after its successor.
 pub async fn list(client: &Client, references: &[String]) -> Result<Vec<RunningTask>, CliError> {
     let mut services: Vec<Service> = if references.is_empty() {
         client.get("/services").await?
@@ -39,12 +53,16 @@ pub async fn list(client: &Client, references: &[String]) -> Result<Vec<RunningT
         filters.push(("service".to_owned(), service.id.clone()));
         services.push(service);
     }
+
     let filters = encode_filters(&filters).unwrap_or_default();
     let mut tasks: Vec<Task> = client
         .get(&with_query("/tasks", &[("filters", &filters)]))
         .await?;
     tasks.retain(|task| matches!(task.status.state, TaskState::Starting | TaskState::Running));
+
+    // The sort by name below is stable, so it keeps this order within each slot.
     tasks.sort_by_key(|task| task.desired_state.rank());
+
     let nodes: Vec<Node> = client.get("/nodes").await?;
     let hostnames: BTreeMap<&str, &str> = nodes
         .iter()
@@ -54,53 +72,57 @@ pub async fn list(client: &Client, references: &[String]) -> Result<Vec<RunningT
         .iter()
         .map(|service| (service.id.as_str(), service.name()))
         .collect();
-    let describe = |task: Task| {
-        let hostname = hostnames
-            .get(task.node_id.as_str())
-            .copied()
-            .unwrap_or(&task.node_id)
-            .to_owned();
-        let slot = task
-            .slot
-            .filter(|slot| *slot > 0)
-            .map_or_else(|| hostname.clone(), |slot| slot.to_string());
-        let name = format!("{}.{slot}", names.get(task.service_id.as_str())?);
-        Some(RunningTask {
-            id: task.id,
-            name,
-            node_id: task.node_id,
-            hostname,
-        })
-    };
-    let mut running: Vec<RunningTask> = tasks.into_iter().filter_map(describe).collect();
+
+    let mut running = Vec::new();
+    for task in &tasks {
+        if let Some(service) = names.get(task.service_id.as_str()) {
+            let hostname = hostnames.get(task.node_id.as_str()).copied();
+            running.push(RunningTask::new(
+                task,
+                service,
+                hostname.unwrap_or(&task.node_id),
+            ));
+        }
+    }
+
     running.sort_by(|a, b| natural_cmp(&a.name, &b.name));
     Ok(running)
 }
 
 /// Returns the running task that `SERVICE`, `SERVICE.SLOT` or `SERVICE.NODE` refers to.
 pub async fn find(client: &Client, target: &str) -> Result<RunningTask, CliError> {
-    // The names of services and nodes may contain dots. The longest name of a service wins.
-    let mut service = target;
-    while let Some((shorter, _)) = service.rsplit_once('.')
-        && client
-            .get::<Service>(&service_path(service))
-            .await
-            .is_err_and(|error| error.is_not_found())
-    {
-        service = shorter;
-    }
-    let slot = target.get(service.len() + 1..);
+    let service = service_prefix(client, target).await;
     let tasks = list(client, &[service.to_owned()]).await?;
-    let by_slot = |task: &&RunningTask| task.name.rsplit('.').next() == slot;
-    let by_node =
-        |task: &&RunningTask| slot.is_none_or(|node| node == task.hostname || node == task.node_id);
-    tasks
-        .iter()
-        .find(by_slot)
-        .or_else(|| tasks.iter().find(by_node))
-        .cloned()
-        .ok_or_else(|| {
-            CliError::new(format!("{target} has no running task"))
-                .hint(format!("see the tasks: peer service ps {service}"))
-        })
+
+    let found = match target.get(service.len() + 1..) {
+        None => tasks.first(),
+        Some(suffix) => {
+            let by_slot = tasks
+                .iter()
+                .find(|task| task.name.rsplit('.').next() == Some(suffix));
+            let by_node = tasks
+                .iter()
+                .find(|task| task.hostname == suffix || task.node_id == suffix);
+            by_slot.or(by_node)
+        }
+    };
+
+    found.cloned().ok_or_else(|| {
+        CliError::new(format!("{target} has no running task"))
+            .hint(format!("see the tasks: peer service ps {service}"))
+    })
+}
+
+/// Returns the part of `target` that names the service. The names of services and nodes may contain
+/// dots, so the longest name of an existing service wins.
+async fn service_prefix<'a>(client: &Client, target: &'a str) -> &'a str {
+    let mut service = target;
+    while let Some((shorter, _)) = service.rsplit_once('.') {
+        match client.get::<Service>(&service_path(service)).await {
+            Err(error) if error.is_not_found() => service = shorter,
+            _ => break,
+        }
+    }
+
+    service
 }
