@@ -11,7 +11,7 @@ use crate::task_error;
 use crate::units;
 use clap::Args;
 use jiff::Timestamp;
-use peer_api_types::{ModeKind, Revision, Service, UpdateState, percent_encode};
+use peer_api_types::{ModeKind, Revision, Service, ServiceSpec, UpdateState, percent_encode};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,9 +46,11 @@ pub async fn history(
     console: &mut Console,
 ) -> Result<(), CliError> {
     args.list.reject_filters("revisions")?;
+
     let path = format!("/peer/services/{}/history", percent_encode(&args.service));
     let mut revisions: Vec<Revision> = client.get(&path).await?;
     revisions.sort_by_key(|revision| std::cmp::Reverse(revision.number));
+
     let rollout = match client.get::<Service>(&service_path(&args.service)).await {
         // The API reports a pending write as a paused update, so that the docker CLI does not wait
         // forever. Show the real state.
@@ -58,14 +60,20 @@ pub async fn history(
         Err(error) if error.is_not_found() => "",
         Err(error) => return Err(error.into()),
     };
+
     let replaced = revisions.iter().find(|revision| revision.replaced);
-    let row = |(n, revision): (usize, &Revision)| {
-        let base = replaced
-            .filter(|_| revision.current)
-            .or(revisions.get(n + 1));
-        row(revision, base, rollout, args.list.no_trunc, console.now())
-    };
-    let rows = revisions.iter().enumerate().map(row).collect();
+    let now = console.now();
+    let mut rows = Vec::new();
+    for (index, revision) in revisions.iter().enumerate() {
+        // The current revision is compared with the one that it replaced. Any other is compared
+        // with the next older one.
+        let base = match replaced {
+            Some(replaced) if revision.current => Some(replaced),
+            _ => revisions.get(index + 1),
+        };
+        rows.push(row(revision, base, rollout, args.list.no_trunc, now));
+    }
+
     list::print_rows(&args.list, &HEADER, rows, console)
 }
 
@@ -91,76 +99,75 @@ fn row(
     no_trunc: bool,
     now: Timestamp,
 ) -> Row {
-    let (number_text, spec) = (revision.number.to_string(), &revision.spec);
+    let spec = &revision.spec;
     let image = if no_trunc {
         spec.image().to_owned()
     } else {
         familiar_name(spec.image())
     };
-    let replicas = match spec.mode_kind() {
+    let author = if revision.source.is_empty() {
+        revision.client.clone()
+    } else {
+        format!("{} ({})", revision.client, revision.source)
+    };
+
+    let changes = base
+        .map(|base| revision_summary::summarize(&base.spec, spec))
+        .unwrap_or_default();
+    let max_chars = if no_trunc {
+        usize::MAX
+    } else {
+        MAX_CHANGES_CHARS
+    };
+
+    let number = revision.number.to_string();
+    let cells = vec![
+        number.clone(),
+        image,
+        replicas_cell(spec),
+        units::format_ago(&revision.created_at, now),
+        author,
+        task_error::shorten(&changes, max_chars),
+        note_cell(revision, rollout),
+    ];
+    Row::new(number, &FIELDS, cells)
+}
+
+fn replicas_cell(spec: &ServiceSpec) -> String {
+    match spec.mode_kind() {
         Some(ModeKind::Global | ModeKind::GlobalJob) => "global".to_owned(),
         _ => spec
             .replicas()
             .or_else(|| spec.replicated_job()?.total_completions)
             .unwrap_or(1)
             .to_string(),
-    };
-    let (current, rollout) = if revision.current {
-        ("current", rollout)
-    } else {
-        ("", "")
-    };
-    let rolled_back = if revision.rolled_back_from {
-        "rolled back"
-    } else {
-        ""
-    };
-    let fallback = if revision.fallback {
-        "still serving"
-    } else {
-        ""
-    };
-    let release = revision.canary.as_ref().map(canary::outcome);
-    let rolled_back = if revision
-        .canary
-        .as_ref()
-        .is_some_and(|status| status.state == "rolled_back")
-    {
-        ""
-    } else {
-        rolled_back
-    };
-    let notes = [
-        current,
-        rollout,
-        rolled_back,
-        fallback,
-        release.as_deref().unwrap_or_default(),
-    ]
-    .into_iter()
-    .filter(|note| !note.is_empty());
-    let note = notes.collect::<Vec<_>>().join(", ");
-    let changes = base
-        .map(|base| revision_summary::summarize(&base.spec, spec))
-        .unwrap_or_default();
-    let changes = task_error::shorten(
-        &changes,
-        if no_trunc {
-            usize::MAX
-        } else {
-            MAX_CHANGES_CHARS
-        },
-    );
-    let created = units::format_ago(&revision.created_at, now);
-    let author = match (&revision.client, &revision.source) {
-        (client, source) if source.is_empty() => client.clone(),
-        (client, source) => format!("{client} ({source})"),
-    };
-    Row::new(
-        number_text.clone(),
-        &FIELDS,
-        vec![number_text, image, replicas, created, author, changes, note],
-    )
+    }
+}
+
+/// Returns the NOTE column. `rollout` is the note on the current revision's rollout.
+fn note_cell(revision: &Revision, rollout: &str) -> String {
+    let mut notes = Vec::new();
+    if revision.current {
+        notes.push("current".to_owned());
+        if !rollout.is_empty() {
+            notes.push(rollout.to_owned());
+        }
+    }
+
+    // The outcome of a canary release already mentions its rollback.
+    let release = revision.canary.as_ref();
+    let is_rollback_in_outcome = release.is_some_and(|status| status.state == "rolled_back");
+    if revision.rolled_back_from && !is_rollback_in_outcome {
+        notes.push("rolled back".to_owned());
+    }
+    if revision.fallback {
+        notes.push("still serving".to_owned());
+    }
+    if let Some(release) = release {
+        notes.push(canary::outcome(release));
+    }
+
+    notes.join(", ")
 }
 
 #[cfg(test)]

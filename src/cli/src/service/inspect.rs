@@ -10,7 +10,7 @@ use crate::units::format_ago;
 use clap::Args;
 use jiff::Timestamp;
 use peer_api_types::{
-    CanaryStatus, ContainerSpec, Driver, FileTarget, HealthConfig, ModeKind, Placement,
+    CanaryStatus, ContainerSpec, Driver, FileTarget, HealthConfig, Limit, ModeKind, Placement,
     ResourceRequirements, Service, ServiceSpec, StringMap, UpdateConfig, UpdateState, UpdateStatus,
 };
 use peer_compose::syntax::mesh_options;
@@ -48,13 +48,8 @@ pub async fn inspect(
     let mut bodies = Vec::new();
     let mut errors = Vec::new();
     for service in &args.services {
-        match client
-            .get_text(&with_query(
-                &service_path(service),
-                &[("insertDefaults", "true")],
-            ))
-            .await
-        {
+        let path = with_query(&service_path(service), &[("insertDefaults", "true")]);
+        match client.get_text(&path).await {
             Ok(text) => bodies.push(text),
             Err(error) if error.is_not_found() => {
                 errors.push(no_such("service", service));
@@ -62,18 +57,27 @@ pub async fn inspect(
             Err(error) => return Err(error.into()),
         }
     }
-    if !args.pretty {
-        print_objects(
-            &bodies,
-            InspectFormat::<Service>::from_flag(args.format.as_deref()),
-            console,
-        )?;
-        return combine_errors(errors);
+
+    if args.pretty {
+        print_pretty(&bodies, client, console).await?;
+    } else {
+        let format = InspectFormat::<Service>::from_flag(args.format.as_deref());
+        print_objects(&bodies, format, console)?;
     }
+    combine_errors(errors)
+}
+
+/// Prints services in the `--pretty` layout. `bodies` are the agent's unparsed responses.
+async fn print_pretty(
+    bodies: &[String],
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let services = bodies
         .iter()
         .map(|text| parse_response(text))
         .collect::<Result<Vec<Service>, _>>()?;
+
     let mut networks = StringMap::new();
     if services
         .iter()
@@ -82,24 +86,33 @@ pub async fn inspect(
         // The list fails while the engine is unreachable. The output then shows ids.
         networks = network_names(client).await.unwrap_or_default();
     }
+
     for service in &services {
         console.print(&format_pretty(service, &networks, console.now()))?;
     }
-    combine_errors(errors)
+    Ok(())
 }
 
 /// Builder for `--pretty` output. It ignores the results of `write!`, because writing to a `String`
 /// cannot fail.
-struct PrettyWriter(String);
+struct PrettyWriter {
+    text: String,
+}
 
 impl PrettyWriter {
     fn line(&mut self, text: &str) {
-        self.0.push_str(text);
-        self.0.push('\n');
+        self.text.push_str(text);
+        self.text.push('\n');
+    }
+
+    /// Appends a space to the last line, as Docker's template does after some lists.
+    fn pad_last_line(&mut self) {
+        self.text.pop();
+        self.line(" ");
     }
 
     fn field(&mut self, label: &str, value: impl std::fmt::Display) {
-        let _ = writeln!(self.0, "{label}{value}");
+        let _ = writeln!(self.text, "{label}{value}");
     }
 
     /// Writes `title` unless the list is empty, and returns the list's entries.
@@ -132,22 +145,26 @@ fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> Str
     let spec = &service.spec;
     let task = spec.task_template.clone().unwrap_or_default();
     let container = task.container_spec.unwrap_or_default();
-    let mut out = PrettyWriter("\n".to_owned());
+
+    let mut out = PrettyWriter {
+        text: "\n".to_owned(),
+    };
     out.field("ID:\t\t", &service.id);
     out.field("Name:\t\t", service.name());
     out.optional_field("Pending:\t", service.pending_reason().unwrap_or_default());
-    service
-        .peer_port_conflicts
-        .iter()
-        .for_each(|warning| out.field("Warning:\t", warning));
+    for warning in &service.peer_port_conflicts {
+        out.field("Warning:\t", warning);
+    }
     write_map(&mut out, "Labels:", " ", "=", spec.labels.as_ref());
     write_mode(&mut out, spec);
+
     if let Some(status) = &service.update_status {
         write_update_status(&mut out, status, now);
     }
     if let Some(status) = canary::of_latest_rollout(service) {
         write_canary(&mut out, status, now);
     }
+
     write_placement(&mut out, &task.placement.unwrap_or_default());
     if let Some(config) = &spec.update_config {
         write_rollout_config(&mut out, config, "Update");
@@ -155,6 +172,7 @@ fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> Str
     if let Some(config) = &spec.rollback_config {
         write_rollout_config(&mut out, config, "Rollback");
     }
+
     write_container(&mut out, &container);
     write_kernel_settings(&mut out, &container);
     write_mounts(&mut out, &container);
@@ -164,29 +182,30 @@ fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> Str
     if let Some(resources) = task.resources {
         write_resources(&mut out, resources);
     }
-    out.field_or_default(
-        "Endpoint Mode:\t",
-        &spec
-            .endpoint_spec
-            .as_ref()
-            .and_then(|endpoint| endpoint.mode.clone()),
-    );
-    if !service.endpoint.virtual_ips.is_empty() {
-        out.line("Virtual IPs:");
-    }
-    for ip in &service.endpoint.virtual_ips {
-        out.line(&format!(
-            " {} = {}",
-            networks.get(&ip.network_id).unwrap_or(&ip.network_id),
-            ip.addr
-        ));
-    }
+
+    write_endpoint(&mut out, service, networks);
     write_ports(&mut out, service);
     if let Some(check) = &container.healthcheck {
         write_healthcheck(&mut out, check);
     }
-    out.0.push('\n');
-    out.0
+
+    out.line("");
+    out.text
+}
+
+/// Writes the endpoint mode and the virtual IPs.
+fn write_endpoint(out: &mut PrettyWriter, service: &Service, networks: &StringMap) {
+    let endpoint = service.spec.endpoint_spec.as_ref();
+    let mode = endpoint.and_then(|endpoint| endpoint.mode.clone());
+    out.field_or_default("Endpoint Mode:\t", &mode);
+
+    if !service.endpoint.virtual_ips.is_empty() {
+        out.line("Virtual IPs:");
+    }
+    for ip in &service.endpoint.virtual_ips {
+        let network = networks.get(&ip.network_id).unwrap_or(&ip.network_id);
+        out.line(&format!(" {network} = {}", ip.addr));
+    }
 }
 
 /// Returns the entries of a list field. An absent list is empty.
@@ -194,6 +213,7 @@ fn entries<T>(field: &Option<Vec<T>>) -> &[T] {
     field.as_deref().unwrap_or_default()
 }
 
+/// Writes `title` and one line for each entry, unless the map is empty.
 fn write_map(
     out: &mut PrettyWriter,
     title: &str,
@@ -204,6 +224,7 @@ fn write_map(
     let Some(map) = map.filter(|map| !map.is_empty()) else {
         return;
     };
+
     out.line(title);
     for (key, value) in map {
         if value.is_empty() {
@@ -237,6 +258,7 @@ fn write_mode(out: &mut PrettyWriter, spec: &ServiceSpec) {
             out.field(" Replicas:\t", spec.replicas().unwrap_or(1));
         }
     }
+
     if let Some(after) = spec
         .label(STOP_AFTER_DISCONNECT_LABEL)
         .filter(|after| !after.is_empty())
@@ -252,6 +274,7 @@ fn write_update_status(out: &mut PrettyWriter, status: &UpdateStatus, now: Times
     if status.state == UpdateState::default() {
         return;
     }
+
     out.line("UpdateStatus:");
     out.field(" State:\t\t", &status.state);
     if let Some(time) = &status.started_at {
@@ -273,12 +296,11 @@ fn bracketed(texts: &[String]) -> String {
 
 fn write_placement(out: &mut PrettyWriter, placement: &Placement) {
     out.line("Placement:");
-    out.optional_field(
-        " Constraints:\t",
-        &bracketed(entries(&placement.constraints)),
-    );
-    let preferences = entries(&placement.preferences).iter();
-    let spread: Vec<String> = preferences
+    let constraints = entries(&placement.constraints);
+    out.optional_field(" Constraints:\t", &bracketed(constraints));
+
+    let spread: Vec<String> = entries(&placement.preferences)
+        .iter()
         .map(|preference| format!("spread={}", preference.descriptor()))
         .collect();
     out.optional_field(" Preferences:   ", &bracketed(&spread));
@@ -298,26 +320,23 @@ fn write_rollout_config(out: &mut PrettyWriter, config: &UpdateConfig, kind: &st
     if let Some(monitor @ 1..) = config.monitor {
         out.field(" Monitoring Period: ", format_duration(monitor));
     }
-    out.field_or_default(
-        " Max failure ratio: ",
-        &config
-            .max_failure_ratio
-            .as_ref()
-            .and_then(|ratio| ratio.as_f64()),
-    );
-    out.field_or_default(
-        &format!(" {:<18} ", format!("{kind} order:")),
-        &config.order,
-    );
+
+    let ratio = config
+        .max_failure_ratio
+        .as_ref()
+        .and_then(|ratio| ratio.as_f64());
+    out.field_or_default(" Max failure ratio: ", &ratio);
+
+    let order_label = format!("{kind} order:");
+    out.field_or_default(&format!(" {order_label:<18} "), &config.order);
+}
+
+/// Joins texts with a space after each, including the last.
+fn spaced(texts: &[String]) -> String {
+    texts.iter().map(|text| format!("{text} ")).collect()
 }
 
 fn write_container(out: &mut PrettyWriter, container: &ContainerSpec) {
-    let spaced = |texts: &[String]| {
-        texts
-            .iter()
-            .map(|text| format!("{text} "))
-            .collect::<String>()
-    };
     out.line("ContainerSpec:");
     out.field_or_default(" Image:\t\t", &container.image);
     out.optional_field(" Args:\t\t", &spaced(entries(&container.args)));
@@ -330,15 +349,14 @@ fn write_container(out: &mut PrettyWriter, container: &ContainerSpec) {
 }
 
 fn write_kernel_settings(out: &mut PrettyWriter, container: &ContainerSpec) {
-    let (add, drop) = (
-        entries(&container.capability_add),
-        entries(&container.capability_drop),
-    );
+    let add = entries(&container.capability_add);
+    let drop = entries(&container.capability_drop);
     if !add.is_empty() || !drop.is_empty() {
         out.line("Capabilities:");
         out.optional_field(" Add: ", &add.join(", "));
         out.optional_field(" Drop: ", &drop.join(", "));
     }
+
     write_map(out, "SysCtls:", " ", ": ", container.sysctls.as_ref());
     for ulimit in out.section("Ulimits:", &container.ulimits) {
         let name = ulimit.name.as_deref().unwrap_or_default();
@@ -357,20 +375,20 @@ fn write_mounts(out: &mut PrettyWriter, container: &ContainerSpec) {
         out.field_or_default("  ReadOnly:\t", &mount.read_only);
         out.field_or_default("  Type:\t\t", &mount.kind);
     }
-    let write_file =
-        |out: &mut PrettyWriter, file: &Option<FileTarget>, source: &Option<String>| {
-            out.field_or_default(
-                " Target:\t",
-                &file.as_ref().and_then(|file| file.name.as_deref()),
-            );
-            out.field_or_default("  Source:\t", source);
-        };
+
     for config in out.section("Configs:", &container.configs) {
         write_file(out, &config.file, &config.name);
     }
     for secret in out.section("Secrets:", &container.secrets) {
         write_file(out, &secret.file, &secret.name);
     }
+}
+
+/// Writes the target and the source of a secret or config.
+fn write_file(out: &mut PrettyWriter, file: &Option<FileTarget>, source: &Option<String>) {
+    let target = file.as_ref().and_then(|file| file.name.as_deref());
+    out.field_or_default(" Target:\t", &target);
+    out.field_or_default("  Source:\t", source);
 }
 
 fn write_log_driver(out: &mut PrettyWriter, driver: &Driver) {
@@ -382,34 +400,35 @@ fn write_log_driver(out: &mut PrettyWriter, driver: &Driver) {
 
 fn write_resources(out: &mut PrettyWriter, resources: ResourceRequirements) {
     out.line("Resources:");
-    let (reserved, limits) = (
-        resources.reservations.unwrap_or_default(),
-        resources.limits.unwrap_or_default(),
-    );
-    for (title, amounts) in [
-        (
-            " Reservations:",
-            [reserved.nano_cpus, reserved.memory_bytes, None],
-        ),
-        (
-            " Limits:",
-            [limits.nano_cpus, limits.memory_bytes, limits.pids],
-        ),
-    ] {
-        let [cpus, memory, pids] = amounts.map(Option::unwrap_or_default);
-        if cpus > 0 || memory > 0 || pids > 0 {
-            out.line(title);
-        }
-        if cpus > 0 {
-            #[allow(clippy::cast_precision_loss, reason = "the value is only displayed")]
-            out.field("  CPU:\t\t", cpus as f64 / 1e9);
-        }
-        if memory > 0 {
-            out.field("  Memory:\t", format_size(memory));
-        }
-        if pids > 0 {
-            out.field("  PIDs:\t\t", pids);
-        }
+
+    let reserved = resources.reservations.unwrap_or_default();
+    let reserved = Limit {
+        nano_cpus: reserved.nano_cpus,
+        memory_bytes: reserved.memory_bytes,
+        ..Limit::default()
+    };
+    write_amounts(out, " Reservations:", &reserved);
+    write_amounts(out, " Limits:", &resources.limits.unwrap_or_default());
+}
+
+/// Writes `title` and the amounts that are not zero, unless all are zero.
+fn write_amounts(out: &mut PrettyWriter, title: &str, amounts: &Limit) {
+    let cpus = amounts.nano_cpus.unwrap_or_default();
+    let memory = amounts.memory_bytes.unwrap_or_default();
+    let pids = amounts.pids.unwrap_or_default();
+
+    if cpus > 0 || memory > 0 || pids > 0 {
+        out.line(title);
+    }
+    if cpus > 0 {
+        #[allow(clippy::cast_precision_loss, reason = "the value is only displayed")]
+        out.field("  CPU:\t\t", cpus as f64 / 1e9);
+    }
+    if memory > 0 {
+        out.field("  Memory:\t", format_size(memory));
+    }
+    if pids > 0 {
+        out.field("  PIDs:\t\t", pids);
     }
 }
 
@@ -418,9 +437,11 @@ fn write_ports(out: &mut PrettyWriter, service: &Service) {
     if service.endpoint.ports.is_empty() {
         return;
     }
+
     out.line("Ports:");
     for port in &service.endpoint.ports {
         out.field(" PublishedPort = ", port.published());
+
         out.field("  Protocol = ", port.protocol_name());
         out.field("  TargetPort = ", port.target());
         out.field("  PublishMode = ", port.mode_name());
@@ -428,23 +449,25 @@ fn write_ports(out: &mut PrettyWriter, service: &Service) {
             out.field("  Options = ", options);
         }
     }
-    out.0.pop();
-    out.line(" ");
+    out.pad_last_line();
 }
 
 fn write_healthcheck(out: &mut PrettyWriter, check: &HealthConfig) {
     let period = |nanos: Option<u64>| format_duration(nanos.unwrap_or_default());
+
     // Docker's template omits the newline after the ports. Here the newline is kept.
     out.line(" Healthcheck:");
     out.field("  Interval = ", period(check.interval));
     out.field_or_default("  Retries = ", &check.retries);
     out.field("  StartPeriod =\t", period(check.start_period));
     out.field("  Timeout =\t", period(check.timeout));
+
     let test = out.section("  Tests:", &check.test);
     if !test.is_empty() {
-        test.iter().for_each(|arg| out.field("\t Test = ", arg));
-        out.0.pop();
-        out.line(" ");
+        for arg in test {
+            out.field("\t Test = ", arg);
+        }
+        out.pad_last_line();
     }
 }
 

@@ -1,7 +1,7 @@
 //! `peer service ls`: lists services in the docker CLI's table format.
 
 use crate::canary;
-use crate::client::{Client, with_query};
+use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image::familiar_name;
@@ -42,15 +42,18 @@ pub async fn print_services(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let filters = listing::encode_filters(&[&args.filter, extra_filters].concat());
-    let mut parameters = vec![("status", "true")];
-    parameters.extend(filters.as_deref().map(|filters| ("filters", filters)));
-    let mut services: Vec<Service> = client.get(&with_query("/services", &parameters)).await?;
+    let parameters = [("status", Some("true")), ("filters", filters.as_deref())];
+    let mut services: Vec<Service> = client
+        .get(&with_optional_query("/services", &parameters))
+        .await?;
     services.sort_by(|a, b| natural_cmp(a.name(), b.name()));
+
     let rows = services
         .iter()
         .map(|service| row(service, args.no_trunc))
         .collect();
     listing::print_rows(args, &HEADER, rows, console)?;
+
     for service in &services {
         if let Some(reason) = service.pending_reason() {
             console.note(&format!("note: {} is pending: {reason}", service.name()));
@@ -59,6 +62,7 @@ pub async fn print_services(
             console.note(&format!("note: {reason}"));
         }
     }
+
     Ok(())
 }
 
@@ -70,6 +74,7 @@ fn row(service: &Service, no_trunc: bool) -> Row {
     } else {
         familiar_name(image)
     };
+
     let cells = vec![
         id.clone(),
         service.name().to_owned(),
@@ -78,6 +83,7 @@ fn row(service: &Service, no_trunc: bool) -> Row {
         image,
         ports_cell(service),
     ];
+
     let mut row = Row::new(id, &FIELDS, cells);
     if let Some(reason) = service.pending_reason() {
         row.fields.insert("Pending".to_owned(), reason.into());
@@ -96,9 +102,13 @@ fn mode(service: &Service) -> &'static str {
     }
 }
 
+/// Returns `RUNNING/DESIRED`, followed by notes in parentheses.
 fn replicas_cell(service: &Service) -> String {
-    let (spec, status) = (&service.spec, service.service_status.unwrap_or_default());
-    let (desired, completed) = (status.desired_tasks, status.completed_tasks);
+    let spec = &service.spec;
+    let status = service.service_status.unwrap_or_default();
+    let desired = status.desired_tasks;
+    let completed = status.completed_tasks;
+
     let mut cell = format!("{}/{desired}", status.running_tasks);
     match spec.mode_kind() {
         Some(ModeKind::ReplicatedJob) => {
@@ -113,6 +123,7 @@ fn replicas_cell(service: &Service) -> String {
         }
         _ => {}
     }
+
     let max = spec
         .placement()
         .and_then(|placement| placement.max_replicas)
@@ -120,42 +131,77 @@ fn replicas_cell(service: &Service) -> String {
     if max > 0 && spec.mode_kind() == Some(ModeKind::Replicated) {
         cell.push_str(&format!(" (max {max} per node)"));
     }
+
     if let Some(canary) = canary::active(service) {
         cell.push_str(&format!(" ({})", canary::label(canary)));
     }
     if service.pending_reason().is_some() {
         cell.push_str(" (pending)");
     }
+
     cell
 }
 
 /// A range of consecutive published ports. The target ports are either consecutive or all the same.
-struct PortRange {
-    protocol: String,
-    options: String,
-    published: (u64, u64),
-    target: (u64, u64),
+struct PortRange<'a> {
+    protocol: &'a str,
+    /// The routing mesh options.
+    options: &'a str,
+    published: Span,
+    target: Span,
 }
 
-impl PortRange {
-    fn can_extend(&self, published: u64, target: u64, protocol: &str, options: &str) -> bool {
-        let one_target = self.target.0 == self.target.1;
-        let width = self.published.1 - self.published.0;
-        let same_target = one_target && target == self.target.1;
-        let next_target = target == self.target.1 + 1 && (width == 0 || !one_target);
-        (self.protocol == protocol && self.options == options)
-            && published == self.published.1 + 1
-            && (same_target || next_target)
+/// The port numbers from `first` to `last`, inclusive.
+#[derive(Clone, Copy)]
+struct Span {
+    first: u32,
+    last: u32,
+}
+
+impl Span {
+    fn single(port: u16) -> Self {
+        Self {
+            first: port.into(),
+            last: port.into(),
+        }
+    }
+
+    fn is_single(self) -> bool {
+        self.first == self.last
+    }
+
+    fn format(self) -> String {
+        if self.is_single() {
+            self.first.to_string()
+        } else {
+            format!("{}-{}", self.first, self.last)
+        }
+    }
+}
+
+impl PortRange<'_> {
+    /// Returns true if `next`, which is a single port, continues this range.
+    fn is_continued_by(&self, next: &Self) -> bool {
+        if self.protocol != next.protocol || self.options != next.options {
+            return false;
+        }
+        if next.published.first != self.published.last + 1 {
+            return false;
+        }
+
+        // The second port of a range determines whether its targets are the same or consecutive.
+        let has_same_target = next.target.first == self.target.last;
+        let has_next_target = next.target.first == self.target.last + 1;
+        if self.published.is_single() {
+            has_same_target || has_next_target
+        } else if self.target.is_single() {
+            has_same_target
+        } else {
+            has_next_target
+        }
     }
 
     fn format(&self) -> String {
-        let format_range = |(first, last): (u64, u64)| {
-            if last > first {
-                format!("{first}-{last}")
-            } else {
-                first.to_string()
-            }
-        };
         let options = if self.options.is_empty() {
             String::new()
         } else {
@@ -163,8 +209,8 @@ impl PortRange {
         };
         format!(
             "*:{}->{}/{}{options}",
-            format_range(self.published),
-            format_range(self.target),
+            self.published.format(),
+            self.target.format(),
             self.protocol
         )
     }
@@ -176,31 +222,27 @@ fn ports_cell(service: &Service) -> String {
     let is_ingress = |port: &&PortConfig| port.publish_mode == Some(PublishMode::Ingress);
     let mut ports: Vec<&PortConfig> = service.endpoint.ports.iter().filter(is_ingress).collect();
     ports.sort_by_key(|port| (port.protocol_name(), port.published(), port.target()));
+
     let mut ranges: Vec<PortRange> = Vec::new();
     for port in ports {
-        let protocol = port.protocol_name().to_owned();
-        let options = mesh_options(&service.spec, port.published(), port.target())
-            .unwrap_or_default()
-            .to_owned();
-        let (published, target) = (port.published().into(), port.target().into());
-        match ranges
-            .last_mut()
-            .filter(|range| range.can_extend(published, target, &protocol, &options))
-        {
-            Some(range) => (range.published.1, range.target.1) = (published, target),
-            None => ranges.push(PortRange {
-                protocol,
-                options,
-                published: (published, published),
-                target: (target, target),
-            }),
+        let next = PortRange {
+            protocol: port.protocol_name(),
+            options: mesh_options(&service.spec, port.published(), port.target())
+                .unwrap_or_default(),
+            published: Span::single(port.published()),
+            target: Span::single(port.target()),
+        };
+        match ranges.last_mut() {
+            Some(range) if range.is_continued_by(&next) => {
+                range.published.last = next.published.last;
+                range.target.last = next.target.last;
+            }
+            _ => ranges.push(next),
         }
     }
-    ranges
-        .iter()
-        .map(PortRange::format)
-        .collect::<Vec<_>>()
-        .join(", ")
+
+    let ranges: Vec<String> = ranges.iter().map(PortRange::format).collect();
+    ranges.join(", ")
 }
 
 #[cfg(test)]

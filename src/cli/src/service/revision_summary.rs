@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 /// if the specs are equivalent.
 pub fn summarize(old: &ServiceSpec, new: &ServiceSpec) -> String {
     let mut changes: Vec<String> = Vec::new();
+
     // Both specs refer to networks by id, so no names are needed.
     for difference in differences(old, new, &BTreeMap::new()) {
         let change = describe(&difference, old, new);
@@ -18,6 +19,7 @@ pub fn summarize(old: &ServiceSpec, new: &ServiceSpec) -> String {
             changes.push(change);
         }
     }
+
     if changes.is_empty() {
         "none".to_owned()
     } else {
@@ -32,32 +34,38 @@ fn describe(difference: &Difference, old: &ServiceSpec, new: &ServiceSpec) -> St
     } else {
         short_name(&difference.path)
     };
+
     match name.as_str() {
         "image" if familiar_name(old.image()) == familiar_name(new.image()) => {
             "image digest".to_owned()
         }
         "replicas" | "max-concurrent" => {
-            let count = |value: &Option<String>| value.clone().unwrap_or_else(|| "1".to_owned());
-            format!(
-                "{name} {}->{}",
-                count(&difference.old),
-                count(&difference.new)
-            )
+            // An absent count means one.
+            let before = difference.old.as_deref().unwrap_or("1");
+            let after = difference.new.as_deref().unwrap_or("1");
+            format!("{name} {before}->{after}")
         }
         "constraint" => {
-            let (before, after) = (constraints(old), constraints(new));
-            let removed = before
-                .iter()
-                .filter(|constraint| !after.contains(constraint))
-                .map(|constraint| format!(" -{constraint}"));
-            let added = after
-                .iter()
-                .filter(|constraint| !before.contains(constraint))
-                .map(|constraint| format!(" +{constraint}"));
-            format!("{name}{}", added.chain(removed).collect::<String>())
+            format!(
+                "{name}{}",
+                constraint_changes(constraints(old), constraints(new))
+            )
         }
         _ => name,
     }
+}
+
+/// Returns ` +CONSTRAINT` for each added constraint, and then ` -CONSTRAINT` for each removed one.
+fn constraint_changes(before: &[String], after: &[String]) -> String {
+    let mut text = String::new();
+    for added in after.iter().filter(|entry| !before.contains(entry)) {
+        text.push_str(&format!(" +{added}"));
+    }
+    for removed in before.iter().filter(|entry| !after.contains(entry)) {
+        text.push_str(&format!(" -{removed}"));
+    }
+
+    text
 }
 
 fn constraints(spec: &ServiceSpec) -> &[String] {

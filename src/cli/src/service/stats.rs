@@ -1,7 +1,8 @@
-//! `peer service stats`: the resource usage of tasks on all nodes, with the columns of `docker stats`.
+//! `peer service stats`: the resource usage of tasks on all nodes, with the columns of `docker
+//! stats`.
 
 use super::running::{self, RunningTask};
-use crate::client::{ApiResult, Client};
+use crate::client::{ApiError, Client};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::list::{self, ListArgs, Row};
@@ -48,8 +49,8 @@ pub struct Stats {
     /// Print one sample and exit
     #[arg(long)]
     no_stream: bool,
-    /// Output format: table, json, a Go template (e.g. '{{.Name}}') or a table template (e.g. 'table
-    /// {{.Name}}\t{{.CPUPerc}}')
+    /// Output format: table, json, a Go template (e.g. '{{.Name}}') or a table template (e.g.
+    /// 'table {{.Name}}\t{{.CPUPerc}}')
     #[arg(
         long,
         value_name = "FORMAT",
@@ -64,6 +65,7 @@ pub struct Stats {
 #[serde(default)]
 struct Sample {
     cpu_stats: CpuStats,
+    /// The CPU counters of the previous sample.
     precpu_stats: CpuStats,
     memory_stats: MemoryStats,
     networks: Option<BTreeMap<String, NetworkStats>>,
@@ -123,65 +125,82 @@ struct PidStats {
 impl Sample {
     /// Returns the cells after the name and the node. The formulas are those of `docker stats`.
     fn cells(&self) -> [String; 6] {
-        let Self {
-            cpu_stats: cpu,
-            precpu_stats: previous,
-            memory_stats: memory,
-            ..
-        } = self;
-        let percent = |part: u64, total: u64, scale: u32| {
-            format!(
-                "{:.2}%",
-                if total == 0 {
-                    0.0
-                } else {
-                    part as f64 / total as f64 * f64::from(scale) * 100.0
-                }
-            )
-        };
-        let pair =
-            |first: u64, second: u64| format!("{} / {}", format_size(first), format_size(second));
-        let cpu_time = cpu
+        let used_memory = self.used_memory();
+        let memory_limit = self.memory_stats.limit;
+        let received = self.network_bytes(|stats| stats.rx_bytes);
+        let sent = self.network_bytes(|stats| stats.tx_bytes);
+
+        [
+            format_percent(self.busy_cpus()),
+            format_sizes(used_memory, memory_limit),
+            format_percent(ratio(used_memory, memory_limit)),
+            format_sizes(received, sent),
+            format_sizes(self.block_bytes("read"), self.block_bytes("write")),
+            self.pids_stats.current.to_string(),
+        ]
+    }
+
+    /// Returns the average number of CPUs that the container has used since the previous sample.
+    fn busy_cpus(&self) -> f64 {
+        let current = &self.cpu_stats;
+        let previous = &self.precpu_stats;
+        let container_time = current
             .cpu_usage
             .total_usage
             .saturating_sub(previous.cpu_usage.total_usage);
-        // The page cache that the kernel can drop. Its name differs between cgroup v1 and v2.
+        let system_time = current
+            .system_cpu_usage
+            .saturating_sub(previous.system_cpu_usage);
+
+        ratio(container_time, system_time) * f64::from(current.online_cpus)
+    }
+
+    /// Returns the memory in bytes, without the page cache that the kernel can drop.
+    fn used_memory(&self) -> u64 {
+        // The name of that counter differs between cgroup v1 and v2.
+        let memory = &self.memory_stats;
         let cache = memory
             .stats
             .get("total_inactive_file")
             .or_else(|| memory.stats.get("inactive_file"));
-        let used = memory.usage.saturating_sub(cache.copied().unwrap_or(0));
-        let network = |bytes: fn(&NetworkStats) -> u64| {
-            self.networks
-                .iter()
-                .flat_map(BTreeMap::values)
-                .map(bytes)
-                .fold(0, u64::saturating_add)
-        };
-        let block = |op: &str| {
-            let counters = self.blkio_stats.io_service_bytes_recursive.iter().flatten();
-            counters
-                .filter(|counter| counter.op.eq_ignore_ascii_case(op))
-                .map(|c| c.value)
-                .fold(0, u64::saturating_add)
-        };
-        [
-            percent(
-                cpu_time,
-                cpu.system_cpu_usage
-                    .saturating_sub(previous.system_cpu_usage),
-                cpu.online_cpus,
-            ),
-            pair(used, memory.limit),
-            percent(used, memory.limit, 1),
-            pair(
-                network(|stats| stats.rx_bytes),
-                network(|stats| stats.tx_bytes),
-            ),
-            pair(block("read"), block("write")),
-            self.pids_stats.current.to_string(),
-        ]
+
+        memory.usage.saturating_sub(cache.copied().unwrap_or(0))
     }
+
+    /// Sums one counter over all network interfaces.
+    fn network_bytes(&self, counter: fn(&NetworkStats) -> u64) -> u64 {
+        self.networks
+            .iter()
+            .flat_map(BTreeMap::values)
+            .map(counter)
+            .fold(0, u64::saturating_add)
+    }
+
+    /// Sums the bytes of one operation, "read" or "write", over all block devices.
+    fn block_bytes(&self, op: &str) -> u64 {
+        let counters = self.blkio_stats.io_service_bytes_recursive.iter().flatten();
+        counters
+            .filter(|counter| counter.op.eq_ignore_ascii_case(op))
+            .map(|counter| counter.value)
+            .fold(0, u64::saturating_add)
+    }
+}
+
+/// Returns `part / total`, or zero if `total` is zero.
+fn ratio(part: u64, total: u64) -> f64 {
+    if total == 0 {
+        0.0
+    } else {
+        part as f64 / total as f64
+    }
+}
+
+fn format_percent(ratio: f64) -> String {
+    format!("{:.2}%", ratio * 100.0)
+}
+
+fn format_sizes(first: u64, second: u64) -> String {
+    format!("{} / {}", format_size(first), format_size(second))
 }
 
 /// Runs `peer service stats`.
@@ -192,22 +211,29 @@ pub async fn stats(args: &Stats, client: &Client, console: &mut Console) -> Resu
         quiet: false,
         no_trunc: false,
     };
+
     let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
     refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
     if console.is_terminal {
         console.note("Measuring...");
     }
+
     loop {
         refresh.tick().await;
-        let (rows, errors) = measure(running::list(client, &args.services).await?, client).await?;
+        let tasks = running::list(client, &args.services).await?;
+        let (rows, errors) = measure(tasks, client).await?;
+
         let redraws = console.is_terminal && !args.no_stream;
         if redraws {
             console.print(CLEAR_SCREEN)?;
         }
         list::print_rows(&output, &HEADER, rows, console)?;
+
         if args.no_stream {
             return combine_errors(errors);
         }
+
+        // A redraw erases the earlier warnings, so they must be repeated.
         for error in errors {
             if redraws {
                 console.warn(error.message())
@@ -224,45 +250,49 @@ async fn measure(
     client: &Client,
 ) -> Result<(Vec<Row>, Vec<CliError>), CliError> {
     let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
-    let start = |task: &RunningTask| {
-        let (client, slots, path) = (
-            client.clone(),
-            slots.clone(),
-            task.container_path("stats?stream=false"),
-        );
-        tokio::spawn(async move {
+    let mut requests = Vec::new();
+    for task in &tasks {
+        let client = client.clone();
+        let slots = slots.clone();
+        let path = task.container_path("stats?stream=false");
+        requests.push(tokio::spawn(async move {
             let _slot = slots.acquire().await;
-            client.get(&path).await
-        })
-    };
-    let requests: Vec<_> = tasks.iter().map(start).collect();
-    let (mut rows, mut errors) = (Vec::new(), Vec::new());
+            client.get::<Sample>(&path).await
+        }));
+    }
+
+    let mut rows = Vec::new();
+    let mut errors = Vec::new();
     for (task, request) in tasks.into_iter().zip(requests) {
-        let sample: ApiResult<Sample> = request
+        let sample = request
             .await
             .map_err(|error| CliError::new(error.to_string()))?;
-        let values = sample.map(|sample| sample.cells()).unwrap_or_else(|error| {
-            let hint = match error.is_not_found() {
-                true => "the task has just ended, or this client lacks the admin role",
-                false => "check the task's node: peer node ls",
-            };
-            errors.push(
-                CliError::new(format!("{}: {}", task.name, CliError::from(error))).hint(hint),
-            );
-            std::array::from_fn(|_| "--".to_owned())
-        });
-        let mut row = Row::new(
-            task.id.clone(),
-            &FIELDS,
-            [task.name, task.hostname]
-                .into_iter()
-                .chain(values)
-                .collect(),
-        );
+        let values = match sample {
+            Ok(sample) => sample.cells(),
+            Err(error) => {
+                errors.push(sample_error(&task, error));
+                std::array::from_fn(|_| "--".to_owned())
+            }
+        };
+
+        let mut cells = vec![task.name, task.hostname];
+        cells.extend(values);
+        let mut row = Row::new(task.id.clone(), &FIELDS, cells);
         row.fields.insert("ID".to_owned(), task.id.into());
         rows.push(row);
     }
+
     Ok((rows, errors))
+}
+
+fn sample_error(task: &RunningTask, error: ApiError) -> CliError {
+    let hint = if error.is_not_found() {
+        "the task has just ended, or this client lacks the admin role"
+    } else {
+        "check the task's node: peer node ls"
+    };
+
+    CliError::new(format!("{}: {}", task.name, CliError::from(error))).hint(hint)
 }
 
 #[cfg(test)]
