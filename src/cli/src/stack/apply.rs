@@ -5,7 +5,7 @@
 
 use super::error_paths::{self, resource_error, service_error};
 use super::{ComposeArgs, ResolveImage, diff, with_filter};
-use crate::client::{Client, service_path, with_query};
+use crate::client::{ApiError, Client, service_path, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image;
@@ -51,6 +51,15 @@ struct ObjectVersion {
     name: String,
 }
 
+impl ObjectVersion {
+    fn of(object: &Object) -> Self {
+        Self {
+            id: object.id.clone(),
+            name: object.name().to_owned(),
+        }
+    }
+}
+
 /// The result of deploying one service.
 pub struct DeployedService {
     /// Service id.
@@ -73,45 +82,53 @@ pub async fn ensure_resources(
     console: &mut Console,
 ) -> Result<ObjectVersions, CliError> {
     for network in &stack.networks {
-        if is_predefined_network(&network.name) || network_exists(network, client, console).await? {
-            continue;
+        if !is_predefined_network(&network.name) {
+            ensure_network(network, client, console).await?;
         }
-        let Some(create) = &network.create else {
-            return Err(CliError::new(format!(
-                "network {:?} is declared as external, but could not be found",
-                network.name
-            ))
-            .hint(format!(
-                "create it with: peer network create {}",
-                network.name
-            )));
-        };
-        console.line(&format!("Creating network {}", network.name))?;
-        let mut create = create.clone();
-        if create.driver.as_deref() != Some(OVERLAY) {
-            // Otherwise the network would belong to one engine, and no service could use it.
-            create.scope = Some(Scope::Swarm);
-        }
-        let response = client
-            .post::<NetworkCreateResponse>("/networks/create", &create)
-            .await;
-        let response = response
-            .map_err(|error| resource_error(error, &format!("networks.{}", network.short_name)))?;
-        error_paths::print_network_warnings(&response, console);
     }
+
     let mut objects = ObjectVersions::default();
-    for (kind, list, versions) in [
-        (FileKind::Secret, &stack.secrets, &mut objects.secrets),
-        (FileKind::Config, &stack.configs, &mut objects.configs),
-    ] {
-        for object in list {
-            versions.insert(
-                object.name.clone(),
-                ensure_object(kind, object, client, console).await?,
-            );
-        }
+    for secret in &stack.secrets {
+        let version = ensure_object(FileKind::Secret, secret, client, console).await?;
+        objects.secrets.insert(secret.name.clone(), version);
     }
+    for config in &stack.configs {
+        let version = ensure_object(FileKind::Config, config, client, console).await?;
+        objects.configs.insert(config.name.clone(), version);
+    }
+
     Ok(objects)
+}
+
+/// Creates a network if it is missing. Fails if a missing network is external.
+async fn ensure_network(
+    network: &peer_compose::Network,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    if network_exists(network, client, console).await? {
+        return Ok(());
+    }
+
+    let name = &network.name;
+    let Some(mut request) = network.create.clone() else {
+        let message = format!("network {name:?} is declared as external, but could not be found");
+        let hint = format!("create it with: peer network create {name}");
+        return Err(CliError::new(message).hint(hint));
+    };
+
+    // Without this scope, the network would belong to one engine, and no service could use it.
+    if request.driver.as_deref() != Some(OVERLAY) {
+        request.scope = Some(Scope::Swarm);
+    }
+
+    console.line(&format!("Creating network {name}"))?;
+    let response: NetworkCreateResponse = client
+        .post("/networks/create", &request)
+        .await
+        .map_err(|error| resource_error(error, &format!("networks.{}", network.short_name)))?;
+    error_paths::print_network_warnings(&response, console);
+    Ok(())
 }
 
 /// Returns whether a stack's network exists. Warns if its settings differ from the file's, because
@@ -130,6 +147,7 @@ pub async fn network_exists(
         Err(error) if error.is_not_found() => return Ok(false),
         Err(error) => return Err(error.into()),
     };
+
     let changed = network
         .create
         .as_ref()
@@ -137,54 +155,51 @@ pub async fn network_exists(
         .unwrap_or_default();
     if !changed.is_empty() {
         console.warn(&format!(
-            "networks.{}: the change of {} is not applied, because network {} already exists: give the network a new name, or remove the stack first",
+            "networks.{}: the change of {} is not applied, because network {} already exists: give \
+             the network a new name, or remove the stack first",
             network.short_name,
             changed.join(" and "),
             network.name
         ));
     }
+
     Ok(true)
 }
 
 /// Returns the Compose keys of the settings that differ.
 fn changed_settings(existing: &Network, wanted: &NetworkCreateRequest) -> Vec<&'static str> {
-    let subnets = |ipam: &Ipam| {
-        ipam.config
-            .iter()
-            .flatten()
-            .filter_map(|config| config.subnet.clone())
-            .collect()
-    };
-    let existing_subnets: Vec<String> = subnets(&existing.ipam);
-    let differences = [
-        (
-            "driver",
-            wanted
-                .driver
-                .as_ref()
-                .is_some_and(|driver| *driver != existing.driver),
-        ),
-        (
-            "internal",
-            existing.internal != wanted.internal.unwrap_or(false),
-        ),
-        (
-            "attachable",
-            existing.attachable != wanted.attachable.unwrap_or(false),
-        ),
-        (
-            "ipam",
-            existing.driver == OVERLAY
-                && wanted
-                    .ipam
-                    .iter()
-                    .flat_map(subnets)
-                    .any(|subnet| !existing_subnets.contains(&subnet)),
-        ),
-    ];
-    differences
-        .into_iter()
-        .filter_map(|(key, differs)| differs.then_some(key))
+    let mut keys = Vec::new();
+    if wanted
+        .driver
+        .as_ref()
+        .is_some_and(|driver| *driver != existing.driver)
+    {
+        keys.push("driver");
+    }
+    if existing.internal != wanted.internal.unwrap_or(false) {
+        keys.push("internal");
+    }
+    if existing.attachable != wanted.attachable.unwrap_or(false) {
+        keys.push("attachable");
+    }
+
+    let existing_subnets = subnets(&existing.ipam);
+    let wanted_subnets = wanted.ipam.as_ref().map(subnets).unwrap_or_default();
+    let lacks_subnet = wanted_subnets
+        .iter()
+        .any(|subnet| !existing_subnets.contains(subnet));
+    if existing.driver == OVERLAY && lacks_subnet {
+        keys.push("ipam");
+    }
+
+    keys
+}
+
+fn subnets(ipam: &Ipam) -> Vec<&str> {
+    ipam.config
+        .iter()
+        .flatten()
+        .filter_map(|config| config.subnet.as_deref())
         .collect()
 }
 
@@ -197,6 +212,8 @@ pub async fn latest_version(
     let objects: Vec<Object> = client
         .get(&with_filter(&format!("/{}", kind.plural()), "name", name))
         .await?;
+
+    // The filter matches prefixes. A later version has a label with the name of the first.
     let versions = objects
         .into_iter()
         .filter(|object| object.label(VERSION_OF_LABEL).unwrap_or(object.name()) == name);
@@ -213,21 +230,18 @@ async fn ensure_object(
     client: &Client,
     console: &mut Console,
 ) -> Result<ObjectVersion, CliError> {
-    let (noun, plural) = (kind.noun(), kind.plural());
+    let noun = kind.noun();
     let existing = latest_version(kind, &object.name, client).await?;
-    let map_error = |error| resource_error(error, &format!("{plural}.{}", object.short_name));
-    let version_of = |existing: &Object| ObjectVersion {
-        id: existing.id.clone(),
-        name: existing.name().to_owned(),
-    };
+
     let Some(content) = &object.content else {
-        return existing.as_ref().map(version_of).ok_or_else(|| {
+        return existing.as_ref().map(ObjectVersion::of).ok_or_else(|| {
             CliError::new(format!("no such {noun}: {}", object.name)).hint(format!(
                 "it is declared as external; create it with: peer {noun} create {} FILE",
                 object.name
             ))
         });
     };
+
     let mut spec = ObjectSpec {
         labels: Some(content.labels.clone()),
         data: Some(STANDARD.encode(&content.data)),
@@ -235,19 +249,35 @@ async fn ensure_object(
         ..ObjectSpec::default()
     };
     spec.set_template_driver(content.template_driver.clone());
-    let Some(existing) = existing else {
-        console.line(&format!("Creating {noun} {}", object.name))?;
-        spec.name = Some(object.name.clone());
-        let response: CreateResponse = client
-            .post(&format!("/{plural}/create"), &spec)
-            .await
-            .map_err(map_error)?;
-        console.print_warnings(&response.warnings);
-        return Ok(ObjectVersion {
-            id: response.id,
-            name: object.name.clone(),
-        });
-    };
+    if let Some(existing) = existing {
+        return update_object(kind, object, &existing, &spec, client, console).await;
+    }
+
+    console.line(&format!("Creating {noun} {}", object.name))?;
+    spec.name = Some(object.name.clone());
+    let response: CreateResponse = client
+        .post(&format!("/{}/create", kind.plural()), &spec)
+        .await
+        .map_err(|error| object_error(error, kind, object))?;
+    console.print_warnings(&response.warnings);
+
+    Ok(ObjectVersion {
+        id: response.id,
+        name: object.name.clone(),
+    })
+}
+
+/// Gives `existing` the labels of `spec`, or creates a new version if the content differs. Returns
+/// the version to use.
+async fn update_object(
+    kind: FileKind,
+    object: &FileObject,
+    existing: &Object,
+    spec: &ObjectSpec,
+    client: &Client,
+    console: &mut Console,
+) -> Result<ObjectVersion, CliError> {
+    // The version keeps its own name, and the label that links it to the first version.
     let mut updated_spec = ObjectSpec {
         name: Some(existing.name().to_owned()),
         ..spec.clone()
@@ -258,30 +288,37 @@ async fn ensure_object(
             .get_or_insert_default()
             .insert(VERSION_OF_LABEL.to_owned(), base_name.to_owned());
     }
-    let path = format!("/{plural}/{}", percent_encode(&existing.id));
-    let update = with_query(
-        &format!("{path}/update"),
-        &[("version", &existing.version.index.to_string())],
-    );
+
+    // The client cannot read a secret to compare it. Instead, the agent rejects this update if the
+    // content has changed.
+    let path = format!("/{}/{}", kind.plural(), percent_encode(&existing.id));
+    let version = existing.version.index.to_string();
+    let update = with_query(&format!("{path}/update"), &[("version", &version)]);
     match client.post::<UpdateResponse>(&update, &updated_spec).await {
         Ok(response) => {
             console.print_warnings(&response.warnings);
-            Ok(version_of(&existing))
+            return Ok(ObjectVersion::of(existing));
         }
-        // The agent rejects the update if the content changed. The client cannot read a secret to
-        // compare it.
-        Err(error) if error.is(ErrorCode::ImmutableContent) => {
-            let renew = with_query(&format!("/peer{path}/renew"), &[("move", "false")]);
-            let response: RenewResponse = client.post(&renew, &spec).await.map_err(map_error)?;
-            console.print_warnings(&response.warnings);
-            console.line(&format!("Creating {noun} {}", response.name))?;
-            Ok(ObjectVersion {
-                id: response.id,
-                name: response.name,
-            })
-        }
-        Err(error) => Err(map_error(error)),
+        Err(error) if error.is(ErrorCode::ImmutableContent) => {}
+        Err(error) => return Err(object_error(error, kind, object)),
     }
+
+    let renew = with_query(&format!("/peer{path}/renew"), &[("move", "false")]);
+    let response: RenewResponse = client
+        .post(&renew, spec)
+        .await
+        .map_err(|error| object_error(error, kind, object))?;
+    console.print_warnings(&response.warnings);
+    console.line(&format!("Creating {} {}", kind.noun(), response.name))?;
+
+    Ok(ObjectVersion {
+        id: response.id,
+        name: response.name,
+    })
+}
+
+fn object_error(error: ApiError, kind: FileKind, object: &FileObject) -> CliError {
+    resource_error(error, &format!("{}.{}", kind.plural(), object.short_name))
 }
 
 /// Creates the service, or updates `old` if needed. `stamp` identifies this deploy.
@@ -301,64 +338,137 @@ pub async fn deploy_service(
         None
     };
     pin_image(&mut spec, old, compose.resolve_image, client, console).await;
-    let outcome = |id: &str, pending: bool, changed: bool| DeployedService {
-        id: id.to_owned(),
-        name: service.name.clone(),
-        short_name: service.short_name.clone(),
-        pending,
-        changed,
+
+    let write = ServiceWrite {
+        service,
+        spec,
+        auth,
+        stamp,
     };
-    let Some(old) = old else {
-        spec.labels_mut()
+    match old {
+        None => write.create(client, console).await,
+        Some(old) => write.update(old, client, console).await,
+    }
+}
+
+/// A service of the Compose file that is ready to be sent.
+struct ServiceWrite<'a> {
+    service: &'a peer_compose::Service,
+    /// The spec, with the ids of secrets and configs and the pinned image.
+    spec: ServiceSpec,
+    /// The registry credentials. Set only with `--with-registry-auth`.
+    auth: Option<String>,
+    /// The timestamp that identifies this deploy.
+    stamp: &'a str,
+}
+
+impl ServiceWrite<'_> {
+    async fn create(
+        mut self,
+        client: &Client,
+        console: &mut Console,
+    ) -> Result<DeployedService, CliError> {
+        let peer_compose::Service {
+            name, short_name, ..
+        } = self.service;
+        self.spec
+            .labels_mut()
+            .insert(DEPLOY_STAMP_LABEL.to_owned(), self.stamp.to_owned());
+
+        console.line(&format!("Creating service {name}"))?;
+        let response: CreateResponse = client
+            .post_with_auth("/services/create", &self.spec, self.auth.as_deref())
+            .await
+            .map_err(|error| service_error(error, short_name))?;
+        let pending = error_paths::print_warnings(&response.warnings, short_name, console);
+
+        Ok(DeployedService {
+            id: response.id,
+            name: name.clone(),
+            short_name: short_name.clone(),
+            pending,
+            changed: true,
+        })
+    }
+
+    async fn update(
+        mut self,
+        old: &Service,
+        client: &Client,
+        console: &mut Console,
+    ) -> Result<DeployedService, CliError> {
+        let peer_compose::Service {
+            name, short_name, ..
+        } = self.service;
+        let unchanged = DeployedService {
+            id: old.id.clone(),
+            name: name.clone(),
+            short_name: short_name.clone(),
+            pending: false,
+            changed: false,
+        };
+
+        // Keep the counter of `service update --force`. Changing it would replace all tasks.
+        let old_task = old.spec.task_template.as_ref();
+        let force_update = old_task.and_then(|task| task.force_update);
+        self.spec.task_mut().force_update = Some(force_update.unwrap_or(0));
+
+        let networks = crate::network::network_names(client).await?;
+        let spec_differs = !diff::changes(&old.spec, &self.spec, &networks).is_empty();
+        if !spec_differs && !self.must_send_same_spec(old) {
+            console.line(&format!("Unchanged service {name}"))?;
+            return Ok(unchanged);
+        }
+
+        // The same spec keeps its stamp, so that a rollback of this deploy skips the service.
+        let stamp = match old.spec.label(DEPLOY_STAMP_LABEL) {
+            Some(old_stamp) if !spec_differs => old_stamp,
+            _ => self.stamp,
+        };
+        self.spec
+            .labels_mut()
             .insert(DEPLOY_STAMP_LABEL.to_owned(), stamp.to_owned());
-        console.line(&format!("Creating service {}", service.name))?;
-        let response = client
-            .post_with_auth::<CreateResponse>("/services/create", &spec, auth.as_deref())
-            .await;
-        let response = response.map_err(|error| service_error(error, &service.short_name))?;
-        let pending = error_paths::print_warnings(&response.warnings, &service.short_name, console);
-        return Ok(outcome(&response.id, pending, true));
-    };
-    // Keep the counter of `service update --force`. Changing it would replace all tasks.
-    let force_update = old
-        .spec
-        .task_template
-        .as_ref()
-        .and_then(|task| task.force_update);
-    spec.task_mut().force_update = Some(force_update.unwrap_or(0));
-    let networks = crate::network::network_names(client).await?;
-    let changed = !diff::changes(&old.spec, &spec, &networks).is_empty();
-    // Deploying the same spec again retries a paused update.
-    let is_paused = old.update_state().is_some_and(UpdateState::is_paused);
-    // Any update runs a job again, so new credentials alone are not sent for one.
-    let is_job = matches!(
-        spec.mode_kind(),
-        Some(ModeKind::ReplicatedJob | ModeKind::GlobalJob)
-    );
-    if !changed && !is_paused && (auth.is_none() || is_job) {
-        console.line(&format!("Unchanged service {}", service.name))?;
-        return Ok(outcome(&old.id, false, false));
+
+        console.line(&format!("Updating service {name}"))?;
+        let response: UpdateResponse = client
+            .post_with_auth(&self.update_path(old), &self.spec, self.auth.as_deref())
+            .await
+            .map_err(|error| service_error(error, short_name))?;
+        let pending = error_paths::print_warnings(&response.warnings, short_name, console);
+
+        Ok(DeployedService {
+            pending,
+            changed: true,
+            ..unchanged
+        })
     }
-    let stamp = if changed {
-        stamp
-    } else {
-        old.spec.label(DEPLOY_STAMP_LABEL).unwrap_or(stamp)
-    };
-    spec.labels_mut()
-        .insert(DEPLOY_STAMP_LABEL.to_owned(), stamp.to_owned());
-    console.line(&format!("Updating service {}", service.name))?;
-    let version = old.version.index.to_string();
-    let mut parameters = vec![("version", version.as_str())];
-    if auth.is_none() {
-        parameters.push(("registryAuthFrom", "spec"));
+
+    /// Returns true if `old` needs an update although its spec stays the same.
+    fn must_send_same_spec(&self, old: &Service) -> bool {
+        // Deploying the same spec again retries a paused update.
+        if old.update_state().is_some_and(UpdateState::is_paused) {
+            return true;
+        }
+
+        // Any update runs a job again, so new credentials alone are not sent for one.
+        let is_job = matches!(
+            self.spec.mode_kind(),
+            Some(ModeKind::ReplicatedJob | ModeKind::GlobalJob)
+        );
+        self.auth.is_some() && !is_job
     }
-    let update_path = with_query(&format!("{}/update", service_path(&old.id)), &parameters);
-    let response = client
-        .post_with_auth::<UpdateResponse>(&update_path, &spec, auth.as_deref())
-        .await;
-    let response = response.map_err(|error| service_error(error, &service.short_name))?;
-    let pending = error_paths::print_warnings(&response.warnings, &service.short_name, console);
-    Ok(outcome(&old.id, pending, true))
+
+    fn update_path(&self, old: &Service) -> String {
+        let version = old.version.index.to_string();
+        let mut parameters = vec![("version", version.as_str())];
+
+        // Without new credentials, the service keeps those that it has.
+        if self.auth.is_none() {
+            parameters.push(("registryAuthFrom", "spec"));
+        }
+
+        with_query(&format!("{}/update", service_path(&old.id)), &parameters)
+    }
 }
 
 /// Pins the image to a digest according to `--resolve-image`. With `changed` and `never`, the old
@@ -372,6 +482,7 @@ async fn pin_image(
 ) {
     let same_image = old.is_some_and(|old| old.spec.label(IMAGE_LABEL) == spec.label(IMAGE_LABEL));
     let old_image = old.map_or("", |old| old.spec.image());
+
     match resolve {
         ResolveImage::Changed | ResolveImage::Never if same_image && !old_image.is_empty() => {
             spec.container_mut().image = Some(old_image.to_owned());

@@ -180,14 +180,18 @@ fn message_with_key((field, reason): (&str, &str), service: &str) -> Option<Stri
         Some((index, subpath)) => (Some(index), subpath),
         None => (None, rest),
     };
+
     let mut key_path = format!("services.{service}");
     if !key.is_empty() {
         key_path.push('.');
         key_path.push_str(key.trim_end_matches("[]"));
     }
-    if let Some(index) = index.filter(|_| key.ends_with("[]")) {
+    if key.ends_with("[]")
+        && let Some(index) = index
+    {
         key_path.push_str(&format!("[{index}]"));
     }
+
     Some(match last_field_name(subpath) {
         Some(part) => format!("{key_path}: {}: {reason}", long_syntax_key(part, subpath)),
         None => format!("{key_path}: {reason}"),
@@ -214,6 +218,7 @@ pub fn service_error(error: ApiError, service: &str) -> CliError {
     else {
         return error.into();
     };
+
     match body
         .field_and_reason()
         .and_then(|parts| message_with_key(parts, service))
@@ -233,6 +238,7 @@ pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
     else {
         return error.into();
     };
+
     match body.field_and_reason() {
         Some(("Driver", reason)) => CliError::new(format!("{key_path}.driver: {reason}")),
         _ => CliError::new(format!("{key_path}: {}", body.message)),
@@ -248,16 +254,16 @@ pub fn print_warnings(warnings: &Warnings, service: &str, console: &mut Console)
             .and_then(|parts| message_with_key(parts, service));
         console.warn(&translated.unwrap_or(warning.message));
     }
+
     warnings.is_pending()
 }
 
 /// Prints the warnings about a new network. A warning that the agent repeats for every network is
 /// printed once.
 pub fn print_network_warnings(response: &NetworkCreateResponse, console: &mut Console) {
-    response
-        .peer_warnings
-        .iter()
-        .for_each(|warning| console.warn_once(&warning.message));
+    for warning in &response.peer_warnings {
+        console.warn_once(&warning.message);
+    }
 }
 
 #[cfg(test)]
