@@ -11,71 +11,100 @@ use crate::network::network_names;
 use crate::spec_diff::{Difference, differences};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{CompareResponse, ObjectSpec, ServiceSpec, percent_encode};
-use peer_compose::{FileKind, FileObject};
+use peer_api_types::{CompareResponse, Object, ObjectSpec, Service, ServiceSpec, percent_encode};
+use peer_compose::{FileKind, FileObject, Stack};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 
 /// Runs `peer stack diff`.
 pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.compose.load(console)?;
     let deployed = deployed_services(&args.compose.stack, client).await?;
     let networks = network_names(client).await?;
-    let mut out = String::new();
-    for network in stack
-        .networks
-        .iter()
-        .filter(|network| network.create.is_some())
-    {
-        if !apply::network_exists(network, client, console).await? {
-            let _ = writeln!(out, "+ network {}", network.name);
+
+    let mut lines = Vec::new();
+    for network in &stack.networks {
+        let is_external = network.create.is_none();
+        if !is_external && !apply::network_exists(network, client, console).await? {
+            lines.push(format!("+ network {}", network.name));
         }
     }
-    for (kind, objects) in [
-        (FileKind::Secret, &stack.secrets),
-        (FileKind::Config, &stack.configs),
-    ] {
-        for object in objects {
-            if content_differs(kind, object, client, &mut out).await? {
-                let note = affected_services_note(kind, &object.name, &stack.services);
-                let _ = writeln!(
-                    out,
-                    "~ {} {}: content changed{note}",
-                    kind.noun(),
-                    object.name
-                );
-            }
-        }
-    }
-    for service in &stack.services {
-        let Some(old) = deployed.get(&service.name) else {
-            let _ = writeln!(out, "+ service {}", service.name);
-            continue;
-        };
-        let old = without_versions(old.spec.clone());
-        let new = ignore_digest(service.spec.clone(), &old);
-        let changes = changes(&old, &without_versions(new), &networks);
-        if !changes.is_empty() {
-            let _ = writeln!(out, "~ service {}", service.name);
-            changes
-                .iter()
-                .for_each(|change| out.push_str(&format!("    {change}\n")));
-        }
-    }
-    let desired: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
-    for name in deployed.keys().filter(|name| !desired.contains(name)) {
-        let _ = writeln!(out, "- service {name}   (only with --prune)");
-    }
-    console.print(&out)?;
-    if out.is_empty() {
+    lines.extend(object_lines(FileKind::Secret, &stack.secrets, &stack, client).await?);
+    lines.extend(object_lines(FileKind::Config, &stack.configs, &stack, client).await?);
+    lines.extend(service_lines(&stack, &deployed, &networks));
+
+    if lines.is_empty() {
         // Print to stderr, so that stdout is empty when nothing differs.
         console.note("no changes");
+        return Ok(());
     }
-    if args.exit_code && !out.is_empty() {
-        Err(CliError::silent())
-    } else {
-        Ok(())
+
+    console.line(&lines.join("\n"))?;
+    if args.exit_code {
+        return Err(CliError::silent());
     }
+    Ok(())
+}
+
+/// Returns a line for each of the stack's secrets or configs that is new or has other content.
+async fn object_lines(
+    kind: FileKind,
+    objects: &[FileObject],
+    stack: &Stack,
+    client: &Client,
+) -> Result<Vec<String>, CliError> {
+    let noun = kind.noun();
+
+    let mut lines = Vec::new();
+    for object in objects {
+        let name = &object.name;
+        let Some(existing) = apply::latest_version(kind, name, client).await? else {
+            // An external object must exist. A deploy would fail too.
+            if object.content.is_none() {
+                return Err(no_such(noun, name));
+            }
+            lines.push(format!("+ {noun} {name}"));
+            continue;
+        };
+
+        if content_differs(kind, object, existing, client).await? {
+            let note = affected_services_note(kind, name, &stack.services);
+            lines.push(format!("~ {noun} {name}: content changed{note}"));
+        }
+    }
+
+    Ok(lines)
+}
+
+/// Returns the lines for the services that are new, that differ, or that `--prune` would remove.
+fn service_lines(
+    stack: &Stack,
+    deployed: &BTreeMap<String, Service>,
+    networks: &BTreeMap<String, String>,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for service in &stack.services {
+        let Some(old) = deployed.get(&service.name) else {
+            lines.push(format!("+ service {}", service.name));
+            continue;
+        };
+
+        let old = without_versions(old.spec.clone());
+        let new = without_versions(ignore_digest(service.spec.clone(), &old));
+        let changes = changes(&old, &new, networks);
+        if !changes.is_empty() {
+            lines.push(format!("~ service {}", service.name));
+        }
+        for change in changes {
+            lines.push(format!("    {change}"));
+        }
+    }
+
+    let desired: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
+    for name in deployed.keys().filter(|name| !desired.contains(name)) {
+        lines.push(format!("- service {name}   (only with --prune)"));
+    }
+
+    lines
 }
 
 /// Returns a suffix that lists the services that use the secret or config, or an empty string.
@@ -84,28 +113,12 @@ fn affected_services_note(
     name: &str,
     services: &[peer_compose::Service],
 ) -> String {
-    let uses_object = |service: &&peer_compose::Service| {
-        service
-            .spec
-            .container()
-            .is_some_and(|container| match kind {
-                FileKind::Secret => container
-                    .secrets
-                    .iter()
-                    .flatten()
-                    .any(|entry| entry.name.as_deref() == Some(name)),
-                FileKind::Config => container
-                    .configs
-                    .iter()
-                    .flatten()
-                    .any(|entry| entry.name.as_deref() == Some(name)),
-            })
-    };
     let names: Vec<&str> = services
         .iter()
-        .filter(uses_object)
-        .map(|service| &*service.name)
+        .filter(|service| uses_object(&service.spec, kind, name))
+        .map(|service| service.name.as_str())
         .collect();
+
     if names.is_empty() {
         String::new()
     } else {
@@ -113,27 +126,37 @@ fn affected_services_note(
     }
 }
 
-/// Returns true if an existing secret or config has different content. For a new one, appends a `+`
-/// line to `out` and returns false.
-///
-/// The agent compares secrets, because the API never returns their content.
+fn uses_object(spec: &ServiceSpec, kind: FileKind, name: &str) -> bool {
+    let Some(container) = spec.container() else {
+        return false;
+    };
+
+    match kind {
+        FileKind::Secret => container
+            .secrets
+            .iter()
+            .flatten()
+            .any(|entry| entry.name.as_deref() == Some(name)),
+        FileKind::Config => container
+            .configs
+            .iter()
+            .flatten()
+            .any(|entry| entry.name.as_deref() == Some(name)),
+    }
+}
+
+/// Returns true if the Compose file gives a secret or config other content than `existing` has.
 async fn content_differs(
     kind: FileKind,
     object: &FileObject,
+    existing: Object,
     client: &Client,
-    out: &mut String,
 ) -> Result<bool, CliError> {
-    let existing = apply::latest_version(kind, &object.name, client).await?;
+    // The file has no content for an external object.
     let Some(content) = &object.content else {
-        // An external object must exist. A deploy would fail too.
-        return existing
-            .map(|_| false)
-            .ok_or_else(|| no_such(kind.noun(), &object.name));
-    };
-    let Some(existing) = existing else {
-        let _ = writeln!(out, "+ {} {}", kind.noun(), object.name);
         return Ok(false);
     };
+
     let old_driver = existing
         .spec
         .templating
@@ -142,24 +165,24 @@ async fn content_differs(
     if old_driver != content.template_driver.as_deref().unwrap_or_default() {
         return Ok(true);
     }
+
+    // A secret with a driver has no stored content.
     if content.driver.is_some() {
         return Ok(false);
     }
+
     let data = STANDARD.encode(&content.data);
     if kind == FileKind::Config {
         return Ok(existing.spec.data.unwrap_or_default() != data);
     }
+
+    // The agent compares secrets, because the API never returns their content.
     let path = format!("/peer/secrets/{}/compare", percent_encode(&existing.id));
-    match client
-        .post::<CompareResponse>(
-            &path,
-            &ObjectSpec {
-                data: Some(data),
-                ..ObjectSpec::default()
-            },
-        )
-        .await
-    {
+    let request = ObjectSpec {
+        data: Some(data),
+        ..ObjectSpec::default()
+    };
+    match client.post::<CompareResponse>(&path, &request).await {
         Ok(response) => Ok(!response.same),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error.into()),
@@ -169,26 +192,26 @@ async fn content_differs(
 /// Removes the ids and version suffixes of secrets and configs, which Compose files do not contain.
 fn without_versions(mut spec: ServiceSpec) -> ServiceSpec {
     let container = spec.container_mut();
-    let secrets = container
-        .secrets
-        .iter_mut()
-        .flatten()
-        .map(|entry| (&mut entry.id, &mut entry.name));
-    let configs = container
-        .configs
-        .iter_mut()
-        .flatten()
-        .map(|entry| (&mut entry.id, &mut entry.name));
-    for (id, name) in secrets.chain(configs) {
-        *id = None;
-        if let Some(name) = name
-            && let Some((base_name, version)) = name.rsplit_once(".v")
-            && version.chars().all(|c| c.is_ascii_digit())
-        {
-            name.truncate(base_name.len());
-        }
+    for secret in container.secrets.iter_mut().flatten() {
+        secret.id = None;
+        strip_version(&mut secret.name);
     }
+    for config in container.configs.iter_mut().flatten() {
+        config.id = None;
+        strip_version(&mut config.name);
+    }
+
     spec
+}
+
+/// Changes a name such as `token.v2` to `token`.
+fn strip_version(name: &mut Option<String>) {
+    if let Some(name) = name
+        && let Some((base_name, version)) = name.rsplit_once(".v")
+        && version.chars().all(|c| c.is_ascii_digit())
+    {
+        name.truncate(base_name.len());
+    }
 }
 
 /// Copies the pinned image from `old` if both specs name the same tag, so that the digest is not
@@ -206,15 +229,18 @@ pub fn changes(
     new: &ServiceSpec,
     networks: &BTreeMap<String, String>,
 ) -> Vec<String> {
-    let line = |difference: Difference| match (difference.old, difference.new) {
-        (old, None) => format!("{}: {} ->", difference.path, old.unwrap_or_default()),
-        (None, Some(new)) => format!("{}: -> {new}", difference.path),
-        (Some(old), Some(new)) => format!("{}: {old} -> {new}", difference.path),
-    };
     differences(old, new, networks)
         .into_iter()
-        .map(line)
+        .map(format_difference)
         .collect()
+}
+
+fn format_difference(Difference { path, old, new }: Difference) -> String {
+    match (old, new) {
+        (old, None) => format!("{path}: {} ->", old.unwrap_or_default()),
+        (None, Some(new)) => format!("{path}: -> {new}"),
+        (Some(old), Some(new)) => format!("{path}: {old} -> {new}"),
+    }
 }
 
 #[cfg(test)]

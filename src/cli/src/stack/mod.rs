@@ -27,6 +27,22 @@ use peer_model::units::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+const DEPLOY_EXAMPLES: &str = "\
+Examples:
+  peer stack deploy -c compose.yml shop
+  peer stack deploy -c compose.yml -c prod.yml --prune shop
+  TAG=1.3 peer stack deploy --quiet --timeout 10m --rollback-on-failure -c compose.yml shop";
+
+const DIFF_EXAMPLES: &str = "\
+Examples:
+  peer stack diff -c compose.yml shop
+  peer stack diff --exit-code -c compose.yml shop     exit code 1 if anything differs";
+
+const PS_EXAMPLES: &str = "\
+Examples:
+  peer stack ps shop
+  peer stack ps --filter desired-state=running shop";
+
 /// Manage stacks of services defined in Compose files
 #[derive(Debug, Subcommand)]
 pub enum StackCommand {
@@ -39,7 +55,7 @@ pub enum StackCommand {
     #[command(
         override_usage = "peer stack deploy [OPTIONS] [-c FILE]... STACK",
         visible_alias = "up",
-        after_help = "Examples:\n  peer stack deploy -c compose.yml shop\n  peer stack deploy -c compose.yml -c prod.yml --prune shop\n  TAG=1.3 peer stack deploy --quiet --timeout 10m --rollback-on-failure -c compose.yml shop"
+after_help = DEPLOY_EXAMPLES
     )]
     Deploy(DeployArgs),
     /// Show what a deploy would change
@@ -49,7 +65,7 @@ pub enum StackCommand {
     /// --exit-code. An invalid file always causes exit code 1.
     #[command(
         override_usage = "peer stack diff [OPTIONS] [-c FILE]... STACK",
-        after_help = "Examples:\n  peer stack diff -c compose.yml shop\n  peer stack diff --exit-code -c compose.yml shop     exit code 1 if anything differs"
+after_help = DIFF_EXAMPLES
     )]
     Diff(DiffArgs),
     /// List stacks
@@ -59,9 +75,7 @@ pub enum StackCommand {
     )]
     Ls(LsArgs),
     /// List the tasks in a stack
-    #[command(
-        after_help = "Examples:\n  peer stack ps shop\n  peer stack ps --filter desired-state=running shop"
-    )]
+    #[command(after_help = PS_EXAMPLES)]
     Ps(PsArgs),
     /// List the services in a stack
     #[command(after_help = "Examples:\n  peer stack services shop\n  peer stack services -q shop")]
@@ -77,7 +91,10 @@ pub enum StackCommand {
     Rollback(RollbackArgs),
     /// Remove one or more stacks with their services, secrets, configs and networks (volumes are
     /// kept)
-    #[command(visible_aliases = ["remove", "down"], after_help = "Examples:\n  peer stack rm shop\n  peer stack rm shop test")]
+    #[command(
+        visible_aliases = ["remove", "down"],
+        after_help = "Examples:\n  peer stack rm shop\n  peer stack rm shop test"
+    )]
     Rm(RmArgs),
 }
 
@@ -120,7 +137,14 @@ pub struct DeployArgs {
     #[arg(long)]
     prune: bool,
     /// Exit immediately instead of waiting for the services to converge
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false)]
+    #[arg(
+        short,
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = false
+    )]
     detach: bool,
     /// Suppress progress output
     #[arg(short, long)]
@@ -196,14 +220,23 @@ pub struct RmArgs {
     #[arg(value_name = "STACK", required = true, value_parser = parse_stack_name)]
     stacks: Vec<String>,
     /// Accepted for docker compatibility; tasks always stop in the background
-    #[arg(short, long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true)]
+    #[arg(
+        short,
+        long,
+        hide = true,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = true
+    )]
     detach: bool,
 }
 
 /// The name of a stack is too long or has invalid characters.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "expected at most 61 letters, digits, hyphens, underscores and dots, starting with a letter or digit"
+    "expected at most 61 letters, digits, hyphens, underscores and dots, starting with a letter or \
+     digit"
 )]
 struct InvalidStackName;
 
@@ -211,10 +244,12 @@ fn parse_stack_name(text: &str) -> Result<String, InvalidStackName> {
     let valid_chars = text
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    if valid_chars && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 61 {
-        return Ok(text.to_owned());
+    let has_valid_start = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if !valid_chars || !has_valid_start || text.len() > 61 {
+        return Err(InvalidStackName);
     }
-    Err(InvalidStackName)
+
+    Ok(text.to_owned())
 }
 
 /// Runs a `peer stack` subcommand.
@@ -235,46 +270,49 @@ pub async fn run(
 }
 
 impl ComposeArgs {
+    /// Reads the Compose files, and prints their warnings.
     fn load(&self, console: &mut Console) -> Result<Stack, CliError> {
-        let default_names = [
-            "compose.yaml",
-            "compose.yml",
-            "docker-compose.yaml",
-            "docker-compose.yml",
-        ];
-        let mut files = self.files.clone();
-        if files.is_empty() {
-            files.extend(
-                default_names
-                    .iter()
-                    .map(PathBuf::from)
-                    .find(|file| file.is_file()),
-            );
-        }
-        if files.is_empty() {
-            return Err(CliError::usage(
-                "no compose.yaml, compose.yml or docker-compose.yml found in the current directory",
-            )
-            .hint("specify the file: --compose-file FILE"));
-        }
-        let options = LoadOptions {
+        let files = if self.files.is_empty() {
+            vec![default_compose_file()?]
+        } else {
+            self.files.clone()
+        };
+
+        // Variables that are not valid UTF-8 are skipped.
+        let environment = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        let stack = peer_compose::load(&LoadOptions {
             files: &files,
             stack: &self.stack,
             profiles: &self.profile,
-            environment: std::env::vars_os()
-                .filter_map(|(name, value)| {
-                    Some((name.into_string().ok()?, value.into_string().ok()?))
-                })
-                .collect(),
+            environment: environment.collect(),
             env_files: &self.env_file,
-        };
-        let stack = peer_compose::load(&options)?;
-        stack
-            .warnings
-            .iter()
-            .for_each(|warning| console.warn(warning));
+        })?;
+
+        for warning in &stack.warnings {
+            console.warn(warning);
+        }
         Ok(stack)
     }
+}
+
+/// Returns the Compose file in the current directory.
+fn default_compose_file() -> Result<PathBuf, CliError> {
+    const NAMES: [&str; 4] = [
+        "compose.yaml",
+        "compose.yml",
+        "docker-compose.yaml",
+        "docker-compose.yml",
+    ];
+
+    let found = NAMES.iter().map(PathBuf::from).find(|file| file.is_file());
+    found.ok_or_else(|| {
+        CliError::usage(
+            "no compose.yaml, compose.yml or docker-compose.yml found in the current directory",
+        )
+        .hint("specify the file: --compose-file FILE")
+    })
 }
 
 impl From<LoadError> for CliError {
@@ -285,6 +323,7 @@ impl From<LoadError> for CliError {
             .map(|error| Self::new(error.to_string()))
             .collect();
         let combined = combine_errors(errors).err().unwrap_or_else(Self::silent);
+
         match error.hint() {
             Some(hint) => combined.hint(hint),
             None => combined,
@@ -294,13 +333,8 @@ impl From<LoadError> for CliError {
 
 /// Adds one filter to an API path.
 fn with_filter(path: &str, key: &str, value: &str) -> String {
-    with_query(
-        path,
-        &[(
-            "filters",
-            &list::encode_filters(&[(key, value)]).unwrap_or_default(),
-        )],
-    )
+    let filters = list::encode_filters(&[(key, value)]).unwrap_or_default();
+    with_query(path, &[("filters", &filters)])
 }
 
 /// Adds a filter for the objects of one stack to an API path.
@@ -322,38 +356,55 @@ async fn deployed_services(
 
 async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.compose.load(console)?;
+
     // The timestamp identifies this deploy. The client's clock is sufficient for that.
     let now = console.now();
     let wait_options = args.wait_options();
-    let failure = match apply_stack(args, &stack, now, wait_options, client, console).await {
-        Err(error) if args.rollback_on_failure && !error.is_interrupt() => error,
-        result => return result,
-    };
+    let applied = apply_stack(args, &stack, now, wait_options, client, console).await;
+
+    match applied {
+        Err(failure) if args.rollback_on_failure && !failure.is_interrupt() => {
+            roll_back_failed_deploy(args, now, failure, client, console).await
+        }
+        result => result,
+    }
+}
+
+/// Reverts the deploy that has the timestamp `stamp`. Always returns its `failure`, together with
+/// any error of the rollback.
+async fn roll_back_failed_deploy(
+    args: &DeployArgs,
+    stamp: jiff::Timestamp,
+    failure: CliError,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let stack = &args.compose.stack;
     console.note(&format!("the deploy failed: {}", failure.message()));
+
     // The rollback gets a new deadline, because the deploy's may have expired.
     let wait_options = args.wait_options();
-    let rollback_result = match deployed_services(&args.compose.stack, client).await {
-        Ok(services) if services.is_empty() => {
-            let hint = format!(
-                "the stack has no services; remove its other resources with: peer stack rm {}",
-                args.compose.stack
-            );
-            return Err(failure.hint(hint));
-        }
-        Ok(services) => {
-            rollback::revert_deploy(&services, Some(now), Some(wait_options), client, console).await
-        }
-        Err(error) => Err(error),
+
+    let services = match deployed_services(stack, client).await {
+        Ok(services) => services,
+        Err(error) => return combine_errors(vec![failure, error]),
     };
-    match rollback_result {
+    if services.is_empty() {
+        return Err(failure.hint(format!(
+            "the stack has no services; remove its other resources with: peer stack rm {stack}"
+        )));
+    }
+
+    match rollback::revert_deploy(&services, Some(stamp), Some(wait_options), client, console).await
+    {
         Ok(()) => Err(failure.hint(format!(
-            "the changes were rolled back; see what failed with: peer stack ps --no-trunc {}",
-            args.compose.stack
+            "the changes were rolled back; see what failed with: peer stack ps --no-trunc {stack}"
         ))),
         Err(error) => combine_errors(vec![failure, error]),
     }
 }
 
+/// Writes the stack's resources and services, and waits for them unless `--detach` is set.
 async fn apply_stack(
     args: &DeployArgs,
     stack: &Stack,
@@ -364,59 +415,59 @@ async fn apply_stack(
 ) -> Result<(), CliError> {
     let old_services = deployed_services(&args.compose.stack, client).await?;
     let objects = apply::ensure_resources(stack, client, console).await?;
+
     // Prune last, so that a failed deploy does not remove any service. The exception is a service
     // whose published port is needed by another service: it is removed first.
-    let desired_names: BTreeSet<&String> =
-        stack.services.iter().map(|service| &service.name).collect();
-    let obsolete = old_services
-        .iter()
-        .filter(|(name, _)| args.prune && !desired_names.contains(name));
-    let desired_ports: BTreeSet<(&str, u16)> = stack
-        .services
-        .iter()
-        .flat_map(|service| published_ports(&service.spec))
-        .collect();
-    let (prune_first, prune_last): (Vec<_>, Vec<_>) = obsolete.partition(|(_, service)| {
-        published_ports(&service.spec)
-            .iter()
-            .any(|port| desired_ports.contains(port))
-    });
+    let obsolete = if args.prune {
+        obsolete_services(stack, &old_services)
+    } else {
+        Vec::new()
+    };
+    let (prune_first, prune_last): (Vec<&Service>, Vec<&Service>) =
+        obsolete.into_iter().partition(|old| {
+            stack
+                .services
+                .iter()
+                .any(|new| share_port(&old.spec, &new.spec))
+        });
     prune(&prune_first, client, console).await?;
+
+    // The services that were deployed since the last wait.
+    let mut unconverged: Vec<apply::DeployedService> = Vec::new();
     let stamp = now.to_string();
-    let mut deployed: Vec<apply::DeployedService> = Vec::new();
-    let mut converged_count = 0;
     for service in deploy_order(&stack.services, &old_services) {
-        let has_unconverged_dependency = deployed[converged_count..]
+        let has_unconverged_dependency = unconverged
             .iter()
             .any(|previous| service.depends_on.contains(&previous.short_name));
         if has_unconverged_dependency && !args.detach {
             wait(
-                &deployed[converged_count..],
+                &unconverged,
                 Operation::Deploy,
                 wait_options,
                 client,
                 console,
             )
             .await?;
-            converged_count = deployed.len();
+            unconverged.clear();
         }
+
         let old = old_services.get(&service.name);
-        deployed.push(
-            apply::deploy_service(
-                service,
-                old,
-                &objects,
-                &stamp,
-                &args.compose,
-                client,
-                console,
-            )
-            .await?,
-        );
+        let deployed = apply::deploy_service(
+            service,
+            old,
+            &objects,
+            &stamp,
+            &args.compose,
+            client,
+            console,
+        )
+        .await?;
+        unconverged.push(deployed);
     }
+
     if !args.detach {
         wait(
-            &deployed[converged_count..],
+            &unconverged,
             Operation::Deploy,
             wait_options,
             client,
@@ -427,6 +478,22 @@ async fn apply_stack(
     prune(&prune_last, client, console).await
 }
 
+/// Returns the deployed services that the Compose files no longer contain.
+fn obsolete_services<'a>(
+    stack: &Stack,
+    old_services: &'a BTreeMap<String, Service>,
+) -> Vec<&'a Service> {
+    let desired_names: BTreeSet<&str> = stack
+        .services
+        .iter()
+        .map(|service| service.name.as_str())
+        .collect();
+    old_services
+        .values()
+        .filter(|old| !desired_names.contains(old.name()))
+        .collect()
+}
+
 /// Orders the services so that each comes after its dependencies and after any service that
 /// releases a port that it needs.
 fn deploy_order<'a>(
@@ -435,42 +502,61 @@ fn deploy_order<'a>(
 ) -> Vec<&'a peer_compose::Service> {
     let mut remaining: Vec<&peer_compose::Service> = services.iter().collect();
     let mut ordered = Vec::new();
+
     while !remaining.is_empty() {
-        let is_unblocked = |service: &&peer_compose::Service| {
-            let desired_ports = published_ports(&service.spec);
-            let holds_desired_port = |old: &Service| {
-                published_ports(&old.spec)
-                    .iter()
-                    .any(|port| desired_ports.contains(port))
-            };
-            let must_precede = |other: &peer_compose::Service| {
-                service.depends_on.contains(&other.short_name)
-                    || old_services
-                        .get(&other.name)
-                        .is_some_and(holds_desired_port)
-            };
+        let unblocked = remaining.iter().position(|service| {
             !remaining
                 .iter()
-                .any(|other| other.name != service.name && must_precede(other))
-        };
+                .any(|other| must_precede(other, service, old_services))
+        });
+
         // Services that swap ports have no valid order. Take the first one; the agent then reports
         // the conflict.
-        ordered.push(remaining.remove(remaining.iter().position(is_unblocked).unwrap_or(0)));
+        ordered.push(remaining.remove(unblocked.unwrap_or(0)));
     }
+
     ordered
 }
 
+/// Returns true if `first` must be deployed before `second`.
+fn must_precede(
+    first: &peer_compose::Service,
+    second: &peer_compose::Service,
+    old_services: &BTreeMap<String, Service>,
+) -> bool {
+    if first.name == second.name {
+        return false;
+    }
+    if second.depends_on.contains(&first.short_name) {
+        return true;
+    }
+
+    // The deployed version of `first` holds a port that `second` needs.
+    old_services
+        .get(&first.name)
+        .is_some_and(|old| share_port(&old.spec, &second.spec))
+}
+
 async fn prune(
-    services: &[(&String, &Service)],
+    services: &[&Service],
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    for (name, service) in services {
-        console.line(&format!("Removing service {name}"))?;
+    for service in services {
+        console.line(&format!("Removing service {}", service.name()))?;
         let response: UpdateResponse = client.delete(&service_path(&service.id)).await?;
         console.print_warnings(&response.warnings);
     }
+
     Ok(())
+}
+
+/// Returns true if both specs publish the same port.
+fn share_port(a: &ServiceSpec, b: &ServiceSpec) -> bool {
+    let ports_of_b = published_ports(b);
+    published_ports(a)
+        .iter()
+        .any(|port| ports_of_b.contains(port))
 }
 
 /// Returns the protocol and number of each published port.
@@ -482,6 +568,7 @@ fn published_ports(spec: &ServiceSpec) -> Vec<(&str, u16)> {
         .collect()
 }
 
+/// Waits until the services have converged. A pending write counts as a failure without a wait.
 async fn wait(
     services: &[apply::DeployedService],
     operation: Operation,
@@ -489,29 +576,31 @@ async fn wait(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let committed = services.iter().filter(|service| !service.pending);
-    let targets: Vec<WaitTarget<'_>> = committed
-        .map(|service| {
-            let operation = if service.changed {
-                operation
-            } else {
-                Operation::Unchanged
-            };
-            WaitTarget {
-                id: &service.id,
-                display_name: &service.name,
-                operation,
-                options: wait_options,
-                poll_interval: progress::POLL_INTERVAL,
-            }
-        })
-        .collect();
-    let wait_error = progress::wait_all(&targets, client, console).await.err();
-    let pending = services
-        .iter()
-        .filter(|service| service.pending)
-        .map(|service| CliError::pending(&service.name));
-    combine_errors(wait_error.into_iter().chain(pending).collect())
+    let mut targets = Vec::new();
+    for service in services.iter().filter(|service| !service.pending) {
+        let operation = if service.changed {
+            operation
+        } else {
+            Operation::Unchanged
+        };
+        targets.push(WaitTarget {
+            id: &service.id,
+            display_name: &service.name,
+            operation,
+            options: wait_options,
+            poll_interval: progress::POLL_INTERVAL,
+        });
+    }
+
+    let mut errors = Vec::new();
+    if let Err(error) = progress::wait_all(&targets, client, console).await {
+        errors.push(error);
+    }
+    for service in services.iter().filter(|service| service.pending) {
+        errors.push(CliError::pending(&service.name));
+    }
+
+    combine_errors(errors)
 }
 
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -520,37 +609,29 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
             "--filter {key}: stacks can only be filtered by name, such as name=web"
         )));
     }
-    let names: Vec<&String> = args.list.filter.iter().map(|(_, name)| name).collect();
+
     let services: Vec<Service> = client
         .get(&with_filter("/services", "label", NAMESPACE_LABEL))
         .await?;
-    let mut stacks: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut service_counts: BTreeMap<&str, usize> = BTreeMap::new();
     for service in &services {
-        *stacks
-            .entry(service.spec.label(NAMESPACE_LABEL).unwrap_or_default())
-            .or_default() += 1;
+        let stack = service.spec.label(NAMESPACE_LABEL).unwrap_or_default();
+        *service_counts.entry(stack).or_default() += 1;
     }
+
     // Names match by prefix, as in `service ls`.
-    let matches_filter =
-        |stack: &str| names.is_empty() || names.iter().any(|name| stack.starts_with(name.as_str()));
-    let mut stacks: Vec<(&str, usize)> = stacks
-        .into_iter()
-        .filter(|(stack, _)| matches_filter(stack))
-        .collect();
-    stacks.sort_by(|(a, _), (b, _)| natural_cmp(a, b));
-    let row = |(name, count): (&str, usize)| {
-        Row::new(
-            name.to_owned(),
-            &["Name", "Services"],
-            vec![name.to_owned(), count.to_string()],
-        )
-    };
-    list::print_rows(
-        &args.list,
-        &["NAME", "SERVICES"],
-        stacks.into_iter().map(row).collect(),
-        console,
-    )
+    let filters = &args.list.filter;
+    if !filters.is_empty() {
+        service_counts.retain(|stack, _| filters.iter().any(|(_, name)| stack.starts_with(name)));
+    }
+
+    let mut rows = Vec::new();
+    for (name, count) in service_counts {
+        let cells = vec![name.to_owned(), count.to_string()];
+        rows.push(Row::new(name.to_owned(), &["Name", "Services"], cells));
+    }
+    rows.sort_by(|a, b| natural_cmp(&a.id, &b.id));
+    list::print_rows(&args.list, &["NAME", "SERVICES"], rows, console)
 }
 
 fn no_such_stack(stack: &str) -> CliError {
@@ -562,6 +643,7 @@ async fn ps(args: &PsArgs, client: &Client, console: &mut Console) -> Result<(),
     if services.is_empty() {
         return Err(no_such_stack(&args.stack));
     }
+
     let ids: Vec<String> = services
         .values()
         .map(|service| service.id.clone())
@@ -577,6 +659,7 @@ async fn services(
     if deployed_services(&args.stack, client).await?.is_empty() {
         return Err(no_such_stack(&args.stack));
     }
+
     let stack_filter = [(
         "label".to_owned(),
         format!("{NAMESPACE_LABEL}={}", args.stack),
@@ -585,30 +668,34 @@ async fn services(
 }
 
 async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    // The services come first, because they use the other objects.
+    let kinds = [
+        ResourceKind::Service,
+        ResourceKind::Secret,
+        ResourceKind::Config,
+        ResourceKind::Network,
+    ];
+
     let mut errors = Vec::new();
     for stack in &args.stacks {
         let mut found = false;
-        for kind in [
-            ResourceKind::Service,
-            ResourceKind::Secret,
-            ResourceKind::Config,
-            ResourceKind::Network,
-        ] {
-            for (id, name) in ids_and_names(&kind, stack, client).await? {
+        for kind in &kinds {
+            for (id, name) in ids_and_names(kind, stack, client).await? {
                 found = true;
                 console.line(&format!("Removing {kind} {name}"))?;
-                if let Err(error) = client
-                    .delete::<EmptyResponse>(&format!("/{kind}s/{}", percent_encode(&id)))
-                    .await
-                {
+
+                let path = format!("/{kind}s/{}", percent_encode(&id));
+                if let Err(error) = client.delete::<EmptyResponse>(&path).await {
                     errors.push(CliError::from(error));
                 }
             }
         }
+
         if !found {
             errors.push(no_such_stack(stack));
         }
     }
+
     combine_errors(errors)
 }
 

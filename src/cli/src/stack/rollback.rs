@@ -37,13 +37,18 @@ enum DeployState {
 
 fn deploy_state(service: &Service, deploy: Option<Timestamp>) -> DeployState {
     let [current, previous] = deploy_stamps(service);
+
     // Without timestamps, only the update status shows that the service was rolled back.
-    let rolled_back =
-        deploy.is_none() && service.update_state().is_some_and(UpdateState::is_rollback);
-    match () {
-        () if current == deploy && !rolled_back => DeployState::AsDeployed,
-        () if rolled_back || previous == deploy => DeployState::RolledBack,
-        () => DeployState::Untouched,
+    if deploy.is_none() && service.update_state().is_some_and(UpdateState::is_rollback) {
+        return DeployState::RolledBack;
+    }
+
+    if current == deploy {
+        DeployState::AsDeployed
+    } else if previous == deploy {
+        DeployState::RolledBack
+    } else {
+        DeployState::Untouched
     }
 }
 
@@ -57,16 +62,15 @@ pub async fn roll_back(
     if services.is_empty() {
         return Err(no_such_stack(&args.stack));
     }
+
     let latest = services.values().flat_map(deploy_stamps).max().flatten();
     let wait_options = WaitOptions::new(args.quiet, args.timeout);
-    revert_deploy(
-        &services,
-        latest,
-        (!args.detach).then_some(wait_options),
-        client,
-        console,
-    )
-    .await
+    let wait = if args.detach {
+        None
+    } else {
+        Some(wait_options)
+    };
+    revert_deploy(&services, latest, wait, client, console).await
 }
 
 /// Rolls back the services that `deploy` changed, and no others. Waits for them to converge if
@@ -78,24 +82,13 @@ pub async fn revert_deploy(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let (mut reverted, mut errors) = (Vec::new(), Vec::new());
+    let mut reverted = Vec::new();
+    let mut errors = Vec::new();
     for (name, service) in services {
-        match deploy_state(service, deploy) {
-            DeployState::Untouched => continue,
-            DeployState::RolledBack => {
-                console.note(&format!(
-                    "service {name} was already rolled back: skipped; to go further back, pick a revision N from peer service history {name} and run: peer service rollback --to N {name}"
-                ));
-                continue;
-            }
-            DeployState::AsDeployed if service.rollback_spec().is_none() => {
-                console.note(&format!(
-                    "service {name} has no earlier revision: skipped; to remove it: peer service rm {name}"
-                ));
-                continue;
-            }
-            DeployState::AsDeployed => {}
+        if !should_revert(service, deploy, console) {
+            continue;
         }
+
         let version = service.version.index.to_string();
         let path = with_query(
             &format!("/peer/services/{}/rollback", percent_encode(&service.id)),
@@ -116,20 +109,41 @@ pub async fn revert_deploy(
             Err(error) => errors.push(CliError::from(error)),
         }
     }
-    if let Some(wait_options) = wait {
-        errors.extend(
-            super::wait(
-                &reverted,
-                Operation::Rollback,
-                wait_options,
-                client,
-                console,
-            )
-            .await
-            .err(),
-        );
+
+    if let Some(options) = wait {
+        let waited = super::wait(&reverted, Operation::Rollback, options, client, console).await;
+        if let Err(error) = waited {
+            errors.push(error);
+        }
     }
+
     combine_errors(errors)
+}
+
+/// Returns true if reverting `deploy` rolls this service back. Prints a note if the deploy changed
+/// the service but it is skipped.
+fn should_revert(service: &Service, deploy: Option<Timestamp>, console: &mut Console) -> bool {
+    let name = service.name();
+
+    match deploy_state(service, deploy) {
+        DeployState::Untouched => false,
+        DeployState::RolledBack => {
+            console.note(&format!(
+                "service {name} was already rolled back: skipped; to go further back, pick a \
+                 revision N from peer service history {name} and run: \
+                 peer service rollback --to N {name}"
+            ));
+            false
+        }
+        DeployState::AsDeployed if service.rollback_spec().is_none() => {
+            console.note(&format!(
+                "service {name} has no earlier revision: skipped; to remove it: \
+                 peer service rm {name}"
+            ));
+            false
+        }
+        DeployState::AsDeployed => true,
+    }
 }
 
 #[cfg(test)]
