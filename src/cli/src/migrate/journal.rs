@@ -43,16 +43,17 @@ pub struct Journal {
 impl Journal {
     /// Reads the entry from a Swarm service's spec.
     pub fn read(spec: &ServiceSpec) -> Result<Option<Self>, CliError> {
-        spec.label(LABEL)
-            .map(serde_json::from_str)
-            .transpose()
-            .map_err(|error| {
-                CliError::new(format!(
-                    "the label {LABEL} of Swarm's service {} is invalid: {error}",
-                    spec.name()
-                ))
-                .hint("use the version of peer that started the migration")
-            })
+        let Some(text) = spec.label(LABEL) else {
+            return Ok(None);
+        };
+
+        serde_json::from_str(text).map(Some).map_err(|error| {
+            CliError::new(format!(
+                "the label {LABEL} of Swarm's service {} is invalid: {error}",
+                spec.name()
+            ))
+            .hint("use the version of peer that started the migration")
+        })
     }
 
     /// Stores the entry in a spec.
@@ -64,22 +65,25 @@ impl Journal {
     /// Restores the original spec, and removes the entry from it.
     pub fn restore(&self, spec: &mut ServiceSpec) {
         spec.labels_mut().remove(LABEL);
+
         // Some versions of Swarm crash if a running task has a placement and its service has none.
         let empty = spec.placement().map(|_| Placement::default());
         spec.task_mut().placement = self.placement.clone().or(empty);
+
         set_replicas(spec, self.replicas);
     }
 }
 
 /// Changes the phase of a Swarm service. Does nothing if the service has no journal entry.
 pub async fn set_phase(swarm: &Orchestrator, service: &str, phase: Phase) -> Result<(), CliError> {
-    let edit = |spec: &mut ServiceSpec| {
-        if let Some(journal) = Journal::read(spec)? {
-            Journal { phase, ..journal }.write(spec);
-        }
-        Ok(())
-    };
-    swarm.edit_service(service, edit).await
+    swarm
+        .edit_service(service, |spec| {
+            if let Some(journal) = Journal::read(spec)? {
+                Journal { phase, ..journal }.write(spec);
+            }
+            Ok(())
+        })
+        .await
 }
 
 /// Sets the number of replicas. Does nothing if the service is not replicated.
@@ -110,9 +114,11 @@ pub fn stop(spec: &mut ServiceSpec) {
 
 /// Returns true if the spec allows no task.
 pub fn is_stopped(spec: &ServiceSpec) -> bool {
-    let mut constraints = spec
-        .placement()
-        .into_iter()
-        .flat_map(|placement| placement.constraints.iter().flatten());
-    spec.replicas() == Some(0) || constraints.any(|constraint| constraint == NO_NODE)
+    if spec.replicas() == Some(0) {
+        return true;
+    }
+
+    spec.placement()
+        .and_then(|placement| placement.constraints.as_ref())
+        .is_some_and(|constraints| constraints.iter().any(|constraint| constraint == NO_NODE))
 }

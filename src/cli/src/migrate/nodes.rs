@@ -17,6 +17,8 @@ impl Machine {
     /// Returns true if both nodes are ready, and the operator lets Swarm's node accept new tasks.
     pub fn is_available(&self) -> bool {
         let spec = &self.swarm.spec;
+
+        // A node that a revert has paused was active before.
         let is_active =
             spec.availability == Availability::Active || spec.labels.contains_key(PAUSED_LABEL);
         is_ready(&self.swarm) && is_ready(&self.peer) && is_active
@@ -38,28 +40,32 @@ pub fn is_ready(node: &Node) -> bool {
 }
 
 impl NodeMap {
-    /// Pairs the nodes by hostname and address, then by hostname, and then by address. A pair must be
-    /// the only match for both of its nodes.
+    /// Pairs the nodes by hostname and address, then by hostname, and then by address. A pair must
+    /// be the only match for both of its nodes.
     pub fn new(swarm: &[Node], peer: &[Node]) -> Self {
         let mut map = Self {
             machines: Vec::new(),
             swarm_only: swarm.to_vec(),
             peer_only: peer.to_vec(),
         };
+
         let same_name = |a: &Node, b: &Node| a.hostname() == b.hostname();
         let same_address = |a: &Node, b: &Node| a.status.addr == b.status.addr;
-        // A machine that has joined a cluster twice also has a node that is down.
+        // A machine that has joined a cluster twice also has a node that is down, so the ready
+        // nodes are paired first.
         for only_ready in [true, false] {
-            let is_eligible = |a: &Node, b: &Node| !only_ready || is_ready(a) && is_ready(b);
+            let is_eligible = |a: &Node, b: &Node| !only_ready || (is_ready(a) && is_ready(b));
             map.pair(|a, b| is_eligible(a, b) && same_name(a, b) && same_address(a, b));
             map.pair(|a, b| is_eligible(a, b) && same_name(a, b));
             map.pair(|a, b| is_eligible(a, b) && same_address(a, b));
         }
+
         map.machines
             .sort_by(|a, b| a.swarm.hostname().cmp(b.swarm.hostname()));
         map
     }
 
+    /// Pairs the unpaired nodes that match each other and no other unpaired node.
     fn pair(&mut self, matches: impl Fn(&Node, &Node) -> bool) {
         for swarm in self.swarm_only.clone() {
             let candidates: Vec<&Node> = self
@@ -67,19 +73,19 @@ impl NodeMap {
                 .iter()
                 .filter(|peer| matches(&swarm, peer))
                 .collect();
-            if let [peer] = candidates[..]
-                && self
-                    .swarm_only
-                    .iter()
-                    .filter(|other| matches(other, peer))
-                    .count()
-                    == 1
-            {
-                let peer = peer.clone();
-                self.swarm_only.retain(|node| node.id != swarm.id);
-                self.peer_only.retain(|node| node.id != peer.id);
-                self.machines.push(Machine { swarm, peer });
+            let [peer] = candidates[..] else {
+                continue;
+            };
+
+            let swarm_matches = self.swarm_only.iter().filter(|other| matches(other, peer));
+            if swarm_matches.count() != 1 {
+                continue;
             }
+
+            let peer = peer.clone();
+            self.swarm_only.retain(|node| node.id != swarm.id);
+            self.peer_only.retain(|node| node.id != peer.id);
+            self.machines.push(Machine { swarm, peer });
         }
     }
 
@@ -117,28 +123,40 @@ impl NodeMap {
 
     /// Returns a constraint that selects the same machines on peer, or `None` if this one does.
     pub fn rewrite_constraint(&self, constraint: &str) -> Option<String> {
-        let split = |operator| {
-            constraint
-                .split_once(operator)
-                .map(|(key, value)| (key.trim(), operator, value.trim()))
+        let operator = if constraint.contains("==") {
+            "=="
+        } else {
+            "!="
         };
-        let (key, operator, value) = split("==").or_else(|| split("!="))?;
-        let find = |field: fn(&Node) -> &str| {
-            let machine = self
-                .machines
-                .iter()
-                .find(|machine| field(&machine.swarm).eq_ignore_ascii_case(value))?;
-            let new = field(&machine.peer);
-            (!new.eq_ignore_ascii_case(value)).then(|| format!("{key}{operator}{new}"))
-        };
-        match key.to_ascii_lowercase().as_str() {
-            "node.id" => find(|node| &node.id),
-            "node.hostname" => find(Node::hostname),
-            "node.ip" => find(|node| &node.status.addr),
+        let (key, value) = constraint.split_once(operator)?;
+        let key = key.trim();
+        let value = value.trim();
+
+        let new_value = match key.to_ascii_lowercase().as_str() {
+            "node.id" => self.changed_on_peer(|node| &node.id, value)?,
+            "node.hostname" => self.changed_on_peer(Node::hostname, value)?,
+            "node.ip" => self.changed_on_peer(|node| &node.status.addr, value)?,
             "node.role" if self.roles_differ() => {
-                Some(format!("node.labels.{ROLE_LABEL}{operator}{value}"))
+                return Some(format!("node.labels.{ROLE_LABEL}{operator}{value}"));
             }
-            _ => None,
+            _ => return None,
+        };
+        Some(format!("{key}{operator}{new_value}"))
+    }
+
+    /// Finds the machine whose Swarm node has `value` in `field`, and returns that field of its
+    /// peer node. Returns `None` if there is no such machine, or if the two values are the same.
+    fn changed_on_peer(&self, field: fn(&Node) -> &str, value: &str) -> Option<&str> {
+        let machine = self
+            .machines
+            .iter()
+            .find(|machine| field(&machine.swarm).eq_ignore_ascii_case(value))?;
+
+        let new_value = field(&machine.peer);
+        if new_value.eq_ignore_ascii_case(value) {
+            return None;
         }
+
+        Some(new_value)
     }
 }

@@ -1,7 +1,7 @@
 //! The plan for one service: its spec on peer, where its data is, and what differs afterwards.
 
 use super::journal::{Journal, Phase, add_constraint};
-use super::nodes::{NodeMap, is_ready};
+use super::nodes::{Machine, NodeMap, is_ready};
 use super::orchestrator::{Inventory, is_running, may_have_container};
 use crate::error::CliError;
 use crate::spec_diff::migrate_networks;
@@ -92,6 +92,75 @@ fn is_host_port(port: &PortConfig) -> bool {
     port.publish_mode == Some(PublishMode::Host)
 }
 
+/// Returns true if two services cannot both publish these ports. Two ports in host mode can have
+/// the same number, because their tasks can run on different nodes.
+fn ports_conflict(a: &PortConfig, b: &PortConfig) -> bool {
+    if is_host_port(a) && is_host_port(b) {
+        return false;
+    }
+
+    has_same_number(a, b)
+}
+
+fn has_same_number(a: &PortConfig, b: &PortConfig) -> bool {
+    a.published() == b.published() && a.protocol == b.protocol
+}
+
+/// Returns the port that Swarm has `assigned` to `port`, whose spec has no published number.
+/// `taken` holds the numbers that belong to the service's other ports.
+fn find_assigned_port<'a>(
+    port: &PortConfig,
+    assigned: &'a [PortConfig],
+    taken: &[PortConfig],
+) -> Option<&'a PortConfig> {
+    // In host mode, each task has a number of its own.
+    if is_host_port(port) {
+        return None;
+    }
+
+    assigned
+        .iter()
+        .filter(|found| found.target() == port.target() && found.protocol == port.protocol)
+        .find(|found| !taken.iter().any(|other| has_same_number(other, found)))
+}
+
+/// Returns the journal entry for a service that the migration has not stopped yet.
+fn new_journal(spec: &ServiceSpec, tasks: &[&Task], nodes: &NodeMap) -> Journal {
+    let mut running: Vec<&Task> = tasks
+        .iter()
+        .copied()
+        .filter(|task| is_running(task))
+        .collect();
+
+    // A global service gets no new task on a paused node, so such a task is not expected on peer.
+    if spec.replicas().is_none() {
+        running.retain(|task| {
+            nodes
+                .by_swarm_id(&task.node_id)
+                .is_some_and(Machine::is_available)
+        });
+    }
+
+    Journal {
+        phase: Phase::Stopped,
+        replicas: spec.replicas(),
+        placement: spec.placement().cloned(),
+        running: running.len(),
+        data_nodes: Vec::new(),
+    }
+}
+
+/// Returns the names of the volumes that peer binds for one replica of `parsed`, if the service's
+/// current spec is `current`.
+fn claimed_volumes(
+    parsed: &model::ServiceSpec,
+    current: &model::ServiceSpec,
+    slot: u32,
+) -> Vec<String> {
+    let claims = parsed.volume_claims(current, PublicId::from_u128(0), Slot::Replica(slot));
+    claims.into_iter().map(|claim| claim.name).collect()
+}
+
 impl ServicePlan {
     /// Plans the move of one of Swarm's services. Fails only if its journal entry is invalid.
     pub fn new(
@@ -106,36 +175,24 @@ impl ServicePlan {
             .iter()
             .filter(|task| task.service_id == service.id)
             .collect();
+
         let stored = Journal::read(&service.spec)?;
         let mut original = service.spec.clone();
         if let Some(journal) = &stored {
             journal.restore(&mut original);
         }
+
         let existing = peer.services.iter().find(|other| other.name() == name);
-        // A global service gets no new task on a paused node.
-        let is_expected = |task: &Task| {
-            original.replicas().is_some()
-                || nodes
-                    .by_swarm_id(&task.node_id)
-                    .is_some_and(|node| node.is_available())
-        };
+        let is_on_peer = existing.is_some_and(|existing| {
+            stored.is_some() || existing.spec.label(SOURCE_LABEL) == Some(&service.id)
+        });
+
         let mut plan = Self {
             stack: original.label(NAMESPACE_LABEL).unwrap_or(&name).to_owned(),
             spec: original.clone(),
             phase: stored.as_ref().map(|journal| journal.phase),
-            is_on_peer: existing.is_some_and(|s| {
-                stored.is_some() || s.spec.label(SOURCE_LABEL) == Some(&service.id)
-            }),
-            journal: stored.unwrap_or_else(|| Journal {
-                phase: Phase::Stopped,
-                replicas: original.replicas(),
-                placement: original.placement().cloned(),
-                running: tasks
-                    .iter()
-                    .filter(|task| is_running(task) && is_expected(task))
-                    .count(),
-                data_nodes: Vec::new(),
-            }),
+            is_on_peer,
+            journal: stored.unwrap_or_else(|| new_journal(&original, &tasks, nodes)),
             may_run_twice: false,
             has_local_data: false,
             bound_volumes: Vec::new(),
@@ -149,6 +206,7 @@ impl ServicePlan {
             name,
             original,
         };
+
         plan.spec
             .labels_mut()
             .insert(SOURCE_LABEL.to_owned(), service.id.clone());
@@ -156,51 +214,70 @@ impl ServicePlan {
         plan.rewrite_constraints(nodes);
         plan.keep_assigned_ports(&service.endpoint.ports);
         plan.read_mounts(nodes);
+
         if let Some(parsed) = plan.parse() {
             plan.stop_grace = parsed.task.container.stop_grace();
             plan.locate_data(&parsed, &tasks, nodes);
-            // A task that starts early cannot reach its database, so it must be able to restart.
-            let restart = plan
-                .spec
-                .task_template
-                .as_ref()
-                .and_then(|task| task.restart_policy.as_ref());
-            plan.may_run_twice = parsed.is_stateless()
-                && !plan.has_local_data
-                && has_only_overlays
-                && parsed.host_ports().next().is_none()
-                && parsed.task.restart.max_attempts == 0
-                && restart.is_none_or(|policy| policy.condition != Some(RestartCondition::None));
+            plan.may_run_twice = has_only_overlays && plan.can_start_early(&parsed);
         }
+
         if existing.is_some() && !plan.is_on_peer {
             plan.problems.push(
                 "peer already has a service of this name: remove or rename one of them".to_owned(),
             );
         }
-        // Its tasks may then differ from its spec, and a revert could not restore them.
-        if plan.phase.is_none()
-            && service
-                .update_state()
-                .is_some_and(|s| s.is_in_progress() || s.is_paused())
-        {
+
+        // During an update, the tasks may differ from the spec, and a revert could not restore
+        // them.
+        let is_updating = service
+            .update_state()
+            .is_some_and(|state| state.is_in_progress() || state.is_paused());
+        if plan.phase.is_none() && is_updating {
             plan.problems.push(
                 "its update is in progress or paused: complete it, or roll it back".to_owned(),
             );
         }
+
         Ok(plan)
+    }
+
+    /// Returns true if the service's data, ports and restart policy let its tasks start on peer
+    /// while Swarm still runs it.
+    fn can_start_early(&self, parsed: &model::ServiceSpec) -> bool {
+        if !parsed.is_stateless() || self.has_local_data {
+            return false;
+        }
+
+        // Swarm's task still holds a port in host mode.
+        if parsed.host_ports().next().is_some() {
+            return false;
+        }
+
+        // A task that starts early cannot reach its database, so it must be able to restart.
+        let policy = self
+            .spec
+            .task_template
+            .as_ref()
+            .and_then(|task| task.restart_policy.as_ref());
+        let never_restarts =
+            policy.is_some_and(|policy| policy.condition == Some(RestartCondition::None));
+        let has_attempt_limit = parsed.task.restart.max_attempts != 0;
+        !never_restarts && !has_attempt_limit
     }
 
     /// Replaces network ids with names. Returns true if all networks are overlays.
     fn rewrite_networks(&mut self, networks: &[Network]) -> bool {
         migrate_networks(&mut self.spec);
+
         let mut has_only_overlays = true;
         for attachment in self.spec.task_mut().networks.iter_mut().flatten() {
             let Some(network) = networks
                 .iter()
-                .find(|n| attachment.target.as_ref() == Some(&n.id))
+                .find(|network| attachment.target.as_ref() == Some(&network.id))
             else {
                 continue;
             };
+
             attachment.target = Some(network.name.clone());
             if network.driver == OVERLAY {
                 self.overlays.insert(network.name.clone());
@@ -208,17 +285,17 @@ impl ServicePlan {
                 has_only_overlays = false;
             }
         }
+
         has_only_overlays
     }
 
+    /// Changes the constraints so that they select the same machines on peer.
     fn rewrite_constraints(&mut self, nodes: &NodeMap) {
-        for constraint in self
-            .spec
-            .task_mut()
-            .placement
-            .iter_mut()
-            .flat_map(|p| p.constraints.iter_mut().flatten())
-        {
+        let Some(placement) = &mut self.spec.task_mut().placement else {
+            return;
+        };
+
+        for constraint in placement.constraints.iter_mut().flatten() {
             if let Some(new) = nodes.rewrite_constraint(constraint) {
                 self.differences
                     .push(format!("the constraint {constraint} becomes {new}"));
@@ -227,7 +304,8 @@ impl ServicePlan {
         }
     }
 
-    /// Writes the port numbers that Swarm has chosen into the spec, so that clients still find them.
+    /// Writes the port numbers that Swarm has chosen into the spec, so that clients still find
+    /// them.
     fn keep_assigned_ports(&mut self, assigned: &[PortConfig]) {
         let Some(ports) = self
             .spec
@@ -237,20 +315,10 @@ impl ServicePlan {
         else {
             return;
         };
+
         let mut taken: Vec<PortConfig> = ports.clone();
         for port in ports.iter_mut().filter(|port| port.published() == 0) {
-            let is_free = |found: &PortConfig| {
-                !taken.iter().any(|other| {
-                    other.published() == found.published() && other.protocol == found.protocol
-                })
-            };
-            let is_same = |found: &PortConfig| {
-                found.target() == port.target() && found.protocol == port.protocol
-            };
-            match assigned
-                .iter()
-                .find(|found| !is_host_port(port) && is_same(found) && is_free(found))
-            {
+            match find_assigned_port(port, assigned, &taken) {
                 Some(found) => {
                     port.published_port = found.published_port;
                     taken.push(found.clone());
@@ -267,8 +335,10 @@ impl ServicePlan {
         }
     }
 
+    /// Fills `storage`, and reports the mounts that differ on peer or that prevent the move.
     fn read_mounts(&mut self, nodes: &NodeMap) {
         let is_global = self.original.mode_kind() == Some(ModeKind::Global);
+
         for mount in mounts(&self.original) {
             let Some(source) = mount.source.as_deref().filter(|source| !source.is_empty()) else {
                 if mount.kind == Some(MountType::Volume) {
@@ -278,6 +348,7 @@ impl ServicePlan {
                 }
                 continue;
             };
+
             if source.ends_with("/docker.sock") {
                 let has_workers = nodes
                     .machines
@@ -293,44 +364,46 @@ impl ServicePlan {
                 ));
                 continue;
             }
+
+            // The ids change. In a global service, the slot expands to the id of the node.
             let uses = |field: &str| source.contains("{{") && source.contains(field);
-            if uses(".Service.ID") || uses(".Node.ID") || is_global && uses(".Task.Slot") {
+            if uses(".Service.ID") || uses(".Node.ID") || (is_global && uses(".Task.Slot")) {
                 self.problems.push(format!(
                     "the mount source {source} contains an id that changes: rename the source"
                 ));
             }
+
             // Two services that use this template do not get the same name.
             let key = if uses(".Service") {
                 format!("{} {source}", self.name)
             } else {
                 source.to_owned()
             };
-            *self.storage.entry(key).or_default() |= mount.read_only != Some(true);
+            let is_writable = mount.read_only != Some(true);
+            *self.storage.entry(key).or_default() |= is_writable;
         }
     }
 
     /// Validates the spec as the agent will.
     fn parse(&mut self) -> Option<model::ServiceSpec> {
-        // The secrets and configs may not exist on peer yet.
+        // The secrets and configs may not exist on peer yet, so they get placeholder ids.
         let mut spec = self.spec.clone();
         let mut placeholders = (1..).map(|number| PublicId::from_u128(number).to_string());
         let container = spec.container_mut();
-        container
-            .secrets
-            .iter_mut()
-            .flatten()
-            .for_each(|secret| secret.id = placeholders.next());
-        container
-            .configs
-            .iter_mut()
-            .flatten()
-            .for_each(|config| config.id = placeholders.next());
+        for secret in container.secrets.iter_mut().flatten() {
+            secret.id = placeholders.next();
+        }
+        for config in container.configs.iter_mut().flatten() {
+            config.id = placeholders.next();
+        }
+
         match model::parse_with_warnings(&serde_json::json!(spec).to_string()) {
             Ok((parsed, warnings)) => {
                 self.differences
                     .extend(warnings.into_iter().map(|warning| warning.message));
-                self.problems
-                    .extend(parsed.task.container.rejection.clone());
+                if let Some(rejection) = &parsed.task.container.rejection {
+                    self.problems.push(rejection.clone());
+                }
                 Some(parsed)
             }
             Err(error) => {
@@ -343,116 +416,159 @@ impl ServicePlan {
 
     /// Finds the nodes that have the service's data, and keeps its tasks there.
     fn locate_data(&mut self, parsed: &model::ServiceSpec, tasks: &[&Task], nodes: &NodeMap) {
-        let claims = |current: &model::ServiceSpec, slot: u32| -> Vec<String> {
-            let claims = parsed.volume_claims(current, PublicId::from_u128(0), Slot::Replica(slot));
-            claims.into_iter().map(|claim| claim.name).collect()
+        let replicas = match parsed.mode {
+            Mode::Replicated(replicas) => Some(replicas),
+            _ => None,
         };
+
         // A single replica claims all of its local volumes.
         let single = model::ServiceSpec {
             mode: Mode::Replicated(1),
             ..parsed.clone()
         };
-        let replicas = if let Mode::Replicated(replicas) = parsed.mode {
-            Some(replicas)
-        } else {
-            None
-        };
         self.volumes = (1..=replicas.unwrap_or(1).max(1))
-            .flat_map(|slot| claims(&single, slot))
+            .flat_map(|slot| claimed_volumes(parsed, &single, slot))
             .collect();
         self.has_local_data = parsed.has_local_data() || !self.volumes.is_empty();
         if !self.has_local_data {
             return;
         }
+
+        self.check_tasks_can_stop(tasks, nodes);
+
+        // The tasks of a global service stay on their nodes anyway.
+        let Some(replicas) = replicas else { return };
+        if replicas == 0 {
+            self.differences.push(
+                "it has no task that shows where its data is: before you scale it up, run peer \
+                 volume move --no-copy VOLUME NODE, or add a constraint"
+                    .to_owned(),
+            );
+            return;
+        }
+
+        self.bound_volumes = (1..=replicas)
+            .map(|slot| claimed_volumes(parsed, parsed, slot))
+            .collect();
+
+        // Once the service is stopped, only its journal entry has the nodes.
+        if self.phase.is_none() {
+            self.record_data_nodes(replicas, tasks);
+        }
+
+        // A binding keeps a task on its node. Without any, a constraint must do that.
+        let machines = self.check_data_nodes(nodes);
+        if self.bound_volumes.iter().all(Vec::is_empty) && !machines.is_empty() {
+            self.constrain_to(machines);
+        }
+    }
+
+    /// Reports a task on a node that is down. That node cannot confirm that the task has stopped.
+    fn check_tasks_can_stop(&mut self, tasks: &[&Task], nodes: &NodeMap) {
         let is_down = |id: &str| {
             nodes
                 .swarm_nodes()
                 .any(|node| node.id == id && !is_ready(node))
         };
-        if let Some(task) = tasks
+        let unreachable = tasks
             .iter()
-            .find(|task| may_have_container(task) && is_down(&task.node_id))
-        {
+            .find(|task| may_have_container(task) && is_down(&task.node_id));
+
+        if let Some(task) = unreachable {
             let host = nodes.hostname(&task.node_id);
             self.problems.push(format!(
                 "a task may still run on {host}, which is down: repair or remove that node"
             ));
         }
-        let Some(replicas) = replicas else { return };
-        if replicas == 0 {
-            self.differences.push(
-                "it has no task that shows where its data is: before you scale it up, run peer volume move --no-copy \
-                 VOLUME NODE, or add a constraint"
+    }
+
+    /// Stores the node of each running replica in the journal entry.
+    fn record_data_nodes(&mut self, replicas: u32, tasks: &[&Task]) {
+        let running = running_replicas(tasks.iter().copied());
+        let uses_slot = self
+            .storage
+            .keys()
+            .any(|source| source.contains(".Task.Slot"));
+
+        if u32::try_from(running.len()) != Ok(replicas) {
+            self.problems.push(
+                "not all of its tasks run, so their data cannot be located: see docker service ps \
+                 --no-trunc"
                     .to_owned(),
             );
-            return;
+        } else if uses_slot && !running.keys().copied().eq(1..=u64::from(replicas)) {
+            self.problems.push(format!(
+                "its mounts depend on the slot, but its slots are not 1 to {replicas}"
+            ));
         }
-        self.bound_volumes = (1..=replicas).map(|slot| claims(parsed, slot)).collect();
-        if self.phase.is_none() {
-            let running = running_replicas(tasks.iter().copied());
-            let uses_slot = self
-                .storage
-                .keys()
-                .any(|source| source.contains(".Task.Slot"));
-            if u32::try_from(running.len()) != Ok(replicas) {
-                self.problems.push(
-                    "not all of its tasks run, so their data cannot be located: see docker service ps --no-trunc"
-                        .to_owned(),
-                );
-            } else if uses_slot && !running.keys().copied().eq(1..=u64::from(replicas)) {
-                self.problems.push(format!(
-                    "its mounts depend on the slot, but its slots are not 1 to {replicas}"
-                ));
-            }
-            self.journal.data_nodes = running.into_values().collect();
-        }
+
+        self.journal.data_nodes = running.into_values().collect();
+    }
+
+    /// Reports the data nodes that cannot get a task. Returns the others by their hostname in
+    /// Swarm.
+    fn check_data_nodes<'a>(&mut self, nodes: &'a NodeMap) -> BTreeMap<&'a str, &'a Machine> {
         let mut machines = BTreeMap::new();
         for id in &self.journal.data_nodes {
-            match nodes
-                .by_swarm_id(id)
-                .filter(|machine| machine.is_available())
-            {
-                Some(machine)
-                    if machine
-                        .peer
-                        .peer_status
-                        .as_ref()
-                        .is_some_and(|s| s.disk_pressure.is_some()) =>
-                {
-                    self.problems.push(format!(
-                        "{} has its data, but is short of disk space",
-                        nodes.hostname(id)
-                    ));
-                }
-                Some(machine) => drop(machines.insert(machine.swarm.hostname(), &machine.peer.id)),
-                None => self.problems.push(format!(
+            let machine = nodes.by_swarm_id(id);
+            let Some(machine) = machine.filter(|machine| machine.is_available()) else {
+                self.problems.push(format!(
                     "{} has its data, but is not ready and active",
                     nodes.hostname(id)
-                )),
-            }
-        }
-        if self.bound_volumes.iter().all(Vec::is_empty) && !machines.is_empty() {
-            let constraint = match Vec::from_iter(machines.values())[..] {
-                [id] => format!("node.id=={id}"),
-                _ => format!(
-                    "node.labels.{}==true",
-                    self.data_label.insert(format!("data-of.{}", self.name))
-                ),
+                ));
+                continue;
             };
-            if machines.len() > 1 {
-                match self.storage.iter().find(|(source, writes)| **writes && source.contains(".Task.Slot")) {
-                    Some((source, _)) => self.problems.push(format!(
-                        "{source} depends on the slot, but peer keeps a slot on its node only for a volume that is \
-                         named after the slot: move this service by hand"
-                    )),
-                    None => self.differences.push("its replicas may exchange their nodes and data".to_owned()),
-                }
+
+            let status = machine.peer.peer_status.as_ref();
+            if status.is_some_and(|status| status.disk_pressure.is_some()) {
+                self.problems.push(format!(
+                    "{} has its data, but is short of disk space",
+                    nodes.hostname(id)
+                ));
+                continue;
             }
-            let hosts = Vec::from_iter(machines.into_keys()).join(", ");
-            self.differences.push(format!(
-                "the new constraint {constraint} keeps it with its data on {hosts}"
-            ));
-            add_constraint(&mut self.spec, constraint);
+
+            machines.insert(machine.swarm.hostname(), machine);
+        }
+
+        machines
+    }
+
+    /// Adds a constraint that keeps the tasks on `machines`, whose keys are hostnames.
+    fn constrain_to(&mut self, machines: BTreeMap<&str, &Machine>) {
+        let constraint = match Vec::from_iter(machines.values())[..] {
+            [machine] => format!("node.id=={}", machine.peer.id),
+            // A constraint cannot list alternatives, so the nodes get a common label.
+            _ => {
+                self.check_replicas_are_exchangeable();
+                let label = self.data_label.insert(format!("data-of.{}", self.name));
+                format!("node.labels.{label}==true")
+            }
+        };
+
+        let hosts = Vec::from_iter(machines.into_keys()).join(", ");
+        self.differences.push(format!(
+            "the new constraint {constraint} keeps it with its data on {hosts}"
+        ));
+        add_constraint(&mut self.spec, constraint);
+    }
+
+    /// Reports that a replica may start on another replica's node. That prevents the move if the
+    /// service writes to a mount that depends on the slot.
+    fn check_replicas_are_exchangeable(&mut self) {
+        let per_slot = self
+            .storage
+            .iter()
+            .find(|(source, writes)| **writes && source.contains(".Task.Slot"));
+
+        match per_slot {
+            Some((source, _)) => self.problems.push(format!(
+                "{source} depends on the slot, but peer keeps a slot on its node only for a volume \
+                 that is named after the slot: move this service by hand"
+            )),
+            None => self
+                .differences
+                .push("its replicas may exchange their nodes and data".to_owned()),
         }
     }
 
@@ -468,9 +584,12 @@ impl ServicePlan {
 
     /// Returns true if both services mount a volume or a host path that one of them writes to.
     pub fn shares_storage_with(&self, other: &Self) -> bool {
-        self.storage
-            .iter()
-            .any(|(source, writes)| other.storage.get(source).is_some_and(|too| *writes || *too))
+        self.storage.iter().any(|(source, writes)| {
+            other
+                .storage
+                .get(source)
+                .is_some_and(|other_writes| *writes || *other_writes)
+        })
     }
 
     /// Returns why the service cannot run together with an unrelated service on peer.
@@ -483,18 +602,14 @@ impl ServicePlan {
                 other.name()
             ));
         }
-        let is_same = |a: &PortConfig, b: &PortConfig| {
-            a.published() == b.published()
-                && a.protocol == b.protocol
-                && !(is_host_port(a) && is_host_port(b))
-        };
-        let mut published = self
+
+        let used_ports = &other.endpoint.ports;
+        let port = self
             .spec
             .ports()
             .iter()
-            .filter(|port| port.published() != 0);
-        let port =
-            published.find(|port| other.endpoint.ports.iter().any(|used| is_same(port, used)))?;
+            .filter(|port| port.published() != 0)
+            .find(|port| used_ports.iter().any(|used| ports_conflict(port, used)))?;
         Some(format!(
             "peer's service {} already publishes port {}: remove it",
             other.name(),
