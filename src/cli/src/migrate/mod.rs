@@ -33,6 +33,7 @@ use journal::Phase;
 use orchestrator::Orchestrator;
 use peer_model::units::Nanos;
 use plan::{Group, Plan, Progress};
+use service::ServicePlan;
 use std::fs::{File, TryLockError};
 use std::path::Path;
 use std::time::Duration;
@@ -125,26 +126,37 @@ pub async fn run(
         return Err(CliError::usage("the stacks must follow the subcommand")
             .hint("for example: peer migrate revert shop"));
     }
+
     let socket = parse_socket_path("--swarm", &args.swarm)?;
     let _lock = if args.dry_run { None } else { lock(&socket)? };
+
     let swarm = Orchestrator::swarm(socket);
     let peer = Orchestrator::peer(client.clone());
-    let from = swarm.inventory().await.map_err(|error| {
-        error.hint("run this command as root on a manager of the Swarm; -H and PEER_HOST select only the peer agent")
+    let swarm_inventory = swarm.inventory().await.map_err(|error| {
+        error.hint(
+            "run this command as root on a manager of the Swarm; -H and PEER_HOST select only the \
+             peer agent",
+        )
     })?;
-    let to = peer.inventory().await?;
-    if from.nodes.iter().any(|node| node.peer_status.is_some()) {
+    let peer_inventory = peer.inventory().await?;
+
+    if swarm_inventory
+        .nodes
+        .iter()
+        .any(|node| node.peer_status.is_some())
+    {
         return Err(CliError::usage(format!(
             "--swarm {}: this is the socket of a peer agent",
             args.swarm
         ))
         .hint("specify the socket of the Docker Engine, such as unix:///var/run/docker.sock"));
     }
+
     let selection = match &args.step {
         None => &args.selection,
         Some(Step::Revert(selection) | Step::Finalize(selection)) => selection,
     };
-    let plan = Plan::new(from, to, &selection.stacks)?;
+    let plan = Plan::new(swarm_inventory, peer_inventory, &selection.stacks)?;
     let timeout = Duration::from_nanos(args.timeout.0);
     let migration = Migration {
         swarm,
@@ -153,6 +165,7 @@ pub async fn run(
         timeout,
         with_registry_auth: args.with_registry_auth,
     };
+
     match args.step {
         None => migrate(&migration, args, console).await,
         Some(Step::Revert(_)) => revert(&migration, args, console).await,
@@ -166,6 +179,7 @@ fn lock(socket: &Path) -> Result<Option<File>, CliError> {
     let Some(directory) = socket.parent().and_then(|parent| File::open(parent).ok()) else {
         return Ok(None);
     };
+
     match directory.try_lock() {
         Err(TryLockError::WouldBlock) => Err(CliError::new(
             "another peer migrate command is running on this manager",
@@ -175,18 +189,24 @@ fn lock(socket: &Path) -> Result<Option<File>, CliError> {
     }
 }
 
-/// Returns false for a dry run. Otherwise asks for confirmation, and fails if it is refused.
+/// Returns false for a dry run. Otherwise prompts for confirmation, and fails if it is refused.
 fn may_proceed(
     args: &MigrateArgs,
     question: &str,
     console: &mut Console,
 ) -> Result<bool, CliError> {
-    if args.dry_run || args.yes || console.confirm(question)? {
-        return Ok(!args.dry_run);
+    if args.dry_run {
+        return Ok(false);
     }
+
+    if args.yes || console.confirm(question)? {
+        return Ok(true);
+    }
+
     Err(CliError::new("cancelled; nothing was changed"))
 }
 
+/// Prints the plan, and moves the selected groups to peer one after the other.
 async fn migrate(
     migration: &Migration,
     args: &MigrateArgs,
@@ -200,36 +220,50 @@ async fn migrate(
                 .hint("fix the problems above, or name only the stacks that have none"),
         );
     }
+
     let groups: Vec<&Group> = plan.pending_groups().collect();
     if groups.is_empty() && !plan.groups.is_empty() {
         return console
             .line("\nThese stacks already run on peer. To finish, run: peer migrate finalize");
     }
+
     if !may_proceed(args, "Start the migration?", console)? {
         return Ok(());
     }
+
     // A move that was killed may have left its services stopped, so it comes before any slow step.
     let (interrupted, fresh): (Vec<&Group>, Vec<&Group>) =
         groups.into_iter().partition(|group| group.is_interrupted());
     for group in &interrupted {
         move_or_revert(migration, group, console).await?;
     }
+
     if interrupted.is_empty() || !fresh.is_empty() {
-        let copied = or_interrupt(objects::copy(migration, console)).await;
-        if copied.as_ref().is_err_and(CliError::is_interrupt) {
-            secret_reader::remove(&migration.swarm).await?;
-        }
-        copied?;
+        copy_objects(migration, console).await?;
     }
+
     for group in fresh {
         move_or_revert(migration, group, console).await?;
     }
+
     console.note(
         "Check your services. Then run peer migrate finalize, or go back with peer migrate revert.",
     );
     Ok(())
 }
 
+/// Copies the objects that services refer to. After Ctrl-C, removes the task that reads the
+/// secrets, because the cancelled copy cannot do that itself.
+async fn copy_objects(migration: &Migration, console: &mut Console) -> Result<(), CliError> {
+    let result = or_interrupt(objects::copy(migration, console)).await;
+    if result.as_ref().is_err_and(CliError::is_interrupt) {
+        secret_reader::remove(&migration.swarm).await?;
+    }
+
+    result
+}
+
+/// Runs `work`, but cancels it and fails on Ctrl-C.
 async fn or_interrupt(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     tokio::select! {
         result = work => result,
@@ -250,6 +284,7 @@ async fn move_or_revert(
     let Err(error) = or_interrupt(moving).await else {
         return Ok(());
     };
+
     let name = group.name();
     let reason = if error.is_interrupt() {
         "interrupted"
@@ -257,22 +292,25 @@ async fn move_or_revert(
         error.message()
     };
     console.note(&format!("{name}: {reason}; reverting"));
+
     // A new service may have joined a group that an earlier command has moved.
-    let services = Vec::from_iter(
-        group
-            .services
-            .iter()
-            .filter(|service| service.phase != Some(Phase::Moved)),
-    );
-    let names = Vec::from_iter(services.iter().map(|service| service.name.as_str())).join(", ");
-    let outcome = match or_interrupt(revert::revert(migration, group, &services, console)).await {
-        Ok(()) => CliError::new(format!("{reason}; Swarm still runs {names}")).hint(
-            error
+    let services: Vec<&ServicePlan> = group.unfinished().collect();
+    let reverted = or_interrupt(revert::revert(migration, group, &services, console)).await;
+
+    let outcome = match reverted {
+        Ok(()) => {
+            let names: Vec<&str> = services
+                .iter()
+                .map(|service| service.name.as_str())
+                .collect();
+            let names = names.join(", ");
+            let hint = error
                 .hint_text()
-                .unwrap_or("fix the cause, and run the command again"),
-        ),
-        Err(second) => CliError::new(format!(
-            "{name} was not moved ({reason}), and the revert is incomplete: {second}"
+                .unwrap_or("fix the cause, and run the command again");
+            CliError::new(format!("{reason}; Swarm still runs {names}")).hint(hint)
+        }
+        Err(revert_error) => CliError::new(format!(
+            "{name} was not moved ({reason}), and the revert is incomplete: {revert_error}"
         ))
         .hint(format!(
             "its services may be stopped; finish with: peer migrate revert {}",
@@ -282,17 +320,13 @@ async fn move_or_revert(
     Err(outcome.with_code_of(&error))
 }
 
+/// Runs `peer migrate revert`.
 async fn revert(
     migration: &Migration,
     args: &MigrateArgs,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let groups: Vec<&Group> = migration
-        .plan
-        .groups
-        .iter()
-        .filter(|g| g.progress() != Progress::OnSwarm)
-        .collect();
+    let groups: Vec<&Group> = migration.plan.started_groups().collect();
     if let Some(group) = groups
         .iter()
         .find(|group| group.progress() == Progress::Finalizing)
@@ -306,6 +340,7 @@ async fn revert(
     if groups.is_empty() {
         return console.line("There is nothing to revert.");
     }
+
     for group in &groups {
         console.line(&format!(
             "Revert {}: {}",
@@ -313,33 +348,32 @@ async fn revert(
             group.service_names()
         ))?;
     }
-    if may_proceed(
-        args,
-        "Remove these services from peer, and start them in Swarm?",
-        console,
-    )? {
-        for group in groups {
-            let reverted =
-                revert::revert(migration, group, &Vec::from_iter(&group.services), console).await;
-            reverted.map_err(|error| {
+    let question = "Remove these services from peer, and start them in Swarm?";
+    if !may_proceed(args, question, console)? {
+        return Ok(());
+    }
+
+    for group in groups {
+        let services: Vec<&ServicePlan> = group.services.iter().collect();
+        revert::revert(migration, group, &services, console)
+            .await
+            .map_err(|error| {
                 error.hint("the revert is incomplete; fix the cause, and run the command again")
             })?;
-        }
     }
+
     Ok(())
 }
 
+/// Runs `peer migrate finalize`.
 async fn finalize(
     migration: &Migration,
     args: &MigrateArgs,
     console: &mut Console,
 ) -> Result<(), CliError> {
     let Migration { swarm, plan, .. } = migration;
-    let groups: Vec<&Group> = plan
-        .groups
-        .iter()
-        .filter(|group| group.progress() != Progress::OnSwarm)
-        .collect();
+
+    let groups: Vec<&Group> = plan.started_groups().collect();
     if let Some(group) = groups.iter().find(|group| !group.progress().is_on_peer()) {
         return Err(CliError::new(format!(
             "{} cannot be finalized, because it is not completely moved",
@@ -350,7 +384,8 @@ async fn finalize(
     if groups.is_empty() {
         return console.line("There is nothing to finalize.");
     }
-    let services = || groups.iter().flat_map(|group| &group.services);
+
+    let services: Vec<&ServicePlan> = groups.iter().flat_map(|group| &group.services).collect();
     for group in &groups {
         console.line(&format!(
             "Finalize {}: {}",
@@ -358,34 +393,32 @@ async fn finalize(
             group.service_names()
         ))?;
     }
-    for service in services().filter(|service| !service.is_on_peer) {
+    for service in services.iter().filter(|service| !service.is_on_peer) {
         console.warn(&format!(
             "{} no longer exists on peer, so Swarm has the only copy of its spec",
             service.name
         ));
     }
-    if !may_proceed(
-        args,
-        "Remove these services from Swarm? This cannot be reverted.",
-        console,
-    )? {
+    let question = "Remove these services from Swarm? This cannot be reverted.";
+    if !may_proceed(args, question, console)? {
         return Ok(());
     }
-    for service in services() {
+
+    // Mark all services before removing any, so that a partly removed group cannot be reverted.
+    for service in &services {
         journal::set_phase(swarm, &service.name, Phase::Finalizing).await?;
     }
-    for service in services() {
+    for service in &services {
         swarm.remove_service(&service.name).await?;
     }
     secret_reader::remove(swarm).await?;
-    console.line(&format!(
-        "Removed {} services from Swarm.",
-        services().count()
-    ))?;
+
+    console.line(&format!("Removed {} services from Swarm.", services.len()))?;
     if swarm.services().await?.is_empty() {
         console.note(
             "Swarm has no services left. To end it, run on every node: docker swarm leave --force",
         );
     }
+
     Ok(())
 }

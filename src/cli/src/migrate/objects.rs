@@ -1,14 +1,15 @@
 //! Copies node settings, networks, configs and secrets from Swarm to peer.
 
-use super::nodes::ROLE_LABEL;
-use super::plan::find;
+use super::nodes::{Machine, ROLE_LABEL};
+use super::plan::{Plan, find_by_name};
 use super::{Migration, secret_reader};
 use crate::console::Console;
 use crate::error::CliError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
-    CompareResponse, Network, NetworkCreateRequest, NodeSpec, ObjectSpec, Scope, omit_empty,
+    CompareResponse, Network, NetworkCreateRequest, NodeSpec, ObjectSpec, Scope, StringMap,
+    omit_empty,
 };
 
 /// Swarm adds this option to every overlay.
@@ -17,73 +18,91 @@ const VXLAN_ID_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// Copies everything that peer does not have yet.
 pub async fn copy(migration: &Migration, console: &mut Console) -> Result<(), CliError> {
     let Migration { peer, plan, .. } = migration;
+
     // This step fails most often, so it comes before any lasting change.
     copy_secrets(migration, console).await?;
     copy_nodes(migration).await?;
+
     for network in plan.missing_networks() {
         console.note(&format!("Copying network {}", network.name));
         peer.write("/networks/create", &network_request(network), None)
             .await?;
     }
-    for config in plan
-        .swarm
-        .configs
-        .iter()
-        .filter(|config| find(&plan.peer.configs, config).is_none())
-    {
-        console.note(&format!("Copying config {}", config.name()));
-        peer.write("/configs/create", &config.spec, None).await?;
-    }
-    Ok(())
-}
 
-/// After the first stack has moved, only adds labels, so that changes on peer are kept.
-async fn copy_nodes(migration: &Migration) -> Result<(), CliError> {
-    let plan = &migration.plan;
-    for machine in &plan.nodes.machines {
-        let mut labels = machine.swarm.spec.labels.clone();
-        if plan.nodes.roles_differ() {
-            labels.insert(
-                ROLE_LABEL.to_owned(),
-                machine.swarm.spec.role.as_str().to_owned(),
-            );
+    for config in &plan.swarm.configs {
+        if find_by_name(&plan.peer.configs, config).is_none() {
+            console.note(&format!("Copying config {}", config.name()));
+            peer.write("/configs/create", &config.spec, None).await?;
         }
-        let with_data = plan
-            .unmoved_services()
-            .filter(|s| s.journal.data_nodes.contains(&machine.swarm.id));
-        labels.extend(
-            with_data.filter_map(|service| Some((service.data_label.clone()?, "true".to_owned()))),
-        );
-        let edit = |spec: &mut NodeSpec| {
-            let existing = std::mem::take(&mut spec.labels);
-            let (weaker, stronger) = if plan.has_started {
-                (labels.clone(), existing)
-            } else {
-                (existing, labels.clone())
-            };
-            spec.labels = weaker.into_iter().chain(stronger).collect();
-            // An earlier migration may have found the data on this node.
-            for label in plan
-                .unmoved_services()
-                .filter_map(|service| service.data_label.as_ref())
-            {
-                if !labels.contains_key(label) {
-                    spec.labels.remove(label);
-                }
-            }
-            if !plan.has_started {
-                spec.availability = machine.swarm.spec.availability.clone();
-            }
-        };
-        migration.peer.edit_node(&machine.peer.id, edit).await?;
     }
+
     Ok(())
 }
 
+/// Copies the labels and the availability of each machine's Swarm node to its peer node.
+async fn copy_nodes(migration: &Migration) -> Result<(), CliError> {
+    let Migration { peer, plan, .. } = migration;
+    for machine in &plan.nodes.machines {
+        peer.edit_node(&machine.peer.id, |spec| {
+            copy_node_settings(plan, machine, spec)
+        })
+        .await?;
+    }
+
+    Ok(())
+}
+
+/// Applies the settings of the machine's Swarm node to `spec`, which is that of its peer node.
+fn copy_node_settings(plan: &Plan, machine: &Machine, spec: &mut NodeSpec) {
+    let labels = planned_labels(plan, machine);
+
+    if plan.has_started {
+        // After the first stack has moved, only add labels, so that changes on peer are kept.
+        for (key, value) in labels.clone() {
+            spec.labels.entry(key).or_insert(value);
+        }
+    } else {
+        spec.labels.extend(labels.clone());
+        spec.availability = machine.swarm.spec.availability.clone();
+    }
+
+    // An earlier migration may have found the data on this node.
+    for service in plan.unmoved_services() {
+        if let Some(label) = &service.data_label
+            && !labels.contains_key(label)
+        {
+            spec.labels.remove(label);
+        }
+    }
+}
+
+/// Returns the labels of the machine's Swarm node, and those that rewritten constraints need.
+fn planned_labels(plan: &Plan, machine: &Machine) -> StringMap {
+    let node = &machine.swarm;
+    let mut labels = node.spec.labels.clone();
+
+    if plan.nodes.roles_differ() {
+        labels.insert(ROLE_LABEL.to_owned(), node.spec.role.as_str().to_owned());
+    }
+
+    for service in plan.unmoved_services() {
+        if let Some(label) = &service.data_label
+            && service.journal.data_nodes.contains(&node.id)
+        {
+            labels.insert(label.clone(), "true".to_owned());
+        }
+    }
+
+    labels
+}
+
+/// Returns the request that creates one of Swarm's networks on peer.
+///
 /// The subnet is not copied, because an engine refuses two networks with the same subnet.
 fn network_request(network: &Network) -> NetworkCreateRequest {
     let mut options = network.options.clone().unwrap_or_default();
     options.remove(VXLAN_ID_OPTION);
+
     NetworkCreateRequest {
         name: Some(network.name.clone()),
         driver: Some(network.driver.clone()),
@@ -98,27 +117,33 @@ fn network_request(network: &Network) -> NetworkCreateRequest {
     }
 }
 
+/// Creates the secrets that peer lacks. Fails if peer has a needed secret with another value.
 async fn copy_secrets(migration: &Migration, console: &mut Console) -> Result<(), CliError> {
     let Migration {
         swarm, peer, plan, ..
     } = migration;
+
     let secrets = plan.secrets_to_read();
     if secrets.is_empty() {
         return Ok(());
     }
+
     console.note("Reading the secrets through a temporary Swarm task");
     let values = secret_reader::read(swarm, &plan.swarm.local_node, &secrets).await?;
+
     for (secret, value) in secrets.into_iter().zip(values) {
         let name = secret.name();
         let spec = ObjectSpec {
             data: Some(STANDARD.encode(value)),
             ..secret.spec.clone()
         };
-        let Some(existing) = find(&plan.peer.secrets, secret) else {
+
+        let Some(existing) = find_by_name(&plan.peer.secrets, secret) else {
             console.note(&format!("Copying secret {name}"));
             peer.write("/secrets/create", &spec, None).await?;
             continue;
         };
+
         let compared: CompareResponse = peer
             .client
             .post(&format!("/peer/secrets/{}/compare", existing.id), &spec)
@@ -130,5 +155,6 @@ async fn copy_secrets(migration: &Migration, console: &mut Console) -> Result<()
             .hint(format!("remove it with: peer secret rm {name}")));
         }
     }
+
     Ok(())
 }

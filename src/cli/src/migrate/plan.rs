@@ -1,13 +1,13 @@
 //! The plan of a migration. It is computed from the two inventories, without any request.
 
 use super::journal::Phase;
-use super::nodes::{NodeMap, ROLE_LABEL, is_ready};
+use super::nodes::{Machine, NodeMap, ROLE_LABEL, is_ready};
 use super::orchestrator::Inventory;
 use super::secret_reader::{READER, is_readable};
 use super::service::ServicePlan;
 use crate::error::CliError;
 use crate::table::format_table;
-use peer_api_types::{Availability, ModeKind, Network, Object};
+use peer_api_types::{Availability, ModeKind, Network, Object, Service};
 use peer_compose::is_predefined_network;
 use peer_model::network::OVERLAY;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,12 +33,17 @@ pub struct Group {
 /// How far a group has moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
+    /// Nothing of the group exists on peer.
     OnSwarm,
     /// Swarm's tasks still run, and some services exist on peer.
     Prepared,
+    /// Swarm has received the request to stop at least one service.
     Moving,
+    /// All services run on peer, and are stopped in Swarm.
     Moved,
+    /// At least one service is returning to Swarm.
     Reverting,
+    /// At least one service is about to be removed from Swarm.
     Finalizing,
 }
 
@@ -55,6 +60,10 @@ impl Group {
             .iter()
             .map(|service| service.stack.as_str())
             .collect()
+    }
+
+    fn has_stack(&self, name: &str) -> bool {
+        self.stacks().contains(name)
     }
 
     /// Returns the names of the stacks, for messages.
@@ -80,13 +89,19 @@ impl Group {
                 .filter(|service| service.phase == phase)
                 .count()
         };
-        match () {
-            () if count(Some(Phase::Finalizing)) > 0 => Progress::Finalizing,
-            () if count(Some(Phase::Reverting)) > 0 => Progress::Reverting,
-            () if count(Some(Phase::Moved)) == self.services.len() => Progress::Moved,
-            () if count(None) < self.services.len() => Progress::Moving,
-            () if self.services.iter().any(|service| service.is_on_peer) => Progress::Prepared,
-            () => Progress::OnSwarm,
+
+        if count(Some(Phase::Finalizing)) > 0 {
+            Progress::Finalizing
+        } else if count(Some(Phase::Reverting)) > 0 {
+            Progress::Reverting
+        } else if count(Some(Phase::Moved)) == self.services.len() {
+            Progress::Moved
+        } else if count(None) < self.services.len() {
+            Progress::Moving
+        } else if self.services.iter().any(|service| service.is_on_peer) {
+            Progress::Prepared
+        } else {
+            Progress::OnSwarm
         }
     }
 
@@ -105,6 +120,14 @@ impl Group {
             .filter(|service| service.phase.is_none())
     }
 
+    /// Returns the services whose move is not complete, including those that Swarm has stopped.
+    pub fn unfinished(&self) -> impl Iterator<Item = &ServicePlan> {
+        self.services
+            .iter()
+            .filter(|service| service.phase != Some(Phase::Moved))
+    }
+
+    /// Returns true if `other` shares a stack, an overlay network or storage with this group.
     fn must_include(&self, other: &ServicePlan) -> bool {
         self.services.iter().any(|service| {
             service.stack == other.stack
@@ -113,8 +136,8 @@ impl Group {
         })
     }
 
+    /// Returns the reasons why this group cannot move.
     fn problems(&self, plan: &Plan) -> Vec<String> {
-        let mut problems = Vec::new();
         if self.progress() == Progress::Reverting {
             let stack = self.first_stack();
             return vec![format!(
@@ -122,55 +145,100 @@ impl Group {
                 self.name()
             )];
         }
-        let is_member = |name: &str| self.services.iter().any(|service| service.name == name);
-        let mut bindings = BTreeMap::new();
-        for service in self
-            .services
-            .iter()
-            .filter(|service| service.phase != Some(Phase::Moved))
-        {
+
+        let mut problems = Vec::new();
+        let mut volume_nodes = BTreeMap::new();
+        for service in self.unfinished() {
             let mut own = service.problems.clone();
-            let others = plan
-                .peer
-                .services
-                .iter()
-                .filter(|other| !is_member(other.name()));
-            own.extend(others.filter_map(|other| service.conflict_with(other)));
+            own.extend(self.conflicts_on_peer(service, plan));
+
             for (volume, node) in service.bindings() {
-                if let Some(other) = bindings.insert(volume, node).filter(|other| *other != node) {
-                    let [a, b] = [other, node].map(|id| plan.nodes.hostname(id));
-                    own.push(format!("the volume {volume} is in use on {a} and on {b}, but peer binds it to one node"));
+                let other_node = volume_nodes.insert(volume, node);
+                if let Some(other_node) = other_node
+                    && other_node != node
+                {
+                    own.push(format!(
+                        "the volume {volume} is in use on {} and on {}, but peer binds it to one \
+                         node",
+                        plan.nodes.hostname(other_node),
+                        plan.nodes.hostname(node)
+                    ));
                 }
             }
-            let unreadable = plan
-                .swarm
-                .secrets
-                .iter()
-                .filter(|secret| !is_readable(secret) && uses(service, secret));
-            for secret in unreadable.filter(|secret| find(&plan.peer.secrets, secret).is_none()) {
-                let name = secret.name();
-                own.push(format!("the secret {name} has a template or a driver: create it with peer secret create"));
+
+            own.extend(plan.secret_problems(service));
+
+            for problem in own {
+                problems.push(format!("{}: {problem}", service.name));
             }
-            problems.extend(
-                own.into_iter()
-                    .map(|problem| format!("{}: {problem}", service.name)),
-            );
         }
+
         problems
+    }
+
+    /// Returns the conflicts of `service` with those of peer's services that are not in this group.
+    fn conflicts_on_peer(&self, service: &ServicePlan, plan: &Plan) -> Vec<String> {
+        let is_member = |name: &str| self.services.iter().any(|member| member.name == name);
+        plan.peer
+            .services
+            .iter()
+            .filter(|other| !is_member(other.name()))
+            .filter_map(|other| service.conflict_with(other))
+            .collect()
+    }
+
+    /// Returns the heading of the group in the printed plan.
+    fn title(&self) -> String {
+        let name = self.name();
+        let shared = if self.stacks().len() > 1 {
+            " (together, because they share a network or data)"
+        } else {
+            ""
+        };
+
+        match self.progress() {
+            Progress::OnSwarm => format!("Move {name}{shared}"),
+            Progress::Prepared | Progress::Moving => format!("Resume {name}{shared}"),
+            Progress::Reverting => format!("Partly reverted {name}"),
+            Progress::Moved | Progress::Finalizing => format!("Already moved {name}"),
+        }
     }
 }
 
-fn uses(service: &ServicePlan, secret: &Object) -> bool {
+/// Adds a service to `groups`, and merges all groups that it connects into one.
+fn add_to_groups(groups: &mut Vec<Group>, service: ServicePlan) {
+    let mut services = Vec::new();
+    for group in std::mem::take(groups) {
+        if group.must_include(&service) {
+            services.extend(group.services);
+        } else {
+            groups.push(group);
+        }
+    }
+
+    services.push(service);
+    services.sort_by(|a, b| a.name.cmp(&b.name));
+    groups.push(Group { services });
+}
+
+fn is_job(service: &Service) -> bool {
+    !matches!(
+        service.spec.mode_kind(),
+        Some(ModeKind::Replicated | ModeKind::Global)
+    )
+}
+
+fn uses_secret(service: &ServicePlan, secret: &Object) -> bool {
     let mut references = service
         .original
         .container()
         .into_iter()
-        .flat_map(|c| c.secrets.iter().flatten());
+        .flat_map(|container| container.secrets.iter().flatten());
     references.any(|reference| reference.id.as_ref() == Some(&secret.id))
 }
 
 /// Returns the object that has the same name as `wanted`.
-pub fn find<'a>(objects: &'a [Object], wanted: &Object) -> Option<&'a Object> {
+pub fn find_by_name<'a>(objects: &'a [Object], wanted: &Object) -> Option<&'a Object> {
     objects.iter().find(|object| object.name() == wanted.name())
 }
 
@@ -178,46 +246,41 @@ impl Plan {
     /// Plans the move of the groups that contain the `selected` stacks, or of all groups.
     pub fn new(swarm: Inventory, peer: Inventory, selected: &[String]) -> Result<Self, CliError> {
         let nodes = NodeMap::new(&swarm.nodes, &peer.nodes);
-        let (mut groups, mut jobs) = (Vec::<Group>::new(), Vec::new());
-        for service in swarm
-            .services
-            .iter()
-            .filter(|service| service.name() != READER)
-        {
-            if !matches!(
-                service.spec.mode_kind(),
-                Some(ModeKind::Replicated | ModeKind::Global)
-            ) {
-                jobs.push(service.name().to_owned());
+
+        let mut groups: Vec<Group> = Vec::new();
+        let mut jobs = Vec::new();
+        for service in &swarm.services {
+            // A killed command may have left its temporary service behind.
+            if service.name() == READER {
                 continue;
             }
-            let service = ServicePlan::new(service, &swarm, &peer, &nodes)?;
-            let related = groups.extract_if(.., |group| group.must_include(&service));
-            let mut services: Vec<ServicePlan> = related.flat_map(|group| group.services).collect();
-            services.push(service);
-            services.sort_by(|a, b| a.name.cmp(&b.name));
-            groups.push(Group { services });
+
+            if is_job(service) {
+                jobs.push(service.name().to_owned());
+            } else {
+                let service = ServicePlan::new(service, &swarm, &peer, &nodes)?;
+                add_to_groups(&mut groups, service);
+            }
         }
         groups.sort_by_key(Group::name);
-        if let Some(name) = selected
-            .iter()
-            .find(|name| !groups.iter().any(|g| g.stacks().contains(name.as_str())))
-        {
-            return Err(CliError::new(format!(
-                "Swarm has no stack or separate service named {name}"
-            ))
-            .hint("list them with: peer migrate --dry-run"));
-        }
+
         let has_started = groups
             .iter()
             .flat_map(|group| &group.services)
             .any(|service| service.phase.is_some());
-        groups.retain(|group| {
-            selected.is_empty()
-                || selected
-                    .iter()
-                    .any(|name| group.stacks().contains(name.as_str()))
-        });
+
+        for name in selected {
+            if !groups.iter().any(|group| group.has_stack(name)) {
+                return Err(CliError::new(format!(
+                    "Swarm has no stack or separate service named {name}"
+                ))
+                .hint("list them with: peer migrate --dry-run"));
+            }
+        }
+        if !selected.is_empty() {
+            groups.retain(|group| selected.iter().any(|name| group.has_stack(name)));
+        }
+
         Ok(Self {
             swarm,
             peer,
@@ -233,6 +296,13 @@ impl Plan {
         self.groups
             .iter()
             .filter(|group| !group.progress().is_on_peer())
+    }
+
+    /// Returns the groups whose move has started or is complete.
+    pub fn started_groups(&self) -> impl Iterator<Item = &Group> {
+        self.groups
+            .iter()
+            .filter(|group| group.progress() != Progress::OnSwarm)
     }
 
     /// Returns the services that still run on Swarm.
@@ -251,6 +321,7 @@ impl Plan {
         })
     }
 
+    /// Returns the networks that operators have created in Swarm.
     fn own_networks(&self) -> impl Iterator<Item = &Network> {
         self.swarm
             .networks
@@ -261,59 +332,90 @@ impl Plan {
     /// Returns the secrets that peer lacks, and those that must be compared because a service that
     /// is about to move uses them.
     pub fn secrets_to_read(&self) -> Vec<&Object> {
-        let is_needed = |secret: &Object| {
-            find(&self.peer.secrets, secret).is_none()
-                || self.unmoved_services().any(|service| uses(service, secret))
-        };
         self.swarm
             .secrets
             .iter()
-            .filter(|secret| is_readable(secret) && is_needed(secret))
+            .filter(|secret| self.must_read(secret))
             .collect()
+    }
+
+    fn must_read(&self, secret: &Object) -> bool {
+        if !is_readable(secret) {
+            return false;
+        }
+
+        self.peer_lacks_secret(secret)
+            || self
+                .unmoved_services()
+                .any(|service| uses_secret(service, secret))
+    }
+
+    fn peer_lacks_secret(&self, secret: &Object) -> bool {
+        find_by_name(&self.peer.secrets, secret).is_none()
     }
 
     /// Returns the reasons why the selected groups cannot move.
     pub fn problems(&self) -> Vec<String> {
+        let mut problems = self.node_problems();
+        problems.extend(self.object_problems());
+        for group in self.pending_groups() {
+            problems.extend(group.problems(self));
+        }
+
+        problems
+    }
+
+    /// Reports the machines without a ready agent, and a manager that cannot read the secrets.
+    fn node_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
+
         for node in self.nodes.swarm_only.iter().filter(|node| is_ready(node)) {
-            let (host, address) = (node.hostname(), &node.status.addr);
+            let host = node.hostname();
+            let address = &node.status.addr;
             problems.push(format!(
                 "{host}: no peer node has this hostname or the address {address}: join it to peer"
             ));
         }
-        for machine in self
-            .nodes
-            .machines
-            .iter()
-            .filter(|m| is_ready(&m.swarm) && !is_ready(&m.peer))
-        {
-            problems.push(format!(
-                "{}: its agent is not ready: see peer status",
-                machine.swarm.hostname()
-            ));
+
+        for machine in &self.nodes.machines {
+            if is_ready(&machine.swarm) && !is_ready(&machine.peer) {
+                problems.push(format!(
+                    "{}: its agent is not ready: see peer status",
+                    machine.swarm.hostname()
+                ));
+            }
         }
-        let local = self
+
+        let manager = self
             .nodes
             .swarm_nodes()
             .find(|node| node.id == self.swarm.local_node);
-        if let Some(node) = local.filter(|node| node.spec.availability != Availability::Active)
+        if let Some(manager) = manager
+            && manager.spec.availability != Availability::Active
             && !self.secrets_to_read().is_empty()
         {
             problems.push(format!(
-                "{0}: this manager must run a task that reads the secrets: use an active manager, or run docker node \
-                 update --availability active {0}",
-                node.hostname()
+                "{0}: this manager must run a task that reads the secrets: use an active manager, \
+                 or run docker node update --availability active {0}",
+                manager.hostname()
             ));
         }
+
+        problems
+    }
+
+    /// Reports the networks and configs that exist in both clusters, but differ.
+    fn object_problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+
         for network in self.own_networks() {
-            let is_different = |other: &Network| {
-                other.driver != network.driver || other.internal != network.internal
-            };
-            if self
+            let mut on_peer = self
                 .peer
                 .networks
                 .iter()
-                .any(|other| other.name == network.name && is_different(other))
+                .filter(|other| other.name == network.name);
+            if on_peer
+                .any(|other| other.driver != network.driver || other.internal != network.internal)
             {
                 problems.push(format!(
                     "network {}: peer has one with other settings: remove it there",
@@ -321,63 +423,125 @@ impl Plan {
                 ));
             }
         }
+
         for config in &self.swarm.configs {
-            if find(&self.peer.configs, config)
-                .is_some_and(|other| other.spec.data != config.spec.data)
-            {
+            let on_peer = find_by_name(&self.peer.configs, config);
+            if on_peer.is_some_and(|other| other.spec.data != config.spec.data) {
                 problems.push(format!(
                     "config {}: peer has one with other content: remove it there",
                     config.name()
                 ));
             }
         }
-        problems.extend(self.pending_groups().flat_map(|group| group.problems(self)));
+
         problems
     }
 
-    fn differences(&self, with_registry_auth: bool) -> Vec<String> {
-        let mut lines = Vec::new();
-        if self.nodes.roles_differ() {
-            lines.push(format!("nodes: roles are not copied; the label {ROLE_LABEL} holds each node's role in Swarm"));
+    /// Reports the secrets of `service` that peer lacks and that cannot be copied.
+    fn secret_problems(&self, service: &ServicePlan) -> Vec<String> {
+        let mut problems = Vec::new();
+        for secret in &self.swarm.secrets {
+            if !is_readable(secret)
+                && uses_secret(service, secret)
+                && self.peer_lacks_secret(secret)
+            {
+                let name = secret.name();
+                problems.push(format!(
+                    "the secret {name} has a template or a driver: create it with peer secret \
+                     create"
+                ));
+            }
         }
+
+        problems
+    }
+
+    /// Returns what differs after the migration.
+    fn differences(&self, with_registry_auth: bool) -> Vec<String> {
+        let mut lines = self.node_differences();
+        lines.extend(self.object_differences());
+
+        for job in &self.jobs {
+            lines.push(format!(
+                "{job}: a job is not moved, because it would run again"
+            ));
+        }
+        for service in self.pending_groups().flat_map(|group| &group.services) {
+            for text in &service.differences {
+                lines.push(format!("{}: {text}", service.name));
+            }
+        }
+
+        lines.push(
+            "all services: they get new ids and new containers, without their logs and previous \
+             specs"
+                .to_owned(),
+        );
+        if !with_registry_auth {
+            lines.push(
+                "all services: registry credentials are not copied; see --with-registry-auth"
+                    .to_owned(),
+            );
+        }
+
+        lines
+    }
+
+    fn node_differences(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+
+        if self.nodes.roles_differ() {
+            lines.push(format!(
+                "nodes: roles are not copied; the label {ROLE_LABEL} holds each node's role in \
+                 Swarm"
+            ));
+        }
+
         for node in self.nodes.swarm_only.iter().filter(|node| !is_ready(node)) {
             lines.push(format!(
                 "{}: it is down and has no agent, so its labels are not copied",
                 node.hostname()
             ));
         }
-        for machine in self
-            .nodes
-            .machines
-            .iter()
-            .filter(|m| m.swarm.status.addr != m.peer.status.addr)
-        {
-            let (host, old, new) = (
-                machine.swarm.hostname(),
-                &machine.swarm.status.addr,
-                &machine.peer.status.addr,
-            );
-            lines.push(format!(
-                "{host}: it is {old} in Swarm and {new} on peer; check that this is one machine"
-            ));
+
+        for machine in &self.nodes.machines {
+            let host = machine.swarm.hostname();
+            let old = &machine.swarm.status.addr;
+            let new = &machine.peer.status.addr;
+            if old != new {
+                lines.push(format!(
+                    "{host}: it is {old} in Swarm and {new} on peer; check that this is one machine"
+                ));
+            }
         }
+
         for node in &self.nodes.peer_only {
             lines.push(format!(
                 "{}: it is not in the Swarm, but can get tasks",
                 node.hostname()
             ));
         }
-        for network in self
-            .own_networks()
-            .filter(|network| network.driver == OVERLAY)
-        {
-            let subnets = network
+
+        lines
+    }
+
+    /// Returns what differs for networks and secrets.
+    fn object_differences(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+
+        for network in self.own_networks() {
+            if network.driver != OVERLAY {
+                continue;
+            }
+
+            let subnets: Vec<&str> = network
                 .ipam
                 .config
                 .iter()
                 .flatten()
-                .filter_map(|config| config.subnet.as_deref());
-            let subnets = Vec::from_iter(subnets).join(", ");
+                .filter_map(|config| config.subnet.as_deref())
+                .collect();
+            let subnets = subnets.join(", ");
             lines.push(format!(
                 "network {}: its subnet is no longer {subnets}",
                 network.name
@@ -389,6 +553,7 @@ impl Plan {
                 ));
             }
         }
+
         for secret in &self.swarm.secrets {
             if !is_readable(secret) {
                 lines.push(format!(
@@ -397,92 +562,56 @@ impl Plan {
                 ));
             }
         }
-        lines.extend(
-            self.jobs
-                .iter()
-                .map(|job| format!("{job}: a job is not moved, because it would run again")),
-        );
-        for service in self.pending_groups().flat_map(|group| &group.services) {
-            lines.extend(
-                service
-                    .differences
-                    .iter()
-                    .map(|text| format!("{}: {text}", service.name)),
-            );
-        }
-        lines.push(
-            "all services: they get new ids and new containers, without their logs and previous specs".to_owned(),
-        );
-        if !with_registry_auth {
-            lines.push(
-                "all services: registry credentials are not copied; see --with-registry-auth"
-                    .to_owned(),
-            );
-        }
+
         lines
     }
 
     /// Returns the plan as text for the operator.
     pub fn render(&self, with_registry_auth: bool) -> String {
-        let rows = self.nodes.machines.iter().map(|machine| {
-            let (swarm, peer) = (&machine.swarm, &machine.peer);
-            let labels = Vec::from_iter(
-                swarm
-                    .spec
-                    .labels
-                    .iter()
-                    .map(|(key, value)| format!("{key}={value}")),
-            );
-            let availability = swarm.spec.availability.as_str().to_owned();
-            vec![
-                swarm.hostname().to_owned(),
-                peer.hostname().to_owned(),
-                availability,
-                labels.join(", "),
-            ]
-        });
+        let rows: Vec<Vec<String>> = self.nodes.machines.iter().map(machine_row).collect();
         let mut text = format_table(
             &["SWARM NODE", "PEER NODE", "AVAILABILITY", "LABELS"],
-            &Vec::from_iter(rows),
+            &rows,
         );
-        let missing = |noun: &str, from: &[Object], to: &[Object]| -> Vec<String> {
-            let objects = from
-                .iter()
-                .filter(|object| noun != "secret" || is_readable(object));
-            objects
-                .filter(|object| find(to, object).is_none())
-                .map(|o| format!("{noun} {}", o.name()))
-                .collect()
-        };
-        let mut copies = Vec::from_iter(
-            self.missing_networks()
-                .map(|network| format!("network {}", network.name)),
-        );
-        copies.extend(missing("config", &self.swarm.configs, &self.peer.configs));
-        copies.extend(missing("secret", &self.swarm.secrets, &self.peer.secrets));
-        copies.sort();
-        text += &section("Copy", &copies);
+
+        text += &section("Copy", &self.objects_to_copy());
         for group in &self.groups {
-            let shared = if group.stacks().len() > 1 {
-                " (together, because they share a network or data)"
-            } else {
-                ""
-            };
-            let title = match group.progress() {
-                Progress::OnSwarm => format!("Move {}{shared}", group.name()),
-                Progress::Prepared | Progress::Moving => format!("Resume {}{shared}", group.name()),
-                Progress::Reverting => format!("Partly reverted {}", group.name()),
-                Progress::Moved | Progress::Finalizing => format!("Already moved {}", group.name()),
-            };
-            text += &section(
-                &title,
-                &Vec::from_iter(group.services.iter().map(|service| self.describe(service))),
-            );
+            let services: Vec<String> = group
+                .services
+                .iter()
+                .map(|service| self.describe(service))
+                .collect();
+            text += &section(&group.title(), &services);
         }
-        text + &section("Differences", &self.differences(with_registry_auth))
-            + &section("Problems", &self.problems())
+
+        text += &section("Differences", &self.differences(with_registry_auth));
+        text += &section("Problems", &self.problems());
+        text
     }
 
+    /// Names the networks, configs and secrets that the migration creates on peer.
+    fn objects_to_copy(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        for network in self.missing_networks() {
+            names.push(format!("network {}", network.name));
+        }
+        for config in &self.swarm.configs {
+            if find_by_name(&self.peer.configs, config).is_none() {
+                names.push(format!("config {}", config.name()));
+            }
+        }
+        for secret in &self.swarm.secrets {
+            if is_readable(secret) && self.peer_lacks_secret(secret) {
+                names.push(format!("secret {}", secret.name()));
+            }
+        }
+
+        names.sort();
+        names
+    }
+
+    /// Returns the line of a service in the printed plan: when it starts, its ports and its
+    /// volumes.
     fn describe(&self, service: &ServicePlan) -> String {
         let order = if service.may_run_twice {
             "before Swarm's tasks stop"
@@ -490,26 +619,47 @@ impl Plan {
             "after Swarm's tasks have stopped"
         };
         let mut text = format!("{}: starts {order}", service.name);
-        for port in service
-            .spec
-            .ports()
-            .iter()
-            .filter(|port| port.published() != 0)
-        {
-            text += &format!("; port {}/{}", port.published(), port.protocol_name());
+
+        for port in service.spec.ports() {
+            if port.published() != 0 {
+                text += &format!("; port {}/{}", port.published(), port.protocol_name());
+            }
         }
         for (volume, node) in service.bindings() {
             text += &format!("; volume {volume} stays on {}", self.nodes.hostname(node));
         }
+
         text
     }
 }
 
+/// Returns the cells of a machine in the table of nodes.
+fn machine_row(Machine { swarm, peer }: &Machine) -> Vec<String> {
+    let labels: Vec<String> = swarm
+        .spec
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+
+    vec![
+        swarm.hostname().to_owned(),
+        peer.hostname().to_owned(),
+        swarm.spec.availability.as_str().to_owned(),
+        labels.join(", "),
+    ]
+}
+
+/// Returns the title followed by the indented lines, or nothing if there are no lines.
 fn section(title: &str, lines: &[String]) -> String {
     if lines.is_empty() {
         return String::new();
     }
-    lines.iter().fold(format!("\n{title}:\n"), |text, line| {
-        text + "  " + line + "\n"
-    })
+
+    let mut text = format!("\n{title}:\n");
+    for line in lines {
+        text += &format!("  {line}\n");
+    }
+
+    text
 }
