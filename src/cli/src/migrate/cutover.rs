@@ -1,18 +1,18 @@
 //! The interruption of a move: Swarm's tasks stop, and peer's remaining tasks start.
 //!
-//! A published port needs no step of its own. Swarm closes it with the service's last task, and each
-//! agent opens a port as soon as it is free.
+//! A published port needs no step of its own. Swarm closes it with the service's last task, and
+//! each agent opens a port as soon as it is free.
 
 use super::Migration;
 use super::journal::{self, Journal, Phase};
 use super::nodes::is_ready;
 use super::orchestrator::{Deadline, Orchestrator, last_error, may_have_container};
 use super::plan::Group;
-use super::prepare::{check_not_rejected, create, running};
+use super::prepare::{check_not_rejected, count_running, create};
 use super::service::{ServicePlan, running_replicas};
 use crate::console::Console;
 use crate::error::CliError;
-use peer_api_types::{Node, ServiceSpec, Task, VolumeList};
+use peer_api_types::{Node, ServiceSpec, Task, Volume, VolumeList};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -27,68 +27,93 @@ pub async fn cut_over(
     group: &Group,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let (Migration { swarm, peer, .. }, name) = (migration, group.name());
-    for service in group
-        .unmoved()
-        .filter(|service| !service.journal.data_nodes.is_empty())
-    {
-        let nodes =
-            Vec::from_iter(running_replicas(&swarm.tasks(&service.name).await?).into_values());
-        if nodes != service.journal.data_nodes {
-            return Err(changed_in_swarm(service));
-        }
+    let swarm = &migration.swarm;
+    let name = group.name();
+
+    for service in group.unmoved() {
+        check_data_nodes(swarm, service).await?;
     }
+
     console.note(&format!("{name}: stopping the services in Swarm"));
     let started = Instant::now();
     for service in group.unmoved() {
-        let stop = |spec: &mut ServiceSpec| {
-            if *spec != service.original {
-                return Err(changed_in_swarm(service));
-            }
-            journal::stop(spec);
-            service.journal.write(spec);
-            Ok(())
-        };
-        swarm.edit_service(&service.name, stop).await?;
+        swarm
+            .edit_service(&service.name, |spec| stop_and_record(service, spec))
+            .await?;
     }
+
     start_when_stopped(migration, group, console).await?;
-    let unfinished = || {
-        group
-            .services
-            .iter()
-            .filter(|service| service.phase != Some(Phase::Moved))
-    };
+
     let deadline = Deadline::after(migration.timeout);
-    for service in unfinished() {
-        loop {
-            let tasks = peer.tasks(&service.name).await?;
-            let (count, wanted) = (running(&tasks), service.journal.running);
-            if count >= wanted {
-                break;
-            }
-            check_not_rejected(service, &tasks)?;
-            let name = &service.name;
-            deadline
-                .tick(|| {
-                    format!(
-                        "only {count} of {wanted} tasks of {name} run on peer{}",
-                        last_error(&tasks)
-                    )
-                })
-                .await?;
-        }
+    for service in group.unfinished() {
+        wait_until_running(&migration.peer, service, &deadline).await?;
     }
     wait_for_ports(migration, group, console).await?;
     let seconds = started.elapsed().as_secs_f64();
-    for service in unfinished() {
+
+    for service in group.unfinished() {
         journal::set_phase(swarm, &service.name, Phase::Moved).await?;
     }
+
+    // If an earlier command stopped the services, this one has measured only a part of the switch.
     let duration = if group.is_interrupted() {
         String::new()
     } else {
         format!("; the switch took {seconds:.1} s")
     };
     console.line(&format!("{name} runs on peer{duration}"))
+}
+
+/// Fails if the replicas of a service with local data no longer run on the nodes in the plan.
+async fn check_data_nodes(swarm: &Orchestrator, service: &ServicePlan) -> Result<(), CliError> {
+    if service.journal.data_nodes.is_empty() {
+        return Ok(());
+    }
+
+    let tasks = swarm.tasks(&service.name).await?;
+    let nodes: Vec<String> = running_replicas(&tasks).into_values().collect();
+    if nodes != service.journal.data_nodes {
+        return Err(changed_in_swarm(service));
+    }
+
+    Ok(())
+}
+
+/// Changes Swarm's `spec` so that the service stops and has its journal entry. Fails if `spec` is
+/// no longer the one that the plan was made for.
+fn stop_and_record(service: &ServicePlan, spec: &mut ServiceSpec) -> Result<(), CliError> {
+    if *spec != service.original {
+        return Err(changed_in_swarm(service));
+    }
+
+    journal::stop(spec);
+    service.journal.write(spec);
+    Ok(())
+}
+
+/// Waits until the service has as many running tasks on peer as it had in Swarm.
+async fn wait_until_running(
+    peer: &Orchestrator,
+    service: &ServicePlan,
+    deadline: &Deadline,
+) -> Result<(), CliError> {
+    let name = &service.name;
+    let wanted = service.journal.running;
+
+    loop {
+        let tasks = peer.tasks(name).await?;
+        let count = count_running(&tasks);
+        if count >= wanted {
+            return Ok(());
+        }
+
+        check_not_rejected(service, &tasks)?;
+        let message = format!(
+            "only {count} of {wanted} tasks of {name} run on peer{}",
+            last_error(&tasks)
+        );
+        deadline.tick(message).await?;
+    }
 }
 
 fn changed_in_swarm(service: &ServicePlan) -> CliError {
@@ -116,36 +141,42 @@ pub fn stop_deadline(group: &Group) -> Deadline {
 pub async fn has_stopped(cluster: &Orchestrator, service: &ServicePlan) -> Result<bool, CliError> {
     let mut tasks: Vec<Task> = cluster.tasks(&service.name).await?;
     tasks.retain(may_have_container);
-    if tasks.is_empty() || service.has_local_data {
-        return Ok(tasks.is_empty());
+    if tasks.is_empty() {
+        return Ok(true);
     }
+    if service.has_local_data {
+        return Ok(false);
+    }
+
     let nodes: Vec<Node> = cluster.get("/nodes").await?;
-    Ok(!tasks.iter().any(|task| {
-        nodes
-            .iter()
-            .any(|node| node.id == task.node_id && is_ready(node))
-    }))
+    let has_task_on_ready_node = nodes
+        .iter()
+        .filter(|node| is_ready(node))
+        .any(|node| tasks.iter().any(|task| task.node_id == node.id));
+    Ok(!has_task_on_ready_node)
 }
 
-/// Creates each service on peer as soon as Swarm has stopped it, and all that share its storage.
+/// Creates each service on peer as soon as Swarm has stopped it and all services that share its
+/// storage.
 async fn start_when_stopped(
     migration: &Migration,
     group: &Group,
     console: &mut Console,
 ) -> Result<(), CliError> {
     let Migration { swarm, peer, .. } = migration;
-    let mut stopping: Vec<&ServicePlan> = group.services.iter().collect();
-    let (mut waiting, mut started) = (Vec::new(), Vec::new());
+
+    // An earlier command or the preparation may already have created a service on peer.
+    let mut started: Vec<&ServicePlan> = Vec::new();
+    let mut waiting: Vec<&ServicePlan> = Vec::new();
     for service in &group.services {
-        let is_started =
-            service.phase == Some(Phase::Moved) || peer.service(&service.name).await?.is_some();
-        if is_started {
-            &mut started
+        if service.phase == Some(Phase::Moved) || peer.service(&service.name).await?.is_some() {
+            started.push(service);
         } else {
-            &mut waiting
+            waiting.push(service);
         }
-        .push(service);
     }
+
+    let mut stopping: Vec<&ServicePlan> = group.services.iter().collect();
     let deadline = stop_deadline(group);
     loop {
         for service in std::mem::take(&mut stopping) {
@@ -153,47 +184,65 @@ async fn start_when_stopped(
                 stopping.push(service);
             }
         }
-        let is_free = |service: &mut &ServicePlan| {
-            !stopping
-                .iter()
-                .any(|other| other.name == service.name || other.shares_storage_with(service))
-        };
-        for service in Vec::from_iter(waiting.extract_if(.., is_free)) {
+
+        for service in std::mem::take(&mut waiting) {
+            if must_wait(service, &stopping) {
+                waiting.push(service);
+                continue;
+            }
+
             check_still_stopped(swarm, service).await?;
-            // A service that only reads a volume does not wait for other readers.
-            let is_used = |volume: &str| {
-                started
-                    .iter()
-                    .chain(&stopping)
-                    .any(|other| other.volumes.contains(volume))
-            };
-            let volumes = service
-                .volumes
-                .iter()
-                .map(String::as_str)
-                .filter(|volume| !is_used(volume));
-            wait_for_volumes(migration, service, volumes.collect()).await?;
+            let volumes = volumes_to_wait_for(service, &started, &stopping);
+            wait_for_volumes(migration, service, volumes).await?;
+
             console.note(&format!(
                 "{}: starting {} on peer",
                 group.name(),
                 service.name
             ));
             create(migration, service).await?;
+
+            // A concurrent revert may have started before the service existed on peer.
             check_still_stopped(swarm, service).await?;
             started.push(service);
         }
+
         let Some(service) = stopping.first() else {
             return Ok(());
         };
-        deadline
-            .tick(|| {
-                format!(
-                    "Swarm did not confirm that the tasks of {} have stopped",
-                    service.name
-                )
-            })
-            .await?;
+        let message = format!(
+            "Swarm did not confirm that the tasks of {} have stopped",
+            service.name
+        );
+        deadline.tick(message).await?;
     }
+}
+
+/// Returns true if Swarm is still stopping `service`, or a service that shares its storage.
+fn must_wait(service: &ServicePlan, stopping: &[&ServicePlan]) -> bool {
+    stopping
+        .iter()
+        .any(|other| other.name == service.name || other.shares_storage_with(service))
+}
+
+/// Returns the volumes that no container may use when `service` starts.
+///
+/// This excludes the volumes of services that have `started` on peer. It also excludes those of
+/// services that Swarm is still `stopping`, because a reader does not wait for other readers.
+fn volumes_to_wait_for<'a>(
+    service: &'a ServicePlan,
+    started: &[&ServicePlan],
+    stopping: &[&ServicePlan],
+) -> BTreeSet<&'a str> {
+    let mut volumes = BTreeSet::new();
+    for volume in &service.volumes {
+        let mut others = started.iter().chain(stopping);
+        if !others.any(|other| other.volumes.contains(volume)) {
+            volumes.insert(volume.as_str());
+        }
+    }
+
+    volumes
 }
 
 /// Fails if a revert on another manager, or a deploy, is starting the service in Swarm again.
@@ -203,12 +252,14 @@ async fn check_still_stopped(swarm: &Orchestrator, service: &ServicePlan) -> Res
         .await?
         .ok_or_else(|| changed_in_swarm(service))?
         .spec;
-    let is_stopped = journal::is_stopped(&current)
-        && Journal::read(&current)?.is_some_and(|e| e.phase == Phase::Stopped);
-    if is_stopped {
-        Ok(())
-    } else {
-        Err(changed_in_swarm(service))
+
+    if !journal::is_stopped(&current) {
+        return Err(changed_in_swarm(service));
+    }
+
+    match Journal::read(&current)? {
+        Some(entry) if entry.phase == Phase::Stopped => Ok(()),
+        _ => Err(changed_in_swarm(service)),
     }
 }
 
@@ -221,45 +272,67 @@ pub async fn wait_for_volumes(
     if volumes.is_empty() {
         return Ok(());
     }
-    let machines = service
+
+    let data_hosts: BTreeSet<&str> = service
         .journal
         .data_nodes
         .iter()
-        .filter_map(|id| migration.plan.nodes.by_swarm_id(id));
-    let hosts: BTreeSet<&str> = machines.map(|machine| machine.peer.hostname()).collect();
+        .filter_map(|id| migration.plan.nodes.by_swarm_id(id))
+        .map(|machine| machine.peer.hostname())
+        .collect();
+
     let deadline = Deadline::after(RELEASE_TIMEOUT);
     loop {
         let list: VolumeList = migration.peer.get("/peer/volumes").await?;
-        let listed = list
-            .volumes
-            .iter()
-            .filter(|volume| volumes.contains(volume.name.as_str()));
-        // After a `peer volume move`, the data is on the node of the binding.
-        let bound: BTreeSet<&str> = listed
-            .clone()
-            .map(|volume| volume.hostname.as_str())
-            .collect();
-        let is_global = service.journal.replicas.is_none();
-        let has_data = |host: &str| hosts.contains(host) || bound.contains(host);
-        let mut copies =
-            listed.flat_map(|volume| volume.copies.iter().map(move |copy| (&volume.name, copy)));
-        let message = if let Some(host) = list.unreachable.iter().find(|host| has_data(host)) {
-            format!(
-                "cannot check that the volumes of {} are unused, because {host} does not respond",
-                service.name
-            )
-        } else if let Some((name, copy)) =
-            copies.find(|(_, copy)| copy.in_use && (is_global || has_data(&copy.hostname)))
-        {
-            format!(
-                "a container on {} still uses the volume {name}",
-                copy.hostname
-            )
-        } else {
-            return Ok(());
-        };
-        deadline.tick(|| message).await?;
+        match why_volumes_are_busy(service, &volumes, &data_hosts, &list) {
+            Some(reason) => deadline.tick(reason).await?,
+            None => return Ok(()),
+        }
     }
+}
+
+/// Returns why one of `volumes` may still be in use, or `None` if all are free. `data_hosts` are
+/// the hostnames of the nodes that had the service's data in Swarm.
+fn why_volumes_are_busy(
+    service: &ServicePlan,
+    volumes: &BTreeSet<&str>,
+    data_hosts: &BTreeSet<&str>,
+    list: &VolumeList,
+) -> Option<String> {
+    let listed: Vec<&Volume> = list
+        .volumes
+        .iter()
+        .filter(|volume| volumes.contains(volume.name.as_str()))
+        .collect();
+
+    // After a `peer volume move`, the data is on the node of the binding.
+    let bound_hosts: BTreeSet<&str> = listed
+        .iter()
+        .map(|volume| volume.hostname.as_str())
+        .collect();
+    let has_data = |host: &str| data_hosts.contains(host) || bound_hosts.contains(host);
+
+    if let Some(host) = list.unreachable.iter().find(|host| has_data(host)) {
+        return Some(format!(
+            "cannot check that the volumes of {} are unused, because {host} does not respond",
+            service.name
+        ));
+    }
+
+    // A global service has data on every node.
+    let is_global = service.journal.replicas.is_none();
+    for volume in listed {
+        for copy in &volume.copies {
+            if copy.in_use && (is_global || has_data(&copy.hostname)) {
+                return Some(format!(
+                    "a container on {} still uses the volume {}",
+                    copy.hostname, volume.name
+                ));
+            }
+        }
+    }
+
+    None
 }
 
 /// Waits until every agent has opened the group's ports. Only warns about a port that stays in use,
@@ -272,30 +345,36 @@ async fn wait_for_ports(
     let ports: BTreeSet<u16> = group
         .services
         .iter()
-        .flat_map(|s| s.spec.ports())
-        .map(|p| p.published())
+        .flat_map(|service| service.spec.ports())
+        .map(|port| port.published())
         .collect();
+
     let deadline = Deadline::after(RELEASE_TIMEOUT);
     loop {
         let nodes: Vec<Node> = migration.peer.get("/nodes").await?;
-        let blocked = nodes.iter().filter(|node| is_ready(node)).find_map(|node| {
-            let (port, reason) = node
-                .peer_status
-                .as_ref()?
-                .blocked_ports
-                .iter()
-                .find(|(port, _)| ports.contains(port))?;
-            Some(format!(
-                "port {port} is not open on {}: {reason}",
-                node.hostname()
-            ))
-        });
+        let blocked = nodes
+            .iter()
+            .filter(|node| is_ready(node))
+            .find_map(|node| describe_blocked_port(node, &ports));
         let Some(message) = blocked else {
             return Ok(());
         };
-        if let Err(error) = deadline.tick(|| message).await {
+
+        if let Err(error) = deadline.tick(message).await {
             console.warn(error.message());
             return Ok(());
         }
     }
+}
+
+/// Describes the first of `ports` that the node's agent cannot open.
+fn describe_blocked_port(node: &Node, ports: &BTreeSet<u16>) -> Option<String> {
+    let blocked_ports = &node.peer_status.as_ref()?.blocked_ports;
+    let (port, reason) = blocked_ports
+        .iter()
+        .find(|(port, _)| ports.contains(port))?;
+    Some(format!(
+        "port {port} is not open on {}: {reason}",
+        node.hostname()
+    ))
 }

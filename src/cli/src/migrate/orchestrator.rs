@@ -1,10 +1,11 @@
 //! Client of Swarm or peer. Both serve the same API, so the migration drives them with one type.
 
+use super::service::network_targets;
 use crate::client::{ApiError, Client, service_path, with_query};
 use crate::error::CliError;
 use crate::list::encode_filters;
 use peer_api_types::{
-    Network, Node, Object, Scope, Service, ServiceSpec, SystemInfo, Task, TaskState,
+    Network, Node, NodeSpec, Object, Scope, Service, ServiceSpec, SystemInfo, Task, TaskState,
     UpdateResponse, percent_encode,
 };
 use serde::Serialize;
@@ -13,7 +14,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The wait between two requests of a polling loop.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often an update is repeated if the service changes between the read and the write.
 const MAX_UPDATE_RETRIES: usize = 5;
 
@@ -60,6 +62,7 @@ impl Orchestrator {
         let Some(socket) = &self.engine_socket else {
             return error.into();
         };
+
         match error {
             ApiError::Rejected { body, .. } => {
                 CliError::new(format!("Swarm: {}", body.plain_message()))
@@ -96,12 +99,12 @@ impl Orchestrator {
             .client
             .post_with_auth(path, body, auth)
             .await
-            .map_err(|e| self.error(e))?;
+            .map_err(|error| self.error(error))?;
         if response.warnings.is_pending() {
-            Err(no_quorum())
-        } else {
-            Ok(())
+            return Err(no_quorum());
         }
+
+        Ok(())
     }
 
     /// Sends a DELETE request. Succeeds if the object does not exist.
@@ -117,23 +120,13 @@ impl Orchestrator {
         let nodes = self.get("/nodes").await?;
         let info: SystemInfo = self.get("/info").await?;
         let services = self.services().await?;
+
         let mut networks: Vec<Network> = self.get("/networks").await?;
         networks.retain(|network| network.scope == Scope::Swarm);
         if self.engine_socket.is_some() {
-            // Swarm does not list its networks `host` and `bridge`.
-            let targets: BTreeSet<&str> = services
-                .iter()
-                .flat_map(|s| super::service::network_targets(&s.spec))
-                .collect();
-            for target in targets {
-                if !networks.iter().any(|network| network.id == target) {
-                    networks.push(
-                        self.get(&format!("/networks/{}?scope=swarm", percent_encode(target)))
-                            .await?,
-                    );
-                }
-            }
+            self.add_unlisted_networks(&services, &mut networks).await?;
         }
+
         Ok(Inventory {
             local_node: info.swarm.map(|swarm| swarm.node_id).unwrap_or_default(),
             nodes,
@@ -145,6 +138,28 @@ impl Orchestrator {
         })
     }
 
+    /// Adds the networks that `services` use and `networks` lacks. Swarm does not list its networks
+    /// `host` and `bridge`.
+    async fn add_unlisted_networks(
+        &self,
+        services: &[Service],
+        networks: &mut Vec<Network>,
+    ) -> Result<(), CliError> {
+        let targets: BTreeSet<&str> = services
+            .iter()
+            .flat_map(|service| network_targets(&service.spec))
+            .collect();
+
+        for target in targets {
+            if !networks.iter().any(|network| network.id == target) {
+                let path = format!("/networks/{}?scope=swarm", percent_encode(target));
+                networks.push(self.get(&path).await?);
+            }
+        }
+
+        Ok(())
+    }
+
     /// Lists the services.
     pub async fn services(&self) -> Result<Vec<Service>, CliError> {
         self.get("/services").await
@@ -154,6 +169,13 @@ impl Orchestrator {
     pub async fn service(&self, name: &str) -> Result<Option<Service>, CliError> {
         let services: Vec<Service> = self.get(&with_filter("/services", "name", name)).await?;
         Ok(services.into_iter().find(|service| service.name() == name))
+    }
+
+    /// Like [`Self::service`], but fails if the service does not exist.
+    async fn existing_service(&self, name: &str) -> Result<Service, CliError> {
+        self.service(name)
+            .await?
+            .ok_or_else(|| CliError::new(format!("{name} was removed")))
     }
 
     /// Returns the tasks of a service, or none if the service does not exist.
@@ -179,18 +201,16 @@ impl Orchestrator {
         name: &str,
         edit: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let read = async || {
-            self.service(name)
-                .await?
-                .ok_or_else(|| CliError::new(format!("{name} was removed")))
-        };
-        let (mut service, mut retries) = (read().await?, 0);
+        let mut service = self.existing_service(name).await?;
+        let mut retries = 0;
+
         loop {
             let mut spec = service.spec.clone();
             edit(&mut spec)?;
             if spec == service.spec {
                 return Ok(());
             }
+
             let path = format!(
                 "{}/update?version={}",
                 service_path(&service.id),
@@ -199,33 +219,28 @@ impl Orchestrator {
             let Err(error) = self.write(&path, &spec, None).await else {
                 return Ok(());
             };
-            // Swarm has no error code for a version conflict.
-            let current = read().await?;
+
+            // Swarm has no error code for a version conflict, so compare the versions.
+            let current = self.existing_service(name).await?;
             if current.version == service.version || retries == MAX_UPDATE_RETRIES {
                 return Err(error);
             }
-            (service, retries) = (current, retries + 1);
+            service = current;
+            retries += 1;
         }
     }
 
     /// Applies `edit` to the current spec of a node. Writes nothing if that changes nothing.
-    pub async fn edit_node(
-        &self,
-        id: &str,
-        edit: impl Fn(&mut peer_api_types::NodeSpec),
-    ) -> Result<(), CliError> {
+    pub async fn edit_node(&self, id: &str, edit: impl Fn(&mut NodeSpec)) -> Result<(), CliError> {
         let node: Node = self.get(&format!("/nodes/{id}")).await?;
         let mut spec = node.spec.clone();
         edit(&mut spec);
         if spec == node.spec {
             return Ok(());
         }
-        self.write(
-            &format!("/nodes/{id}/update?version={}", node.version.index),
-            &spec,
-            None,
-        )
-        .await
+
+        let path = format!("/nodes/{id}/update?version={}", node.version.index);
+        self.write(&path, &spec, None).await
     }
 }
 
@@ -234,13 +249,8 @@ fn no_quorum() -> CliError {
 }
 
 fn with_filter(path: &str, key: &str, value: &str) -> String {
-    with_query(
-        path,
-        &[(
-            "filters",
-            &encode_filters(&[(key, value)]).unwrap_or_default(),
-        )],
-    )
+    let filters = encode_filters(&[(key, value)]).unwrap_or_default();
+    with_query(path, &[("filters", &filters)])
 }
 
 /// Returns true if the task runs and is meant to keep running.
@@ -253,7 +263,7 @@ pub fn may_have_container(task: &Task) -> bool {
     !task.node_id.is_empty() && !task.status.state.is_terminal()
 }
 
-/// Returns `: ` and the newest error of the tasks, or nothing.
+/// Returns a suffix for a message: `: ` and the newest error of the tasks, or nothing.
 pub fn last_error(tasks: &[Task]) -> String {
     let failed = tasks.iter().filter(|task| !task.status.err.is_empty());
     let newest = failed.max_by_key(|task| &task.status.timestamp);
@@ -268,7 +278,9 @@ pub struct Deadline(Instant);
 impl Deadline {
     /// Creates a deadline that passes after `timeout`.
     pub fn after(timeout: Duration) -> Self {
-        Self(Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into())))
+        // A huge timeout would overflow the `Instant`.
+        let timeout = timeout.min(Duration::from_secs(u32::MAX.into()));
+        Self(Instant::now() + timeout)
     }
 
     /// Returns true if the deadline has passed.
@@ -276,11 +288,12 @@ impl Deadline {
         Instant::now() >= self.0
     }
 
-    /// Waits for the next poll. Fails with the result of `message` if the deadline has passed.
-    pub async fn tick(&self, message: impl FnOnce() -> String) -> Result<(), CliError> {
+    /// Waits for the next poll. Fails with `timeout_message` if the deadline has passed.
+    pub async fn tick(&self, timeout_message: String) -> Result<(), CliError> {
         if self.has_passed() {
-            return Err(CliError::new(message()));
+            return Err(CliError::new(timeout_message));
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         Ok(())
     }

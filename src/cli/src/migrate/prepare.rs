@@ -3,7 +3,7 @@
 
 use super::Migration;
 use super::journal::add_constraint;
-use super::orchestrator::{Deadline, Orchestrator, is_running, last_error};
+use super::orchestrator::{Deadline, Orchestrator, POLL_INTERVAL, is_running, last_error};
 use super::plan::Group;
 use super::service::ServicePlan;
 use crate::client::service_path;
@@ -34,26 +34,38 @@ pub async fn prepare(
     group: &Group,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let (peer, name) = (&migration.peer, group.name());
+    let peer = &migration.peer;
+    let name = group.name();
+
+    // A killed command may have left these services behind.
     remove_pull_services(peer).await?;
+
     // Once a part of the group is stopped, waiting would only prolong the interruption.
     if !group.is_interrupted() {
-        for service in group.unmoved().filter(|service| service.may_run_twice) {
+        for service in early_services(group) {
             console.note(&format!("{name}: starting {} on peer", service.name));
             create(migration, service).await?;
         }
         pull_images(migration, group, console).await?;
         warm_up(migration, group).await?;
     }
+
     for (volume, node) in group.unmoved().flat_map(ServicePlan::bindings) {
         let Some(machine) = migration.plan.nodes.by_swarm_id(node) else {
             continue;
         };
         volume::bind(volume, &machine.peer.id, &peer.client, console).await?;
     }
+
     Ok(())
 }
 
+/// Returns the services that start on peer while Swarm still runs them.
+fn early_services(group: &Group) -> impl Iterator<Item = &ServicePlan> {
+    group.unmoved().filter(|service| service.may_run_twice)
+}
+
+/// Returns the stored credentials for the service's image, if `--with-registry-auth` is set.
 fn registry_auth(migration: &Migration, service: &ServicePlan) -> Result<Option<String>, CliError> {
     if migration.with_registry_auth {
         image::stored_auth(service.spec.image())
@@ -66,36 +78,42 @@ fn registry_auth(migration: &Migration, service: &ServicePlan) -> Result<Option<
 pub async fn create(migration: &Migration, service: &ServicePlan) -> Result<(), CliError> {
     let peer = &migration.peer;
     let mut spec = service.spec.clone();
+    resolve_references(peer, &mut spec).await?;
+
+    let path = match peer.service(&service.name).await? {
+        Some(existing) if service.is_on_peer => format!(
+            "{}/update?version={}",
+            service_path(&existing.id),
+            existing.version.index
+        ),
+        _ => "/services/create".to_owned(),
+    };
+
+    let auth = registry_auth(migration, service)?;
+    peer.write(&path, &spec, auth.as_deref())
+        .await
+        .map_err(|error| CliError::new(format!("cannot create {} on peer: {error}", service.name)))
+}
+
+/// Replaces Swarm's ids of secrets and configs with the ids that they have on peer.
+async fn resolve_references(peer: &Orchestrator, spec: &mut ServiceSpec) -> Result<(), CliError> {
     let container = spec.container_mut();
+
     if let Some(references) = &mut container.secrets {
         let secrets: Vec<Object> = peer.get("/secrets").await?;
         for reference in references {
             reference.id = Some(id_of("secret", &secrets, reference.name.as_deref())?);
         }
     }
+
     if let Some(references) = &mut container.configs {
         let configs: Vec<Object> = peer.get("/configs").await?;
         for reference in references {
             reference.id = Some(id_of("config", &configs, reference.name.as_deref())?);
         }
     }
-    let path = match peer
-        .service(&service.name)
-        .await?
-        .filter(|_| service.is_on_peer)
-    {
-        Some(existing) => format!(
-            "{}/update?version={}",
-            service_path(&existing.id),
-            existing.version.index
-        ),
-        None => "/services/create".to_owned(),
-    };
-    let created = peer
-        .write(&path, &spec, registry_auth(migration, service)?.as_deref())
-        .await;
-    created
-        .map_err(|error| CliError::new(format!("cannot create {} on peer: {error}", service.name)))
+
+    Ok(())
 }
 
 fn id_of(noun: &str, objects: &[Object], name: Option<&str>) -> Result<String, CliError> {
@@ -108,14 +126,12 @@ fn id_of(noun: &str, objects: &[Object], name: Option<&str>) -> Result<String, C
 
 /// Removes the temporary services that pull images.
 pub async fn remove_pull_services(peer: &Orchestrator) -> Result<(), CliError> {
-    for service in peer
-        .services()
-        .await?
-        .iter()
-        .filter(|service| service.name().starts_with(PULL_PREFIX))
-    {
-        peer.delete(&service_path(&service.id)).await?;
+    for service in peer.services().await? {
+        if service.name().starts_with(PULL_PREFIX) {
+            peer.delete(&service_path(&service.id)).await?;
+        }
     }
+
     Ok(())
 }
 
@@ -129,23 +145,40 @@ fn pull_spec(migration: &Migration, service: &ServicePlan) -> ServiceSpec {
         mode: Some(mode),
         ..ServiceSpec::default()
     };
+
     spec.container_mut().image = Some(service.spec.image().to_owned());
     spec.container_mut().command = Some(vec![PULL_COMMAND.to_owned()]);
     spec.task_mut()
         .restart_policy
         .get_or_insert_default()
         .condition = Some(RestartCondition::None);
+
     spec.task_mut().placement = service.spec.placement().map(|own| Placement {
         preferences: None,
         max_replicas: None,
         ..own.clone()
     });
-    if let [node] = Vec::from_iter(BTreeSet::from_iter(&service.journal.data_nodes))[..]
+
+    // If all the data is on one node, no other node needs the image.
+    let data_nodes: BTreeSet<&String> = service.journal.data_nodes.iter().collect();
+    if data_nodes.len() == 1
+        && let Some(node) = data_nodes.first()
         && let Some(machine) = migration.plan.nodes.by_swarm_id(node)
     {
         add_constraint(&mut spec, format!("node.id=={}", machine.peer.id));
     }
+
     spec
+}
+
+/// A temporary service that pulls an image.
+struct Pull<'a> {
+    /// The name of the temporary service.
+    name: String,
+    /// Its spec, without the name.
+    spec: ServiceSpec,
+    /// The name of the first service that needs the image.
+    service: &'a str,
 }
 
 /// Pulls the images of the services that start late. Fails if no node gets one of the images.
@@ -155,126 +188,184 @@ async fn pull_images(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let peer = &migration.peer;
-    let (mut specs, mut pulls) = (Vec::new(), Vec::new());
-    for service in group
-        .unmoved()
-        .filter(|service| !service.may_run_twice && service.journal.running > 0)
-    {
-        let spec = pull_spec(migration, service);
-        if specs.contains(&spec) {
-            continue;
-        }
-        console.note(&format!(
-            "{}: pulling the image of {}",
-            group.name(),
-            service.name
-        ));
-        let name = format!("{PULL_PREFIX}{}", pulls.len() + 1);
-        let named = ServiceSpec {
-            name: Some(name.clone()),
-            ..spec.clone()
-        };
-        peer.write(
-            "/services/create",
-            &named,
-            registry_auth(migration, service)?.as_deref(),
-        )
-        .await?;
-        specs.push(spec);
-        pulls.push((name, &service.name));
-    }
-    let (scheduled, pulled) = (
-        Deadline::after(SCHEDULE_TIMEOUT),
-        Deadline::after(PULL_TIMEOUT),
-    );
-    for (name, service) in pulls {
-        let tasks = loop {
-            let mut tasks = peer.tasks(&name).await?;
-            // A task stays pending on a node that is short of disk space.
-            if scheduled.has_passed() {
-                tasks.retain(|task| task.status.state.rank() > TaskState::Pending.rank());
-            }
-            if tasks.is_empty() {
-                scheduled
-                    .tick(|| format!("no peer node can run {service}"))
-                    .await?;
-            } else if tasks.iter().all(|task| task.status.state.is_terminal()) {
-                break tasks;
-            } else {
-                pulled
-                    .tick(|| {
-                        format!(
-                            "timed out while pulling the image of {service}{}",
-                            last_error(&tasks)
-                        )
-                    })
-                    .await?;
-            }
-        };
-        let has_image = |task: &Task| {
-            task.status.state != TaskState::Rejected || task.status.err.contains(PULL_COMMAND)
-        };
-        let (succeeded, failed): (Vec<Task>, Vec<Task>) = tasks.into_iter().partition(has_image);
+    let pulls = start_pulls(migration, group, console).await?;
+
+    let schedule_deadline = Deadline::after(SCHEDULE_TIMEOUT);
+    let pull_deadline = Deadline::after(PULL_TIMEOUT);
+    for pull in pulls {
+        let tasks = wait_for_pull(peer, &pull, &schedule_deadline, &pull_deadline).await?;
+        let (succeeded, failed): (Vec<Task>, Vec<Task>) =
+            tasks.into_iter().partition(has_pulled_image);
+
+        let service = pull.service;
         if succeeded.is_empty() {
             return Err(CliError::new(format!(
                 "no node can pull the image of {service}{}",
                 last_error(&failed)
             ))
             .hint("for a private image, run docker login and add --with-registry-auth"));
-        } else if !failed.is_empty() {
+        }
+        if !failed.is_empty() {
             console.warn(&format!(
                 "some nodes cannot pull the image of {service}{}",
                 last_error(&failed)
             ));
         }
     }
+
     remove_pull_services(peer).await
+}
+
+/// Creates the temporary services. Services with the same image and placement share one.
+async fn start_pulls<'a>(
+    migration: &Migration,
+    group: &'a Group,
+    console: &mut Console,
+) -> Result<Vec<Pull<'a>>, CliError> {
+    let late_services = group
+        .unmoved()
+        .filter(|service| !service.may_run_twice && service.journal.running > 0);
+
+    let mut pulls: Vec<Pull> = Vec::new();
+    for service in late_services {
+        let spec = pull_spec(migration, service);
+        if pulls.iter().any(|pull| pull.spec == spec) {
+            continue;
+        }
+
+        console.note(&format!(
+            "{}: pulling the image of {}",
+            group.name(),
+            service.name
+        ));
+        let name = format!("{PULL_PREFIX}{}", pulls.len() + 1);
+        let named_spec = ServiceSpec {
+            name: Some(name.clone()),
+            ..spec.clone()
+        };
+        let auth = registry_auth(migration, service)?;
+        migration
+            .peer
+            .write("/services/create", &named_spec, auth.as_deref())
+            .await?;
+
+        pulls.push(Pull {
+            name,
+            spec,
+            service: &service.name,
+        });
+    }
+
+    Ok(pulls)
+}
+
+/// Waits until the tasks of a pull have ended, and returns them.
+async fn wait_for_pull(
+    peer: &Orchestrator,
+    pull: &Pull<'_>,
+    schedule_deadline: &Deadline,
+    pull_deadline: &Deadline,
+) -> Result<Vec<Task>, CliError> {
+    let service = pull.service;
+
+    loop {
+        let mut tasks = peer.tasks(&pull.name).await?;
+
+        // A task stays pending on a node that is short of disk space.
+        if schedule_deadline.has_passed() {
+            tasks.retain(|task| task.status.state.rank() > TaskState::Pending.rank());
+        }
+
+        if tasks.is_empty() {
+            schedule_deadline
+                .tick(format!("no peer node can run {service}"))
+                .await?;
+        } else if tasks.iter().all(|task| task.status.state.is_terminal()) {
+            return Ok(tasks);
+        } else {
+            let message = format!(
+                "timed out while pulling the image of {service}{}",
+                last_error(&tasks)
+            );
+            pull_deadline.tick(message).await?;
+        }
+    }
+}
+
+/// Returns true if a task that has ended got its image. A task that was rejected only because
+/// [`PULL_COMMAND`] does not exist has it.
+fn has_pulled_image(task: &Task) -> bool {
+    task.status.state != TaskState::Rejected || task.status.err.contains(PULL_COMMAND)
 }
 
 /// Waits until the services that start early have their containers, and briefly for their health.
 async fn warm_up(migration: &Migration, group: &Group) -> Result<(), CliError> {
-    let early = || group.unmoved().filter(|service| service.may_run_twice);
-    let (scheduled, pulled) = (
-        Deadline::after(migration.timeout),
-        Deadline::after(PULL_TIMEOUT),
-    );
-    for service in early() {
+    let peer = &migration.peer;
+
+    let start_deadline = Deadline::after(migration.timeout);
+    let pull_deadline = Deadline::after(PULL_TIMEOUT);
+    for service in early_services(group) {
+        wait_for_containers(peer, service, &start_deadline, &pull_deadline).await?;
+    }
+
+    // Missing this deadline is no failure, because a task may need a service that starts later.
+    let health_deadline = Deadline::after(WARM_UP_TIMEOUT);
+    for service in early_services(group) {
         loop {
-            let tasks = migration.peer.tasks(&service.name).await?;
-            let has_started = |task: &&Task| {
-                task.status.state.rank() >= TaskState::Starting.rank()
-                    && task.status.state != TaskState::Rejected
-            };
-            if tasks.iter().filter(has_started).count() >= service.journal.running {
+            let tasks = peer.tasks(&service.name).await?;
+            if count_running(&tasks) >= service.journal.running || health_deadline.has_passed() {
                 break;
             }
-            check_not_rejected(service, &tasks)?;
-            let is_pulling = tasks
-                .iter()
-                .any(|task| task.status.state == TaskState::Preparing);
-            let message = || {
-                format!(
-                    "{} did not start on peer{}",
-                    service.name,
-                    last_error(&tasks)
-                )
-            };
-            if is_pulling { &pulled } else { &scheduled }
-                .tick(message)
-                .await?;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    let deadline = Deadline::after(WARM_UP_TIMEOUT);
-    for service in early() {
-        while running(&migration.peer.tasks(&service.name).await?) < service.journal.running
-            && deadline.tick(String::new).await.is_ok()
-        {}
-    }
+
     Ok(())
 }
 
+/// Waits until as many of the service's tasks have started on peer as ran in Swarm. While a task
+/// pulls its image, `pull_deadline` applies instead of `start_deadline`.
+async fn wait_for_containers(
+    peer: &Orchestrator,
+    service: &ServicePlan,
+    start_deadline: &Deadline,
+    pull_deadline: &Deadline,
+) -> Result<(), CliError> {
+    loop {
+        let tasks = peer.tasks(&service.name).await?;
+        let started = tasks.iter().filter(|task| has_started(task)).count();
+        if started >= service.journal.running {
+            return Ok(());
+        }
+
+        check_not_rejected(service, &tasks)?;
+
+        let is_pulling = tasks
+            .iter()
+            .any(|task| task.status.state == TaskState::Preparing);
+        let deadline = if is_pulling {
+            pull_deadline
+        } else {
+            start_deadline
+        };
+        let message = format!(
+            "{} did not start on peer{}",
+            service.name,
+            last_error(&tasks)
+        );
+        deadline.tick(message).await?;
+    }
+}
+
+/// Returns true if the task's node has started its container. It may not be healthy, or may have
+/// exited.
+fn has_started(task: &Task) -> bool {
+    task.status.state.rank() >= TaskState::Starting.rank()
+        && task.status.state != TaskState::Rejected
+}
+
 /// Counts the tasks that are running.
-pub fn running(tasks: &[Task]) -> usize {
+pub fn count_running(tasks: &[Task]) -> usize {
     tasks.iter().filter(|task| is_running(task)).count()
 }
 
@@ -291,5 +382,6 @@ pub fn check_not_rejected(service: &ServicePlan, tasks: &[Task]) -> Result<(), C
             last_error(tasks)
         )));
     }
+
     Ok(())
 }

@@ -6,19 +6,34 @@
 
 use super::cutover::{has_stopped, stop_deadline, wait_for_volumes};
 use super::journal::{self, Journal, Phase};
-use super::nodes::PAUSED_LABEL;
+use super::nodes::{NodeMap, PAUSED_LABEL};
 use super::orchestrator::{Deadline, Orchestrator, last_error, may_have_container};
 use super::plan::Group;
-use super::prepare::{remove_pull_services, running};
+use super::prepare::{count_running, remove_pull_services};
 use super::service::{SOURCE_LABEL, ServicePlan};
 use super::{Migration, secret_reader};
 use crate::console::Console;
 use crate::error::CliError;
 use peer_api_types::{
-    Availability, Node, NodeSpec, Placement, Service, ServiceSpec, TaskState, UpdateOrder,
-    VolumeList,
+    Availability, Node, NodeSpec, Placement, ServiceSpec, TaskState, UpdateOrder, VolumeList,
 };
 use std::collections::BTreeSet;
+
+/// A service that has a journal entry in Swarm, so that its spec must be restored.
+struct JournaledService<'a> {
+    plan: &'a ServicePlan,
+    entry: Journal,
+    /// The Swarm node that has each replica's data now. Empty if the replicas can run anywhere.
+    data_nodes: Vec<String>,
+}
+
+/// The current state in Swarm of the services that are reverted.
+#[derive(Default)]
+struct SwarmState<'a> {
+    journaled: Vec<JournaledService<'a>>,
+    /// The volumes of the services that Swarm still runs. A revert must not wait for these.
+    busy_volumes: BTreeSet<&'a str>,
+}
 
 /// Removes `services`, which belong to `group`, from peer, and restores their specs in Swarm.
 pub async fn revert(
@@ -27,10 +42,45 @@ pub async fn revert(
     services: &[&ServicePlan],
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let (Migration { swarm, peer, .. }, name) = (migration, group.name());
+    let Migration { swarm, peer, .. } = migration;
+    let name = group.name();
+
     resume_paused_nodes(swarm).await?;
+    check_no_conflicts(peer, services).await?;
+
+    // The plan is outdated if this command has moved the group.
+    let state = read_swarm_state(migration, services).await?;
+
+    // After this, a concurrent move keeps no new service on peer.
+    for service in &state.journaled {
+        journal::set_phase(swarm, &service.plan.name, Phase::Reverting).await?;
+    }
+
+    let copies = find_copies(peer, services, &state).await?;
+    console.note(&format!("{name}: removing the services from peer"));
+    stop_on_peer(peer, group, &copies).await?;
+    remove_copies(migration, services, &copies, &state).await?;
+
+    console.note(&format!("{name}: starting the services in Swarm"));
+    start_in_swarm(migration, &state.journaled, console).await?;
+
+    remove_pull_services(peer).await?;
+    secret_reader::remove(swarm).await?;
+
+    if services.len() == group.services.len() {
+        console.line(&format!("{name} runs on Swarm"))?;
+    }
+    Ok(())
+}
+
+/// Fails if a service that stays on peer uses a volume or a port of a service that returns.
+async fn check_no_conflicts(
+    peer: &Orchestrator,
+    services: &[&ServicePlan],
+) -> Result<(), CliError> {
     let mut others = peer.services().await?;
     others.retain(|other| services.iter().all(|service| service.name != other.name()));
+
     for service in services.iter().filter(|service| service.phase.is_some()) {
         if let Some(conflict) = others.iter().find_map(|other| service.conflict_with(other)) {
             return Err(CliError::new(format!(
@@ -39,94 +89,141 @@ pub async fn revert(
             )));
         }
     }
-    // The plan is outdated if this command has moved the group.
-    let (mut stopped, mut placements, mut busy_volumes) = (Vec::new(), Vec::new(), BTreeSet::new());
+
+    Ok(())
+}
+
+async fn read_swarm_state<'a>(
+    migration: &Migration,
+    services: &[&'a ServicePlan],
+) -> Result<SwarmState<'a>, CliError> {
+    let mut state = SwarmState::default();
     for &service in services {
-        let current = swarm
-            .service(&service.name)
-            .await?
-            .map(|current| current.spec)
-            .unwrap_or_default();
-        let entry = Journal::read(&current)?;
-        if entry.is_none() || !journal::is_stopped(&current) {
-            busy_volumes.extend(&service.volumes);
+        let current = migration.swarm.service(&service.name).await?;
+        let spec = current.map(|current| current.spec).unwrap_or_default();
+        let entry = Journal::read(&spec)?;
+
+        if entry.is_none() || !journal::is_stopped(&spec) {
+            state
+                .busy_volumes
+                .extend(service.volumes.iter().map(String::as_str));
         }
+
         if let Some(entry) = entry {
-            placements.push(data_nodes(migration, service, &entry).await?);
-            stopped.push((service, entry));
-        }
-    }
-    // After this, a concurrent move keeps no new service on peer.
-    for (service, _) in &stopped {
-        journal::set_phase(swarm, &service.name, Phase::Reverting).await?;
-    }
-    let mut copies = Vec::new();
-    for &service in services {
-        let has_entry = stopped.iter().any(|(other, _)| other.name == service.name);
-        let is_copy = |copy: Service| {
-            has_entry || copy.spec.label(SOURCE_LABEL) == service.spec.label(SOURCE_LABEL)
-        };
-        if peer.service(&service.name).await?.is_some_and(is_copy) {
-            copies.push(service);
-        }
-    }
-    console.note(&format!("{name}: removing the services from peer"));
-    stop_on_peer(peer, group, &copies).await?;
-    for service in services {
-        let is_copied = copies.iter().any(|copy| copy.name == service.name);
-        // Otherwise peer has never run the service, and Swarm ran it beside any other container.
-        if is_copied || service.phase.is_some() {
-            let volumes = service
-                .volumes
-                .iter()
-                .filter(|volume| !busy_volumes.contains(volume));
-            wait_for_volumes(migration, service, volumes.map(String::as_str).collect()).await?;
-        }
-        if is_copied {
-            peer.remove_service(&service.name).await?;
+            let data_nodes = data_nodes(migration, service, &entry).await?;
+            state.journaled.push(JournaledService {
+                plan: service,
+                entry,
+                data_nodes,
+            });
         }
     }
 
-    console.note(&format!("{name}: starting the services in Swarm"));
-    for ((service, entry), nodes) in stopped.iter().zip(&placements) {
-        if nodes.is_empty() {
-            restore(swarm, service, entry).await?;
+    Ok(state)
+}
+
+/// Returns those of `services` that the migration has created on peer.
+///
+/// A service of the same name counts if Swarm's service has a journal entry, or if its
+/// [`SOURCE_LABEL`] names Swarm's service. The label alone is not enough: a deploy removes it.
+async fn find_copies<'a>(
+    peer: &Orchestrator,
+    services: &[&'a ServicePlan],
+    state: &SwarmState<'_>,
+) -> Result<Vec<&'a ServicePlan>, CliError> {
+    let mut copies = Vec::new();
+    for &service in services {
+        let Some(on_peer) = peer.service(&service.name).await? else {
+            continue;
+        };
+
+        let has_entry = state
+            .journaled
+            .iter()
+            .any(|other| other.plan.name == service.name);
+        let has_same_source = on_peer.spec.label(SOURCE_LABEL) == service.spec.label(SOURCE_LABEL);
+        if has_entry || has_same_source {
+            copies.push(service);
+        }
+    }
+
+    Ok(copies)
+}
+
+/// Waits until the volumes of `services` are free, and removes their stopped `copies` from peer.
+async fn remove_copies(
+    migration: &Migration,
+    services: &[&ServicePlan],
+    copies: &[&ServicePlan],
+    state: &SwarmState<'_>,
+) -> Result<(), CliError> {
+    for service in services {
+        let has_copy = copies.iter().any(|copy| copy.name == service.name);
+
+        // If peer has never run the service, there is nothing to wait for: Swarm already ran it
+        // beside any other container that uses its volumes.
+        if !has_copy && service.phase.is_none() {
+            continue;
+        }
+
+        let volumes = service
+            .volumes
+            .iter()
+            .map(String::as_str)
+            .filter(|volume| !state.busy_volumes.contains(volume));
+        wait_for_volumes(migration, service, volumes.collect()).await?;
+
+        if has_copy {
+            migration.peer.remove_service(&service.name).await?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Starts the services in Swarm, waits for their tasks, and restores their original specs.
+async fn start_in_swarm(
+    migration: &Migration,
+    services: &[JournaledService<'_>],
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let swarm = &migration.swarm;
+
+    for service in services {
+        if service.data_nodes.is_empty() {
+            restore(swarm, service).await?;
         } else {
-            let placed = place_replicas(migration, service, entry, nodes).await;
+            // The nodes must be resumed even if the placement has failed.
+            let placed = place_replicas(migration, service).await;
             resume_paused_nodes(swarm).await?;
             placed?;
         }
     }
+
     let deadline = Deadline::after(migration.timeout);
-    for ((service, entry), nodes) in stopped.iter().zip(&placements) {
-        let started = wait_until_running(swarm, service, entry.running, &deadline).await;
-        if !nodes.is_empty() {
-            // Without the constraints, a task that fails now could restart on another node.
+    for service in services {
+        let started = wait_until_running(swarm, service, &deadline).await;
+        if !service.data_nodes.is_empty() {
+            // The temporary constraints stay until the tasks run. Without them, a task that fails
+            // now could restart on another node.
             started?;
-            restore(swarm, service, entry).await?;
+            restore(swarm, service).await?;
         } else if let Err(error) = started {
             console.warn(error.message());
         }
     }
-    remove_pull_services(peer).await?;
-    secret_reader::remove(swarm).await?;
-    if services.len() == group.services.len() {
-        console.line(&format!("{name} runs on Swarm"))
-    } else {
-        Ok(())
-    }
+
+    Ok(())
 }
 
-async fn restore(
-    swarm: &Orchestrator,
-    service: &ServicePlan,
-    entry: &Journal,
-) -> Result<(), CliError> {
-    let edit = |spec: &mut ServiceSpec| {
-        entry.restore(spec);
-        Ok(())
-    };
-    swarm.edit_service(&service.name, edit).await
+/// Gives a service its original spec, which also removes its journal entry.
+async fn restore(swarm: &Orchestrator, service: &JournaledService<'_>) -> Result<(), CliError> {
+    swarm
+        .edit_service(&service.plan.name, |spec| {
+            service.entry.restore(spec);
+            Ok(())
+        })
+        .await
 }
 
 /// Returns the Swarm node that has each replica's data now. A volume may have moved on peer.
@@ -139,28 +236,28 @@ async fn data_nodes(
     if service.bound_volumes.iter().all(Vec::is_empty) {
         return Ok(nodes);
     }
+
     let list: VolumeList = migration.peer.get("/peer/volumes").await?;
     for (node, names) in nodes.iter_mut().zip(&service.bound_volumes) {
         let Some(volume) = list
             .volumes
             .iter()
-            .find(|v| names.contains(&v.name) && !v.node_id.is_empty())
+            .find(|volume| names.contains(&volume.name) && !volume.node_id.is_empty())
         else {
             continue;
         };
-        let machine = migration
-            .plan
-            .nodes
-            .by_peer_id(&volume.node_id)
-            .filter(|machine| machine.is_available());
-        let machine = machine.ok_or_else(|| {
-            let (name, host) = (&volume.name, &volume.hostname);
-            CliError::new(format!(
+
+        let machine = migration.plan.nodes.by_peer_id(&volume.node_id);
+        let Some(machine) = machine.filter(|machine| machine.is_available()) else {
+            let name = &volume.name;
+            let host = &volume.hostname;
+            return Err(CliError::new(format!(
                 "the volume {name} is on {host}, which is not a ready and active node of the Swarm"
-            ))
-        })?;
+            )));
+        };
         node.clone_from(&machine.swarm.id);
     }
+
     Ok(nodes)
 }
 
@@ -172,108 +269,145 @@ async fn stop_on_peer(
     services: &[&ServicePlan],
 ) -> Result<(), CliError> {
     for service in services {
-        let stop = |spec: &mut ServiceSpec| {
-            journal::stop(spec);
-            let update = spec.update_config.get_or_insert_default();
-            (update.parallelism, update.order) = (Some(0), Some(UpdateOrder::StopFirst));
-            Ok(())
-        };
         if service.may_run_twice {
             peer.remove_service(&service.name).await?;
         } else {
-            peer.edit_service(&service.name, stop).await?;
+            peer.edit_service(&service.name, |spec| {
+                stop_all_at_once(spec);
+                Ok(())
+            })
+            .await?;
         }
     }
+
     let deadline = stop_deadline(group);
     for service in services {
         while !has_stopped(peer, service).await? {
-            deadline
-                .tick(|| {
-                    format!(
-                        "peer did not confirm that the tasks of {} have stopped",
-                        service.name
-                    )
-                })
-                .await?;
+            let message = format!(
+                "peer did not confirm that the tasks of {} have stopped",
+                service.name
+            );
+            deadline.tick(message).await?;
         }
     }
+
     Ok(())
 }
 
-/// Scales a service up so that Swarm assigns replica N to the Nth of `nodes`.
+/// Changes a spec on peer so that all its tasks stop, regardless of its update policy.
+fn stop_all_at_once(spec: &mut ServiceSpec) {
+    journal::stop(spec);
+
+    // A parallelism of 0 means no limit.
+    let update = spec.update_config.get_or_insert_default();
+    update.parallelism = Some(0);
+    update.order = Some(UpdateOrder::StopFirst);
+}
+
+/// Scales a service up so that Swarm assigns replica N to the Nth of its data nodes.
 async fn place_replicas(
     migration: &Migration,
-    service: &ServicePlan,
-    entry: &Journal,
-    nodes: &[String],
+    service: &JournaledService<'_>,
 ) -> Result<(), CliError> {
-    let (swarm, name) = (&migration.swarm, &service.name);
-    let deadline = Deadline::after(migration.timeout.saturating_add(service.stop_grace));
-    let replicas = swarm
-        .service(name)
-        .await?
+    let swarm = &migration.swarm;
+    let name = &service.plan.name;
+    let deadline = Deadline::after(migration.timeout.saturating_add(service.plan.stop_grace));
+
+    let current = swarm.service(name).await?;
+    let replicas = current
         .and_then(|current| current.spec.replicas())
         .unwrap_or_default();
+
     // A move that failed early may have left tasks that are still stopping.
-    while replicas == 0 && !has_stopped(swarm, service).await? {
-        deadline
-            .tick(|| format!("Swarm did not confirm that the old tasks of {name} have stopped"))
-            .await?;
+    while replicas == 0 && !has_stopped(swarm, service.plan).await? {
+        let message = format!("Swarm did not confirm that the old tasks of {name} have stopped");
+        deadline.tick(message).await?;
     }
+
     let mut allowed = BTreeSet::new();
-    for (slot, node) in (1..).zip(nodes) {
-        let is_new = allowed.insert(node);
+    for (slot, node) in (1..).zip(&service.data_nodes) {
+        let is_new_node = allowed.insert(node);
+
+        // An earlier revert has placed this replica. Only its last step may be incomplete.
         if slot < replicas {
             continue;
         }
-        // The scheduler prefers the allowed node with the fewest replicas, which is a new one. For a
-        // node that already has a replica, the other allowed nodes must refuse new tasks.
-        for other in allowed.iter().filter(|other| !is_new && **other != node) {
-            swarm.edit_node(other, pause).await?;
-        }
-        let scale = |spec: &mut ServiceSpec| {
-            let original = entry.placement.clone().unwrap_or_default();
-            spec.task_mut().placement = Some(Placement {
-                preferences: None,
-                ..original
-            });
-            for other in migration
-                .plan
-                .nodes
-                .swarm_nodes()
-                .filter(|other| !allowed.contains(&other.id))
-            {
-                journal::add_constraint(spec, format!("node.id!={}", other.id));
+
+        // The scheduler prefers the allowed node with the fewest replicas, which is a new one. For
+        // a node that already has a replica, the other allowed nodes must refuse new tasks.
+        if !is_new_node {
+            for other in allowed.iter().filter(|other| **other != node) {
+                swarm.edit_node(other, pause).await?;
             }
-            journal::set_replicas(spec, Some(slot));
-            Ok(())
-        };
-        swarm.edit_service(name, scale).await?;
-        let host = migration.plan.nodes.hostname(node);
-        loop {
-            let tasks = swarm.tasks(name).await?;
-            let mut assigned = tasks
-                .iter()
-                .filter(|t| may_have_container(t) && t.desired_state == TaskState::Running);
-            if assigned.any(|task| task.slot == Some(slot) && task.node_id == *node) {
-                break;
-            }
-            deadline
-                .tick(|| {
-                    format!(
-                        "Swarm did not assign {name}.{slot} to {host}{}",
-                        last_error(&tasks)
-                    )
-                })
-                .await?;
         }
-        if !is_new {
+
+        swarm
+            .edit_service(name, |spec| {
+                restrict_to_nodes(spec, &service.entry, &allowed, &migration.plan.nodes);
+                journal::set_replicas(spec, Some(slot));
+                Ok(())
+            })
+            .await?;
+        wait_until_assigned(migration, name, slot, node, &deadline).await?;
+
+        if !is_new_node {
             resume_paused_nodes(swarm).await?;
         }
     }
+
     Ok(())
 }
 
+/// Sets the original placement without its preferences, and excludes all nodes but the `allowed`
+/// ones.
+fn restrict_to_nodes(
+    spec: &mut ServiceSpec,
+    entry: &Journal,
+    allowed: &BTreeSet<&String>,
+    nodes: &NodeMap,
+) {
+    let original = entry.placement.clone().unwrap_or_default();
+    spec.task_mut().placement = Some(Placement {
+        preferences: None,
+        ..original
+    });
+
+    for node in nodes.swarm_nodes() {
+        if !allowed.contains(&node.id) {
+            journal::add_constraint(spec, format!("node.id!={}", node.id));
+        }
+    }
+}
+
+/// Waits until Swarm has assigned the replica `slot` of the service `name` to `node`.
+async fn wait_until_assigned(
+    migration: &Migration,
+    name: &str,
+    slot: u64,
+    node: &str,
+    deadline: &Deadline,
+) -> Result<(), CliError> {
+    let host = migration.plan.nodes.hostname(node);
+
+    loop {
+        let tasks = migration.swarm.tasks(name).await?;
+        let is_assigned = tasks
+            .iter()
+            .filter(|task| may_have_container(task) && task.desired_state == TaskState::Running)
+            .any(|task| task.slot == Some(slot) && task.node_id == node);
+        if is_assigned {
+            return Ok(());
+        }
+
+        let message = format!(
+            "Swarm did not assign {name}.{slot} to {host}{}",
+            last_error(&tasks)
+        );
+        deadline.tick(message).await?;
+    }
+}
+
+/// Pauses an active node. The label lets a later command resume it if this one is killed.
 fn pause(spec: &mut NodeSpec) {
     if spec.availability == Availability::Active {
         spec.availability = Availability::Pause;
@@ -282,41 +416,43 @@ fn pause(spec: &mut NodeSpec) {
     }
 }
 
+fn resume(spec: &mut NodeSpec) {
+    spec.labels.remove(PAUSED_LABEL);
+    spec.availability = Availability::Active;
+}
+
 /// Activates the nodes that this revert or a killed one has paused.
 async fn resume_paused_nodes(swarm: &Orchestrator) -> Result<(), CliError> {
     let nodes: Vec<Node> = swarm.get("/nodes").await?;
-    for node in nodes
-        .iter()
-        .filter(|node| node.spec.labels.contains_key(PAUSED_LABEL))
-    {
-        let resume = |spec: &mut NodeSpec| {
-            spec.labels.remove(PAUSED_LABEL);
-            spec.availability = Availability::Active;
-        };
-        swarm.edit_node(&node.id, resume).await?;
+    for node in nodes {
+        if node.spec.labels.contains_key(PAUSED_LABEL) {
+            swarm.edit_node(&node.id, resume).await?;
+        }
     }
+
     Ok(())
 }
 
+/// Waits until the service has as many running tasks in Swarm as before the move.
 async fn wait_until_running(
     swarm: &Orchestrator,
-    service: &ServicePlan,
-    wanted: usize,
+    service: &JournaledService<'_>,
     deadline: &Deadline,
 ) -> Result<(), CliError> {
+    let name = &service.plan.name;
+    let wanted = service.entry.running;
+
     loop {
-        let tasks = swarm.tasks(&service.name).await?;
-        let (count, name) = (running(&tasks), &service.name);
+        let tasks = swarm.tasks(name).await?;
+        let count = count_running(&tasks);
         if count >= wanted {
             return Ok(());
         }
-        deadline
-            .tick(|| {
-                format!(
-                    "only {count} of {wanted} tasks of {name} run in Swarm{}",
-                    last_error(&tasks)
-                )
-            })
-            .await?;
+
+        let message = format!(
+            "only {count} of {wanted} tasks of {name} run in Swarm{}",
+            last_error(&tasks)
+        );
+        deadline.tick(message).await?;
     }
 }

@@ -2,7 +2,7 @@
 //! format.
 
 use super::values::{ValueError, parse_count};
-use crate::client::{Client, service_path, with_query};
+use crate::client::{Client, service_path, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::short_id;
@@ -28,7 +28,13 @@ pub struct Logs {
     #[arg(short, long)]
     follow: bool,
     /// Number of lines to show from the end of each task's logs
-    #[arg(short = 'n', long, value_name = "N|all", value_parser = parse_tail, default_value = "all")]
+    #[arg(
+        short = 'n',
+        long,
+        value_name = "N|all",
+        value_parser = parse_tail,
+        default_value = "all"
+    )]
     tail: String,
     /// Show logs since a timestamp (e.g. 2026-11-22T20:26:09Z or Unix time) or relative time (e.g.
     /// 10m)
@@ -64,36 +70,17 @@ fn parse_tail(text: &str) -> Result<String, ValueError> {
 /// Runs `peer service logs`.
 pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let resource_path = resolve_resource_path(&args.service, client).await?;
-    let mut formatter = LineFormatter {
-        nodes: BTreeMap::new(),
-        tasks: BTreeMap::new(),
-    };
+    let mut formatter = LineFormatter::default();
     if !args.no_resolve {
         let nodes: Vec<Node> = client.get("/nodes").await?;
-        formatter.nodes = nodes
+        formatter.hostnames = nodes
             .into_iter()
             .map(|node| (node.id, node.description.hostname))
             .collect();
     }
-    let since = args
-        .since
-        .map(|since| since.to_unix_seconds(console.now()))
-        .unwrap_or_default();
-    let flag = |set: bool| if set { "1" } else { "0" };
-    let mut parameters = vec![
-        ("stdout", "1"),
-        ("stderr", "1"),
-        ("follow", flag(args.follow)),
-        ("tail", &args.tail),
-        ("timestamps", flag(args.timestamps)),
-        ("details", flag(!args.raw || args.details)),
-    ];
-    if !since.is_empty() {
-        parameters.push(("since", &since));
-    }
-    let mut stream = client
-        .stream(&with_query(&format!("{resource_path}/logs"), &parameters))
-        .await?;
+
+    let path = logs_path(&resource_path, args, console.now());
+    let mut stream = client.stream(&path).await?;
     let mut frames = FrameDecoder::default();
     while let Some(bytes) = stream.next().await? {
         if !stream.is_multiplexed() {
@@ -101,73 +88,143 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
             console.print(&String::from_utf8_lossy(&bytes))?;
             continue;
         }
+
         frames.push(&bytes);
-        while let Some((stderr, line)) = frames.next_frame() {
-            let line = String::from_utf8_lossy(&line).into_owned();
-            let line = if args.raw {
-                line
+        while let Some(frame) = frames.next_frame() {
+            let mut line = String::from_utf8_lossy(&frame.payload).into_owned();
+            if !args.raw {
+                line = formatter.format(&line, args, client).await;
+            }
+
+            if frame.is_stderr {
+                console.print_to_err(&line);
             } else {
-                formatter.format(&line, args, client).await
-            };
-            if stderr {
-                console.print_to_err(&line)
-            } else {
-                console.print(&line)?
+                console.print(&line)?;
             }
         }
     }
+
     Ok(())
+}
+
+/// Returns the path of the log stream of the service or task at `resource_path`.
+fn logs_path(resource_path: &str, args: &Logs, now: jiff::Timestamp) -> String {
+    let flag = |is_set: bool| Some(if is_set { "1" } else { "0" });
+    let since = args.since.map(|since| since.to_unix_seconds(now));
+
+    // The prefix of a line needs the details, because they name its task and its node.
+    let needs_details = !args.raw || args.details;
+
+    let parameters = [
+        ("stdout", flag(true)),
+        ("stderr", flag(true)),
+        ("follow", flag(args.follow)),
+        ("tail", Some(args.tail.as_str())),
+        ("timestamps", flag(args.timestamps)),
+        ("details", flag(needs_details)),
+        ("since", since.as_deref()),
+    ];
+    with_optional_query(&format!("{resource_path}/logs"), &parameters)
 }
 
 /// Returns the API path of the service called `name`, or else of the task with that name or id.
 async fn resolve_resource_path(name: &str, client: &Client) -> Result<String, CliError> {
     match client.get::<Service>(&service_path(name)).await {
-        Ok(service) => Ok(service_path(&service.id)),
+        Ok(service) => return Ok(service_path(&service.id)),
+        Err(error) if error.is_not_found() => {}
+        Err(error) => return Err(error.into()),
+    }
+
+    match client.get::<Task>(&task_path(name)).await {
+        Ok(task) => Ok(task_path(&task.id)),
         Err(error) if error.is_not_found() => {
-            match client
-                .get::<Task>(&format!("/tasks/{}", percent_encode(name)))
-                .await
-            {
-                Ok(task) => Ok(format!("/tasks/{}", percent_encode(&task.id))),
-                Err(error) if error.is_not_found() => {
-                    Err(CliError::new(format!("no such task or service: {name}"))
-                        .hint("list services with: peer service ls"))
-                }
-                Err(error) => Err(error.into()),
-            }
+            Err(CliError::new(format!("no such task or service: {name}"))
+                .hint("list services with: peer service ls"))
         }
         Err(error) => Err(error.into()),
     }
 }
 
+fn task_path(task: &str) -> String {
+    format!("/tasks/{}", percent_encode(task))
+}
+
+const FRAME_HEADER_BYTES: usize = 8;
+/// The stream number of standard error.
+const STDERR_STREAM: u8 = 2;
+
+/// One frame of Docker's multiplexed stream.
+pub struct Frame {
+    pub is_stderr: bool,
+    pub payload: Vec<u8>,
+}
+
 /// Decoder for Docker's multiplexed stream. A frame consists of the stream number, three zero
 /// bytes, a 32-bit big-endian length and the payload.
 #[derive(Default)]
-pub struct FrameDecoder(Vec<u8>);
+pub struct FrameDecoder {
+    buffer: Vec<u8>,
+}
 
 impl FrameDecoder {
     /// Appends a part of the stream.
     pub fn push(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
     }
 
-    /// Removes the next complete frame and returns (is stderr, payload).
-    pub fn next_frame(&mut self) -> Option<(bool, Vec<u8>)> {
-        let header: [u8; 8] = self.0.get(..8)?.try_into().ok()?;
-        let [stream, _, _, _, a, b, c, d] = header;
-        let end = usize::try_from(u32::from_be_bytes([a, b, c, d]))
-            .ok()?
-            .checked_add(8)?;
-        let text = self.0.get(8..end)?.to_vec();
-        self.0.drain(..end);
-        Some((stream == 2, text))
+    /// Removes and returns the next frame, if it is complete.
+    pub fn next_frame(&mut self) -> Option<Frame> {
+        let [stream, _, _, _, length @ ..] = *self.buffer.first_chunk::<FRAME_HEADER_BYTES>()?;
+        let length = usize::try_from(u32::from_be_bytes(length)).ok()?;
+        let end = length.checked_add(FRAME_HEADER_BYTES)?;
+        let payload = self.buffer.get(FRAME_HEADER_BYTES..end)?.to_vec();
+
+        self.buffer.drain(..end);
+        Some(Frame {
+            is_stderr: stream == STDERR_STREAM,
+            payload,
+        })
     }
 }
 
+/// The details that precede the message of a log line, as `KEY=VALUE,KEY=VALUE`.
+struct LineDetails<'a> {
+    task_id: &'a str,
+    node_id: &'a str,
+    /// The `KEY=VALUE` pairs that come from the log driver.
+    others: Vec<String>,
+}
+
+impl<'a> LineDetails<'a> {
+    fn parse(text: &'a str) -> Self {
+        let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
+        let (swarm, others): (Vec<_>, Vec<_>) =
+            pairs.partition(|(key, _)| key.starts_with("com.docker.swarm."));
+        let swarm_detail = |suffix: &str| {
+            swarm
+                .iter()
+                .find(|(key, _)| key.ends_with(suffix))
+                .map_or("", |(_, value)| *value)
+        };
+
+        Self {
+            task_id: swarm_detail("task.id"),
+            node_id: swarm_detail("node.id"),
+            others: others
+                .iter()
+                .map(|(key, value)| format!("{key}={value}"))
+                .collect(),
+        }
+    }
+}
+
+/// Prefixes each log line with its task and its node.
+#[derive(Default)]
 struct LineFormatter {
-    nodes: BTreeMap<String, String>,
+    /// Hostnames by node id. Empty with `--no-resolve`.
+    hostnames: BTreeMap<String, String>,
     /// Cached line prefixes by task id.
-    tasks: BTreeMap<String, String>,
+    prefixes: BTreeMap<String, String>,
 }
 
 impl LineFormatter {
@@ -178,65 +235,52 @@ impl LineFormatter {
             _ => (String::new(), line),
         };
         let (details, message) = line.split_once(' ').unwrap_or(("", line));
-        let pairs = details.split(',').filter_map(|pair| pair.split_once('='));
-        let (swarm_details, other_details): (Vec<_>, Vec<_>) =
-            pairs.partition(|(key, _)| key.starts_with("com.docker.swarm."));
-        let swarm_detail = |suffix: &str| {
-            swarm_details
-                .iter()
-                .find(|(key, _)| key.ends_with(suffix))
-                .map_or("", |(_, value)| *value)
-        };
-        let (task, node) = (swarm_detail("task.id"), swarm_detail("node.id"));
-        if !self.tasks.contains_key(task) {
-            let name = self.task_prefix(task, node, args, client).await;
-            self.tasks.insert(task.to_owned(), name);
+        let LineDetails {
+            task_id,
+            node_id,
+            others,
+        } = LineDetails::parse(details);
+
+        if !self.prefixes.contains_key(task_id) {
+            let prefix = self.task_prefix(task_id, node_id, args, client).await;
+            self.prefixes.insert(task_id.to_owned(), prefix);
         }
-        let name = self.tasks.get(task).map_or(task, String::as_str);
-        let other_details: Vec<String> = other_details
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
-        let details = if args.details && !other_details.is_empty() {
-            format!("{} ", other_details.join(","))
+        let name = self.prefixes.get(task_id).map_or(task_id, String::as_str);
+
+        let details = if args.details && !others.is_empty() {
+            format!("{} ", others.join(","))
         } else {
             String::new()
         };
         format!("{time}{name}    | {details}{message}")
     }
 
+    /// Returns `SERVICE.SLOT.TASK_ID@NODE` for the task `id`.
     async fn task_prefix(&self, id: &str, node: &str, args: &Logs, client: &Client) -> String {
         // The task may have been deleted after it logged the line. The prefix then uses only its
         // id.
-        let task = client
-            .get::<Task>(&format!("/tasks/{}", percent_encode(id)))
-            .await
-            .unwrap_or_default();
-        let service = &task.service_id;
-        let service = match client.get::<Service>(&service_path(service)).await {
-            Ok(object) if !args.no_resolve && !service.is_empty() => object.name().to_owned(),
-            _ => service.to_owned(),
+        let task: Task = client.get(&task_path(id)).await.unwrap_or_default();
+        let service_id = &task.service_id;
+        let service = match client.get::<Service>(&service_path(service_id)).await {
+            Ok(service) if !args.no_resolve && !service_id.is_empty() => service.name().to_owned(),
+            _ => service_id.to_owned(),
         };
-        let slot = match task.slot.unwrap_or_default() {
-            0 => node.to_owned(),
-            slot => slot.to_string(),
+
+        let slot = match task.slot {
+            None | Some(0) => node.to_owned(),
+            Some(slot) => slot.to_string(),
         };
-        let mut name = if service.is_empty() {
-            String::new()
-        } else {
+        let id = short_id(id, args.no_trunc);
+        let name = if service.is_empty() {
+            id
+        } else if args.no_task_ids {
             format!("{service}.{slot}")
+        } else {
+            format!("{service}.{slot}.{id}")
         };
-        if !args.no_task_ids || name.is_empty() {
-            let dot = if name.is_empty() { "" } else { "." };
-            name = format!("{name}{dot}{}", short_id(id, args.no_trunc));
-        }
-        format!(
-            "{name}@{}",
-            self.nodes
-                .get(node)
-                .filter(|name| !name.is_empty())
-                .map_or(node, String::as_str)
-        )
+
+        let hostname = self.hostnames.get(node).filter(|name| !name.is_empty());
+        format!("{name}@{}", hostname.map_or(node, String::as_str))
     }
 }
 
@@ -251,7 +295,11 @@ mod tests {
         let mut decoded = Vec::new();
         for byte in bytes {
             frames.push(&[*byte]);
-            decoded.extend(frames.next_frame());
+            decoded.extend(
+                frames
+                    .next_frame()
+                    .map(|frame| (frame.is_stderr, frame.payload)),
+            );
         }
         assert_eq!(
             decoded,
