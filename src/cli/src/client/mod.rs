@@ -3,6 +3,15 @@
 //! Each request uses a new connection and exchanges JSON. Responses have a size limit and a
 //! timeout, except for the body of a streaming response.
 
+mod error;
+mod socket;
+
+pub use error::{ApiError, ApiResult, no_such};
+pub use socket::{
+    SYSTEM_SOCKET, connect_error, default_agent_socket, default_data_dir, has_local_agent,
+    parse_socket_path,
+};
+
 use super::error::CliError;
 use super::remote::{RemoteAgent, TlsFiles};
 use super::ssh::{Session, SshAgent};
@@ -13,12 +22,11 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, ResourceRef, percent_encode};
+use peer_api_types::{ErrorBody, percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::io::ErrorKind;
-use std::os::unix::fs::FileTypeExt;
+use socket::discover_socket;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -28,10 +36,6 @@ use tokio::task::JoinHandle;
 /// Maximum size of a response body. Large enough for 10,000 tasks with a large spec each.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Socket of the agent when it runs as root.
-pub const SYSTEM_SOCKET: &str = "/run/peer/peer.sock";
-/// Data directory of the agent when it runs as root.
-const SYSTEM_DATA_DIR: &str = "/var/lib/peer";
 
 /// Client for the API of one agent.
 #[derive(Debug, Clone)]
@@ -92,134 +96,6 @@ pub struct HostSpec {
     /// TLS files. Valid only with a `tcp://` host.
     pub tls: TlsFiles,
 }
-
-/// A failed API request.
-#[derive(Debug, Clone, PartialEq)]
-pub enum ApiError {
-    /// The agent responded with an error status.
-    Rejected {
-        /// HTTP status code.
-        status: u16,
-        /// The response body, with the message and the error code.
-        body: Box<ErrorBody>,
-    },
-    /// No response was received.
-    Unreachable {
-        /// The error to show to the user.
-        error: CliError,
-        /// True if the request may have reached the agent and taken effect.
-        sent: bool,
-    },
-    /// The response could not be read or parsed, or the request could not be built.
-    InvalidResponse(String),
-}
-
-impl ApiError {
-    /// Creates the error for a response with an error status.
-    ///
-    /// Errors that the agent relays from the Docker Engine have no code. They get the general code
-    /// for their status.
-    pub fn rejected(status: u16, mut body: ErrorBody) -> Self {
-        body.code
-            .get_or_insert_with(|| ErrorCode::from_status(status));
-        Self::Rejected {
-            status,
-            body: Box::new(body),
-        }
-    }
-
-    /// Returns the body of the error response, or `None` if there was no such response.
-    pub fn body(&self) -> Option<&ErrorBody> {
-        match self {
-            Self::Rejected { body, .. } => Some(body),
-            Self::Unreachable { .. } | Self::InvalidResponse(_) => None,
-        }
-    }
-
-    /// Returns true if the agent rejected the request with this code.
-    pub fn is(&self, code: ErrorCode) -> bool {
-        self.body().is_some_and(|body| body.is(code))
-    }
-
-    /// Returns true for HTTP 404.
-    pub fn is_not_found(&self) -> bool {
-        matches!(self, Self::Rejected { status: 404, .. })
-    }
-
-    /// Returns true if another client changed the object between this client's read and write.
-    pub fn is_out_of_sequence(&self) -> bool {
-        self.is(ErrorCode::OutOfSequence)
-    }
-}
-
-impl From<ApiError> for CliError {
-    fn from(error: ApiError) -> Self {
-        match error {
-            ApiError::Rejected { body, .. } => rejection_error(&body),
-            ApiError::Unreachable { error, .. } => error,
-            ApiError::InvalidResponse(reason) => {
-                CliError::new(format!("invalid response from the agent: {reason}"))
-                    .hint("check that the agent and this command have the same version")
-            }
-        }
-    }
-}
-
-/// Converts an error response, which has Swarm's wording, to the CLI's wording.
-fn rejection_error(body: &ErrorBody) -> CliError {
-    let message = body.plain_message();
-    match (&body.code, &body.resource) {
-        (Some(ErrorCode::OutOfSequence), _) => {
-            CliError::new("update conflict: another client changed the object at the same time")
-                .hint("check its current state and try again")
-        }
-        (Some(ErrorCode::NotFound), Some(ResourceRef { kind, name }))
-            if *kind != ResourceKind::Client =>
-        {
-            no_such(kind.as_str(), name)
-        }
-        (Some(ErrorCode::AlreadyExists), resource) => {
-            CliError::new(message).hint(already_exists_hint(resource.as_ref()))
-        }
-        (Some(ErrorCode::Locked), _) => {
-            CliError::new("this node is locked").hint("unlock it with: peer unlock")
-        }
-        (Some(ErrorCode::InvalidFilter), _) => CliError::usage(format!("--filter: {message}")),
-        _ => CliError::new(message),
-    }
-}
-
-fn already_exists_hint(existing: Option<&ResourceRef>) -> String {
-    match existing {
-        Some(ResourceRef {
-            kind: ResourceKind::Service,
-            name,
-        }) => {
-            format!("change it with: peer service update {name}, or choose another --name")
-        }
-        Some(ResourceRef {
-            kind: kind @ (ResourceKind::Secret | ResourceKind::Config),
-            name,
-        }) => {
-            format!("to change its content: peer {kind} update {name} FILE")
-        }
-        _ => "choose another name".to_owned(),
-    }
-}
-
-/// Returns the CLI's standard not-found error. The API uses Swarm's wording instead.
-pub fn no_such(noun: &str, name: &str) -> CliError {
-    let error = CliError::new(format!("no such {noun}: {name}"));
-    match noun {
-        "service" | "node" | "secret" | "config" | "stack" | "network" | "volume" | "image" => {
-            error.hint(format!("list them with: peer {noun} ls"))
-        }
-        _ => error,
-    }
-}
-
-/// Result of an API request.
-pub type ApiResult<T> = Result<T, ApiError>;
 
 impl Client {
     /// Creates a client for the agent on the given unix socket.
@@ -633,100 +509,6 @@ fn connection_lost(error: &hyper::Error) -> ApiError {
     ApiError::Unreachable { error, sent: true }
 }
 
-/// Describes why a connection to the agent's socket failed.
-pub(crate) fn connect_error(socket: &Path, error: &std::io::Error) -> CliError {
-    let path = socket.display();
-    match error.kind() {
-        ErrorKind::NotFound => CliError::new(format!("no agent found: {path} does not exist"))
-            .hint("is the agent running? start it with: peer start"),
-        // Connecting to a file that is not a socket fails with the same error codes as below, so
-        // check this first.
-        _ if is_not_a_socket(socket) => CliError::new(format!("{path} is not a socket"))
-            .hint("specify the socket of a running agent, such as unix:///run/peer/peer.sock"),
-        ErrorKind::ConnectionRefused => CliError::new(format!("no agent is listening on {path}"))
-            .hint("is the agent running? start it with: peer start"),
-        ErrorKind::PermissionDenied => CliError::new(format!(
-            "permission denied while connecting to the agent on {path}"
-        ))
-        .hint("use sudo or join the group peer: sudo usermod -aG peer \"$USER\""),
-        _ => CliError::new(format!("cannot connect to the agent on {path}: {error}")),
-    }
-}
-
-fn is_not_a_socket(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|metadata| !metadata.file_type().is_socket())
-}
-
-/// Parses `unix:///PATH` or an absolute path. `source` names the flag or variable in errors.
-pub fn parse_socket_path(source: &str, host: &str) -> Result<PathBuf, CliError> {
-    const HINT: &str = "specify a socket such as unix:///run/peer/peer.sock, ssh://USER@HOST, or \
-                        tcp://HOST:PORT with a client certificate";
-
-    let path = match host.split_once("://") {
-        Some(("unix", path)) => path,
-        None => host,
-        Some((scheme, _)) => {
-            let message = format!("{source} {host}: {scheme}:// is not supported");
-            return Err(CliError::usage(message).hint(HINT));
-        }
-    };
-
-    if !path.starts_with('/') {
-        let message = format!("{source} {host}: the socket path must be absolute");
-        return Err(CliError::usage(message).hint(HINT));
-    }
-
-    Ok(PathBuf::from(path))
-}
-
-/// Returns the socket that `peer start` creates by default for the current user.
-pub fn default_agent_socket(data_dir: &Path) -> PathBuf {
-    if is_root() {
-        return PathBuf::from(SYSTEM_SOCKET);
-    }
-
-    match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
-        Some(dir) => Path::new(&dir).join("peer.sock"),
-        None => data_dir.join("peer.sock"),
-    }
-}
-
-/// Returns the current user's socket if it exists, otherwise the system socket if that exists. If
-/// neither exists, returns the user's socket.
-fn discover_socket() -> PathBuf {
-    let user_socket = default_agent_socket(&default_data_dir());
-    if user_socket.exists() {
-        return user_socket;
-    }
-
-    if Path::new(SYSTEM_SOCKET).exists() || is_root() {
-        PathBuf::from(SYSTEM_SOCKET)
-    } else {
-        user_socket
-    }
-}
-
-/// Returns true if an agent runs on this machine with the default paths, or has run before.
-pub(crate) fn has_local_agent() -> bool {
-    discover_socket().exists() || default_data_dir().exists() || Path::new(SYSTEM_DATA_DIR).exists()
-}
-
-/// Returns the data directory that `peer start` uses by default for the current user.
-pub fn default_data_dir() -> PathBuf {
-    if is_root() {
-        return PathBuf::from(SYSTEM_DATA_DIR);
-    }
-
-    let home = std::env::var_os("HOME")
-        .filter(|home| !home.is_empty())
-        .unwrap_or_else(|| "/".into());
-    Path::new(&home).join(".local/share/peer")
-}
-
-fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
-}
-
 /// Returns the API path of a service, given its name or id.
 pub fn service_path(service: &str) -> String {
     format!("/services/{}", percent_encode(service))
@@ -758,7 +540,9 @@ pub fn with_optional_query(path: &str, parameters: &[(&str, Option<&str>)]) -> S
 mod tests {
     use super::*;
     use crate::testing::{FakeAgent, not_found};
+    use peer_api_types::{ErrorCode, ResourceKind};
     use serde_json::json;
+    use std::io::ErrorKind;
 
     #[test]
     fn socket_host_must_be_absolute_unix_path() {
