@@ -13,7 +13,8 @@
 //! - Output: `console` writes results to stdout and everything else to stderr. `list`, `table`,
 //!   `inspect`, `template` and `units` format results. `error` defines the errors.
 //! - Shared by several commands: `progress` waits for a rollout, `tasks` and `task_error` print
-//!   tasks, `spec_diff` compares specs, and `image` resolves image references.
+//!   tasks, `spec_diff` compares specs, `image` resolves image references, and `transfer` uploads
+//!   archives and follows their progress.
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change is
 //! pending without a quorum, 130 interrupted.
@@ -67,6 +68,7 @@ mod template;
 #[cfg(test)]
 mod testing;
 mod token;
+mod transfer;
 mod units;
 mod unsupported_flags;
 mod volume;

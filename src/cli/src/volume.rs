@@ -5,10 +5,10 @@ use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
 use super::list::{self, ListArgs, Row};
+use super::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, Upload, next_part};
 use super::units::capitalize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use hyper::body::{Body, Bytes, Frame};
 use peer_api_types::{
     TransferStage, UpdateResponse, Volume, VolumeList, VolumeProgress, percent_encode,
 };
@@ -16,24 +16,12 @@ use peer_model::units::format_size;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use tokio::fs::File;
-use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
-use tokio::time::timeout;
+use tokio::io::AsyncWriteExt;
 
-/// How long the agent may send nothing during a transfer. Its own timeouts are shorter.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 /// How long an export may take to start. The agent first waits for the volume's tasks to stop.
 const EXPORT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// The interval between progress lines if they cannot be redrawn.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Moves a terminal's cursor to the start of the line, and erases that line.
-const ERASE_LINE: &str = "\r\x1b[K";
-const UPLOAD_PART_BYTES: usize = 256 * 1024;
-/// Maximum size of one line of progress.
-const MAX_LINE_BYTES: usize = 64 * 1024;
 
 /// Manage the volumes of services
 #[derive(Debug, Subcommand)]
@@ -367,88 +355,6 @@ fn duplicate(stream: impl AsFd) -> std::io::Result<File> {
     Ok(File::from_std(stream.as_fd().try_clone_to_owned()?.into()))
 }
 
-/// A request body that is read from a file or from standard input.
-pub struct Upload {
-    input: File,
-    buffer: Vec<u8>,
-}
-
-impl Upload {
-    /// Creates a body with the content of `input`.
-    pub fn new(input: File) -> Self {
-        Self {
-            input,
-            buffer: vec![0; UPLOAD_PART_BYTES],
-        }
-    }
-}
-
-impl Body for Upload {
-    type Data = Bytes;
-    type Error = std::io::Error;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
-        let Self { input, buffer } = self.get_mut();
-        let mut part = ReadBuf::new(buffer);
-        ready!(Pin::new(input).poll_read(context, &mut part))?;
-
-        // An empty read is the end of the input.
-        let part = part.filled();
-        if part.is_empty() {
-            return Poll::Ready(None);
-        }
-
-        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(part)))))
-    }
-}
-
-/// Returns the next part of the response to a transfer, or `None` at its end.
-pub async fn next_part(response: &mut ResponseStream) -> Result<Option<Bytes>, CliError> {
-    match timeout(IDLE_TIMEOUT, response.next()).await {
-        Ok(part) => Ok(part?),
-        Err(_) => Err(CliError::new(format!(
-            "the agent sent nothing for {} s",
-            IDLE_TIMEOUT.as_secs()
-        ))),
-    }
-}
-
-/// The response to a transfer: lines of progress, of which the last one has the result.
-pub struct ProgressLines {
-    response: ResponseStream,
-    buffer: Vec<u8>,
-}
-
-impl ProgressLines {
-    pub fn new(response: ResponseStream) -> Self {
-        Self {
-            response,
-            buffer: Vec::new(),
-        }
-    }
-
-    /// Returns the next line. The caller stops at the result, so the end of the response is an
-    /// error.
-    pub async fn next(&mut self) -> Result<String, CliError> {
-        loop {
-            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                return Ok(String::from_utf8_lossy(&line).into_owned());
-            }
-
-            match next_part(&mut self.response).await? {
-                Some(part) if self.buffer.len() <= MAX_LINE_BYTES => {
-                    self.buffer.extend_from_slice(&part)
-                }
-                _ => return Err(CliError::new("the agent's response ended without a result")),
-            }
-        }
-    }
-}
-
 /// Requests a move or an import, prints its progress, and returns its result.
 async fn transfer(
     path: &str,
@@ -511,48 +417,6 @@ async fn transfer(
             }
             TransferStage::Other(_) => {}
         }
-    }
-}
-
-/// A line of progress on stderr. It is redrawn on a terminal, and repeated rarely otherwise.
-pub struct StatusLine {
-    is_terminal: bool,
-    printed_at: Option<Instant>,
-}
-
-impl StatusLine {
-    pub fn new() -> Self {
-        Self {
-            is_terminal: std::io::stderr().is_terminal(),
-            printed_at: None,
-        }
-    }
-
-    /// Shows `text`, unless the last update was too recent.
-    pub fn update(&mut self, text: &str, console: &mut Console) {
-        let interval = if self.is_terminal {
-            Duration::from_millis(200)
-        } else {
-            LOG_INTERVAL
-        };
-        if self.printed_at.is_some_and(|at| at.elapsed() < interval) {
-            return;
-        }
-
-        self.printed_at = Some(Instant::now());
-        if self.is_terminal {
-            console.print_to_err(&format!("{ERASE_LINE}{text}"));
-        } else {
-            console.print_to_err(&format!("{text}\n"));
-        }
-    }
-
-    /// Erases the line from a terminal. The next update is shown at once.
-    pub fn clear(&mut self, console: &mut Console) {
-        if self.is_terminal && self.printed_at.is_some() {
-            console.print_to_err(ERASE_LINE);
-        }
-        self.printed_at = None;
     }
 }
 

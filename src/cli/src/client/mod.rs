@@ -15,7 +15,7 @@ pub use socket::{
 use super::error::CliError;
 use super::remote::{RemoteAgent, TlsFiles};
 use super::ssh::{Session, SshAgent};
-use super::volume::Upload;
+use super::transfer::Upload;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
