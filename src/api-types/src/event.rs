@@ -40,13 +40,6 @@ pub struct Event {
     pub extra: Map<String, Value>,
 }
 
-impl Event {
-    /// Returns an attribute of the object, or `""`.
-    pub fn attribute(&self, name: &str) -> &str {
-        self.actor.attributes.get(name).map_or("", String::as_str)
-    }
-}
-
 /// The object that an event is about.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
