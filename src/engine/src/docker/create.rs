@@ -375,7 +375,9 @@ fn non_empty_map(from: &BTreeMap<String, String>) -> Option<HashMap<String, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::docker::DockerEngine;
     use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, ServiceId, TaskId};
+    use peer_model::object::{FileContent, FileRef, ObjectKind, ResolvedFile};
     use peer_model::spec::template::TemplateContext;
     use peer_model::spec::{
         DnsConfig, HardwareAccess, LogDriver, Placement, Protocol, PublishMode,
@@ -654,5 +656,41 @@ mod tests {
         };
         let error = body(owner, &plan, Vec::new()).unwrap_err().to_string();
         assert!(error.starts_with("invalid mount of /data"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn invalid_mount_leaves_no_secret_files() {
+        // Without networks and named volumes, the creation fails before it needs the engine.
+        let mut plan = full_plan();
+        plan.networks.clear();
+        let mount = &mut Arc::make_mut(&mut plan.spec).container.mounts[0];
+        mount.source = None;
+        mount.options = BTreeMap::from([("VolumeOptions".to_owned(), json!({"NoCopy": "maybe"}))]);
+
+        plan.files.push(ResolvedFile {
+            file: FileRef {
+                kind: ObjectKind::Secret,
+                id: PublicId::from_u128(1),
+                name: "token".into(),
+                target: "/run/secrets/token".into(),
+                uid: rustix::process::geteuid().as_raw(),
+                gid: rustix::process::getegid().as_raw(),
+                mode: 0o440,
+            },
+            content: FileContent::Plain(b"hush".to_vec()),
+            is_template: false,
+        });
+
+        // All processes of a user share the base directory, so the node's id must be unique.
+        let owner = ContainerOwner {
+            cluster: ClusterId::from_u128(7),
+            node: NodeId::from_u128(std::process::id().into()),
+        };
+        let engine = DockerEngine::new("/nonexistent/docker.sock");
+        let error = engine.create(owner, &plan).await.unwrap_err().to_string();
+        assert!(error.starts_with("invalid mount of /data"), "{error}");
+
+        let dir = engine.inner.files.container_dir(owner, &plan.name).unwrap();
+        assert!(!dir.exists(), "{}", dir.display());
     }
 }

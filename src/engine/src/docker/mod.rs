@@ -35,9 +35,7 @@ use super::readiness::{ProbeTarget, probe};
 use super::{ChangeStream, Engine, not_owned_error, owned_task, refused, truncate_message};
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::{
-    ContainerCreateBody, ContainerInspectResponse, GenericResourcesInner, SystemInfo,
-};
+use bollard::models::{ContainerInspectResponse, GenericResourcesInner, SystemInfo};
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, InspectContainerOptions, KillContainerOptionsBuilder,
     RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
@@ -217,8 +215,8 @@ impl DockerEngine {
             files.push(resolv_conf);
         }
 
-        let body = create::body(owner, plan, files)?;
-        if let Err(error) = self.create_container(owner, plan, body).await {
+        // The files are otherwise removed only with their container.
+        if let Err(error) = self.create_container(owner, plan, files).await {
             self.inner.api_sockets.close(&plan.name);
             self.inner.files.remove(owner, &plan.name);
             return Err(error);
@@ -227,13 +225,15 @@ impl DockerEngine {
         self.connect_networks(plan).await
     }
 
-    /// Sends the create request. Also succeeds if the same attempt of the task has a container.
+    /// Sends the create request, with `files` as further mounts. Also succeeds if the same attempt
+    /// of the task has a container.
     async fn create_container(
         &self,
         owner: ContainerOwner,
         plan: &ContainerPlan,
-        mut body: ContainerCreateBody,
+        files: Vec<bollard::models::Mount>,
     ) -> Result<(), OpError> {
+        let mut body = create::body(owner, plan, files)?;
         self.redirect_socket_mounts(owner, plan, &mut body).await?;
         let client = self.client(CREATE_TIMEOUT)?;
         let options = CreateContainerOptionsBuilder::default()
