@@ -209,7 +209,7 @@ impl ServiceReconciler<'_> {
             // As in Swarm, a global job also runs on nodes that join or return later.
             _ => (0, usize::MAX, self.node_slots(spec)),
         };
-        if self.is_complete {
+        if self.has_all_slots {
             // Slots are numbered from 0, as in Swarm. The docker CLI's progress display depends on
             // this.
             self.index.replace(

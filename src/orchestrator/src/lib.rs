@@ -1,26 +1,49 @@
 //! The orchestrator, which reconciles the desired state of services with their observed state.
 //!
-//! The leader calls [`Orchestrator::reconcile`], which performs no I/O and returns the records to write.
-//! `rolling_update` handles long-running services, and `job` handles services that run to
-//! completion. Both use `slots` to group tasks, `placement` to assign them to nodes, and
-//! `task_overlay` to collect their changes. `rollout_status` maintains the status of an update,
-//! `canary` runs the steps of a canary release, `fencing` implements at-most-once tasks, `volumes`
-//! keeps tasks with their data, `rebalance` evens out tasks, and `task_reaper` deletes old tasks.
-//! `provisional` is the only part that runs without a leader.
+//! The leader calls [`Orchestrator::reconcile`], which performs no I/O and returns the records to
+//! write.
 //!
-//! A new spec, a rollback, a drain, a changed constraint, a rebalancing, a lost node and a task that
-//! keeps failing on its node all lead to the same action: replace the task. They share one
+//! | Module | Responsibility |
+//! |---|---|
+//! | `rolling_update` | Fills the slots of long-running services and replaces their tasks |
+//! | `job` | Services that run to completion |
+//! | `slots` | Selects the slots that a service should have, and groups their tasks by role |
+//! | `placement` | Assigns tasks to nodes |
+//! | `task_overlay` | Collects the changes of tasks |
+//! | `rollout_status` | Starts, pauses, rolls back and completes an update |
+//! | `canary`, `analysis` | The steps of a canary release, and the comparison of its traffic |
+//! | `fencing` | Run permits of at-most-once tasks |
+//! | `volumes` | Keeps tasks with their data |
+//! | `rebalance` | Evens out a service's tasks over the nodes |
+//! | `task_reaper` | Deletes old tasks |
+//! | `provisional` | Starts replicas while there is no leader. The rest runs on the leader |
+//!
+//! A new spec, a rollback, a drain, a changed constraint, a rebalancing, a lost node and a task
+//! that keeps failing on its node all lead to the same action: replace the task. They share one
 //! disruption budget per service.
 //!
 //! All state that must survive a leader change is stored in replicated records. [`Orchestrator`]
 //! holds only what a new leader can rebuild from the records or by waiting.
 //!
+//! # Terms
+//!
+//! - A task is **live** if its desired state is `Ready` or `Running`. It is **serving** if it is
+//!   reported as running and its node is not down. Neither implies the other.
+//! - A task is **placed** if it has a node.
+//! - A node is **lost** if it is down or removed, or if its engine has stayed unreachable.
+//! - A slot's **current** task serves it, or is expected to. Its **successor** is replacing it.
+//! - The **target** revision is the one that all slots should run in the end. A task is
+//!   **outdated** if it must be replaced in order to run the revision of its slot.
+//!
 //! # Incremental reconciliation
 //!
 //! The unit of work is the slot. A change of a task or of its status puts only that task's slot on
-//! the `worklist`, and so does a timer. `slot_index` has the totals that a slot needs from the other
-//! slots of its service, and `reservations` has the state of the scheduler. A change of a service or
-//! of its rollout makes all of its slots due. A change of a node makes all services due.
+//! the `worklist`, and so does a timer. `slot_index` has the totals that a slot needs from the
+//! other slots of its service, and `reservations` has the state of the scheduler. A change of a
+//! service or of its rollout makes all of its slots due. A change of a node makes all services due.
+//!
+//! A decision that depends on the time must therefore set a timer for its slot. For this reason,
+//! some checks take `&mut self`.
 //!
 //! # Invariants
 //!
@@ -63,10 +86,10 @@ pub use rebalance::{RebalanceError, plan_rebalance};
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::node::Liveness;
+use peer_model::node::{Availability, Liveness};
 use peer_model::rebalance::{Moves, Rebalance};
 use peer_model::record::RevisionId;
-use peer_model::rollout::Rollout;
+use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::service::Service;
 use peer_model::spec::{ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
@@ -138,9 +161,10 @@ struct ServiceReconciler<'a> {
     service: &'a Service,
     specs: &'a Specs,
     nodes: &'a BTreeMap<NodeId, NodeInfo>,
+    /// The tasks of the loaded slots, including the changes so far.
     tasks: TaskOverlay<'a>,
     /// True if all slots are loaded.
-    is_complete: bool,
+    has_all_slots: bool,
     index: &'a mut SlotIndex,
     reservations: &'a mut Reservations,
     worklist: &'a mut Worklist,
@@ -150,15 +174,24 @@ struct ServiceReconciler<'a> {
     needs_replacement: RefCell<BTreeMap<(RevisionId, RevisionId), bool>>,
     /// Caches the results of [`Self::failures_by_node`].
     failures_by_node: RefCell<BTreeMap<RevisionId, Rc<BTreeMap<NodeId, u32>>>>,
+    /// The service's rollout record before this reconciliation. It may be for an earlier revision.
     stored_rollout: Option<&'a Rollout>,
+    /// The rollout of the service's current revision, including the changes so far.
     rollout: Option<Rollout>,
     volumes: &'a mut VolumeTable,
+    /// The remaining moves of the service's rebalancing, including the changes so far.
     moves: Moves,
     now: Now,
 }
 
-/// The loaded slots are not enough, because a change affects the whole service. Nothing was decided.
+/// Error for a change that affects the whole service while only some slots are loaded. The caller
+/// must reconcile the service again with all slots.
 struct NeedsAllSlots;
+
+/// Returns whether the node is ready and has disk space for a new task.
+fn accepts_new_tasks(node: &NodeInfo) -> bool {
+    node.is_ready() && !node.has_disk_pressure
+}
 
 impl<'a> ServiceReconciler<'a> {
     /// Loads the slots in `scope`, and those that wait for other slots.
@@ -175,15 +208,19 @@ impl<'a> ServiceReconciler<'a> {
             volumes,
             now,
         } = context;
+
         let moves = input.moves(service.id).cloned().unwrap_or_default();
-        let moving: Vec<Slot> = moves
+        let moving_slots: Vec<Slot> = moves
             .keys()
             .filter_map(|id| Some(input.records.task(*id)?.slot))
             .collect();
+
+        // The reconciliation recomputes the index entries and timers of the slots that it loads.
         let mut tasks = TaskOverlay::new(input.records, service.id);
-        let is_complete = scope == Scope::All;
+        let has_all_slots = scope == Scope::All;
         if let Scope::Slots(mut slots) = scope {
-            slots.extend(index.slots(Mark::Blocked).iter().chain(&moving));
+            slots.extend(index.slots(Mark::Blocked));
+            slots.extend(&moving_slots);
             for slot in &slots {
                 index.forget(*slot);
                 tasks.load(*slot);
@@ -194,16 +231,18 @@ impl<'a> ServiceReconciler<'a> {
             tasks.load_all();
             worklist.cancel_timers(service.id, &Scope::All);
         }
-        moving
-            .into_iter()
-            .for_each(|slot| index.set(Mark::Blocked, slot, true));
+
+        for slot in moving_slots {
+            index.set(Mark::Blocked, slot, true);
+        }
+
         Self {
             input,
             service,
             specs: input.specs,
             nodes: input.nodes,
             tasks,
-            is_complete,
+            has_all_slots,
             index,
             reservations,
             worklist,
@@ -218,51 +257,58 @@ impl<'a> ServiceReconciler<'a> {
         }
     }
 
+    /// Reconciles the loaded slots and appends the changes to `plan`. After an error, `plan` is
+    /// unchanged.
     fn run(
         mut self,
         soft_state: &mut SoftState,
         new_id: &mut dyn FnMut() -> TaskId,
         plan: &mut Plan,
     ) -> Result<(), NeedsAllSlots> {
+        // The decisions of a canary release depend on all canary slots.
         let had_canary = self.canary_in_progress().is_some();
-        if had_canary && !self.is_complete {
+        if had_canary && !self.has_all_slots {
             return Err(NeedsAllSlots);
         }
+
         self.index_failures();
-        let rollout_state = |rollout: &Option<Rollout>| rollout.as_ref().map(|r| r.state);
-        let initial_state = rollout_state(&self.rollout);
+        let initial_state = self.rollout_state();
         self.pause_if_rollback_target_missing(soft_state);
-        // The target spec has not been replicated to this node yet. Wait for it.
-        let spec = self.specs.get(&self.target_revision());
-        let Some(spec) = spec.filter(|_| !self.is_stable_spec_missing()) else {
+
+        // Wait until the specs that the slots need have been replicated to this node.
+        let Some(spec) = self.specs.get(&self.target_revision()) else {
             return Ok(());
         };
+        if self.is_stable_spec_missing() {
+            return Ok(());
+        }
+
         if spec.mode.is_job() {
             self.reconcile_job(spec, soft_state, new_id);
         } else {
             self.update_desired_slots(spec)?;
             self.begin_rollout(spec);
-            if !self.is_complete && rollout_state(&self.rollout) != initial_state {
-                return Err(NeedsAllSlots);
-            }
+            self.require_all_slots_if_rollout_changed(initial_state)?;
+
             let has_canary = had_canary || self.active_canary().is_some();
             self.advance_canary(spec, soft_state);
             self.count_failures(soft_state);
-            if !self.is_complete && rollout_state(&self.rollout) != initial_state {
-                return Err(NeedsAllSlots);
-            }
+            self.require_all_slots_if_rollout_changed(initial_state)?;
+
             // The failures may have triggered a rollback to a revision with different slots, and a
             // canary release has its own slots. Recompute the slots before stopping any task.
             let target = self.specs.get(&self.target_revision()).unwrap_or(spec);
             if has_canary || !Arc::ptr_eq(target, spec) {
                 self.update_desired_slots(target)?;
             }
+
             self.stop_undesired_slots(target);
             self.reconcile_slots(target, soft_state, new_id);
             self.bind_volumes();
             self.release_canary_slots(soft_state);
             self.finish_rollout(target, soft_state);
         }
+
         self.reap(soft_state);
         self.index_capacity_waits();
         self.index_volumes();
@@ -270,28 +316,42 @@ impl<'a> ServiceReconciler<'a> {
         Ok(())
     }
 
+    /// Fails if the rollout has left `initial_state` and some slots are not loaded. The state of
+    /// the rollout affects every slot.
+    fn require_all_slots_if_rollout_changed(
+        &self,
+        initial_state: Option<RolloutState>,
+    ) -> Result<(), NeedsAllSlots> {
+        if self.has_all_slots || self.rollout_state() == initial_state {
+            Ok(())
+        } else {
+            Err(NeedsAllSlots)
+        }
+    }
+
+    /// Appends the differences from the stored records to `plan`.
     fn emit(self, plan: &mut Plan) {
         plan.visited_tasks += self.tasks.count();
-        // Nodes apply the records in this order. They must have the canary slots before the tasks in
-        // them, and a promotion before the stop of the stable tasks.
+
+        // The rollout comes first, because nodes apply the records in order. They must have the
+        // canary slots before the tasks in them, and a promotion before the stop of the stable
+        // tasks.
         match (self.stored_rollout, self.rollout) {
             (Some(old), Some(new)) if *old == new => {}
             (None, None) => {}
             (_, Some(new)) => plan.changes.push(Change::PutRollout(new)),
             (Some(_), None) => plan.changes.push(Change::RemoveRollout(self.service.id)),
         }
-        if self
-            .input
-            .moves(self.service.id)
-            .is_some_and(|stored| *stored != self.moves)
-        {
-            let rebalance = Rebalance {
+
+        let stored_moves = self.input.moves(self.service.id);
+        if stored_moves.is_some_and(|stored| *stored != self.moves) {
+            plan.changes.push(Change::PutRebalance(Rebalance {
                 service: self.service.id,
                 moves: self.moves,
                 is_automatic: true,
-            };
-            plan.changes.push(Change::PutRebalance(rebalance));
+            }));
         }
+
         plan.changes.extend(self.tasks.into_changes());
     }
 
@@ -299,29 +359,46 @@ impl<'a> ServiceReconciler<'a> {
         self.reservations.scheduler()
     }
 
+    // ---- Rollout and revisions
+
+    fn rollout_state(&self) -> Option<RolloutState> {
+        self.rollout.as_ref().map(|rollout| rollout.state)
+    }
+
+    /// Returns whether an update or a rollback is in progress, and is not paused.
+    fn is_rollout_active(&self) -> bool {
+        self.rollout_state().is_some_and(RolloutState::is_active)
+    }
+
+    fn is_rollout_paused(&self) -> bool {
+        self.rollout_state().is_some_and(RolloutState::is_paused)
+    }
+
     /// Returns the revision that all slots should run in the end.
     fn target_revision(&self) -> RevisionId {
-        self.rollout
-            .as_ref()
-            .map_or(self.service.current, |r| r.target(self.service.rolled_back))
+        match &self.rollout {
+            Some(rollout) => rollout.target(self.service.rolled_back),
+            None => self.service.current,
+        }
     }
 
     /// Returns the revision that a slot should run now. It differs from the target revision only in
     /// the stable slots of a canary release.
     fn slot_revision(&self, slot: Slot) -> RevisionId {
-        self.stable_revision()
-            .filter(|_| !self.is_canary_slot(slot))
-            .unwrap_or_else(|| self.target_revision())
+        match self.stable_revision() {
+            Some(stable) if !self.is_canary_slot(slot) => stable,
+            _ => self.target_revision(),
+        }
     }
 
     /// Returns the spec of [`Self::slot_revision`]. `target` is the spec of the target revision.
     fn slot_spec<'s>(&'s self, slot: Slot, target: &'s ServiceSpec) -> &'s ServiceSpec {
-        let stable = self
-            .stable_revision()
-            .filter(|_| !self.is_canary_slot(slot));
-        stable
-            .and_then(|stable| self.specs.get(&stable))
-            .map_or(target, Arc::as_ref)
+        match self.stable_revision() {
+            Some(stable) if !self.is_canary_slot(slot) => {
+                self.specs.get(&stable).map_or(target, Arc::as_ref)
+            }
+            _ => target,
+        }
     }
 
     /// Returns the revision for a slot's newly created tasks.
@@ -329,39 +406,55 @@ impl<'a> ServiceReconciler<'a> {
     /// While a rollout is paused, this is the revision from before the rollout. A bad release
     /// therefore does not spread when nodes fail, as it does in Swarm.
     fn revision_for_new_tasks(&self, slot: Slot) -> RevisionId {
-        let pinned = self
-            .rollout
-            .as_ref()
-            .filter(|r| r.state.is_paused())
-            .and_then(|r| r.from);
-        let pinned = pinned.filter(|_| !is_injected(Bug::PausedUpdateUsesNewRevision));
-        let pinned = pinned.or_else(|| {
-            let is_injected =
-                is_injected(Bug::StableSlotGetsCanary) && self.active_canary().is_some();
-            is_injected.then(|| self.target_revision())
-        });
-        pinned
-            .filter(|r| self.specs.contains_key(r))
-            .unwrap_or_else(|| self.slot_revision(slot))
+        let mut pinned = None;
+        if self.is_rollout_paused() && !is_injected(Bug::PausedUpdateUsesNewRevision) {
+            pinned = self.rollout.as_ref().and_then(|rollout| rollout.from);
+        }
+        if is_injected(Bug::StableSlotGetsCanary) && self.active_canary().is_some() {
+            pinned = pinned.or(Some(self.target_revision()));
+        }
+
+        match pinned {
+            Some(revision) if self.specs.contains_key(&revision) => revision,
+            _ => self.slot_revision(slot),
+        }
     }
 
+    /// Returns the spec's rollback config during and after a rollback, and otherwise its update
+    /// config.
     fn update_config(&self, spec: &ServiceSpec) -> UpdateConfig {
-        let rolling_back = self.rollout.as_ref().is_some_and(|r| r.state.is_rollback());
-        if rolling_back {
+        if self.rollout_state().is_some_and(RolloutState::is_rollback) {
             spec.rollback
         } else {
             spec.update
         }
     }
 
-    /// Reconciles `slot` again at this time. Without a slot, reconciles the whole service.
+    // ---- Timers
+
+    /// Reconciles `slot` again at this time. Without a slot, reconciles the whole service. Does
+    /// nothing if the time has already been reached.
     fn wake_at(&mut self, slot: impl Into<Option<Slot>>, at: MonoTime) {
         if at > self.now.mono {
             self.worklist.set_timer(self.service.id, slot.into(), at);
         }
     }
 
-    // ---- Task queries
+    /// Returns whether `timeout` has passed since `since`. If not, sets a timer for `slot`, as in
+    /// [`Self::wake_at`]. A `since` of `None` means that the timeout has not started.
+    fn is_overdue(
+        &mut self,
+        slot: Option<Slot>,
+        since: Option<MonoTime>,
+        timeout: Duration,
+    ) -> bool {
+        let Some(since) = since else { return false };
+
+        self.wake_at(slot, since + timeout);
+        self.now.mono.since(since) >= timeout
+    }
+
+    // ---- Queries about tasks and nodes
 
     fn phase(&self, id: TaskId) -> TaskPhase {
         self.tasks
@@ -369,8 +462,34 @@ impl<'a> ServiceReconciler<'a> {
             .map_or(TaskPhase::Pending, |s| s.phase)
     }
 
+    /// Returns whether the task's current attempt has ended. Its node may still start another.
     fn is_terminal(&self, id: TaskId) -> bool {
         self.phase(id) >= TaskPhase::Complete
+    }
+
+    /// Returns whether the task's current attempt has failed or was rejected.
+    fn is_failing(&self, id: TaskId) -> bool {
+        self.phase(id) >= TaskPhase::Failed
+    }
+
+    /// Returns whether any attempt of the task has failed, even if a later one is running.
+    fn has_ever_failed(&self, id: TaskId) -> bool {
+        self.tasks
+            .status(id)
+            .is_some_and(|status| status.ever_failed())
+    }
+
+    /// Returns whether the task has ended, and its restart policy allows no further attempt.
+    fn will_not_restart(&self, id: TaskId) -> bool {
+        self.tasks
+            .status(id)
+            .is_some_and(|status| status.will_not_restart)
+    }
+
+    /// Returns whether the task has ended and will not run again. Until then, it keeps its
+    /// reservation.
+    fn is_finished(&self, task: &Task) -> bool {
+        task.is_finished(self.tasks.status(task.id))
     }
 
     /// Returns whether the task is reported as running and its node is not down or removed.
@@ -378,10 +497,32 @@ impl<'a> ServiceReconciler<'a> {
         self.phase(task.id) == TaskPhase::Running && task.node.is_some_and(|n| !self.is_down(n))
     }
 
+    /// Returns whether a live task of the slot is serving.
+    fn is_slot_serving(&self, slot: Slot) -> bool {
+        self.tasks
+            .live_in_slot(slot)
+            .any(|task| self.is_serving(task))
+    }
+
+    fn is_on_lost_node(&self, task: &Task, soft_state: &SoftState) -> bool {
+        task.node.is_some_and(|node| self.is_lost(node, soft_state))
+    }
+
+    fn is_drained(&self, node: NodeId) -> bool {
+        self.nodes
+            .get(&node)
+            .is_some_and(|info| info.spec.availability == Availability::Drain)
+    }
+
+    fn is_removed(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|info| info.spec.removed)
+    }
+
+    /// Returns whether the node is down or was removed from the cluster.
     fn is_down(&self, node: NodeId) -> bool {
         self.nodes
             .get(&node)
-            .is_some_and(|n| n.spec.removed || n.liveness == Liveness::Down)
+            .is_some_and(|info| info.spec.removed || info.liveness == Liveness::Down)
     }
 
     /// Returns whether the node is down or its engine is lost, so that it cannot start or stop
@@ -393,13 +534,12 @@ impl<'a> ServiceReconciler<'a> {
     /// Returns the time until which an at-most-once task may still be running, even if it was shut
     /// down or its node is lost.
     fn may_run_until(&self, task: &Task, soft_state: &SoftState) -> Option<MonoTime> {
-        soft_state
-            .permits
-            .may_run_until(task, self.specs.get(&task.revision)?, self.now.mono)
+        let spec = self.specs.get(&task.revision)?;
+        soft_state.permits.may_run_until(task, spec, self.now.mono)
     }
 
     /// Returns whether a task of `revision` may start in `slot`. For an at-most-once service, every
-    /// task of the slot other than `except` must have stopped.
+    /// task of the slot other than `except` must have stopped. If not, sets a timer.
     fn can_start_in_slot(
         &mut self,
         slot: Slot,
@@ -407,31 +547,55 @@ impl<'a> ServiceReconciler<'a> {
         revision: RevisionId,
         soft_state: &SoftState,
     ) -> bool {
-        let is_at_most_once =
-            |spec: &Arc<ServiceSpec>| spec.task.container.stop_after_disconnect.is_some();
-        if !self.specs.get(&revision).is_some_and(is_at_most_once) {
+        let is_at_most_once = self
+            .specs
+            .get(&revision)
+            .is_some_and(|spec| spec.task.container.stop_after_disconnect.is_some());
+        if !is_at_most_once {
             return true;
         }
-        let others = self.tasks.in_slot(slot).filter(|t| Some(t.id) != except);
-        let until = others
-            .filter_map(|t| self.may_run_until(t, soft_state))
+
+        let occupied_until = self
+            .tasks
+            .in_slot(slot)
+            .filter(|task| Some(task.id) != except)
+            .filter_map(|task| self.may_run_until(task, soft_state))
             .max();
-        if let Some(until) = until {
-            self.wake_at(slot, until);
-        }
-        until.is_none()
+        let Some(occupied_until) = occupied_until else {
+            return true;
+        };
+
+        self.wake_at(slot, occupied_until);
+        false
+    }
+
+    // ---- Changes of tasks
+
+    /// Lets a prepared task start.
+    fn start(&mut self, id: TaskId) {
+        self.advance_desired_state(id, DesiredState::Running, "");
+    }
+
+    /// Sets the task's desired state to `Shutdown`, unless it is already stopping.
+    fn shut_down(&mut self, id: TaskId, reason: &str) {
+        self.advance_desired_state(id, DesiredState::Shutdown, reason);
     }
 
     /// Advances a task's desired state and records the reason. Never moves the state backward.
     fn advance_desired_state(&mut self, id: TaskId, desired: DesiredState, reason: &str) {
-        if let Some(task) = self.tasks.get(id).filter(|t| t.desired < desired) {
-            self.desired_state_changed = true;
-            self.tasks.put(Task {
-                desired,
-                updated: self.now.wall,
-                message: reason.to_owned(),
-                ..task.clone()
-            });
+        let Some(task) = self.tasks.get(id) else {
+            return;
+        };
+        if task.desired >= desired {
+            return;
         }
+
+        self.desired_state_changed = true;
+        self.tasks.put(Task {
+            desired,
+            updated: self.now.wall,
+            message: reason.to_owned(),
+            ..task.clone()
+        });
     }
 }

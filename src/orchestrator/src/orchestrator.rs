@@ -10,6 +10,7 @@ use super::{
     rebalance, task_reaper,
 };
 use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::service::Service;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -21,8 +22,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// renew its lease in between.
 const MAX_TASKS_PER_PLAN: usize = 5_000;
 
-/// The leader's unreplicated state. The caller must report every change of the input with one of the
-/// `*_changed` methods, including the changes that result from a plan.
+/// The leader's unreplicated state. The caller must report every change of the input with one of
+/// the `*_changed` methods, including the changes that result from a plan.
 #[derive(Debug, Clone, Default)]
 pub struct Orchestrator {
     soft_state: SoftState,
@@ -95,78 +96,99 @@ impl Orchestrator {
     ) -> Plan {
         let is_resync = self.observe_nodes(input, now.mono);
         let volumes = self.observe_changes(input, is_resync, now.mono);
-        let Self {
-            soft_state,
-            reservations,
-            worklist,
-            indexes,
-            awaiting_capacity,
-            ..
-        } = self;
+
+        let mut plan = Plan {
+            is_resync,
+            ..Plan::default()
+        };
+        let changed_services = self.reconcile_due_services(input, volumes, now, new_id, &mut plan);
+
+        // The check needs the reconciled records of all services, so it waits for the due ones.
+        if !self.worklist.has_due() {
+            rebalance::rebalance_automatically(
+                input,
+                &changed_services,
+                &mut self.soft_state,
+                self.reservations.scheduler(),
+                now.mono,
+                &mut plan,
+            );
+        }
+
+        plan.wake_at = earlier_deadline(
+            self.worklist.deadline(now.mono),
+            self.soft_state.next_engine_loss(now.mono),
+        );
+
+        // The caller may drop a change without a write. Its reservation must then be released.
+        for change in &plan.changes {
+            if let Change::PutTask(task) = change {
+                self.changes.tasks.insert(task.id);
+            }
+        }
+
+        plan
+    }
+
+    /// Reconciles services from the worklist until it is empty or the plan is full. Returns the
+    /// existing services for which the plan has changes.
+    fn reconcile_due_services(
+        &mut self,
+        input: &ReconcileInput,
+        volumes: VolumeTable,
+        now: Now,
+        new_id: &mut dyn FnMut() -> TaskId,
+        plan: &mut Plan,
+    ) -> BTreeSet<ServiceId> {
         let mut context = PlanContext {
             input,
-            reservations,
-            worklist,
+            reservations: &mut self.reservations,
+            worklist: &mut self.worklist,
             volumes,
             now,
         };
-        let (mut plan, mut changed) = (
-            Plan {
-                is_resync,
-                ..Plan::default()
-            },
-            BTreeSet::new(),
-        );
-        while plan.visited_tasks < MAX_TASKS_PER_PLAN
-            && let Some((id, scope)) = context.worklist.pop()
-        {
-            let change_count = plan.changes.len();
-            awaiting_capacity.remove(&id);
+        let soft_state = &mut self.soft_state;
+        let mut changed_services = BTreeSet::new();
+
+        while plan.visited_tasks < MAX_TASKS_PER_PLAN {
+            let Some((id, mut scope)) = context.worklist.pop() else {
+                break;
+            };
+            self.awaiting_capacity.remove(&id);
+
             let Some(service) = input.records.service(id) else {
-                indexes.remove(&id);
-                soft_state.observe_rollback_target(id, false, now.mono);
-                task_reaper::reap_orphans(id, &scope, soft_state, &mut context, &mut plan);
+                self.indexes.remove(&id);
+                soft_state.forget_missing_rollback_target(id);
+                task_reaper::reap_orphans(id, &scope, soft_state, &mut context, plan);
                 continue;
             };
-            let scope = if indexes.contains_key(&id) {
-                scope
-            } else {
-                Scope::All
-            };
-            let index = indexes.entry(id).or_default();
-            for scope in [scope, Scope::All] {
-                if ServiceReconciler::new(service, scope, index, &mut context)
-                    .run(soft_state, new_id, &mut plan)
-                    .is_ok()
-                {
-                    break;
-                }
+
+            // A new index must be computed from all slots.
+            if !self.indexes.contains_key(&id) {
+                scope = Scope::All;
             }
-            awaiting_capacity.extend((index.count(Mark::AwaitsCapacity) > 0).then_some(id));
-            changed.extend((plan.changes.len() > change_count).then_some(id));
-        }
-        plan.awaited_volumes = context.volumes.finish(&mut plan.changes);
-        // The check needs the reconciled records of all services, so it waits for the due ones.
-        if !worklist.has_due() {
-            let scheduler = reservations.scheduler();
-            rebalance::rebalance_automatically(
-                input, &changed, soft_state, scheduler, now.mono, &mut plan,
+            let index = self.indexes.entry(id).or_default();
+
+            let earlier_changes = plan.changes.len();
+            reconcile_service(
+                service,
+                scope,
+                index,
+                &mut context,
+                soft_state,
+                new_id,
+                plan,
             );
-        }
-        plan.wake_at = earlier_deadline(
-            worklist.deadline(now.mono),
-            soft_state.next_engine_loss(now.mono),
-        );
-        // The caller may drop a change without a write. Its reservation must then be released.
-        let tasks = plan.changes.iter().filter_map(|c| {
-            if let Change::PutTask(task) = c {
-                Some(task.id)
-            } else {
-                None
+            if index.count(Mark::AwaitsCapacity) > 0 {
+                self.awaiting_capacity.insert(id);
             }
-        });
-        self.changes.tasks.extend(tasks);
-        plan
+            if plan.changes.len() > earlier_changes {
+                changed_services.insert(id);
+            }
+        }
+
+        plan.awaited_volumes = context.volumes.finish(&mut plan.changes);
+        changed_services
     }
 
     /// Returns when [`Orchestrator::reconcile`] must run to check for automatic rebalancing.
@@ -176,57 +198,53 @@ impl Orchestrator {
 
     /// Updates the state of the nodes. Returns true if all services must be reconciled.
     fn observe_nodes(&mut self, input: &ReconcileInput, now: MonoTime) -> bool {
-        let is_due = self.resync_at.is_none_or(|at| at <= now);
-        if is_due {
+        let is_resync_due = self.resync_at.is_none_or(|at| at <= now);
+        if is_resync_due {
             self.soft_state.observe_nodes(input.nodes, now);
         }
+
         // The suspension can end earlier than the slots' timers, because old failures leave its
         // window.
-        self.soft_state
-            .update_reschedule_suspension(input.nodes, now)
-            || is_due
+        let suspension_changed = self
+            .soft_state
+            .update_reschedule_suspension(input.nodes, now);
+
+        is_resync_due || suspension_changed
     }
 
-    /// Applies the reported changes to the timers and reservations, and fills the worklist.
+    /// Applies the reported changes to the timers and reservations, and fills the worklist. Returns
+    /// the volume table for the plan.
     fn observe_changes(
         &mut self,
         input: &ReconcileInput,
         is_resync: bool,
         now: MonoTime,
     ) -> VolumeTable {
+        let records = input.records;
         let InputChanges {
             mut scopes,
             tasks,
             volumes,
         } = take(&mut self.changes);
-        let records = input.records;
+
         for id in tasks {
-            let slot = records
-                .task(id)
-                .map(|task| (task.service, task.slot))
-                .or_else(|| {
-                    self.reservations.set(id, None);
-                    self.soft_state.forget_task(id)
-                });
-            slot.into_iter()
-                .for_each(|(service, slot)| scopes.add(service, Scope::of([slot])));
+            if let Some(task) = records.task(id) {
+                scopes.add(task.service, Scope::of([task.slot]));
+                continue;
+            }
+
+            // The task was deleted, or the caller did not write it.
+            self.reservations.set(id, None);
+            if let Some((service, slot)) = self.soft_state.forget_task(id) {
+                scopes.add(service, Scope::of([slot]));
+            }
         }
+
         if is_resync {
-            self.resync_at = earlier_deadline(
-                Some(now + RESYNC_INTERVAL),
-                self.soft_state.next_engine_loss(now),
-            );
-            self.reservations = Reservations::new(input);
-            self.soft_state.observe_all_tasks(records, now);
-            let with_tasks = records.tasks(TaskFilter::All).map(|task| task.service);
-            let services = records
-                .services()
-                .map(|s| s.id)
-                .chain(with_tasks)
-                .chain(self.indexes.keys().copied());
-            services.for_each(|service| self.worklist.add(service, Scope::All));
+            self.resync(input, now);
         }
-        for (service, scope) in scopes.0 {
+
+        for (service, scope) in scopes.by_service {
             for task in scope.tasks(service, records) {
                 self.soft_state
                     .observe_task(task, records.status(task), now);
@@ -234,40 +252,88 @@ impl Orchestrator {
             }
             self.worklist.add(service, scope);
         }
+
+        self.enqueue_slots_awaiting_capacity();
+        for name in &volumes {
+            self.enqueue_slots_claiming(name);
+        }
+        self.worklist.expire_timers(now);
+
+        if is_resync {
+            VolumeTable::new(records.volumes(), input.nodes)
+        } else {
+            let changed_bindings = volumes.iter().filter_map(|name| records.volume(name));
+            VolumeTable::new(changed_bindings, input.nodes)
+        }
+    }
+
+    /// Rebuilds the reservations and the timers of all tasks, and makes all services due.
+    fn resync(&mut self, input: &ReconcileInput, now: MonoTime) {
+        // The loss of an engine affects all services, like any other change of a node.
+        self.resync_at = earlier_deadline(
+            Some(now + RESYNC_INTERVAL),
+            self.soft_state.next_engine_loss(now),
+        );
+        self.reservations = Reservations::new(input);
+        self.soft_state.observe_all_tasks(input.records, now);
+
+        // A removed service is due too, while it still has tasks or an index.
+        let existing = input.records.services().map(|service| service.id);
+        let with_tasks = input
+            .records
+            .tasks(TaskFilter::All)
+            .map(|task| task.service);
+        let with_index = self.indexes.keys().copied();
+        for service in existing.chain(with_tasks).chain(with_index) {
+            self.worklist.add(service, Scope::All);
+        }
+    }
+
+    /// Makes the slots with [`Mark::AwaitsCapacity`] due if their capacity has changed.
+    fn enqueue_slots_awaiting_capacity(&mut self) {
         let capacity = self.reservations.take_changes();
         let affected = if capacity.is_shared {
             &self.awaiting_capacity
         } else {
             &capacity.services
         };
-        for service in affected
-            .iter()
-            .filter(|service| self.awaiting_capacity.contains(service))
-        {
-            let slots = self
-                .indexes
-                .get(service)
-                .map(|index| index.slots(Mark::AwaitsCapacity).clone());
-            self.worklist
-                .add(*service, Scope::Slots(slots.unwrap_or_default()));
+
+        for service in affected {
+            if !self.awaiting_capacity.contains(service) {
+                continue;
+            }
+            let slots = match self.indexes.get(service) {
+                Some(index) => index.slots(Mark::AwaitsCapacity).clone(),
+                None => BTreeSet::new(),
+            };
+            self.worklist.add(*service, Scope::Slots(slots));
         }
-        for name in &volumes {
-            let users = self
-                .indexes
-                .iter()
-                .filter_map(|(service, index)| Some((service, index.volumes.get(name)?)));
-            users.for_each(|(service, slots)| {
-                self.worklist.add(*service, Scope::Slots(slots.clone()))
-            });
+    }
+
+    /// Makes the slots that have claimed a volume due.
+    fn enqueue_slots_claiming(&mut self, volume: &str) {
+        for (service, index) in &self.indexes {
+            if let Some(slots) = index.volumes.get(volume) {
+                self.worklist.add(*service, Scope::Slots(slots.clone()));
+            }
         }
-        self.worklist.expire_timers(now);
-        if is_resync {
-            VolumeTable::new(records.volumes(), input.nodes)
-        } else {
-            VolumeTable::new(
-                volumes.iter().filter_map(|name| records.volume(name)),
-                input.nodes,
-            )
+    }
+}
+
+/// Reconciles the slots in `scope`, or all slots if a change turns out to affect the whole service.
+fn reconcile_service(
+    service: &Service,
+    scope: Scope,
+    index: &mut SlotIndex,
+    context: &mut PlanContext,
+    soft_state: &mut SoftState,
+    new_id: &mut dyn FnMut() -> TaskId,
+    plan: &mut Plan,
+) {
+    for scope in [scope, Scope::All] {
+        let reconciler = ServiceReconciler::new(service, scope, index, context);
+        if reconciler.run(soft_state, new_id, plan).is_ok() {
+            return;
         }
     }
 }

@@ -187,7 +187,10 @@ impl ServiceReconciler<'_> {
                 self.wake_at(slot, until);
                 continue;
             }
-            match soft_state.take_reschedule_token(self.input.records, self.now.mono) {
+            match soft_state
+                .reschedule_limiter
+                .take_token(self.input.records, self.now.mono)
+            {
                 Ok(()) => {
                     self.advance_desired_state(id, DesiredState::Shutdown, "its node is down")
                 }

@@ -15,7 +15,7 @@ use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::spec::{FailureAction, ServiceSpec, UpdateConfig};
 use peer_model::task::{Slot, Task};
-use peer_model::time::{MonoTime, WallTime};
+use peer_model::time::WallTime;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -303,7 +303,12 @@ impl ServiceReconciler<'_> {
         let is_missing = (!self.specs.contains_key(&self.target_revision())
             || self.is_stable_spec_missing())
             && self.specs.contains_key(&self.service.current);
-        let since = soft_state.observe_rollback_target(self.service.id, is_missing, self.now.mono);
+        if !is_missing {
+            soft_state.forget_missing_rollback_target(self.service.id);
+            return;
+        }
+        let since =
+            Some(soft_state.observe_missing_rollback_target(self.service.id, self.now.mono));
         if !self.is_overdue(None, since, ROLLBACK_TARGET_GRACE) {
             return;
         }
@@ -362,17 +367,6 @@ impl ServiceReconciler<'_> {
             soft_state.unplaced_since(task.id),
             START_TIMEOUT,
         )
-    }
-
-    pub(super) fn is_overdue(
-        &mut self,
-        slot: Option<Slot>,
-        since: Option<MonoTime>,
-        timeout: Duration,
-    ) -> bool {
-        let Some(since) = since else { return false };
-        self.wake_at(slot, since + timeout);
-        self.now.mono.since(since) >= timeout
     }
 
     /// Completes the rollout once every desired slot serves the target revision and the monitor

@@ -31,7 +31,7 @@ impl ServiceReconciler<'_> {
     /// After a reconciliation, exactly the desired slots have a live task. They stay desired until
     /// the service or a node changes, or until something else adds or stops a task.
     pub(super) fn update_desired_slots(&mut self, spec: &ServiceSpec) -> Result<(), NeedsAllSlots> {
-        if !self.is_complete {
+        if !self.has_all_slots {
             let is_unchanged =
                 |slot| self.is_desired(slot) == self.tasks.live_in_slot(slot).next().is_some();
             return self

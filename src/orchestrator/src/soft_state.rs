@@ -44,8 +44,8 @@ pub(super) struct SoftState {
     /// Services whose rollback target is unavailable on this node, and when that was first
     /// observed.
     rollback_target_missing: BTreeMap<ServiceId, MonoTime>,
-    /// The latest timed canary step of each service: the release, the step and its end.
-    step_ends: BTreeMap<ServiceId, (RevisionId, u8, MonoTime)>,
+    /// The latest timed canary step of each service.
+    step_timers: BTreeMap<ServiceId, StepTimer>,
     /// When each down node was first seen down.
     down: BTreeMap<NodeId, MonoTime>,
     /// When each unreachable engine was first seen unreachable.
@@ -55,9 +55,8 @@ pub(super) struct SoftState {
     next_rebalance_check: MonoTime,
     /// The last rebalancing that this leader started by itself, for each service.
     rebalanced: BTreeMap<ServiceId, AutomaticRebalance>,
-    reschedule_period_start: Option<MonoTime>,
-    reschedule_tokens: usize,
-    reschedule_suspended_until: Option<MonoTime>,
+    /// Limits how fast the tasks of lost nodes are replaced.
+    pub reschedule_limiter: RescheduleLimiter,
     /// Run permits of at-most-once tasks.
     pub permits: PermitTable,
 }
@@ -73,34 +72,53 @@ struct TaskTimers {
     running: Option<MonoTime>,
     /// The longest uninterrupted time that the task ran before its latest failure or stop.
     longest_run: Option<Duration>,
+    /// The container is created and should run, but the task is not serving yet.
     starting: Option<MonoTime>,
     /// The desired state is shutdown or remove, but the node has not reported the end yet.
     stopping: Option<MonoTime>,
+    /// The current attempt has ended.
     ended: Option<MonoTime>,
+    /// The task is live, but has no node.
     unplaced: Option<MonoTime>,
 }
 
 impl TaskTimers {
     fn observe(&mut self, task: &Task, phase: TaskPhase, now: MonoTime) {
-        if phase != TaskPhase::Running {
-            self.longest_run = self
-                .longest_run
-                .max(self.running.map(|since| now.since(since)));
+        let is_running = phase == TaskPhase::Running;
+        if !is_running {
+            let last_run = self.running.map(|since| now.since(since));
+            self.longest_run = self.longest_run.max(last_run);
         }
-        let update_timer = |since: &mut Option<MonoTime>, condition: bool| {
-            *since = condition.then_some(since.unwrap_or(now))
-        };
-        let (is_live, has_ended) = (task.desired.is_live(), phase >= TaskPhase::Complete);
+
+        let is_live = task.desired.is_live();
+        let has_ended = phase >= TaskPhase::Complete;
         let is_created = matches!(phase, TaskPhase::Ready | TaskPhase::Starting);
-        update_timer(&mut self.running, phase == TaskPhase::Running);
-        update_timer(
-            &mut self.starting,
-            is_created && task.desired == DesiredState::Running,
-        );
-        update_timer(&mut self.stopping, !is_live && !has_ended);
-        update_timer(&mut self.ended, has_ended);
-        update_timer(&mut self.unplaced, is_live && task.node.is_none());
+        let is_starting = is_created && task.desired == DesiredState::Running;
+
+        update_timer(&mut self.running, is_running, now);
+        update_timer(&mut self.starting, is_starting, now);
+        update_timer(&mut self.stopping, !is_live && !has_ended, now);
+        update_timer(&mut self.ended, has_ended, now);
+        update_timer(&mut self.unplaced, is_live && task.node.is_none(), now);
     }
+}
+
+/// Starts a timer when its state is entered, and clears it when the state is left.
+fn update_timer(since: &mut Option<MonoTime>, is_in_state: bool, now: MonoTime) {
+    if !is_in_state {
+        *since = None;
+    } else if since.is_none() {
+        *since = Some(now);
+    }
+}
+
+/// The end of one timed step of a canary release.
+#[derive(Debug, Clone)]
+struct StepTimer {
+    /// The [`Canary::id`] of the release.
+    release: RevisionId,
+    step: u8,
+    end: MonoTime,
 }
 
 /// An automatic rebalancing, and the pause before the next one.
@@ -111,16 +129,74 @@ struct AutomaticRebalance {
     pause: Duration,
 }
 
-/// Makes `current` the key set of `map`. Existing keys keep their timestamp, and new keys get
-/// `now`.
-fn sync_timestamps<K: Ord + Copy>(
-    map: &mut BTreeMap<K, MonoTime>,
-    current: &BTreeSet<K>,
+impl AutomaticRebalance {
+    /// Returns whether the next `moves` show that this rebalancing has failed.
+    fn has_failed(&self, moves: &Moves, delay: Duration, now: MonoTime) -> bool {
+        // A move that succeeds replaces its task, so the same task cannot be moved again.
+        if self.moves.keys().any(|task| moves.contains_key(task)) {
+            return true;
+        }
+
+        // A node that recently received tasks and needs them again keeps failing.
+        let is_recent = now.since(self.started) < self.pause + delay * FLAPPING_DELAYS;
+        let targets: BTreeSet<&NodeId> = moves.values().collect();
+        is_recent && self.moves.values().any(|node| targets.contains(node))
+    }
+}
+
+/// Rate limiter for rescheduling the tasks of lost nodes.
+#[derive(Debug, Default, Clone)]
+pub(super) struct RescheduleLimiter {
+    /// The end of the current period, in which `tokens` more tasks may be rescheduled.
+    period_end: MonoTime,
+    tokens: usize,
+    /// No task is rescheduled before this time, because of a mass failure.
+    suspended_until: Option<MonoTime>,
+}
+
+impl RescheduleLimiter {
+    /// Takes the token for one task, or returns the time at which to retry.
+    pub fn take_token(&mut self, records: &dyn Records, now: MonoTime) -> Result<(), MonoTime> {
+        if let Some(until) = self.suspended_until
+            && until > now
+        {
+            return Err(until);
+        }
+
+        if now >= self.period_end {
+            let live_tasks = records
+                .tasks(TaskFilter::All)
+                .filter(|task| task.desired.is_live())
+                .count();
+            self.period_end = now + RESCHEDULE_PERIOD;
+            self.tokens = RESCHEDULES_PER_SECOND.max(live_tasks / 10);
+        }
+
+        if self.tokens == 0 {
+            return Err(self.period_end);
+        }
+        self.tokens -= 1;
+        Ok(())
+    }
+}
+
+/// Makes `timers` contain exactly the nodes that are in a state. A node that was already in the
+/// state keeps its timestamp, and the others get `now`.
+fn update_node_timers(
+    timers: &mut BTreeMap<NodeId, MonoTime>,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
     now: MonoTime,
+    is_in_state: impl Fn(&NodeInfo) -> bool,
 ) {
-    map.retain(|key, _| current.contains(key));
-    for key in current {
-        map.entry(*key).or_insert(now);
+    let current: BTreeSet<NodeId> = nodes
+        .values()
+        .filter(|node| is_in_state(node))
+        .map(|node| node.id)
+        .collect();
+
+    timers.retain(|id, _| current.contains(id));
+    for id in current {
+        timers.entry(id).or_insert(now);
     }
 }
 
@@ -138,14 +214,14 @@ impl SoftState {
     /// Updates the timers of all tasks, and drops those of deleted tasks.
     pub(super) fn observe_all_tasks(&mut self, records: &dyn Records, now: MonoTime) {
         self.tasks.retain(|id, _| records.task(*id).is_some());
-        self.step_ends.retain(|service, _| {
-            records
-                .rollout(*service)
-                .is_some_and(|r| r.active_canary().is_some())
+        self.step_timers.retain(|service, _| {
+            let rollout = records.rollout(*service);
+            rollout.is_some_and(|rollout| rollout.active_canary().is_some())
         });
-        records
-            .tasks(TaskFilter::All)
-            .for_each(|task| self.observe_task(task, records.status(task), now));
+
+        for task in records.tasks(TaskFilter::All) {
+            self.observe_task(task, records.status(task), now);
+        }
         self.has_observed_tasks = true;
     }
 
@@ -156,11 +232,9 @@ impl SoftState {
         if !self.has_observed_tasks {
             timers.initial_attempt = status.map_or(0, |status| status.attempt);
         }
-        timers.observe(
-            task,
-            status.map_or(TaskPhase::Pending, |status| status.phase),
-            now,
-        );
+
+        let phase = status.map_or(TaskPhase::Pending, |status| status.phase);
+        timers.observe(task, phase, now);
     }
 
     /// Drops the timers of a deleted task, and returns its service and slot.
@@ -168,47 +242,46 @@ impl SoftState {
         self.tasks.remove(&task)?.slot
     }
 
-    /// Records whether the service's rollback target is missing, and returns since when it is.
-    pub(super) fn observe_rollback_target(
+    /// Records that the service's rollback target is missing, and returns since when it is.
+    pub(super) fn observe_missing_rollback_target(
         &mut self,
         service: ServiceId,
-        is_missing: bool,
         now: MonoTime,
-    ) -> Option<MonoTime> {
-        if !is_missing {
-            self.rollback_target_missing.remove(&service);
-        }
-        is_missing.then(|| *self.rollback_target_missing.entry(service).or_insert(now))
+    ) -> MonoTime {
+        *self.rollback_target_missing.entry(service).or_insert(now)
+    }
+
+    pub(super) fn forget_missing_rollback_target(&mut self, service: ServiceId) {
+        self.rollback_target_missing.remove(&service);
     }
 
     /// Returns when the release's current step ends, if this leader has started its timer.
     pub(super) fn step_end(&self, service: ServiceId, canary: &Canary) -> Option<MonoTime> {
-        let (id, step, end) = *self.step_ends.get(&service)?;
-        ((id, step) == (canary.id, canary.step)).then_some(end)
+        let timer = self.step_timers.get(&service)?;
+        let is_current = timer.release == canary.id && timer.step == canary.step;
+        is_current.then_some(timer.end)
     }
 
     pub(super) fn set_step_end(&mut self, service: ServiceId, canary: &Canary, end: MonoTime) {
-        self.step_ends
-            .insert(service, (canary.id, canary.step, end));
+        let timer = StepTimer {
+            release: canary.id,
+            step: canary.step,
+            end,
+        };
+        self.step_timers.insert(service, timer);
     }
 
     /// Updates the timers of all nodes.
     pub(super) fn observe_nodes(&mut self, nodes: &BTreeMap<NodeId, NodeInfo>, now: MonoTime) {
-        let down = nodes
-            .values()
-            .filter(|n| n.liveness == Liveness::Down && !n.spec.removed)
-            .map(|n| n.id);
-        sync_timestamps(&mut self.down, &down.collect(), now);
-        let engine_down = nodes
-            .values()
-            .filter(|n| matches!(n.description.engine, EngineState::Unreachable(_)))
-            .map(|n| n.id);
-        sync_timestamps(&mut self.engine_down, &engine_down.collect(), now);
-        let available = nodes
-            .values()
-            .filter(|n| n.is_available() && !n.has_disk_pressure)
-            .map(|n| n.id);
-        sync_timestamps(&mut self.available, &available.collect(), now);
+        update_node_timers(&mut self.down, nodes, now, |node| {
+            node.liveness == Liveness::Down && !node.spec.removed
+        });
+        update_node_timers(&mut self.engine_down, nodes, now, |node| {
+            matches!(node.description.engine, EngineState::Unreachable(_))
+        });
+        update_node_timers(&mut self.available, nodes, now, |node| {
+            node.is_available() && !node.has_disk_pressure
+        });
     }
 
     /// Returns whether the task has run for `duration` without interruption, either now or before a
@@ -217,11 +290,10 @@ impl SoftState {
         let Some(timers) = self.tasks.get(&task) else {
             return false;
         };
-        timers
-            .running
-            .map(|since| now.since(since))
-            .max(timers.longest_run)
-            .is_some_and(|longest_run| longest_run >= duration)
+
+        let current_run = timers.running.map(|since| now.since(since));
+        let longest_run = current_run.max(timers.longest_run);
+        longest_run.is_some_and(|run| run >= duration)
     }
 
     /// Returns whether the task is failed now or has restarted since this leader took over.
@@ -257,6 +329,7 @@ impl SoftState {
         self.down.get(&node).map(|since| now.since(*since))
     }
 
+    /// Returns whether the node's engine has been unreachable for [`ENGINE_GRACE`].
     pub(super) fn is_engine_lost(&self, node: NodeId, now: MonoTime) -> bool {
         self.engine_down
             .get(&node)
@@ -273,24 +346,25 @@ impl SoftState {
 
     /// Returns whether a check for automatic rebalancing is due, and schedules the next one if so.
     pub(super) fn take_rebalance_check(&mut self, input: &ReconcileInput, now: MonoTime) -> bool {
-        let is_due = self.next_rebalance_check <= now;
-        if is_due {
-            self.next_rebalance_check = now + input.rebalance_delay / REBALANCE_CHECKS;
-            self.rebalanced
-                .retain(|service, _| input.records.service(*service).is_some());
+        if now < self.next_rebalance_check {
+            return false;
         }
-        is_due
+
+        self.next_rebalance_check = now + input.rebalance_delay / REBALANCE_CHECKS;
+        self.rebalanced
+            .retain(|service, _| input.records.service(*service).is_some());
+        true
     }
 
+    /// Returns whether the node has been available, and without disk pressure, for `delay`.
     pub(super) fn is_stable(&self, node: NodeId, delay: Duration, now: MonoTime) -> bool {
         self.available.get(&node).is_some_and(|since| {
             now.since(*since) >= delay || is_injected(Bug::RebalancesToUnstableNode)
         })
     }
 
-    /// Starts the pause before the service's next automatic rebalancing. The pause doubles if a task
-    /// is moved again, because the earlier attempt must have failed. It also doubles if a node that
-    /// recently received tasks needs them again, because that node keeps failing.
+    /// Starts the pause before the service's next automatic rebalancing. The pause is `delay`, and
+    /// doubles with each consecutive rebalancing that has failed.
     pub(super) fn record_rebalance(
         &mut self,
         service: ServiceId,
@@ -298,25 +372,22 @@ impl SoftState {
         delay: Duration,
         now: MonoTime,
     ) {
-        let targets: BTreeSet<&NodeId> = moves.values().collect();
-        let has_failed = |last: &&AutomaticRebalance| {
-            let is_recent = now.since(last.started) < last.pause + delay * FLAPPING_DELAYS;
-            last.moves
-                .iter()
-                .any(|(task, node)| moves.contains_key(task) || is_recent && targets.contains(node))
+        let pause = match self.rebalanced.get(&service) {
+            Some(last) if last.has_failed(moves, delay, now) => {
+                (last.pause * 2).min(MAX_REBALANCE_PAUSE)
+            }
+            _ => delay,
         };
-        let failed = self.rebalanced.get(&service).filter(has_failed);
-        let pause = failed.map_or(delay, |last| (last.pause * 2).min(MAX_REBALANCE_PAUSE));
-        self.rebalanced.insert(
-            service,
-            AutomaticRebalance {
-                moves: moves.clone(),
-                started: now,
-                pause,
-            },
-        );
+
+        let rebalance = AutomaticRebalance {
+            moves: moves.clone(),
+            started: now,
+            pause,
+        };
+        self.rebalanced.insert(service, rebalance);
     }
 
+    /// Returns whether the pause after the service's last automatic rebalancing has ended.
     pub(super) fn may_rebalance(&self, service: ServiceId, now: MonoTime) -> bool {
         self.rebalanced
             .get(&service)
@@ -338,49 +409,38 @@ impl SoftState {
         nodes: &BTreeMap<NodeId, NodeInfo>,
         now: MonoTime,
     ) -> bool {
-        let recent: Vec<MonoTime> = self
+        let suspended_until = self
+            .latest_mass_failure(nodes, now)
+            .map(|at| at + MASS_FAILURE_DELAY);
+
+        let has_changed = self.reschedule_limiter.suspended_until != suspended_until;
+        self.reschedule_limiter.suspended_until = suspended_until;
+        has_changed
+    }
+
+    /// Returns when the last node went down, if the recent failures amount to a mass failure.
+    fn latest_mass_failure(
+        &self,
+        nodes: &BTreeMap<NodeId, NodeInfo>,
+        now: MonoTime,
+    ) -> Option<MonoTime> {
+        let recent_failures: Vec<MonoTime> = self
             .down
             .values()
             .copied()
             .filter(|since| now.since(*since) < MASS_FAILURE_WINDOW)
             .collect();
-        // A single failed node is never a mass failure, even in a small cluster.
-        let is_mass_failure = recent.len() >= 2
-            && recent.len() * 3 > nodes.values().filter(|n| !n.spec.removed).count();
-        let suspended_until = recent
-            .into_iter()
-            .max()
-            .filter(|_| is_mass_failure)
-            .map(|last| last + MASS_FAILURE_DELAY);
-        std::mem::replace(&mut self.reschedule_suspended_until, suspended_until) != suspended_until
-    }
 
-    /// Takes one token from the rescheduling rate limit, or returns the time at which to retry.
-    pub(super) fn take_reschedule_token(
-        &mut self,
-        records: &dyn Records,
-        now: MonoTime,
-    ) -> Result<(), MonoTime> {
-        if let Some(until) = self.reschedule_suspended_until.filter(|until| *until > now) {
-            return Err(until);
+        // A single failed node is never a mass failure, even in a small cluster.
+        if recent_failures.len() < 2 {
+            return None;
         }
-        if self
-            .reschedule_period_start
-            .is_none_or(|since| now.since(since) >= RESCHEDULE_PERIOD)
-        {
-            let tasks = records
-                .tasks(TaskFilter::All)
-                .filter(|task| task.desired.is_live())
-                .count();
-            self.reschedule_period_start = Some(now);
-            self.reschedule_tokens = RESCHEDULES_PER_SECOND.max(tasks / 10);
+
+        let members = nodes.values().filter(|node| !node.spec.removed).count();
+        if recent_failures.len() * 3 <= members {
+            return None;
         }
-        if self.reschedule_tokens == 0 {
-            return Err(self
-                .reschedule_period_start
-                .map_or(now, |since| since + RESCHEDULE_PERIOD));
-        }
-        self.reschedule_tokens -= 1;
-        Ok(())
+
+        recent_failures.into_iter().max()
     }
 }

@@ -28,6 +28,7 @@ enum TaskVersion<'a> {
     Stored(&'a Task),
     Modified {
         task: Box<Task>,
+        /// `None` if this reconciliation created the task.
         stored: Option<&'a Task>,
     },
 }
@@ -75,14 +76,12 @@ impl<'a> TaskOverlay<'a> {
 
     fn load_tasks(&mut self, filter: TaskFilter) {
         for task in self.records.tasks(filter) {
+            let entry = Entry {
+                status: self.records.status(task),
+                version: TaskVersion::Stored(task),
+            };
+            self.entries.insert(task.id, entry);
             self.slots.entry(task.slot).or_default().push(task.id);
-            self.entries.insert(
-                task.id,
-                Entry {
-                    status: self.records.status(task),
-                    version: TaskVersion::Stored(task),
-                },
-            );
         }
     }
 
@@ -104,6 +103,20 @@ impl<'a> TaskOverlay<'a> {
     /// Returns the tasks of the loaded slots whose desired state is `Ready` or `Running`.
     pub fn live(&self) -> impl Iterator<Item = &Task> {
         self.all().filter(|task| task.desired.is_live())
+    }
+
+    /// Returns the ids of the loaded tasks that match `predicate`, in order. The caller can change
+    /// the tasks while it iterates over the result.
+    pub fn ids_where(&self, predicate: impl Fn(&Task) -> bool) -> Vec<TaskId> {
+        self.all()
+            .filter(|task| predicate(task))
+            .map(|task| task.id)
+            .collect()
+    }
+
+    /// Like [`Self::ids_where`], for the tasks whose desired state is `Ready` or `Running`.
+    pub fn live_ids_where(&self, predicate: impl Fn(&Task) -> bool) -> Vec<TaskId> {
+        self.ids_where(|task| task.desired.is_live() && predicate(task))
     }
 
     /// Returns the tasks of a loaded slot.
@@ -144,22 +157,20 @@ impl<'a> TaskOverlay<'a> {
 
     /// Inserts a new task or replaces an existing one.
     pub fn put(&mut self, task: Task) {
-        let (id, slot) = (task.id, task.slot);
+        let id = task.id;
+        let slot = task.slot;
+        let task = Box::new(task);
         self.load(slot);
-        let modified = |stored| TaskVersion::Modified {
-            task: Box::new(task),
-            stored,
-        };
+
         if let Some(entry) = self.entries.get_mut(&id) {
-            entry.version = modified(entry.stored());
+            let stored = entry.stored();
+            entry.version = TaskVersion::Modified { task, stored };
         } else {
-            self.entries.insert(
-                id,
-                Entry {
-                    status: None,
-                    version: modified(None),
-                },
-            );
+            let entry = Entry {
+                status: None,
+                version: TaskVersion::Modified { task, stored: None },
+            };
+            self.entries.insert(id, entry);
             self.slots.entry(slot).or_default().push(id);
         }
     }
@@ -169,12 +180,14 @@ impl<'a> TaskOverlay<'a> {
         let Some(entry) = self.entries.remove(&id) else {
             return;
         };
-        self.slots
-            .entry(entry.task().slot)
-            .or_default()
-            .retain(|other| *other != id);
+
+        let slot_tasks = self.slots.entry(entry.task().slot).or_default();
+        slot_tasks.retain(|other| *other != id);
+
         // A task that was created in this reconciliation has no record to delete.
-        self.removed.extend(entry.stored().map(|task| task.id));
+        if entry.stored().is_some() {
+            self.removed.push(id);
+        }
     }
 
     /// Returns the differences from the stored records.
@@ -188,10 +201,9 @@ impl<'a> TaskOverlay<'a> {
                 }
                 _ => None,
             });
-        self.removed
-            .into_iter()
-            .map(Change::RemoveTask)
-            .chain(changed)
+        let removed = self.removed.into_iter().map(Change::RemoveTask);
+
+        removed.chain(changed)
     }
 }
 

@@ -35,21 +35,30 @@ impl Scope {
 
 /// The scope of each service that has one.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Scopes(pub BTreeMap<ServiceId, Scope>);
+pub(super) struct Scopes {
+    pub by_service: BTreeMap<ServiceId, Scope>,
+}
 
 impl Scopes {
     /// Widens the scope of `service` so that it includes `scope`.
     pub fn add(&mut self, service: ServiceId, scope: Scope) {
-        match (self.0.get_mut(&service), scope) {
+        match (self.by_service.get_mut(&service), scope) {
             (Some(Scope::All), _) => {}
             (Some(Scope::Slots(slots)), Scope::Slots(more)) => slots.extend(more),
-            (_, scope) => _ = self.0.insert(service, scope),
+            (_, scope) => {
+                self.by_service.insert(service, scope);
+            }
         }
     }
 }
 
 /// The owner of a timer: one slot of a service, or the whole service.
-type TimerOwner = (ServiceId, Option<Slot>);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TimerOwner {
+    service: ServiceId,
+    /// `None` for the whole service.
+    slot: Option<Slot>,
+}
 
 /// The due slots and the timers of all services.
 #[derive(Debug, Clone, Default)]
@@ -57,7 +66,9 @@ pub(super) struct Worklist {
     due: Scopes,
     /// The service that was taken last. Services take turns if a plan cannot reconcile all of them.
     last: Option<ServiceId>,
+    /// The earliest timer of each owner.
     timers: BTreeMap<TimerOwner, MonoTime>,
+    /// The entries of `timers`, earliest first.
     by_time: BTreeSet<(MonoTime, TimerOwner)>,
 }
 
@@ -67,66 +78,74 @@ impl Worklist {
     }
 
     pub fn has_due(&self) -> bool {
-        !self.due.0.is_empty()
+        !self.due.by_service.is_empty()
     }
 
-    /// Removes and returns the next due service.
+    /// Removes and returns the next due service, in round-robin order.
     pub fn pop(&mut self) -> Option<(ServiceId, Scope)> {
-        let after_last = (
-            self.last.map_or(Bound::Unbounded, Bound::Excluded),
-            Bound::Unbounded,
-        );
-        self.last = self
-            .due
-            .0
-            .range(after_last)
-            .next()
-            .or(self.due.0.first_key_value())
-            .map(|(id, _)| *id);
-        self.due.0.remove_entry(&self.last?)
+        let due = &mut self.due.by_service;
+        let after_last = self.last.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = due.range((after_last, Bound::Unbounded)).next();
+
+        self.last = next.or(due.first_key_value()).map(|(id, _)| *id);
+        due.remove_entry(&self.last?)
     }
 
     /// Returns when the next service is due.
     pub fn deadline(&self, now: MonoTime) -> Option<MonoTime> {
-        if self.due.0.is_empty() {
-            self.by_time.first().map(|(at, _)| *at)
-        } else {
-            Some(now)
+        if self.has_due() {
+            return Some(now);
         }
+        self.by_time.first().map(|(at, _)| *at)
     }
 
     /// Makes the owners of the expired timers due.
     pub fn expire_timers(&mut self, now: MonoTime) {
-        while let Some(&(_, (service, slot))) = self.by_time.first().filter(|(at, _)| *at <= now) {
-            self.cancel_timer((service, slot));
-            self.add(service, slot.map_or(Scope::All, |slot| Scope::of([slot])));
+        while let Some(&(at, owner)) = self.by_time.first()
+            && at <= now
+        {
+            self.cancel_timer(owner);
+            let scope = owner.slot.map_or(Scope::All, |slot| Scope::of([slot]));
+            self.add(owner.service, scope);
         }
     }
 
     /// Sets a timer, unless its owner has an earlier one.
     pub fn set_timer(&mut self, service: ServiceId, slot: Option<Slot>, at: MonoTime) {
-        let at = self
-            .cancel_timer((service, slot))
-            .map_or(at, |other| other.min(at));
-        self.timers.insert((service, slot), at);
-        self.by_time.insert((at, (service, slot)));
+        let owner = TimerOwner { service, slot };
+        let previous = self.cancel_timer(owner);
+        let earliest = previous.map_or(at, |previous| previous.min(at));
+
+        self.timers.insert(owner, earliest);
+        self.by_time.insert((earliest, owner));
     }
 
     /// Cancels the timers in a scope that is about to be reconciled.
     pub fn cancel_timers(&mut self, service: ServiceId, scope: &Scope) {
         let owners: Vec<TimerOwner> = match scope {
-            Scope::Slots(slots) => slots.iter().map(|slot| (service, Some(*slot))).collect(),
+            Scope::Slots(slots) => slots
+                .iter()
+                .map(|slot| TimerOwner {
+                    service,
+                    slot: Some(*slot),
+                })
+                .collect(),
             Scope::All => {
-                let owners = self
-                    .timers
-                    .range((service, None)..)
-                    .map(|(owner, _)| *owner);
-                owners.take_while(|(owner, _)| *owner == service).collect()
+                let first = TimerOwner {
+                    service,
+                    slot: None,
+                };
+                self.timers
+                    .range(first..)
+                    .map(|(owner, _)| *owner)
+                    .take_while(|owner| owner.service == service)
+                    .collect()
             }
         };
-        owners
-            .into_iter()
-            .for_each(|owner| _ = self.cancel_timer(owner));
+
+        for owner in owners {
+            self.cancel_timer(owner);
+        }
     }
 
     fn cancel_timer(&mut self, owner: TimerOwner) -> Option<MonoTime> {
