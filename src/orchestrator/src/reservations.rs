@@ -35,6 +35,44 @@ pub(super) struct Reservation {
     pub is_deferred: bool,
 }
 
+impl Reservation {
+    /// Returns the reservation that a task should hold according to its records, if any.
+    fn of(task: &Task, input: &ReconcileInput) -> Option<Self> {
+        let is_finished = |task: &Task| task.is_finished(input.records.status(task));
+        if is_finished(task) {
+            return None;
+        }
+        let node = task.node?;
+        let spec = input.specs.get(&task.revision)?;
+
+        // A task that is stopping, or that waits for its predecessor on the same node, must not
+        // evict running tasks.
+        let is_deferred = match task.desired {
+            DesiredState::Ready => {
+                let predecessor = task.replaces.and_then(|id| input.records.task(id));
+                predecessor.is_some_and(|old| old.node == task.node && !is_finished(old))
+            }
+            DesiredState::Running => false,
+            DesiredState::Shutdown | DesiredState::Remove => true,
+        };
+
+        Some(Self {
+            node,
+            service: task.service,
+            spec: spec.clone(),
+            is_deferred,
+        })
+    }
+}
+
+impl CapacityChanges {
+    /// Records that a reservation was added or released.
+    fn record(&mut self, reservation: &Reservation) {
+        self.services.insert(reservation.service);
+        self.is_shared |= reserves_resources(&reservation.spec);
+    }
+}
+
 impl Reservations {
     /// Returns the reservations of all existing tasks.
     pub fn new(input: &ReconcileInput) -> Self {
@@ -42,10 +80,9 @@ impl Reservations {
             scheduler: Scheduler::new(input.nodes),
             ..Self::default()
         };
-        input
-            .records
-            .tasks(TaskFilter::All)
-            .for_each(|task| reservations.update(task, input));
+        for task in input.records.tasks(TaskFilter::All) {
+            reservations.update(task, input);
+        }
         reservations
     }
 
@@ -64,31 +101,7 @@ impl Reservations {
 
     /// Makes a task's reservation match its records. It also depends on the task that it replaces.
     pub fn update(&mut self, task: &Task, input: &ReconcileInput) {
-        let holds_reservation = |task: &Task| !task.is_finished(input.records.status(task));
-        let is_on_same_node = |old| {
-            input
-                .records
-                .task(old)
-                .is_some_and(|old| old.node == task.node && holds_reservation(old))
-        };
-        let reservation = || {
-            let (node, spec) = (
-                task.node.filter(|_| holds_reservation(task))?,
-                input.specs.get(&task.revision)?,
-            );
-            // A task that is stopping, or that waits for its predecessor on the same node, must not
-            // evict running tasks.
-            let is_deferred = !task.desired.is_live()
-                || task.desired == DesiredState::Ready
-                    && task.replaces.is_some_and(is_on_same_node);
-            Some(Reservation {
-                node,
-                service: task.service,
-                spec: spec.clone(),
-                is_deferred,
-            })
-        };
-        self.set(task.id, reservation());
+        self.set(task.id, Reservation::of(task, input));
     }
 
     /// Replaces a task's reservation.
@@ -98,32 +111,25 @@ impl Reservations {
         if self.by_task.get(&task).map(key) == new.as_ref().map(key) {
             return;
         }
-        let old = self.by_task.remove(&task);
-        for Reservation { service, spec, .. } in old.iter().chain(&new) {
-            self.changes.services.insert(*service);
-            self.changes.is_shared |= reserves_resources(spec);
-        }
-        if let Some(Reservation {
-            node,
-            service,
-            spec,
-            is_deferred,
-        }) = old
-        {
-            let release = if is_deferred {
-                Scheduler::release_deferred
+
+        if let Some(old) = self.by_task.remove(&task) {
+            self.changes.record(&old);
+            if old.is_deferred {
+                self.scheduler
+                    .release_deferred(old.node, old.service, &old.spec);
             } else {
-                Scheduler::release
-            };
-            release(&mut self.scheduler, node, service, &spec);
+                self.scheduler.release(old.node, old.service, &old.spec);
+            }
         }
+
         if let Some(new) = new {
-            let reserve = if new.is_deferred {
-                Scheduler::reserve_deferred
+            self.changes.record(&new);
+            if new.is_deferred {
+                self.scheduler
+                    .reserve_deferred(new.node, new.service, &new.spec);
             } else {
-                Scheduler::reserve
-            };
-            reserve(&mut self.scheduler, new.node, new.service, &new.spec);
+                self.scheduler.reserve(new.node, new.service, &new.spec);
+            }
             self.by_task.insert(task, new);
         }
     }

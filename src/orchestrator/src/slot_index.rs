@@ -1,4 +1,4 @@
-//! The index of a service's slots, which lets a reconciliation skip the slots that have not changed.
+//! The index of a service's slots, which lets a reconciliation skip the unchanged slots.
 //!
 //! Slots depend on each other only through a few totals, such as the number of slots that use the
 //! disruption budget. Each total is the size of a set of slots with one [`Mark`]. A reconciliation
@@ -18,7 +18,8 @@ use std::ops::Bound;
 pub(super) enum Mark {
     /// The service should have the slot. Live tasks in any other slot are stopped.
     Desired,
-    /// The slot waits for other slots of its service. Every reconciliation of the service visits it.
+    /// The slot waits for other slots of its service. Every reconciliation of the service visits
+    /// it.
     Blocked,
     /// The slot's next step depends on the capacity of the nodes. It is visited when that changes.
     AwaitsCapacity,
@@ -26,7 +27,8 @@ pub(super) enum Mark {
     Unplaced,
     /// A live task of the slot has no node, and no task of the slot is serving.
     Starved,
-    /// The slot uses the disruption budget.
+    /// The slot uses the disruption budget. The number of these slots limits when a serving task is
+    /// stopped. The next four marks limit when a successor is created.
     Unavailable,
     /// The slot is in transition, and neither `Prepared` nor `Surging`.
     InTransition,
@@ -61,6 +63,15 @@ pub(super) enum Queue {
     Surge,
 }
 
+impl Queue {
+    const ALL: [Self; 4] = [
+        Self::NotServing,
+        Self::Serving,
+        Self::Preparable,
+        Self::Surge,
+    ];
+}
+
 /// The order in which slots start their replacements. The lowest value goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Priority {
@@ -83,8 +94,11 @@ pub(super) struct Failure {
 /// What earlier reconciliations have computed about the slots of one service.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SlotIndex {
+    /// The slots with each mark, indexed by [`Mark`].
     marked: [BTreeSet<Slot>; Mark::JobOpen as usize + 1],
-    queues: [BTreeSet<Priority>; Queue::Surge as usize + 1],
+    /// The slots that wait for their replacement to start, indexed by [`Queue`].
+    queues: [BTreeSet<Priority>; Queue::ALL.len()],
+    /// The entry that each slot has in `queues`. A slot has at most one.
     queued: BTreeMap<Slot, (Queue, Priority)>,
     /// The failures of each slot that has any.
     pub failures: BTreeMap<Slot, Vec<Failure>>,
@@ -101,13 +115,14 @@ impl SlotIndex {
         self.slots(mark).len()
     }
 
+    /// Gives `mark` to the slot, or removes it if `is_set` is false.
     pub fn set(&mut self, mark: Mark, slot: Slot, is_set: bool) {
         let slots = &mut self.marked[mark as usize];
-        _ = if is_set {
-            slots.insert(slot)
+        if is_set {
+            slots.insert(slot);
         } else {
-            slots.remove(&slot)
-        };
+            slots.remove(&slot);
+        }
     }
 
     /// Gives `mark` to exactly these slots.
@@ -117,9 +132,10 @@ impl SlotIndex {
 
     /// Removes the entries of a slot that is about to be visited, except for [`Mark::Desired`].
     pub fn forget(&mut self, slot: Slot) {
-        self.marked[Mark::Desired as usize + 1..]
-            .iter_mut()
-            .for_each(|slots| _ = slots.remove(&slot));
+        // `Desired` is the first mark.
+        for slots in &mut self.marked[Mark::Desired as usize + 1..] {
+            slots.remove(&slot);
+        }
         self.failures.remove(&slot);
         self.dequeue(slot);
     }
@@ -143,21 +159,15 @@ impl SlotIndex {
         after: Option<Priority>,
         is_open: impl Fn(Queue) -> bool,
     ) -> Option<(Priority, Queue)> {
-        let range = (
-            after.map_or(Bound::Unbounded, Bound::Excluded),
-            Bound::Unbounded,
-        );
-        let first = |queue: Queue| Some((*self.queues[queue as usize].range(range).next()?, queue));
-        let queues = [
-            Queue::NotServing,
-            Queue::Serving,
-            Queue::Preparable,
-            Queue::Surge,
-        ];
-        queues
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+
+        Queue::ALL
             .into_iter()
             .filter(|queue| is_open(*queue))
-            .filter_map(first)
+            .filter_map(|queue| {
+                let mut remaining = self.queues[queue as usize].range((start, Bound::Unbounded));
+                Some((*remaining.next()?, queue))
+            })
             .min()
     }
 }

@@ -10,8 +10,8 @@ use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task};
+use peer_model::time::WallTime;
 use peer_scheduler::NodeInfo;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The live tasks of one slot.
@@ -25,24 +25,50 @@ pub(super) struct SlotTasks {
     pub(super) surplus: Vec<TaskId>,
 }
 
+/// The rank of a live task within its slot. The lowest value is preferred, and the fields are
+/// compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TaskRank {
+    is_not_serving: bool,
+    is_on_lost_node: bool,
+    is_only_prepared: bool,
+    is_outdated: bool,
+    is_provisional: bool,
+    created: WallTime,
+    id: TaskId,
+}
+
+/// The rank of a slot in a scale-down. The highest value is removed first, and the fields are
+/// compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RemovalRank {
+    /// See [`ServiceReconciler::is_obsolete_after_canary`].
+    is_obsolete: bool,
+    /// True if no task of the slot is on the node that has its bound volumes.
+    lacks_data: bool,
+    is_not_serving: bool,
+    /// The number of the service's slots that stay on the node when this slot is removed. The
+    /// maximum for a slot that has no node.
+    crowding: usize,
+    slot: Slot,
+}
+
 impl ServiceReconciler<'_> {
     /// Determines the slots that a long-running service should have, and loads them.
     ///
     /// After a reconciliation, exactly the desired slots have a live task. They stay desired until
     /// the service or a node changes, or until something else adds or stops a task.
     pub(super) fn update_desired_slots(&mut self, spec: &ServiceSpec) -> Result<(), NeedsAllSlots> {
-        if !self.has_all_slots {
-            let is_unchanged =
-                |slot| self.is_desired(slot) == self.tasks.live_in_slot(slot).next().is_some();
-            return self
-                .tasks
-                .slots()
-                .into_iter()
-                .all(is_unchanged)
-                .then_some(())
-                .ok_or(NeedsAllSlots);
+        if self.has_all_slots {
+            self.select_slots(spec);
+            return Ok(());
         }
-        self.select_slots(spec);
+
+        for slot in self.tasks.slots() {
+            if self.is_desired(slot) != self.has_live_task(slot) {
+                return Err(NeedsAllSlots);
+            }
+        }
         Ok(())
     }
 
@@ -54,7 +80,10 @@ impl ServiceReconciler<'_> {
             Mode::ReplicatedJob { .. } => BTreeSet::new(),
         };
         desired.extend(self.desired_canary_slots(spec, &desired));
-        desired.iter().for_each(|slot| self.tasks.load(*slot));
+
+        for slot in &desired {
+            self.tasks.load(*slot);
+        }
         self.index.replace(Mark::Desired, desired);
     }
 
@@ -62,15 +91,17 @@ impl ServiceReconciler<'_> {
         self.index.slots(Mark::Desired).contains(&slot)
     }
 
+    pub(super) fn has_live_task(&self, slot: Slot) -> bool {
+        self.tasks.live_in_slot(slot).next().is_some()
+    }
+
     /// Stops the tasks of slots that are no longer desired.
     pub(super) fn stop_undesired_slots(&mut self, spec: &ServiceSpec) {
-        let surplus: Vec<TaskId> = self
+        let undesired = self
             .tasks
-            .all()
-            .filter(|t| t.desired < DesiredState::Remove && !self.is_desired(t.slot))
-            .map(|t| t.id)
-            .collect();
-        for id in surplus {
+            .ids_where(|task| task.desired < DesiredState::Remove && !self.is_desired(task.slot));
+
+        for id in undesired {
             let task = &self.tasks[id];
             let keeps_history = matches!(spec.mode, Mode::Global)
                 || !task.desired.is_live()
@@ -80,208 +111,238 @@ impl ServiceReconciler<'_> {
             } else {
                 DesiredState::Remove
             };
-            self.advance_desired_state(id, desired, self.slot_removal_reason(id));
+
+            let reason = self.slot_removal_reason(task);
+            self.advance_desired_state(id, desired, reason);
         }
     }
 
-    fn slot_removal_reason(&self, id: TaskId) -> &'static str {
-        let task = &self.tasks[id];
-        let is_promoted = |r: &Rollout| {
-            r.canary
-                .as_ref()
-                .is_some_and(|canary| canary.phase == CanaryPhase::Promoted)
-        };
-        let was_promoted = self.rollout.as_ref().is_some_and(is_promoted)
-            && !self.stored_rollout.is_some_and(is_promoted);
+    /// Returns the message for a task whose slot is no longer desired.
+    fn slot_removal_reason(&self, task: &Task) -> &'static str {
+        let was_just_promoted = self.rollout.as_ref().is_some_and(has_promoted_canary)
+            && !self.stored_rollout.is_some_and(has_promoted_canary);
+
         match task.slot {
             Slot::Replica(_) if self.is_canary_slot(task.slot) && self.is_outdated(task) => {
                 "canary release ended"
             }
-            Slot::Replica(_) if was_promoted => "replaced by update",
+            Slot::Replica(_) if was_just_promoted => "replaced by update",
             Slot::Replica(_) => "scaled down",
-            Slot::Node(node) => match self.nodes.get(&node) {
-                Some(n) if n.spec.availability == Availability::Drain => "node is drained",
-                _ => "node is no longer eligible",
-            },
+            Slot::Node(node) if self.is_drained(node) => "node is drained",
+            Slot::Node(_) => "node is no longer eligible",
         }
     }
+
+    // ---- Replicated services
 
     /// Returns `replicas` slots that are not canary slots. Scaling down keeps the best slots, and
     /// scaling up uses the lowest free numbers.
     fn replica_slots(&self, replicas: u32) -> BTreeSet<Slot> {
-        let mut desired = BTreeSet::new();
-        desired.extend(
-            self.tasks
-                .live()
-                .map(|t| t.slot)
-                .filter(|slot| matches!(slot, Slot::Replica(_))),
-        );
-        desired.retain(|slot| !self.is_canary_slot(*slot));
-        if desired.len() > replicas as usize {
-            self.scale_down(&mut desired, replicas);
+        let replicas = replicas as usize;
+        let mut desired: BTreeSet<Slot> = self
+            .tasks
+            .live()
+            .map(|task| task.slot)
+            .filter(|slot| matches!(slot, Slot::Replica(_)) && !self.is_canary_slot(*slot))
+            .collect();
+
+        if desired.len() > replicas {
+            let mut ranks = self.rank_for_removal(&desired);
+            ranks.sort_unstable();
+            for rank in &ranks[replicas..] {
+                desired.remove(&rank.slot);
+            }
         }
+
         let mut number = 1;
-        while desired.len() < replicas as usize {
-            desired.extend(Some(Slot::Replica(number)).filter(|slot| !self.is_canary_slot(*slot)));
+        while desired.len() < replicas {
+            let slot = Slot::Replica(number);
+            if !self.is_canary_slot(slot) {
+                desired.insert(slot);
+            }
             number += 1;
         }
+
         desired
     }
 
-    fn scale_down(&self, desired: &mut BTreeSet<Slot>, replicas: u32) {
-        let mut slots: BTreeMap<Slot, (bool, Option<NodeId>)> = BTreeMap::new();
-        for task in self.tasks.live().filter(|t| desired.contains(&t.slot)) {
-            let is_serving = self.is_serving(task);
-            let entry = slots.entry(task.slot).or_insert((false, task.node));
-            if is_serving && !entry.0 {
-                *entry = (true, task.node);
+    /// Returns one rank for each of `slots`. Every slot must have a live task.
+    fn rank_for_removal(&self, slots: &BTreeSet<Slot>) -> Vec<RemovalRank> {
+        let mut by_node: BTreeMap<Option<NodeId>, Vec<RemovalRank>> = BTreeMap::new();
+        for &slot in slots {
+            let has_data = self
+                .tasks
+                .live_in_slot(slot)
+                .any(|task| self.is_with_data(task));
+            let rank = RemovalRank {
+                is_obsolete: self.is_obsolete_after_canary(slot),
+                lacks_data: !has_data,
+                is_not_serving: !self.is_slot_serving(slot),
+                crowding: 0,
+                slot,
+            };
+            by_node
+                .entry(self.node_of_slot(slot))
+                .or_default()
+                .push(rank);
+        }
+
+        // A node loses its slots from the end, so a slot's position is the number of slots that the
+        // node still has when that slot is removed.
+        for (node, ranks) in &mut by_node {
+            ranks.sort_unstable();
+            for (position, rank) in ranks.iter_mut().enumerate() {
+                rank.crowding = if node.is_some() { position } else { usize::MAX };
             }
         }
-        let with_data: BTreeSet<Slot> = self
-            .tasks
-            .live()
-            .filter(|t| self.is_with_data(t))
-            .map(|t| t.slot)
-            .collect();
+        let mut ranks: Vec<RemovalRank> = by_node.into_values().flatten().collect();
+
         // If each slot has its own volume, the lowest numbers stay, as in a Kubernetes StatefulSet.
-        let claimed: BTreeSet<Vec<String>> = self
-            .tasks
-            .live()
-            .map(|t| self.claims(t).into_iter().map(|claim| claim.name).collect())
-            .collect();
-        let has_own_volumes = claimed.len() > 1;
-        // After a promotion, the former canary slots must stay.
+        if self.slots_have_own_volumes() {
+            for rank in &mut ranks {
+                rank.lacks_data = false;
+                rank.is_not_serving = false;
+                rank.crowding = 0;
+            }
+        }
+
+        ranks
+    }
+
+    /// Returns the node of one of the slot's live tasks. A serving task is preferred.
+    fn node_of_slot(&self, slot: Slot) -> Option<NodeId> {
+        let live = self.tasks.live_in_slot(slot);
+        let preferred = live.min_by_key(|task| (!self.is_serving(task), task.id))?;
+        preferred.node
+    }
+
+    /// Returns whether the live tasks do not all claim the same volumes.
+    fn slots_have_own_volumes(&self) -> bool {
+        let mut distinct_claims: BTreeSet<Vec<String>> = BTreeSet::new();
+        for task in self.tasks.live() {
+            let names = self.claims(task).into_iter().map(|claim| claim.name);
+            distinct_claims.insert(names.collect());
+        }
+        distinct_claims.len() > 1
+    }
+
+    /// Returns whether the rollout began with a canary release, and all live tasks of the slot must
+    /// be replaced. Such slots are removed first, so that the former canary slots stay after a
+    /// promotion.
+    fn is_obsolete_after_canary(&self, slot: Slot) -> bool {
         let has_canary = self
             .rollout
             .as_ref()
             .is_some_and(|rollout| rollout.canary.is_some());
-        let is_obsolete = |slot| {
-            let revision = self.revision_for_new_tasks(slot);
-            has_canary
-                && self
-                    .tasks
-                    .live_in_slot(slot)
-                    .all(|task| self.needs_replacement(task, revision))
-        };
-        // Then remove slots without the bound data first, then those that are not serving, then those
-        // on the node with the most tasks of this service, then the highest number.
-        let mut by_node: BTreeMap<Option<NodeId>, Vec<_>> = BTreeMap::new();
-        for (slot, (is_serving, node)) in slots {
-            by_node.entry(node).or_default().push((
-                is_obsolete(slot),
-                !with_data.contains(&slot),
-                !is_serving,
-                slot,
-            ));
+        if !has_canary {
+            return false;
         }
-        let mut ranked = Vec::with_capacity(desired.len());
-        for (node, mut slots) in by_node {
-            slots.sort_unstable();
-            // A node loses its slots from the end, so a slot's position is the number of tasks that
-            // the node still has when that slot is removed.
-            for (position, (is_obsolete, lacks_data, is_idle, slot)) in
-                slots.into_iter().enumerate()
-            {
-                let crowding = node.map_or(usize::MAX, |_| position);
-                ranked.push(Reverse((
-                    is_obsolete,
-                    (!has_own_volumes).then_some((lacks_data, is_idle, crowding)),
-                    slot,
-                )));
-            }
-        }
-        ranked.sort_unstable();
-        for Reverse((.., slot)) in ranked.into_iter().take(desired.len() - replicas as usize) {
-            desired.remove(&slot);
-        }
+
+        let revision = self.revision_for_new_tasks(slot);
+        self.tasks
+            .live_in_slot(slot)
+            .all(|task| self.needs_replacement(task, revision))
     }
+
+    // ---- Global services
 
     /// Returns a global service's slots: every ready, eligible node, and every node that is not
     /// ready but may keep its existing task.
     pub(super) fn node_slots(&self, spec: &ServiceSpec) -> BTreeSet<Slot> {
-        // A node that accepts no new tasks (paused, engine unreachable) has a slot only if it
-        // already has a task.
-        let ready = |id: &NodeId| self.nodes.get(id).is_some_and(NodeInfo::is_ready);
         let mut desired: BTreeSet<Slot> = self
             .scheduler()
             .eligible_nodes(spec)
             .into_iter()
-            .filter(ready)
+            .filter(|node| self.nodes.get(node).is_some_and(NodeInfo::is_ready))
             .map(Slot::Node)
             .collect();
+
+        // A node that accepts no new tasks (paused, engine unreachable) has a slot only if it
+        // already has a task.
         for task in self.tasks.live() {
-            let Slot::Node(node) = task.slot else {
-                continue;
-            };
-            let Some(info) = self.nodes.get(&node) else {
-                continue;
-            };
-            let drained = info.spec.availability == Availability::Drain || info.spec.removed;
-            let absent = info.liveness != Liveness::Alive
-                || !matches!(info.description.engine, EngineState::Ready);
-            if !drained && (absent || self.scheduler().check_running_task(node, spec).is_ok()) {
+            if let Slot::Node(node) = task.slot
+                && self.may_keep_global_task(node, spec)
+            {
                 desired.insert(task.slot);
             }
         }
+
         desired
     }
 
+    fn may_keep_global_task(&self, node: NodeId, spec: &ServiceSpec) -> bool {
+        let Some(info) = self.nodes.get(&node) else {
+            return false;
+        };
+        if info.spec.availability == Availability::Drain || info.spec.removed {
+            return false;
+        }
+
+        // The task can run nowhere else, so it is kept and resumes when the node returns.
+        if info.liveness != Liveness::Alive || info.description.engine != EngineState::Ready {
+            return true;
+        }
+
+        self.scheduler().check_running_task(node, spec).is_ok()
+    }
+
+    // ---- Roles of tasks
+
     /// Returns each loaded slot that is desired, with its live tasks grouped by role.
     pub(super) fn slot_tasks(&self, soft_state: &SoftState) -> Vec<(Slot, SlotTasks)> {
-        let desired = self
-            .tasks
+        self.tasks
             .slots()
             .into_iter()
-            .filter(|slot| self.is_desired(*slot));
-        desired
+            .filter(|slot| self.is_desired(*slot))
             .map(|slot| (slot, self.assign_roles(slot, soft_state)))
             .collect()
     }
 
     /// Groups the live tasks of a loaded slot by role.
     pub(super) fn assign_roles(&self, slot: Slot, soft_state: &SoftState) -> SlotTasks {
-        let tasks: Vec<&Task> = self.tasks.live_in_slot(slot).collect();
-        if let [only] = tasks[..] {
+        let mut live: Vec<&Task> = self.tasks.live_in_slot(slot).collect();
+        if let [only] = live[..] {
             return SlotTasks {
                 current: Some(only.id),
                 ..SlotTasks::default()
             };
         }
-        // Order of preference: serving, on a reachable node, desired to run, up to date, created by a
-        // leader, oldest.
-        let is_up_to_date = |t: &Task| !self.is_outdated(t);
-        let lost = |t: &Task| t.node.is_some_and(|n| self.is_lost(n, soft_state));
-        let mut ranked: Vec<&Task> = tasks.clone();
-        ranked.sort_by_key(|t| {
-            let age = (t.is_provisional, t.created, t.id);
-            (
-                !self.is_serving(t),
-                lost(t),
-                t.desired != DesiredState::Running,
-                !is_up_to_date(t),
-                age,
-            )
-        });
-        let is_successor_of = |t: &Task, current: &Task| t.replaces == Some(current.id);
+        live.sort_by_key(|task| self.rank_in_slot(task, soft_state));
+
         // A successor does not become the current task while the task that it replaces is still
         // live.
-        let replaces_live_task = |t: &Task| tasks.iter().any(|other| is_successor_of(t, other));
-        let Some(current) = ranked
-            .iter()
-            .find(|t| !replaces_live_task(t))
-            .or(ranked.first())
-            .copied()
-        else {
+        let replaces_live_task = |task: &Task| live.iter().any(|old| task.replaces == Some(old.id));
+        let preferred = live.iter().find(|task| !replaces_live_task(task));
+        let Some(current) = preferred.or(live.first()).map(|task| task.id) else {
             return SlotTasks::default();
         };
-        let successor = ranked.iter().find(|t| is_successor_of(t, current)).copied();
-        let surplus = ranked
+
+        let successor = live
             .iter()
-            .filter(|t| t.id != current.id && successor.is_none_or(|s| s.id != t.id));
+            .find(|task| task.replaces == Some(current))
+            .map(|task| task.id);
+        let surplus = live
+            .iter()
+            .map(|task| task.id)
+            .filter(|id| *id != current && Some(*id) != successor)
+            .collect();
+
         SlotTasks {
-            current: Some(current.id),
-            successor: successor.map(|t| t.id),
-            surplus: surplus.map(|t| t.id).collect(),
+            current: Some(current),
+            successor,
+            surplus,
+        }
+    }
+
+    fn rank_in_slot(&self, task: &Task, soft_state: &SoftState) -> TaskRank {
+        TaskRank {
+            is_not_serving: !self.is_serving(task),
+            is_on_lost_node: self.is_on_lost_node(task, soft_state),
+            is_only_prepared: task.desired != DesiredState::Running,
+            is_outdated: self.is_outdated(task),
+            is_provisional: task.is_provisional,
+            created: task.created,
+            id: task.id,
         }
     }
 
@@ -291,17 +352,24 @@ impl ServiceReconciler<'_> {
         self.needs_replacement(task, self.slot_revision(task.slot))
     }
 
-    /// Returns whether the task must be replaced in order to run `target`.
+    /// Returns whether the task must be replaced in order to run `target`. This is also true if the
+    /// revisions differ and one of the specs is missing.
     pub(super) fn needs_replacement(&self, task: &Task, target: RevisionId) -> bool {
-        let compare = || match (self.specs.get(&target), self.specs.get(&task.revision)) {
-            (Some(target_spec), Some(task_spec)) => target_spec.needs_replacement(task_spec),
-            _ => true,
-        };
-        task.revision != target
-            && *self
-                .needs_replacement
-                .borrow_mut()
-                .entry((target, task.revision))
-                .or_insert_with(compare)
+        if task.revision == target {
+            return false;
+        }
+
+        let mut cache = self.needs_replacement.borrow_mut();
+        *cache.entry((target, task.revision)).or_insert_with(|| {
+            match (self.specs.get(&target), self.specs.get(&task.revision)) {
+                (Some(target_spec), Some(task_spec)) => target_spec.needs_replacement(task_spec),
+                _ => true,
+            }
+        })
     }
+}
+
+fn has_promoted_canary(rollout: &Rollout) -> bool {
+    let canary = rollout.canary.as_ref();
+    canary.is_some_and(|canary| canary.phase == CanaryPhase::Promoted)
 }
