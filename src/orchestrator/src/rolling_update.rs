@@ -571,7 +571,7 @@ impl ServiceReconciler<'_> {
         let ports_conflict = matches!(slot, Slot::Node(_)) && spec.host_ports().next().is_some();
         let order = self.update_config(spec).order.unwrap_or(Order::StopFirst);
         let needs_volumes =
-            || self.are_needed(&spec.volume_claims(spec, self.service.public_id(), slot));
+            || self.claims_need_binding(&spec.volume_claims(spec, self.service.public_id(), slot));
         if ports_conflict || order == Order::StartFirst && needs_volumes() {
             Order::StopFirst
         } else {

@@ -2,6 +2,7 @@
 //!
 //! A task *claims* the node-local volumes that belong to its slot alone. The first placement binds
 //! those volumes to the selected node, and later tasks are placed only there.
+//! An operation such as a move puts a *hold* on a binding, which keeps the volume's tasks stopped.
 //!
 //! # Invariants
 //!
@@ -13,12 +14,13 @@
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use super::{Change, ServiceReconciler};
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{Availability, EngineState, Liveness};
 use peer_model::record::RevisionId;
 use peer_model::spec::VolumeClaim;
 use peer_model::task::{DesiredState, Slot, Task};
+use peer_model::time::WallTime;
 use peer_model::trust::Role;
 use peer_model::volume::{VOLUME_STOP_REASON, VolumeBinding, VolumeHold, waiting_reason};
 use peer_scheduler::{NodeInfo, UnsuitableNode};
@@ -38,8 +40,7 @@ pub(super) struct VolumeTable {
 }
 
 impl VolumeTable {
-    /// Creates the table, and ends those holds of `bindings` whose coordinating agent is no longer
-    /// running, or was demoted and cannot write.
+    /// Creates the table, and ends the abandoned holds of `bindings`.
     pub fn new<'a>(
         bindings: impl Iterator<Item = &'a VolumeBinding>,
         nodes: &BTreeMap<NodeId, NodeInfo>,
@@ -48,20 +49,17 @@ impl VolumeTable {
             changed: BTreeMap::new(),
             awaited: BTreeSet::new(),
         };
-        let is_abandoned = |hold: VolumeHold| {
-            nodes.get(&hold.node).is_none_or(|node| {
-                let cannot_write = node.spec.removed || node.role == Some(Role::Worker);
-                cannot_write
-                    || node.liveness > Liveness::Suspect
-                    || node.description.boot_id != hold.boot_id
-            })
-        };
-        for binding in bindings.filter(|binding| binding.hold.is_some_and(is_abandoned)) {
-            table.bind(&binding.name, binding.node);
+
+        for binding in bindings {
+            if binding.hold.is_some_and(|hold| is_abandoned(hold, nodes)) {
+                table.bind(&binding.name, binding.node);
+            }
         }
+
         table
     }
 
+    /// Binds a volume to `node`, without a hold.
     fn bind(&mut self, name: &str, node: NodeId) {
         let binding = VolumeBinding {
             name: name.to_owned(),
@@ -79,6 +77,30 @@ impl VolumeTable {
     }
 }
 
+/// A task's node as a candidate for an unbound volume. The lowest value gets the binding, and the
+/// fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BindingCandidate {
+    /// A prepared task ranks before a running one.
+    desired: DesiredState,
+    created: Reverse<WallTime>,
+    volume: String,
+    node: NodeId,
+}
+
+/// Returns whether the agent that coordinates a hold can no longer end it.
+fn is_abandoned(hold: VolumeHold, nodes: &BTreeMap<NodeId, NodeInfo>) -> bool {
+    let Some(coordinator) = nodes.get(&hold.node) else {
+        return true;
+    };
+
+    let cannot_write = coordinator.spec.removed || coordinator.role == Some(Role::Worker);
+    let has_stopped = coordinator.liveness > Liveness::Suspect;
+    let has_restarted = coordinator.description.boot_id != hold.boot_id;
+    cannot_write || has_stopped || has_restarted
+}
+
+/// Returns whether the node is able to run containers, whatever its availability.
 fn is_working(node: &NodeInfo) -> bool {
     node.liveness == Liveness::Alive
         && node.description.engine == EngineState::Ready
@@ -107,114 +129,173 @@ impl ServiceReconciler<'_> {
         }
     }
 
+    /// Returns the node-local volumes that belong to the task's slot alone.
     pub(super) fn claims(&self, task: &Task) -> Vec<VolumeClaim> {
-        let Some(spec) = self
-            .specs
-            .get(&task.revision)
-            .filter(|spec| !spec.task.container.mounts.is_empty())
-        else {
+        let Some(task_spec) = self.specs.get(&task.revision) else {
             return Vec::new();
         };
-        spec.volume_claims(
-            self.specs.get(&self.target_revision()).unwrap_or(spec),
-            self.service.public_id(),
-            task.slot,
-        )
+        if task_spec.task.container.mounts.is_empty() {
+            return Vec::new();
+        }
+
+        let target_spec = self.specs.get(&self.target_revision()).unwrap_or(task_spec);
+        task_spec.volume_claims(target_spec, self.service.public_id(), task.slot)
     }
 
+    /// Returns whether the task must wait for [`Self::can_use_volumes`] before it starts.
     pub(super) fn needs_volumes(&self, task: &Task) -> bool {
-        self.are_needed(&self.claims(task))
+        self.claims_need_binding(&self.claims(task))
     }
 
     /// Returns true if a task with these claims writes to a volume, or reads one that is bound.
-    pub(super) fn are_needed(&self, claims: &[VolumeClaim]) -> bool {
+    pub(super) fn claims_need_binding(&self, claims: &[VolumeClaim]) -> bool {
         claims
             .iter()
             .any(|claim| claim.is_writable || self.binding(&claim.name).is_some())
     }
 
+    // ---- Placement
+
     /// Returns the binding that determines the task's node, if there is one. The error explains why
     /// the task can run on no node at the moment.
     pub(super) fn binding_of(&self, task: &Task) -> Result<Option<&VolumeBinding>, String> {
         let mut first: Option<&VolumeBinding> = None;
-        for binding in self
-            .claims(task)
-            .iter()
-            .filter_map(|claim| self.binding(&claim.name))
-        {
-            let VolumeBinding {
-                name, node, hold, ..
-            } = binding;
-            if let Some(hold) = hold {
-                return Err(format!(
-                    "volume {name} is being {}",
-                    hold.purpose.participle()
-                ));
+        for claim in self.claims(task) {
+            let Some(binding) = self.binding(&claim.name) else {
+                continue;
+            };
+
+            if let Some(hold) = binding.hold {
+                let operation = hold.purpose.participle();
+                return Err(format!("volume {} is being {operation}", binding.name));
             }
-            if let Some(first) = first.filter(|first| first.node != *node) {
-                let (other, here, there) =
-                    (&first.name, self.hostname(*node), self.hostname(first.node));
-                return Err(format!(
-                    "volume {other} is on {there}, but volume {name} is on {here}: run `peer volume move` for one of them"
-                ));
+
+            match first {
+                None => first = Some(binding),
+                Some(first) if first.node == binding.node => {}
+                Some(first) => return Err(self.describe_split_volumes(first, binding)),
             }
-            first.get_or_insert(binding);
         }
-        Ok(first.filter(|_| !is_injected(Bug::IgnoresVolumeBinding)))
+
+        if is_injected(Bug::IgnoresVolumeBinding) {
+            return Ok(None);
+        }
+        Ok(first)
     }
 
-    /// Returns true if the task is assigned to the node that has its data.
+    /// Explains that two volumes of one task are on different nodes.
+    fn describe_split_volumes(&self, first: &VolumeBinding, second: &VolumeBinding) -> String {
+        format!(
+            "volume {} is on {}, but volume {} is on {}: run `peer volume move` for one of them",
+            first.name,
+            self.hostname(first.node),
+            second.name,
+            self.hostname(second.node),
+        )
+    }
+
+    /// Returns true if the task is assigned to the node that has its data, and that node is still
+    /// in the cluster. Returns false while one of its volumes is on hold.
     pub(super) fn is_with_data(&self, task: &Task) -> bool {
-        let is_member = |node: NodeId| self.nodes.get(&node).is_some_and(|node| !node.spec.removed);
-        matches!(self.binding_of(task), Ok(Some(binding)) if task.node == Some(binding.node) && is_member(binding.node))
-    }
-
-    /// Returns true if `node` is drained, paused or short of disk space, and a hold stopped the slot's
-    /// last task there. The node then accepts the next task, so that a failed move leaves the service
-    /// running.
-    pub(super) fn resumes_after_hold(&self, task: &Task, node: NodeId) -> bool {
-        let is_inactive = |info: &NodeInfo| {
-            is_working(info)
-                && (info.spec.availability != Availability::Active || info.has_disk_pressure)
+        let Ok(Some(binding)) = self.binding_of(task) else {
+            return false;
         };
-        self.nodes.get(&node).is_some_and(is_inactive)
-            && self
-                .stopped_by_hold(task.slot)
-                .is_some_and(|last| last.node == Some(node))
+
+        let is_member = self
+            .nodes
+            .get(&binding.node)
+            .is_some_and(|node| !node.spec.removed);
+        task.node == Some(binding.node) && is_member
     }
 
-    /// Returns the slot's last task if it was stopped for its volumes, and its node runs no other task
-    /// of the slot.
+    /// Returns true if `node` is drained, paused or short of disk space, and a hold stopped the
+    /// slot's last task there. The node then accepts the next task, so that a failed move leaves
+    /// the service running.
+    pub(super) fn resumes_after_hold(&self, task: &Task, node: NodeId) -> bool {
+        let Some(info) = self.nodes.get(&node) else {
+            return false;
+        };
+        let refuses_new_tasks =
+            info.spec.availability != Availability::Active || info.has_disk_pressure;
+        if !is_working(info) || !refuses_new_tasks {
+            return false;
+        }
+
+        self.stopped_by_hold(task.slot)
+            .is_some_and(|last| last.node == Some(node))
+    }
+
+    /// Returns the slot's last placed task if it was stopped for its volumes, and the slot can
+    /// resume on its node.
     fn stopped_by_hold(&self, slot: Slot) -> Option<&Task> {
-        let placed = || self.tasks.in_slot(slot).filter(|t| t.node.is_some());
-        let last = placed()
-            .max_by_key(|t| (t.created, t.id))
-            .filter(|last| last.message == VOLUME_STOP_REASON)?;
-        placed()
-            .all(|t| !t.desired.is_live() && (t.node != last.node || self.is_terminal(t.id)))
-            .then_some(last)
+        let placed = || self.tasks.in_slot(slot).filter(|task| task.node.is_some());
+
+        let last = placed().max_by_key(|task| (task.created, task.id))?;
+        if last.message != VOLUME_STOP_REASON {
+            return None;
+        }
+
+        // The slot has already resumed.
+        if placed().any(|task| task.desired.is_live()) {
+            return None;
+        }
+
+        // The node may still be running a task of the slot.
+        if placed().any(|task| task.node == last.node && !self.is_terminal(task.id)) {
+            return None;
+        }
+
+        Some(last)
     }
 
     /// Returns the revision for a slot that has no placed task.
-    ///
-    /// Before a move, an operator may change a constraint so that it excludes the volume's node. If the
-    /// move then fails, the slot returns to the revision that ran there, and the update keeps waiting.
     pub(super) fn revision_for_empty_slot(&self, slot: Slot) -> RevisionId {
         let revision = self.revision_for_new_tasks(slot);
-        let resumed = || {
-            let last = self
-                .stopped_by_hold(slot)
-                .filter(|last| self.is_with_data(last))?;
-            let fits = |id| {
-                Some(
-                    self.scheduler()
-                        .check_running_task(last.node?, self.specs.get(&id)?)
-                        .is_ok(),
-                )
-            };
-            (!fits(revision)? && fits(last.revision)?).then_some(last.revision)
-        };
-        resumed().unwrap_or(revision)
+        self.revision_after_failed_move(slot, revision)
+            .unwrap_or(revision)
+    }
+
+    /// Returns the revision that ran on the volume's node before a hold, if the slot must return to
+    /// it because `new_revision` cannot run there.
+    ///
+    /// Before a move, an operator may change a constraint so that it excludes the volume's node. If
+    /// the move then fails, the service runs as before, and the update keeps waiting.
+    fn revision_after_failed_move(
+        &self,
+        slot: Slot,
+        new_revision: RevisionId,
+    ) -> Option<RevisionId> {
+        let last = self.stopped_by_hold(slot)?;
+        if !self.is_with_data(last) {
+            return None;
+        }
+
+        let node = last.node?;
+        let new_spec = self.specs.get(&new_revision)?;
+        let last_spec = self.specs.get(&last.revision)?;
+        let new_fits = self.scheduler().check_running_task(node, new_spec).is_ok();
+        let last_fits = self.scheduler().check_running_task(node, last_spec).is_ok();
+
+        (last_fits && !new_fits).then_some(last.revision)
+    }
+
+    /// Returns the node on which the slot last had a task, if the task would leave data there.
+    pub(super) fn preferred_node(&self, task: &Task) -> Option<NodeId> {
+        let spec = self.specs.get(&task.revision)?;
+        if !spec.has_local_data() {
+            return None;
+        }
+
+        // Prefer the replaced task, then any live task, then the one that changed last.
+        let latest = self
+            .tasks
+            .in_slot(task.slot)
+            .filter(|other| other.id != task.id && other.node.is_some())
+            .max_by_key(|other| {
+                let is_replaced = Some(other.id) == task.replaces;
+                (is_replaced, other.desired.is_live(), other.updated)
+            })?;
+        latest.node
     }
 
     /// Explains why the node of `binding` cannot run a task.
@@ -223,150 +304,165 @@ impl ServiceReconciler<'_> {
         binding: &VolumeBinding,
         problem: &UnsuitableNode,
     ) -> String {
-        let (name, hostname) = (&binding.name, self.hostname(binding.node));
-        let Some(node) = self
-            .nodes
-            .get(&binding.node)
-            .filter(|node| !node.spec.removed)
-        else {
-            return format!(
-                "volume {name} is on {hostname}, which is no longer in the cluster: run `peer volume move --no-copy {name} NODE` if a node has the data, `peer volume import --replace --node NODE {name} FILE` to load an archive, or `peer volume release {name}` to start with an empty volume"
-            );
-        };
-        let can_move =
-            node.liveness <= Liveness::Suspect && node.description.engine == EngineState::Ready;
-        waiting_reason(name, &hostname, &problem.to_string(), can_move)
+        let name = &binding.name;
+        let hostname = self.hostname(binding.node);
+
+        match self.nodes.get(&binding.node) {
+            Some(node) if !node.spec.removed => {
+                let can_move = node.liveness <= Liveness::Suspect
+                    && node.description.engine == EngineState::Ready;
+                waiting_reason(name, &hostname, &problem.to_string(), can_move)
+            }
+            _ => format!(
+                "volume {name} is on {hostname}, which is no longer in the cluster: \
+                 run `peer volume move --no-copy {name} NODE` if a node has the data, \
+                 `peer volume import --replace --node NODE {name} FILE` to load an archive, \
+                 or `peer volume release {name}` to start with an empty volume"
+            ),
+        }
     }
 
+    /// Returns the node's hostname, or its id if the node is unknown.
     pub(super) fn hostname(&self, node: NodeId) -> String {
-        self.nodes.get(&node).map_or_else(
-            || node.to_string(),
-            |node| node.description.hostname.clone(),
-        )
+        match self.nodes.get(&node) {
+            Some(info) => info.description.hostname.clone(),
+            None => node.to_string(),
+        }
     }
+
+    // ---- Stopping, binding and starting
 
     /// Stops the tasks that may not use their volumes on their node.
     pub(super) fn stop_tasks_without_data(&mut self) {
-        let is_displaced = |task: &&Task| {
-            let Some(node) = task.node else {
-                // The task was created before it had claims, so nothing would delay its start.
-                return task.desired == DesiredState::Running && self.needs_volumes(task);
-            };
-            let is_drained = || {
-                self.nodes
-                    .get(&node)
-                    .is_some_and(|n| n.spec.availability == Availability::Drain)
-            };
-            let is_unusable = |claim: &VolumeClaim| match self.binding(&claim.name) {
-                Some(binding) => {
-                    binding.hold.is_some()
-                        || binding.node != node && !is_injected(Bug::IgnoresVolumeBinding)
-                }
-                // The volume was released, and `bind_volumes` does not bind it to this node again.
-                None => claim.is_writable && task.desired == DesiredState::Ready && is_drained(),
-            };
-            !task.is_finished(self.tasks.status(task.id))
-                && self.claims(task).iter().any(is_unusable)
-        };
         for id in self
             .tasks
-            .live()
-            .filter(is_displaced)
-            .map(|task| task.id)
-            .collect::<Vec<TaskId>>()
+            .live_ids_where(|task| self.must_stop_for_volumes(task))
         {
-            self.advance_desired_state(id, DesiredState::Shutdown, VOLUME_STOP_REASON);
+            self.shut_down(id, VOLUME_STOP_REASON);
         }
     }
 
-    /// Binds each unbound volume to the node of the newest task that writes to it.
-    ///
-    /// An operator releases a volume to get its task off a node that is unavailable or drained, so
-    /// such a node gets no new bindings.
-    pub(super) fn bind_volumes(&mut self) {
-        let is_usable =
-            |node: &NodeInfo| is_working(node) && node.spec.availability != Availability::Drain;
-        let mut unbound = Vec::new();
-        for task in self
-            .tasks
-            .live()
-            .filter(|task| !task.is_finished(self.tasks.status(task.id)))
-        {
-            let claims = self
-                .claims(task)
-                .into_iter()
-                .filter(|c| c.is_writable && self.binding(&c.name).is_none());
-            let node = || {
-                task.node
-                    .filter(|node| self.nodes.get(node).is_some_and(is_usable))
-            };
-            let newest_first = (task.desired, Reverse(task.created));
-            unbound.extend(claims.filter_map(|claim| Some((newest_first, claim.name, node()?))));
+    fn must_stop_for_volumes(&self, task: &Task) -> bool {
+        let Some(node) = task.node else {
+            // An unplaced task with the desired state `Running` was created before it had claims.
+            // Once placed, it would start without waiting for its bindings.
+            return task.desired == DesiredState::Running && self.needs_volumes(task);
+        };
+        if self.is_finished(task) {
+            return false;
         }
-        unbound.sort_unstable();
-        for (_, name, node) in unbound {
-            if self.binding(&name).is_none() {
-                self.volumes.bind(&name, node);
+
+        self.claims(task)
+            .iter()
+            .any(|claim| self.is_unusable(claim, task, node))
+    }
+
+    /// Returns whether `task`, which is assigned to `node`, may not use a volume there.
+    fn is_unusable(&self, claim: &VolumeClaim, task: &Task, node: NodeId) -> bool {
+        let Some(binding) = self.binding(&claim.name) else {
+            // The volume was released. A prepared task would wait forever on a drained node,
+            // because `bind_volumes` does not bind the volume to that node again.
+            let waits_for_binding = claim.is_writable && task.desired == DesiredState::Ready;
+            return waits_for_binding && self.is_drained(node);
+        };
+
+        let is_elsewhere = binding.node != node && !is_injected(Bug::IgnoresVolumeBinding);
+        binding.hold.is_some() || is_elsewhere
+    }
+
+    /// Binds each unbound volume to the node of the newest task that writes to it.
+    pub(super) fn bind_volumes(&mut self) {
+        let mut candidates = Vec::new();
+        for task in self.tasks.live().filter(|task| !self.is_finished(task)) {
+            let Some(node) = task.node else { continue };
+            for claim in self.claims(task) {
+                let is_unbound = self.binding(&claim.name).is_none();
+                if claim.is_writable && is_unbound && self.accepts_bindings(node) {
+                    candidates.push(BindingCandidate {
+                        desired: task.desired,
+                        created: Reverse(task.created),
+                        volume: claim.name,
+                        node,
+                    });
+                }
+            }
+        }
+
+        // Only the first candidate for each volume finds it unbound.
+        candidates.sort_unstable();
+        for candidate in candidates {
+            if self.binding(&candidate.volume).is_none() {
+                self.volumes.bind(&candidate.volume, candidate.node);
             }
         }
     }
 
-    /// Returns whether a prepared task may start on its volumes.
+    /// Returns whether a volume may be bound to the node.
+    ///
+    /// An operator releases a volume to get its task off a node that is unavailable or drained, so
+    /// such a node gets no new bindings.
+    fn accepts_bindings(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(is_working) && !self.is_drained(node)
+    }
+
+    /// Returns whether a prepared task may start on its volumes. If it must wait for a binding or
+    /// for another task, arranges another visit of its slot.
     pub(super) fn can_use_volumes(&mut self, task: &Task, soft_state: &SoftState) -> bool {
         if !self.needs_volumes(task) {
             return true;
         }
-        let Some(node) = task.node.filter(|node| !self.is_lost(*node, soft_state)) else {
+        let Some(node) = task.node else { return false };
+        if self.is_lost(node, soft_state) {
             return false;
-        };
+        }
+
         let claims = self.claims(task);
-        let mut is_ready = true;
+        let mut awaits_commitment = false;
         for claim in &claims {
-            let is_committed = || {
-                !self.volumes.changed.contains_key(&claim.name)
-                    && (self.input.is_binding_committed)(&claim.name)
-            };
-            match self.binding(&claim.name) {
-                Some(_) if is_committed() => {}
-                None if !claim.is_writable => {}
-                _ if is_injected(Bug::StartsBeforeBindingCommitted) => {}
-                _ => {
-                    self.volumes.awaited.insert(claim.name.clone());
-                    self.wake_at(task.slot, self.now.mono + COMMIT_RETRY_INTERVAL);
-                    is_ready = false;
-                }
+            if !self.is_claim_settled(claim) {
+                self.volumes.awaited.insert(claim.name.clone());
+                awaits_commitment = true;
             }
         }
-        let is_stopping = |t: &&Task| !t.desired.is_live() && !self.is_terminal(t.id);
-        let shares_volume = |t: &Task| {
-            self.claims(t)
-                .iter()
-                .any(|c| claims.iter().any(|claim| claim.name == c.name))
-        };
-        let is_shared = is_ready
-            && !is_injected(Bug::SharesVolumeWithStoppingTask)
-            && self
-                .tasks
-                .on_node(node)
-                .filter(is_stopping)
-                .any(shares_volume);
-        if is_shared {
-            self.index.set(Mark::Blocked, task.slot, true);
+        if awaits_commitment {
+            self.wake_at(task.slot, self.now.mono + COMMIT_RETRY_INTERVAL);
+            return false;
         }
-        is_ready && !is_shared
+
+        // The stopping task may be in another slot, so its end would not make this slot due.
+        if self.is_used_by_stopping_task(&claims, node) {
+            self.index.set(Mark::Blocked, task.slot, true);
+            return false;
+        }
+
+        true
     }
 
-    /// Returns the node on which the slot last had a task, if the task would leave data there.
-    pub(super) fn preferred_node(&self, task: &Task) -> Option<NodeId> {
-        self.specs
-            .get(&task.revision)
-            .filter(|spec| spec.has_local_data())?;
-        let earlier = self
-            .tasks
-            .in_slot(task.slot)
-            .filter(|t| t.id != task.id && t.node.is_some());
-        earlier
-            .max_by_key(|t| (Some(t.id) == task.replaces, t.desired.is_live(), t.updated))?
-            .node
+    /// Returns whether the claimed volume has a committed binding, or needs none.
+    fn is_claim_settled(&self, claim: &VolumeClaim) -> bool {
+        if is_injected(Bug::StartsBeforeBindingCommitted) {
+            return true;
+        }
+
+        // A task that only reads a volume does not bind it.
+        if self.binding(&claim.name).is_none() {
+            return !claim.is_writable;
+        }
+
+        let is_changed_by_plan = self.volumes.changed.contains_key(&claim.name);
+        !is_changed_by_plan && (self.input.is_binding_committed)(&claim.name)
+    }
+
+    /// Returns whether a task of the service that is still stopping on `node` has one of `claims`.
+    fn is_used_by_stopping_task(&self, claims: &[VolumeClaim], node: NodeId) -> bool {
+        if is_injected(Bug::SharesVolumeWithStoppingTask) {
+            return false;
+        }
+
+        self.tasks
+            .on_node(node)
+            .filter(|task| !task.desired.is_live() && !self.is_terminal(task.id))
+            .flat_map(|task| self.claims(task))
+            .any(|used| claims.iter().any(|claim| claim.name == used.name))
     }
 }
