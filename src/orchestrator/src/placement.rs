@@ -6,10 +6,11 @@ use super::ServiceReconciler;
 use super::reservations::Reservation;
 use super::rolling_update::MOVE_AFTER_FAILURES;
 use super::slot_index::{Failure, Mark};
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::NodeId;
 use peer_model::record::RevisionId;
-use peer_model::spec::ServiceSpec;
+use peer_model::spec::{Protocol, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::volume::VolumeBinding;
 use peer_scheduler::{NoSuitableNode, PlacementRequest, ReplacedTask, UnsuitableNode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -34,107 +35,178 @@ enum PlacementError {
 }
 
 impl ServiceReconciler<'_> {
+    /// Tries again to place the live tasks that have no node.
+    pub(super) fn place_pending_tasks(&mut self) {
+        for id in self.tasks.live_ids_where(|task| task.node.is_none()) {
+            let mut task = self.tasks[id].clone();
+            self.place(&mut task);
+            self.tasks.put(task);
+        }
+    }
+
+    /// Assigns `task` to a node and reserves its resources there. If no node is suitable, sets the
+    /// task's message instead.
     pub(super) fn place(&mut self, task: &mut Task) {
         let Some(spec) = self.specs.get(&task.revision) else {
             return;
         };
-        match self.find_node(task, spec) {
-            Ok(node) => {
-                task.node = Some(node);
-                task.message.clear();
-                let old = task.replaces.and_then(|id| self.tasks.get(id));
-                let is_on_same_node =
-                    |old: &Task| old.node == Some(node) && self.holds_reservation(old);
-                let is_deferred =
-                    task.desired == DesiredState::Ready && old.is_some_and(is_on_same_node);
-                let reservation = Reservation {
-                    node,
-                    service: task.service,
-                    spec: spec.clone(),
-                    is_deferred,
-                };
-                self.reservations.set(task.id, Some(reservation));
+
+        let node = match self.find_node(task, spec) {
+            Ok(node) => node,
+            Err(error) => {
+                task.message = error.to_string();
+                return;
             }
-            Err(error) => task.message = error.to_string(),
-        }
+        };
+        task.node = Some(node);
+        task.message.clear();
+
+        // A task that waits for its predecessor on the same node must not evict running tasks.
+        let old = task.replaces.and_then(|id| self.tasks.get(id));
+        let shares_node = old.is_some_and(|old| old.node == Some(node) && !self.is_finished(old));
+        let reservation = Reservation {
+            node,
+            service: task.service,
+            spec: spec.clone(),
+            is_deferred: task.desired == DesiredState::Ready && shares_node,
+        };
+        self.reservations.set(task.id, Some(reservation));
     }
 
+    /// Selects the node for a task, without reserving anything. The first rule that applies
+    /// decides:
+    ///
+    /// 1. A global service's task runs on the node of its slot.
+    /// 2. A task with bound volumes runs on their node.
+    /// 3. A task of a rebalancing runs on the planned node.
+    /// 4. A task with other local data stays on its slot's previous node, if possible.
+    /// 5. The scheduler selects the best node.
     fn find_node(&self, task: &Task, spec: &ServiceSpec) -> Result<NodeId, PlacementError> {
         if let Some(reason) = (self.input.address_shortage)(spec) {
             return Err(PlacementError::Unavailable(reason));
         }
+
         let recent_failures = self.failures_by_node(task.revision);
-        let old = task
-            .replaces
-            .and_then(|id| self.tasks.get(id))
-            .filter(|t| t.desired.is_live() && self.holds_reservation(t));
-        // The old task's spec may be unavailable, if it belonged to a removed service with the same
-        // name.
-        let released_spec = old
-            .filter(|_| task.desired == DesiredState::Ready)
-            .and_then(|t| self.specs.get(&t.revision));
-        let replaces = old.and_then(|t| t.node).map(|node| ReplacedTask {
-            node,
-            released_spec: released_spec.map(Arc::as_ref),
-        });
         let request = PlacementRequest {
             service: task.service,
             spec,
             recent_failures: &recent_failures,
-            replaces,
+            replaces: self.replaced_task(task),
         };
-        let check = |node: NodeId| {
-            self.scheduler()
-                .check_new_task(node, &request)
-                .map(|()| node)
-        };
+
         if let Slot::Node(node) = task.slot {
-            return check(node).map_err(PlacementError::FixedNode);
+            return self.check_fixed_node(node, &request);
         }
         if let Some(binding) = self.binding_of(task).map_err(PlacementError::Unavailable)? {
-            if self.resumes_after_hold(task, binding.node)
-                && self.scheduler().fits_new_task(binding.node, &request)
-            {
-                return Ok(binding.node);
-            }
-            let unavailable =
-                |problem| PlacementError::Unavailable(self.describe_unsuitable(binding, &problem));
-            return check(binding.node).map_err(unavailable);
+            return self.check_node_of_binding(task, binding, &request);
         }
-        if let Some(target) = task.replaces.and_then(|old| self.moves.get(&old)) {
-            return check(*target).map_err(PlacementError::FixedNode);
+        if let Some(planned_node) = task.replaces.and_then(|old| self.moves.get(&old)) {
+            return self.check_fixed_node(*planned_node, &request);
         }
-        if let Some(node) = self
-            .preferred_node(task)
-            .filter(|node| !recent_failures.contains_key(node))
-        {
-            let is_suspect = self
-                .nodes
-                .get(&node)
-                .is_some_and(|node| node.is_available() && !node.is_ready());
-            let lacks_only_disk = self
-                .nodes
-                .get(&node)
-                .is_some_and(|node| node.is_ready() && node.has_disk_pressure)
-                && self.scheduler().fits_new_task(node, &request);
-            match check(node) {
-                Ok(node) => return Ok(node),
-                // A suspicion ends within seconds, so it is no reason to leave data behind.
-                Err(problem) if is_suspect => return Err(PlacementError::FixedNode(problem)),
-                Err(_) if lacks_only_disk => {
-                    let hostname = self.hostname(node);
-                    let reason = format!(
-                        "insufficient disk space on {hostname}, which has this slot's data"
-                    );
-                    return Err(PlacementError::Unavailable(reason));
-                }
-                Err(_) => {}
-            }
+        if let Some(node) = self.try_preferred_node(task, &request)? {
+            return Ok(node);
         }
+
         self.scheduler()
             .select_node(&request)
             .map_err(PlacementError::AnyNode)
     }
+
+    /// Describes the task that `task` replaces, while that is live and holds a reservation.
+    fn replaced_task(&self, task: &Task) -> Option<ReplacedTask<'_>> {
+        let old = self.tasks.get(task.replaces?)?;
+        if !old.desired.is_live() || self.is_finished(old) {
+            return None;
+        }
+
+        // Only a stop-first successor can reuse the old task's resources. The old task's spec may
+        // be unavailable, if it belonged to a removed service with the same name.
+        let released_spec = if task.desired == DesiredState::Ready {
+            self.specs.get(&old.revision).map(Arc::as_ref)
+        } else {
+            None
+        };
+
+        Some(ReplacedTask {
+            node: old.node?,
+            released_spec,
+        })
+    }
+
+    /// Returns `node` if it accepts the task, which can run nowhere else.
+    fn check_fixed_node(
+        &self,
+        node: NodeId,
+        request: &PlacementRequest,
+    ) -> Result<NodeId, PlacementError> {
+        match self.scheduler().check_new_task(node, request) {
+            Ok(()) => Ok(node),
+            Err(problem) => Err(PlacementError::FixedNode(problem)),
+        }
+    }
+
+    /// Returns the node of `binding` if it accepts the task.
+    fn check_node_of_binding(
+        &self,
+        task: &Task,
+        binding: &VolumeBinding,
+        request: &PlacementRequest,
+    ) -> Result<NodeId, PlacementError> {
+        let node = binding.node;
+        if self.resumes_after_hold(task, node) && self.scheduler().fits_new_task(node, request) {
+            return Ok(node);
+        }
+
+        match self.scheduler().check_new_task(node, request) {
+            Ok(()) => Ok(node),
+            Err(problem) => {
+                let reason = self.describe_unsuitable(binding, &problem);
+                Err(PlacementError::Unavailable(reason))
+            }
+        }
+    }
+
+    /// Returns the node that has the slot's unbound data, if it accepts the task. Returns an error
+    /// if the task should wait for that node, and `None` if the task may go to any node.
+    fn try_preferred_node(
+        &self,
+        task: &Task,
+        request: &PlacementRequest,
+    ) -> Result<Option<NodeId>, PlacementError> {
+        let Some(node) = self.preferred_node(task) else {
+            return Ok(None);
+        };
+        if request.recent_failures.contains_key(&node) {
+            return Ok(None);
+        }
+
+        let Err(problem) = self.scheduler().check_new_task(node, request) else {
+            return Ok(Some(node));
+        };
+        let Some(info) = self.nodes.get(&node) else {
+            return Ok(None);
+        };
+
+        // A suspicion ends within seconds, so it is no reason to leave data behind.
+        let is_suspect = info.is_available() && !info.is_ready();
+        if is_suspect {
+            return Err(PlacementError::FixedNode(problem));
+        }
+
+        let lacks_only_disk_space = info.is_ready()
+            && info.has_disk_pressure
+            && self.scheduler().fits_new_task(node, request);
+        if lacks_only_disk_space {
+            let hostname = self.hostname(node);
+            let reason =
+                format!("insufficient disk space on {hostname}, which has this slot's data");
+            return Err(PlacementError::Unavailable(reason));
+        }
+
+        Ok(None)
+    }
+
+    // ---- Fallback from start-first to stop-first
 
     /// Returns whether some node has capacity for the successor while the old task keeps running.
     pub(super) fn fits_start_first(&self, successor: &Task) -> bool {
@@ -157,15 +229,18 @@ impl ServiceReconciler<'_> {
         let Some(spec) = self.specs.get(&successor.revision) else {
             return false;
         };
-        let is_failing =
-            !self.is_serving(old) && self.tasks.status(old.id).is_some_and(|s| s.ever_failed());
-        is_failing
-            && self.differs_from_spec(old, spec)
-            && !self.fits_with_desired_state(DesiredState::Running, successor)
+
+        let is_old_failing = !self.is_serving(old) && self.has_ever_failed(old.id);
+        if !is_old_failing || !self.differs_from_spec(old, spec) {
+            return false;
+        }
+
+        !self.fits_start_first(successor)
             && self.fits_with_desired_state(DesiredState::Ready, successor)
     }
 
-    /// Returns whether `old` must be replaced in order to run `spec`.
+    /// Returns whether `old` must be replaced in order to run `spec`. Returns false if the spec of
+    /// `old` is missing.
     pub(super) fn differs_from_spec(&self, old: &Task, spec: &ServiceSpec) -> bool {
         self.specs
             .get(&old.revision)
@@ -182,82 +257,82 @@ impl ServiceReconciler<'_> {
             .is_some_and(|spec| self.find_node(&task, spec).is_ok())
     }
 
-    fn holds_reservation(&self, task: &Task) -> bool {
-        !task.is_finished(self.tasks.status(task.id))
-    }
+    // ---- Failures on nodes
 
-    /// Records the tasks that have at least one failed attempt, excluding failures caused by an outage.
+    /// Records the tasks that have at least one failed attempt, excluding failures caused by an
+    /// outage.
     pub(super) fn index_failures(&mut self) {
         for task in self.tasks.all() {
-            let Some(status) = self
-                .tasks
-                .status(task.id)
-                .filter(|status| status.crash_count() > 0)
-            else {
+            let Some(status) = self.tasks.status(task.id) else {
                 continue;
             };
-            let recovered_at = (status.phase < TaskPhase::Failed).then_some(status.since);
+            if status.crash_count() == 0 {
+                continue;
+            }
+
             let failure = Failure {
                 revision: task.revision,
                 node: status.node,
-                recovered_at,
+                recovered_at: (status.phase < TaskPhase::Failed).then_some(status.since),
             };
-            self.index
-                .failures
-                .entry(task.slot)
-                .or_default()
-                .push(failure);
+            let slot_failures = self.index.failures.entry(task.slot).or_default();
+            slot_failures.push(failure);
         }
     }
 
     /// Marks the slots with a task that has no node, or that fails and may need another node.
     pub(super) fn index_capacity_waits(&mut self) {
         for task in self.tasks.live() {
-            let may_move = self.tasks.status(task.id).is_some_and(|status| {
-                let is_replaced = || {
-                    self.tasks
-                        .live_in_slot(task.slot)
-                        .any(|other| other.replaces == Some(task.id))
-                };
-                let is_failing = status.phase >= TaskPhase::Failed && !status.will_not_restart;
-                is_failing
-                    && (status.phase == TaskPhase::Rejected
-                        || status.crash_count() >= MOVE_AFTER_FAILURES)
-                    || status.ever_failed() && is_replaced()
-            });
-            if task.node.is_none() || may_move {
+            if task.node.is_none() || self.may_need_another_node(task) {
                 self.index.set(Mark::AwaitsCapacity, task.slot, true);
             }
         }
     }
 
-    /// Counts the tasks of `revision` that failed on each node. Tasks that recovered long ago are
-    /// ignored, so that other nodes are not overloaded.
-    pub(super) fn failures_by_node(&self, revision: RevisionId) -> Rc<BTreeMap<NodeId, u32>> {
-        let count = || {
-            let mut failures = BTreeMap::new();
-            for failure in self
-                .index
-                .failures
-                .values()
-                .flatten()
-                .filter(|failure| failure.revision == revision)
-            {
-                if failure
-                    .recovered_at
-                    .is_none_or(|at| self.now.wall.since(at) < FAILURE_PENALTY_DURATION)
-                {
-                    *failures.entry(failure.node).or_default() += 1;
-                }
-            }
-            Rc::new(failures)
+    /// Returns whether the task has failed in such a way that its next step depends on the capacity
+    /// of the nodes.
+    fn may_need_another_node(&self, task: &Task) -> bool {
+        let Some(status) = self.tasks.status(task.id) else {
+            return false;
         };
-        self.failures_by_node
-            .borrow_mut()
-            .entry(revision)
-            .or_insert_with(count)
-            .clone()
+
+        // The task may move after its failures, or may have a conflict over a host port.
+        let is_retried = status.phase >= TaskPhase::Failed && !status.will_not_restart;
+        if is_retried
+            && (status.phase == TaskPhase::Rejected || status.crash_count() >= MOVE_AFTER_FAILURES)
+        {
+            return true;
+        }
+
+        // The replacement of a task that has failed can be cancelled when the capacity changes.
+        let mut live = self.tasks.live_in_slot(task.slot);
+        status.ever_failed() && live.any(|other| other.replaces == Some(task.id))
     }
+
+    /// Returns the number of tasks of `revision` that recently failed on each node.
+    pub(super) fn failures_by_node(&self, revision: RevisionId) -> Rc<BTreeMap<NodeId, u32>> {
+        let mut cache = self.failures_by_node.borrow_mut();
+        let failures = cache
+            .entry(revision)
+            .or_insert_with(|| Rc::new(self.count_failures_by_node(revision)));
+        Rc::clone(failures)
+    }
+
+    fn count_failures_by_node(&self, revision: RevisionId) -> BTreeMap<NodeId, u32> {
+        let mut counts = BTreeMap::new();
+        for failure in self.index.failures.values().flatten() {
+            // Tasks that recovered long ago are ignored, so that other nodes are not overloaded.
+            let is_recent = failure
+                .recovered_at
+                .is_none_or(|at| self.now.wall.since(at) < FAILURE_PENALTY_DURATION);
+            if failure.revision == revision && is_recent {
+                *counts.entry(failure.node).or_default() += 1;
+            }
+        }
+        counts
+    }
+
+    // ---- Conflicts over host ports
 
     /// Shuts down rejected tasks whose host port is used by a serving task of another slot.
     ///
@@ -265,54 +340,57 @@ impl ServiceReconciler<'_> {
     /// engine would reject the second task forever, and its reservation would block updates of the
     /// first. After the shutdown, its slot waits for a suitable node instead.
     pub(super) fn stop_tasks_with_port_conflict(&mut self) {
-        let ports = |task: &Task| {
-            let ports = self
-                .specs
-                .get(&task.revision)
-                .into_iter()
-                .flat_map(|spec| spec.host_ports());
-            ports
-                .filter(|port| port.published != 0)
-                .map(|port| (port.protocol, port.published))
-        };
-        let is_rejected = |task: &&Task| {
-            let status = self.tasks.status(task.id);
-            status.is_some_and(|s| s.phase == TaskPhase::Rejected && s.crash_count() > 0)
-                && ports(task).next().is_some()
-        };
         let mut conflicting = Vec::new();
-        for task in self.tasks.live().filter(is_rejected) {
-            let own: BTreeSet<_> = ports(task).collect();
-            let others = task
-                .node
-                .into_iter()
-                .flat_map(|node| self.tasks.on_node(node));
-            let rivals = others.filter(|t| t.slot != task.slot && t.desired.is_live());
-            for rival in rivals.filter(|rival| ports(rival).any(|taken| own.contains(&taken))) {
-                conflicting.extend(self.is_serving(rival).then_some(task.id));
+        for task in self.tasks.live() {
+            let is_rejected = self.tasks.status(task.id).is_some_and(|status| {
+                status.phase == TaskPhase::Rejected && status.crash_count() > 0
+            });
+            if !is_rejected {
+                continue;
+            }
+
+            let rivals = self.port_rivals(task);
+            if rivals.iter().any(|rival| self.is_serving(rival)) {
+                conflicting.push(task.id);
+            }
+
+            // The result depends on the status of tasks in other slots.
+            if !rivals.is_empty() {
                 self.index.set(Mark::Blocked, task.slot, true);
             }
         }
+
         for id in conflicting {
-            self.advance_desired_state(
-                id,
-                DesiredState::Shutdown,
-                "host port is in use by another task on this node",
-            );
+            self.shut_down(id, "host port is in use by another task on this node");
         }
     }
 
-    pub(super) fn place_pending_tasks(&mut self) {
-        let pending: Vec<TaskId> = self
-            .tasks
-            .all()
-            .filter(|t| t.node.is_none() && t.desired.is_live())
-            .map(|t| t.id)
-            .collect();
-        for id in pending {
-            let mut task = self.tasks[id].clone();
-            self.place(&mut task);
-            self.tasks.put(task);
+    /// Returns the live tasks of other slots that need one of the task's host ports on its node.
+    fn port_rivals(&self, task: &Task) -> Vec<&Task> {
+        let Some(node) = task.node else {
+            return Vec::new();
+        };
+        let ports = self.fixed_host_ports(task);
+        if ports.is_empty() {
+            return Vec::new();
         }
+
+        self.tasks
+            .on_node(node)
+            .filter(|other| other.slot != task.slot && other.desired.is_live())
+            .filter(|other| !self.fixed_host_ports(other).is_disjoint(&ports))
+            .collect()
+    }
+
+    /// Returns the task's host ports, except for those whose number the engine chooses.
+    fn fixed_host_ports(&self, task: &Task) -> BTreeSet<(Protocol, u16)> {
+        let Some(spec) = self.specs.get(&task.revision) else {
+            return BTreeSet::new();
+        };
+
+        spec.host_ports()
+            .filter(|port| port.published != 0)
+            .map(|port| (port.protocol, port.published))
+            .collect()
     }
 }
