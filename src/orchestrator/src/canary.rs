@@ -195,10 +195,7 @@ impl ServiceReconciler<'_> {
         slots.retain(|number| {
             let slot = Slot::Replica(*number);
             let tasks: Vec<_> = self.tasks.in_slot(slot).map(|task| task.id).collect();
-            self.is_desired(slot)
-                || !tasks
-                    .into_iter()
-                    .all(|id| self.has_stopped(Some(id), soft_state))
+            self.is_desired(slot) || !tasks.into_iter().all(|id| self.has_stopped(id, soft_state))
         });
         self.change_canary(|canary| canary.slots = slots);
     }

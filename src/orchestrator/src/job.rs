@@ -168,7 +168,7 @@ impl ServiceReconciler<'_> {
             .collect();
         let stopping: BTreeSet<TaskId> = shut_down
             .into_iter()
-            .filter(|id| !self.has_stopped(Some(*id), soft_state))
+            .filter(|id| !self.has_stopped(*id, soft_state))
             .collect();
         let mut slot_states: BTreeMap<Slot, JobSlotState> = BTreeMap::new();
         for task in self
