@@ -25,7 +25,8 @@ use peer_model::node::Liveness;
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
 use peer_model::spec::{CanaryPolicy, CanaryStep, Mode, ServiceSpec};
-use peer_model::task::{Slot, Task};
+use peer_model::task::{Slot, Task, TaskStatus};
+use peer_model::time::MonoTime;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -35,27 +36,61 @@ const MIN_INHERITED_STEP: Duration = Duration::from_secs(5);
 /// The maximum length of a task's error in the rollout's message.
 const MAX_ERROR_CHARS: usize = 200;
 
+/// The result of advancing one step of a release.
+enum StepProgress {
+    /// The step continues. The text describes its status for the rollout's message.
+    InProgress(String),
+    Ended,
+}
+
+/// The reason to roll a release back.
+struct Rejection {
+    outcome: CanaryOutcome,
+    /// The text for the rollout's message.
+    reason: String,
+}
+
 /// Returns the number of canary slots for a step. A step without traffic prepares the next one.
 fn slot_count(steps: &[CanaryStep], step: u8, replicas: u32) -> usize {
     let percent = steps
         .iter()
         .skip(step.into())
         .map(|step| step.percent)
-        .find(|percent| *percent > 0);
-    (replicas as usize * usize::from(percent.unwrap_or(100))).div_ceil(100)
+        .find(|percent| *percent > 0)
+        .unwrap_or(100);
+
+    (replicas as usize * usize::from(percent)).div_ceil(100)
+}
+
+/// Describes the failure of a canary task with its most recent error.
+fn describe_crash(task: &Task, status: &TaskStatus) -> String {
+    let past_errors = status.past_attempts.iter().rev().map(|past| &past.error);
+    let latest_error = std::iter::once(&status.error)
+        .chain(past_errors)
+        .find(|error| !error.is_empty());
+
+    let cause = match latest_error {
+        Some(error) => {
+            let error = error.trim_start_matches("task: ");
+            let shortened: String = error.chars().take(MAX_ERROR_CHARS).collect();
+            format!("({shortened})")
+        }
+        None => "or early termination".to_owned(),
+    };
+
+    // The id must come last. See `Rollout::failed_task`.
+    format!("failure {cause} of canary task {}", task.id)
 }
 
 impl ServiceReconciler<'_> {
     /// Returns the release that is in its steps or still has slots. Until the current revision has
     /// a rollout, this is the release of the previous rollout.
     pub(super) fn canary_in_progress(&self) -> Option<&Canary> {
-        let canary = self
-            .rollout
-            .as_ref()
-            .or(self.stored_rollout)?
-            .canary
-            .as_ref()?;
-        (canary.phase.is_active() || !canary.slots.is_empty()).then_some(canary)
+        let rollout = self.rollout.as_ref().or(self.stored_rollout)?;
+        let canary = rollout.canary.as_ref()?;
+
+        let is_in_progress = canary.phase.is_active() || !canary.slots.is_empty();
+        is_in_progress.then_some(canary)
     }
 
     /// Returns the current rollout's release while it is in its steps.
@@ -71,7 +106,12 @@ impl ServiceReconciler<'_> {
 
     /// Returns the revision of the stable slots while a release is in its steps.
     pub(super) fn stable_revision(&self) -> Option<RevisionId> {
-        self.active_canary().and(self.rollout.as_ref()?.from)
+        let rollout = self.rollout.as_ref()?;
+        if rollout.active_canary().is_some() {
+            rollout.from
+        } else {
+            None
+        }
     }
 
     /// Returns whether a release is in its steps, but this node lacks the spec of the stable slots.
@@ -85,30 +125,49 @@ impl ServiceReconciler<'_> {
     /// Returns the stored rollout, retargeted to the current revision, if that revision changes
     /// neither the tasks nor the steps of its release. Scaling is such a change.
     pub(super) fn continued_canary(&self, spec: &ServiceSpec) -> Option<Rollout> {
-        let stored = self
-            .stored_rollout
-            .filter(|r| !self.service.is_revision_of_predecessor(r.to))?;
-        let old = self
-            .specs
-            .get(&stored.to)
-            .filter(|old| !spec.needs_replacement(old) && !self.service.rolled_back)?;
-        let has_same_steps =
-            old.canary.as_ref().map(|old| &old.steps) == spec.canary.as_ref().map(|new| &new.steps);
+        let stored = self.stored_rollout?;
+        if self.service.rolled_back || self.service.is_revision_of_predecessor(stored.to) {
+            return None;
+        }
+        if !self.specs.contains_key(&stored.from?) {
+            return None;
+        }
+
+        let old_spec = self.specs.get(&stored.to)?;
+        if spec.needs_replacement(old_spec) {
+            return None;
+        }
+
         let is_continued = if stored.rejection_reason().is_some() {
-            // The node that accepted the change had not received the rollback. It is not a retry.
-            // It may be based on another such change, which the leader has never planned.
-            let base = self
-                .service
-                .before_last_write
-                .and_then(|base| self.specs.get(&base));
-            base.is_some_and(|base| !spec.needs_replacement(base))
+            self.is_based_on_same_tasks(spec)
         } else {
-            stored.active_canary().is_some() && has_same_steps
+            let old_steps = old_spec.canary.as_ref().map(|policy| &policy.steps);
+            let new_steps = spec.canary.as_ref().map(|policy| &policy.steps);
+            stored.active_canary().is_some() && old_steps == new_steps
         };
-        (is_continued && self.specs.contains_key(&stored.from?)).then(|| Rollout {
+        if !is_continued {
+            return None;
+        }
+
+        Some(Rollout {
             to: self.service.current,
             ..stored.clone()
         })
+    }
+
+    /// Returns whether the operator's last write was based on a revision with the same tasks as
+    /// `spec`.
+    ///
+    /// After a release was rejected, such a write is not a retry: the node that accepted it had not
+    /// received the rollback. Its base may be another such write, which the leader has never
+    /// planned.
+    fn is_based_on_same_tasks(&self, spec: &ServiceSpec) -> bool {
+        let Some(base) = self.service.before_last_write else {
+            return false;
+        };
+        self.specs
+            .get(&base)
+            .is_some_and(|base_spec| !spec.needs_replacement(base_spec))
     }
 
     /// Returns the release of a new rollout. This is a new release if the policy applies, and
@@ -119,40 +178,56 @@ impl ServiceReconciler<'_> {
         from: Option<RevisionId>,
         outdated: usize,
     ) -> Option<Canary> {
-        let (previous, is_manual) = (self.canary_in_progress().cloned(), self.service.rolled_back);
-        if self.continues_previous_rollout() && self.stored_rollout?.active_canary().is_none() {
-            // The tasks are already being replaced, so it is too late for steps.
-            return self.stored_rollout?.canary.clone();
+        // If the tasks are already being replaced, it is too late for steps.
+        if let Some(stored) = self.stored_rollout
+            && stored.active_canary().is_none()
+            && self.continues_previous_rollout()
+        {
+            return stored.canary.clone();
         }
-        let stable = from.and_then(|from| self.specs.get(&from));
-        let can_run_beside = stable
-            .filter(|old| spec.needs_replacement(old))
-            .is_some_and(|old| {
-                let as_running = ServiceSpec {
-                    task: old.task.clone(),
-                    ports: old.ports.clone(),
-                    ..spec.clone()
-                };
-                as_running.canary_obstacle().is_none()
-            });
-        let has_policy = spec.canary.is_some() && !is_manual && self.input.supports_canaries;
-        if has_policy && can_run_beside && outdated > 0 {
+
+        let previous = self.canary_in_progress().cloned();
+        if outdated > 0 && self.canary_policy_applies(spec, from) {
             return Some(Canary {
                 id: self.service.current,
                 step: 0,
                 phase: CanaryPhase::Starting,
                 percent: 0,
+                // The slots of the previous release stay in the record until their tasks stop.
                 slots: previous.map(|previous| previous.slots).unwrap_or_default(),
                 since: self.now.wall,
                 outcome: None,
             });
         }
-        let outcome = if is_manual {
+
+        let outcome = if self.service.rolled_back {
             CanaryOutcome::Aborted
         } else {
             CanaryOutcome::Superseded
         };
         previous.map(|previous| previous.withdrawn(outcome, self.now.wall))
+    }
+
+    /// Returns whether the update from the revision `from` to `spec` begins with a canary release.
+    fn canary_policy_applies(&self, spec: &ServiceSpec, from: Option<RevisionId>) -> bool {
+        if spec.canary.is_none() || self.service.rolled_back || !self.input.supports_canaries {
+            return false;
+        }
+
+        let Some(stable) = from.and_then(|from| self.specs.get(&from)) else {
+            return false;
+        };
+        if !spec.needs_replacement(stable) {
+            return false;
+        }
+
+        // The stable tasks keep running, so they too must allow additional tasks beside them.
+        let as_running = ServiceSpec {
+            task: stable.task.clone(),
+            ports: stable.ports.clone(),
+            ..spec.clone()
+        };
+        as_running.canary_obstacle().is_none()
     }
 
     // ---- Slots
@@ -164,88 +239,138 @@ impl ServiceReconciler<'_> {
         spec: &ServiceSpec,
         stable: &BTreeSet<Slot>,
     ) -> BTreeSet<Slot> {
-        let (Some(canary), Some(policy), Mode::Replicated(replicas)) =
-            (self.active_canary(), &spec.canary, spec.mode)
-        else {
+        let Some(canary) = self.active_canary() else {
+            return BTreeSet::new();
+        };
+        let (Some(policy), Mode::Replicated(replicas)) = (&spec.canary, spec.mode) else {
             return BTreeSet::new();
         };
         let count = slot_count(&policy.steps, canary.step, replicas);
-        let tasks = |number: u32| self.tasks.live_in_slot(Slot::Replica(number));
-        let is_usable =
-            |n: &u32| tasks(*n).next().is_some() && tasks(*n).all(|task| !self.is_outdated(task));
-        let mut usable: Vec<u32> = canary.slots.iter().copied().filter(is_usable).collect();
-        usable.sort_by_key(|number| !tasks(*number).any(|task| self.is_serving(task)));
+
+        // Existing slots come first, and among them those that are serving.
+        let mut existing: Vec<u32> = canary
+            .slots
+            .iter()
+            .copied()
+            .filter(|number| self.has_only_up_to_date_tasks(Slot::Replica(*number)))
+            .collect();
+        existing.sort_by_key(|number| !self.is_slot_serving(Slot::Replica(*number)));
+
+        let free = (1..).filter(|number| self.is_free_for_canary(Slot::Replica(*number), stable));
+        let desired: Vec<u32> = existing.into_iter().chain(free).take(count).collect();
+
+        if let Some(canary) = self.canary_mut() {
+            canary.slots.extend(&desired);
+        }
+        desired.into_iter().map(Slot::Replica).collect()
+    }
+
+    /// Returns whether the slot has a live task, and none of its live tasks is outdated.
+    fn has_only_up_to_date_tasks(&self, slot: Slot) -> bool {
+        let mut live = self.tasks.live_in_slot(slot);
+        self.has_live_task(slot) && live.all(|task| !self.is_outdated(task))
+    }
+
+    /// Returns whether the slot can become a new canary slot.
+    fn is_free_for_canary(&self, slot: Slot, stable: &BTreeSet<Slot>) -> bool {
+        if stable.contains(&slot) || self.has_live_task(slot) {
+            return false;
+        }
+
+        // A slot in the stored record may still have a task that is stopping.
         let stored = self
             .stored_rollout
             .and_then(|rollout| rollout.canary.as_ref());
-        let is_taken =
-            |slot| stable.contains(&slot) || stored.is_some_and(|stored| stored.has_slot(slot));
-        let free = (1..)
-            .filter(|number| !is_taken(Slot::Replica(*number)) && tasks(*number).next().is_none());
-        let desired: Vec<u32> = usable.into_iter().chain(free).take(count).collect();
-        self.change_canary(|canary| canary.slots.extend(&desired));
-        desired.into_iter().map(Slot::Replica).collect()
+        !stored.is_some_and(|canary| canary.has_slot(slot))
     }
 
     /// Removes the slots that are no longer desired from the record, once their tasks have stopped.
     pub(super) fn release_canary_slots(&mut self, soft_state: &SoftState) {
-        let Some(mut slots) = self.canary_in_progress().map(|canary| canary.slots.clone()) else {
+        let Some(canary) = self.canary_in_progress() else {
             return;
         };
-        slots.retain(|number| {
-            let slot = Slot::Replica(*number);
-            let tasks: Vec<_> = self.tasks.in_slot(slot).map(|task| task.id).collect();
-            self.is_desired(slot) || !tasks.into_iter().all(|id| self.has_stopped(id, soft_state))
-        });
-        self.change_canary(|canary| canary.slots = slots);
+
+        let mut remaining = BTreeSet::new();
+        for number in canary.slots.clone() {
+            let slot = Slot::Replica(number);
+            if self.is_desired(slot) || !self.has_slot_stopped(slot, soft_state) {
+                remaining.insert(number);
+            }
+        }
+
+        if let Some(canary) = self.canary_mut() {
+            canary.slots = remaining;
+        }
+    }
+
+    /// Returns whether all tasks of the slot have stopped. See [`Self::has_stopped`].
+    fn has_slot_stopped(&mut self, slot: Slot, soft_state: &SoftState) -> bool {
+        let ids: Vec<_> = self.tasks.in_slot(slot).map(|task| task.id).collect();
+        for id in ids {
+            if !self.has_stopped(id, soft_state) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns whether an ended task stays in the history although its slot is gone. The tasks of a
     /// rejected release do, so that the operator can read their errors and logs.
     pub(super) fn is_of_rejected_canary(&self, task: &Task) -> bool {
-        let rejected = self
-            .rollout
-            .as_ref()
-            .filter(|rollout| rollout.rejection_reason().is_some());
-        rejected.is_some_and(|rollout| !self.needs_replacement(task, rollout.to))
+        let Some(rollout) = &self.rollout else {
+            return false;
+        };
+        rollout.rejection_reason().is_some() && !self.needs_replacement(task, rollout.to)
     }
 
     // ---- Steps
 
-    /// Rolls the active release back if there is a reason. Otherwise advances it as far as possible.
+    /// Rolls the active release back if there is a reason. Otherwise advances it as far as
+    /// possible.
     pub(super) fn advance_canary(&mut self, spec: &ServiceSpec, soft_state: &mut SoftState) {
         let Some(policy) = &spec.canary else { return };
+        let step_count = policy.steps.len();
+
         while let Some(canary) = self.active_canary().cloned() {
-            if let Some((outcome, reason)) = self.reason_to_reject(&canary, spec, soft_state) {
-                return self.reject_canary(outcome, &reason);
+            if let Some(rejection) = self.reason_to_reject(&canary, spec, policy, soft_state) {
+                self.reject_canary(&rejection);
+                return;
             }
+
             let Some(step) = policy.steps.get(usize::from(canary.step)) else {
                 return;
             };
-            let Some(status) = self.advance_step(&canary, step, spec, policy, soft_state) else {
-                if usize::from(canary.step) + 1 == policy.steps.len() {
-                    return self.promote_canary();
+            let is_last_step = usize::from(canary.step) + 1 == step_count;
+
+            match self.advance_step(&canary, step, spec, policy, soft_state) {
+                StepProgress::InProgress(status) => {
+                    if let Some(rollout) = &mut self.rollout {
+                        let number = canary.step + 1;
+                        rollout.message = format!("canary step {number} of {step_count}: {status}");
+                    }
+                    return;
                 }
-                let (step, phase, since) = (canary.step + 1, CanaryPhase::Starting, self.now.wall);
-                self.change_canary(|canary| {
-                    (canary.step, canary.phase, canary.since) = (step, phase, since)
-                });
-                continue;
-            };
-            let message = format!(
-                "canary step {} of {}: {status}",
-                canary.step + 1,
-                policy.steps.len()
-            );
-            return self
-                .rollout
-                .iter_mut()
-                .for_each(|rollout| rollout.message.clone_from(&message));
+                StepProgress::Ended if is_last_step => {
+                    self.promote_canary();
+                    return;
+                }
+                StepProgress::Ended => self.begin_step(canary.step + 1),
+            }
         }
     }
 
-    /// Applies the step's share once its tasks are serving. Returns the step's status, or `None` if
-    /// the step has ended.
+    /// Begins a step. The share of the previous step applies until the new tasks are serving.
+    fn begin_step(&mut self, step: u8) {
+        let now = self.now.wall;
+        if let Some(canary) = self.canary_mut() {
+            canary.step = step;
+            canary.phase = CanaryPhase::Starting;
+            canary.since = now;
+        }
+    }
+
+    /// Applies the step's share once its tasks are serving, and determines whether the step has
+    /// ended. `canary` is a copy of the release from before this call.
     fn advance_step(
         &mut self,
         canary: &Canary,
@@ -253,157 +378,210 @@ impl ServiceReconciler<'_> {
         spec: &ServiceSpec,
         policy: &CanaryPolicy,
         soft_state: &mut SoftState,
-    ) -> Option<String> {
+    ) -> StepProgress {
+        // The number of canary slots depends on the step.
         self.select_slots(spec);
-        let slots: Vec<Slot> = self
-            .index
-            .slots(Mark::Desired)
-            .iter()
-            .copied()
-            .filter(|slot| self.is_canary_slot(*slot))
-            .collect();
-        let is_ready = slots
+        let desired = self.index.slots(Mark::Desired).iter().copied();
+        let slots: Vec<Slot> = desired.filter(|slot| self.is_canary_slot(*slot)).collect();
+        let are_serving = slots
             .iter()
             .all(|slot| self.has_reliable_task(*slot, soft_state));
-        let command = self
-            .input
-            .records
-            .canary_command(self.service.id)
-            .filter(|command| command.canary == canary.id);
-        if is_ready && command.is_some_and(|command| command.promoted_steps > canary.step) {
-            self.change_canary(|canary| canary.percent = step.percent);
-            return None;
+
+        if are_serving && self.is_step_promoted(canary) {
+            if let Some(canary) = self.canary_mut() {
+                canary.percent = step.percent;
+            }
+            return StepProgress::Ended;
         }
-        let (share, now) = (format!("{}% of the traffic", step.percent), self.now);
+
+        // The step starts again when the service is scaled up, so the release is never skipped.
         if slots.is_empty() {
-            // The step starts again when the service is scaled up, so the release is never skipped.
-            self.change_canary(|canary| canary.phase = CanaryPhase::Starting);
-            return Some("waiting, because the service has no replicas".to_owned());
+            if let Some(canary) = self.canary_mut() {
+                canary.phase = CanaryPhase::Starting;
+            }
+            let status = "waiting, because the service has no replicas".to_owned();
+            return StepProgress::InProgress(status);
         }
-        let is_starting = canary.phase == CanaryPhase::Starting;
-        if is_starting && !is_ready {
-            let tasks = if slots.len() == 1 { "task" } else { "tasks" };
-            return Some(format!("starting {} {tasks} for {share}", slots.len()));
+
+        let share = format!("{}% of the traffic", step.percent);
+        if canary.phase == CanaryPhase::Starting {
+            if !are_serving {
+                let count = slots.len();
+                let tasks = if count == 1 { "task" } else { "tasks" };
+                return StepProgress::InProgress(format!("starting {count} {tasks} for {share}"));
+            }
+            self.apply_share(step);
         }
-        if is_starting {
-            let (phase, percent) = (CanaryPhase::Running, step.percent);
-            self.change_canary(|canary| {
-                (canary.phase, canary.percent, canary.since) = (phase, percent, now.wall)
-            });
-        }
+
         let Some(duration) = step.duration else {
-            return Some(format!(
-                "{share}; waiting for `peer service promote {}`",
-                self.service.name
-            ));
+            let name = &self.service.name;
+            let status = format!("{share}; waiting for `peer service promote {name}`");
+            return StepProgress::InProgress(status);
         };
-        let end = soft_state
-            .step_end(self.service.id, canary)
-            .filter(|_| !is_starting)
-            .unwrap_or_else(|| {
-                // A new leader repeats the step, because `since` comes from the clock of another node.
-                let end = now.mono
-                    + if is_starting {
-                        duration
-                    } else {
-                        duration.max(MIN_INHERITED_STEP)
-                    };
-                soft_state.set_step_end(self.service.id, canary, end);
-                self.change_canary(|canary| canary.since = now.wall);
-                end
-            });
+
+        let end = self.ensure_step_timer(canary, duration, soft_state);
         self.wake_at(None, end);
-        if now.mono < end {
-            Some(share)
-        } else if !is_ready {
-            Some(format!("{share}; waiting for a canary task"))
-        } else {
-            let requests = (self.input.assessment)(self.service.id, canary).canary_requests;
-            let needs_more = step.percent > 0 && requests < policy.min_requests;
-            needs_more.then(|| {
-                format!(
-                    "{share}; waiting for at least {} requests",
-                    policy.min_requests
-                )
-            })
+        if self.now.mono < end {
+            return StepProgress::InProgress(share);
         }
+        if !are_serving {
+            return StepProgress::InProgress(format!("{share}; waiting for a canary task"));
+        }
+
+        let requests = (self.input.assessment)(self.service.id, canary).canary_requests;
+        let minimum = policy.min_requests;
+        if step.percent > 0 && requests < minimum {
+            let status = format!("{share}; waiting for at least {minimum} requests");
+            return StepProgress::InProgress(status);
+        }
+
+        StepProgress::Ended
+    }
+
+    /// Returns whether an operator has requested the end of the release's current step.
+    fn is_step_promoted(&self, canary: &Canary) -> bool {
+        let command = self.input.records.canary_command(self.service.id);
+        command.is_some_and(|command| {
+            command.canary == canary.id && command.promoted_steps > canary.step
+        })
+    }
+
+    /// Sends the step's share of the traffic to the canary slots.
+    fn apply_share(&mut self, step: &CanaryStep) {
+        let now = self.now.wall;
+        if let Some(canary) = self.canary_mut() {
+            canary.phase = CanaryPhase::Running;
+            canary.percent = step.percent;
+            canary.since = now;
+        }
+    }
+
+    /// Returns when a timed step ends, and starts its timer if needed. `canary` is in the phase
+    /// `Starting` if the step's share was applied just now.
+    fn ensure_step_timer(
+        &mut self,
+        canary: &Canary,
+        duration: Duration,
+        soft_state: &mut SoftState,
+    ) -> MonoTime {
+        let now = self.now;
+        let end = if canary.phase == CanaryPhase::Starting {
+            now.mono + duration
+        } else if let Some(end) = soft_state.step_end(self.service.id, canary) {
+            return end;
+        } else {
+            // A new leader repeats the step, because `since` comes from the clock of another node.
+            now.mono + duration.max(MIN_INHERITED_STEP)
+        };
+
+        soft_state.set_step_end(self.service.id, canary, end);
+        if let Some(canary) = self.canary_mut() {
+            canary.since = now.wall;
+        }
+        end
     }
 
     /// Returns whether the slot has a serving task on a node that is not suspected of a failure.
     fn has_reliable_task(&self, slot: Slot, soft_state: &SoftState) -> bool {
-        let is_alive = |node| {
-            self.nodes
-                .get(&node)
-                .is_some_and(|info| info.liveness == Liveness::Alive)
-        };
-        let is_reliable = |task: &Task| {
-            task.node
-                .is_some_and(|node| is_alive(node) && !self.is_lost(node, soft_state))
-        };
         self.tasks
             .live_in_slot(slot)
-            .any(|task| self.is_serving(task) && is_reliable(task))
+            .filter(|task| self.is_serving(task))
+            .filter_map(|task| self.nodes.get(&task.node?))
+            .any(|node| node.liveness == Liveness::Alive && !self.is_lost(node.id, soft_state))
     }
 
     // ---- End
 
+    /// Returns the reason to roll the release back, if any: an operator's request, the verdict of
+    /// the analysis, or a failure of a canary task.
     fn reason_to_reject(
         &mut self,
         canary: &Canary,
         spec: &ServiceSpec,
+        policy: &CanaryPolicy,
         soft_state: &SoftState,
-    ) -> Option<(CanaryOutcome, String)> {
+    ) -> Option<Rejection> {
         let command = self.input.records.canary_command(self.service.id);
         if canary.is_aborted_by(command) {
-            return Some((CanaryOutcome::Aborted, "the canary was aborted".to_owned()));
+            return Some(Rejection {
+                outcome: CanaryOutcome::Aborted,
+                reason: "the canary was aborted".to_owned(),
+            });
         }
+
         let assessment = (self.input.assessment)(self.service.id, canary);
-        if assessment.verdict.is_worse() && spec.canary.as_ref()?.analysis.is_some() {
-            return Some((CanaryOutcome::RolledBack, assessment.summary));
-        }
-        let tasks: Vec<Task> = self
+        let reason = if assessment.verdict.is_worse() && policy.analysis.is_some() {
+            assessment.summary
+        } else {
+            self.first_canary_failure(canary, spec, soft_state)?
+        };
+
+        Some(Rejection {
+            outcome: CanaryOutcome::RolledBack,
+            reason,
+        })
+    }
+
+    /// Describes a failure of one of the release's tasks, if there is any.
+    fn first_canary_failure(
+        &mut self,
+        canary: &Canary,
+        spec: &ServiceSpec,
+        soft_state: &SoftState,
+    ) -> Option<String> {
+        let canary_tasks: Vec<Task> = self
             .tasks
             .live()
-            .filter(|t| canary.has_slot(t.slot) && !self.is_outdated(t))
+            .filter(|task| canary.has_slot(task.slot) && !self.is_outdated(task))
             .cloned()
             .collect();
-        let failure = tasks
-            .iter()
-            .find_map(|task| self.canary_failure(task, spec, soft_state));
-        Some((
-            CanaryOutcome::RolledBack,
-            failure.or_else(|| self.closed_canary_port(&tasks))?,
-        ))
+
+        for task in &canary_tasks {
+            if let Some(failure) = self.canary_failure(task, spec, soft_state) {
+                return Some(failure);
+            }
+        }
+
+        self.closed_canary_port(&canary_tasks)
     }
 
     /// Describes a port that the stable tasks serve, but that a canary task has not opened in time.
     /// Its traffic stays with the stable tasks, so the analysis cannot detect this.
-    fn closed_canary_port(&self, canaries: &[Task]) -> Option<String> {
-        let stable = self
-            .tasks
-            .live()
-            .filter(|task| !self.is_canary_slot(task.slot) && self.is_serving(task));
-        let served: BTreeSet<_> = stable
-            .filter_map(|task| Some(&self.tasks.status(task.id)?.open_ports))
-            .collect();
-        canaries
-            .iter()
-            .filter(|task| self.is_serving(task))
-            .find_map(|task| {
-                let status = self.tasks.status(task.id)?;
-                // The ports of a task with a health check are not probed, but it serves at least one.
-                let has_no_port = status.open_ports.as_ref().is_some_and(BTreeSet::is_empty);
-                let is_served = |port| {
-                    served
-                        .iter()
-                        .any(|open| open.as_ref().map_or(has_no_port, |o| o.contains(port)))
-                };
-                let port = status.closed_ports.iter().find(|port| is_served(*port))?;
-                Some(format!(
-                    "port {port} did not open in canary task {}",
-                    task.id
-                ))
-            })
+    fn closed_canary_port(&self, canary_tasks: &[Task]) -> Option<String> {
+        let mut stable_ports: BTreeSet<u16> = BTreeSet::new();
+        let mut has_unprobed_stable_task = false;
+        for task in self.tasks.live() {
+            if self.is_canary_slot(task.slot) || !self.is_serving(task) {
+                continue;
+            }
+            match self.tasks.status(task.id).map(|status| &status.open_ports) {
+                Some(Some(open_ports)) => stable_ports.extend(open_ports),
+                Some(None) => has_unprobed_stable_task = true,
+                None => {}
+            }
+        }
+
+        for task in canary_tasks.iter().filter(|task| self.is_serving(task)) {
+            let Some(status) = self.tasks.status(task.id) else {
+                continue;
+            };
+
+            // The ports of a stable task with a health check are not probed, but it serves at least
+            // one. A canary task that has opened none is therefore worse.
+            let has_no_open_port = status.open_ports.as_ref().is_some_and(BTreeSet::is_empty);
+            let is_any_port_missing = has_unprobed_stable_task && has_no_open_port;
+
+            for port in &status.closed_ports {
+                if is_any_port_missing || stable_ports.contains(port) {
+                    return Some(format!(
+                        "port {port} did not open in canary task {}",
+                        task.id
+                    ));
+                }
+            }
+        }
+
+        None
     }
 
     /// Describes the failure of a canary task. Unlike in a rolling update, a failure also counts
@@ -415,90 +593,70 @@ impl ServiceReconciler<'_> {
         soft_state: &SoftState,
     ) -> Option<String> {
         let Some(node) = task.node else {
-            let is_overdue = !self
-                .tasks
-                .live_in_slot(task.slot)
-                .any(|other| self.is_serving(other))
-                && self.placement_timed_out(task, soft_state);
+            // An unplaced successor is harmless while the task that it replaces is serving.
+            if self.is_slot_serving(task.slot) {
+                return None;
+            }
+            let is_overdue = self.placement_timed_out(task, soft_state);
             return is_overdue
                 .then(|| format!("a canary task could not be placed: {}", task.message));
         };
+
         let status = self.tasks.status(task.id)?;
-        // The id must come last. See `Rollout::failed_task`.
         if status.crash_count() > 0 || task.is_finished(Some(status)) {
-            let past_errors = status.past_attempts.iter().rev().map(|past| &past.error);
-            let error = [&status.error]
-                .into_iter()
-                .chain(past_errors)
-                .find(|error| !error.is_empty());
-            let error = error.map(|error| {
-                error
-                    .trim_start_matches("task: ")
-                    .chars()
-                    .take(MAX_ERROR_CHARS)
-            });
-            let cause = error.map_or("or early termination".to_owned(), |e| {
-                format!("({})", String::from_iter(e))
-            });
-            return Some(format!("failure {cause} of canary task {}", task.id));
+            return Some(describe_crash(task, status));
         }
-        let since = soft_state
-            .starting_since(task.id)
-            .filter(|_| !self.is_lost(node, soft_state));
+
+        if self.is_lost(node, soft_state) {
+            return None;
+        }
+        let since = soft_state.starting_since(task.id);
         let is_overdue = self.is_overdue(Some(task.slot), since, start_timeout(spec));
         is_overdue.then(|| format!("timeout while starting canary task {}", task.id))
     }
 
     /// Withdraws the traffic from the release and starts the automatic rollback.
-    fn reject_canary(&mut self, outcome: CanaryOutcome, reason: &str) {
+    fn reject_canary(&mut self, rejection: &Rejection) {
         let Some(rollout) = &mut self.rollout else {
             return;
         };
-        rollout.canary = rollout
-            .canary
-            .take()
-            .map(|canary| canary.withdrawn(outcome, self.now.wall));
-        if !is_injected(Bug::AbortedCanarySpreads) {
-            rollout.reject(reason);
+
+        if let Some(canary) = rollout.canary.take() {
+            rollout.canary = Some(canary.withdrawn(rejection.outcome, self.now.wall));
         }
+        if !is_injected(Bug::AbortedCanarySpreads) {
+            rollout.reject(&rejection.reason);
+        }
+
+        // The stable tasks already run the rollback target, but the rollback did not create them.
         self.exclude_up_to_date_tasks();
     }
 
     /// Makes the canary slots ordinary ones. The service then has too many slots, so it loses as
     /// many outdated ones, and the rest is a rolling update.
     fn promote_canary(&mut self) {
-        let replicas = self
-            .index
-            .slots(Mark::Desired)
+        let desired = self.index.slots(Mark::Desired);
+        let replicas = desired
             .iter()
             .filter(|slot| !self.is_canary_slot(**slot))
             .count();
-        let (Some(rollout), since) = (&mut self.rollout, self.now.wall) else {
+
+        let Some(rollout) = &mut self.rollout else {
             return;
         };
         rollout.total = u32::try_from(replicas).unwrap_or(u32::MAX);
         rollout.message = "canary promoted; update in progress".to_owned();
-        let (phase, outcome, slots) = (
-            CanaryPhase::Promoted,
-            Some(CanaryOutcome::Promoted),
-            BTreeSet::new(),
-        );
-        rollout.canary = rollout.canary.take().map(|canary| Canary {
-            phase,
-            outcome,
-            slots,
-            since,
-            ..canary
-        });
+
+        if let Some(canary) = &mut rollout.canary {
+            canary.phase = CanaryPhase::Promoted;
+            canary.outcome = Some(CanaryOutcome::Promoted);
+            canary.slots.clear();
+            canary.since = self.now.wall;
+        }
     }
 
-    fn change_canary(&mut self, change: impl FnOnce(&mut Canary)) {
-        if let Some(canary) = self
-            .rollout
-            .as_mut()
-            .and_then(|rollout| rollout.canary.as_mut())
-        {
-            change(canary);
-        }
+    /// Returns the release of the current rollout, in any phase.
+    fn canary_mut(&mut self) -> Option<&mut Canary> {
+        self.rollout.as_mut()?.canary.as_mut()
     }
 }
