@@ -3,10 +3,10 @@
 //! The rollout record stores no progress. Progress is derived from the revisions that the slots
 //! run. The tasks themselves are replaced in `rolling_update`.
 
-use super::ServiceReconciler;
 use super::slot_index::Mark;
 use super::slots::SlotTasks;
 use super::soft_state::SoftState;
+use super::{ServiceReconciler, accepts_new_tasks};
 use peer_model::canary::CanaryOutcome;
 use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -24,6 +24,19 @@ const ROLLBACK_TARGET_GRACE: Duration = Duration::from_secs(10);
 /// The message of a rollback that an operator has requested. An automatic one states its reason.
 const MANUAL_ROLLBACK: &str = "manually requested rollback";
 
+/// The progress of an active rollout in one slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SlotProgress {
+    /// The rollout must wait for the slot. It waits in no other case.
+    Pending,
+    /// The slot is updated, or cannot be updated now.
+    Done,
+    /// The rollout has tolerated a failure in the slot.
+    Failed,
+    /// The slot's updated task has ended permanently or could not be placed in time.
+    NotRunning,
+}
+
 impl ServiceReconciler<'_> {
     /// Starts a rollout if a live task does not match the current revision's spec or placement
     /// rules.
@@ -35,57 +48,53 @@ impl ServiceReconciler<'_> {
         if self.rollout.is_some() {
             return;
         }
-        if let Some(continued) = self
+
+        self.rollout = self
             .paused_rollout_after_scaling(spec)
-            .or_else(|| self.continued_canary(spec))
-        {
-            self.rollout = Some(continued);
+            .or_else(|| self.continued_canary(spec));
+        if self.rollout.is_some() {
             return;
         }
-        let live = self.tasks.live().filter(|t| self.is_desired(t.slot));
-        let to_replace: Vec<&Task> = live
-            .filter(|t| {
-                self.is_outdated(t) || self.placement_changed(t, spec) && self.is_misplaced(t, spec)
-            })
+
+        let to_replace: Vec<&Task> = self
+            .tasks
+            .live()
+            .filter(|task| self.is_desired(task.slot))
+            .filter(|task| self.is_outdated(task) || self.violates_new_placement(task, spec))
             .collect();
-        let total = to_replace
-            .iter()
-            .map(|t| t.slot)
-            .collect::<BTreeSet<_>>()
-            .len();
-        let manual = self.service.rolled_back;
-        if to_replace.is_empty() && !manual && self.canary_in_progress().is_none() {
+        let is_manual_rollback = self.service.rolled_back;
+        if to_replace.is_empty() && !is_manual_rollback && self.canary_in_progress().is_none() {
             return;
         }
+
         // The service may have been removed and recreated while its old tasks still ran. Their
         // revision is not a valid rollback target.
-        let running = to_replace
+        let running_revision = to_replace
             .iter()
-            .map(|t| t.revision)
-            .find(|r| !self.service.is_revision_of_predecessor(*r));
-        let from = self.last_good_revision().or(running);
-        let canary = self.canary_of_new_rollout(spec, from, total);
+            .map(|task| task.revision)
+            .find(|revision| !self.service.is_revision_of_predecessor(*revision));
+        let from = self.last_good_revision().or(running_revision);
+
+        let slots: BTreeSet<Slot> = to_replace.iter().map(|task| task.slot).collect();
+        let canary = self.canary_of_new_rollout(spec, from, slots.len());
         if !self.continues_previous_rollout() {
             self.exclude_up_to_date_tasks();
         }
+
+        let (state, message) = if is_manual_rollback {
+            (RolloutState::RollbackStarted, MANUAL_ROLLBACK)
+        } else {
+            (RolloutState::Updating, "update in progress")
+        };
         self.rollout = Some(Rollout {
             service: self.service.id,
             from,
             to: self.service.current,
-            state: if manual {
-                RolloutState::RollbackStarted
-            } else {
-                RolloutState::Updating
-            },
+            state,
             started: self.now.wall,
             completed: None,
-            message: if manual {
-                MANUAL_ROLLBACK
-            } else {
-                "update in progress"
-            }
-            .to_owned(),
-            total: u32::try_from(total).unwrap_or(u32::MAX),
+            message: message.to_owned(),
+            total: u32::try_from(slots.len()).unwrap_or(u32::MAX),
             failed: BTreeSet::new(),
             canary,
         });
@@ -94,204 +103,224 @@ impl ServiceReconciler<'_> {
     /// Returns the paused rollout, retargeted to the current revision, if that revision only scales
     /// the service. Scaling does not retry a paused update.
     fn paused_rollout_after_scaling(&self, spec: &ServiceSpec) -> Option<Rollout> {
-        let paused = self
-            .stored_rollout
-            .filter(|r| r.state == RolloutState::Paused && !self.service.rolled_back)?;
-        let paused_spec = self.specs.get(&paused.to)?;
-        let is_scaled = paused_spec.mode != spec.mode
-            && ServiceSpec {
-                mode: paused_spec.mode,
-                ..spec.clone()
-            } == **paused_spec;
-        is_scaled.then(|| Rollout {
+        let stored = self.stored_rollout?;
+        if stored.state != RolloutState::Paused || self.service.rolled_back {
+            return None;
+        }
+
+        // The number of replicas is part of the mode.
+        let paused_spec = self.specs.get(&stored.to)?;
+        if paused_spec.mode == spec.mode {
+            return None;
+        }
+        let unscaled = ServiceSpec {
+            mode: paused_spec.mode,
+            ..spec.clone()
+        };
+        if unscaled != **paused_spec {
+            return None;
+        }
+
+        Some(Rollout {
             to: self.service.current,
-            ..paused.clone()
+            ..stored.clone()
         })
     }
 
-    /// Returns whether `spec` has different placement rules than the task's revision.
-    fn placement_changed(&self, task: &Task, spec: &ServiceSpec) -> bool {
-        self.specs
-            .get(&task.revision)
-            .is_some_and(|task_spec| task_spec.task.placement != spec.task.placement)
-    }
+    /// Returns whether `spec` has other placement rules than the task's revision, and the task's
+    /// node fails its filters.
+    fn violates_new_placement(&self, task: &Task, spec: &ServiceSpec) -> bool {
+        // A global service's slot is removed instead.
+        if matches!(task.slot, Slot::Node(_)) {
+            return false;
+        }
 
-    /// Returns whether the task's node fails the filters of `spec`. Global tasks are excluded
-    /// because their slots are removed instead.
-    fn is_misplaced(&self, task: &Task, spec: &ServiceSpec) -> bool {
+        let task_spec = self.specs.get(&task.revision);
+        if task_spec.is_none_or(|task_spec| task_spec.task.placement == spec.task.placement) {
+            return false;
+        }
+
         let Some(node) = task.node.and_then(|id| self.nodes.get(&id)) else {
             return false;
         };
-        matches!(task.slot, Slot::Replica(_))
-            && node.is_ready()
-            && self.scheduler().check_running_task(node.id, spec).is_err()
+        node.is_ready() && self.scheduler().check_running_task(node.id, spec).is_err()
     }
 
     /// Returns whether the new rollout continues one in progress with the same task spec, as after
     /// scaling during an update. It then inherits that rollout's tasks, including failed ones.
     pub(super) fn continues_previous_rollout(&self) -> bool {
-        let specs = |r: &Rollout| {
-            Some((
-                self.specs.get(&self.service.current)?,
-                self.specs.get(&r.to)?,
-            ))
+        let Some(previous) = self.stored_rollout else {
+            return false;
         };
-        let in_progress = self
-            .stored_rollout
-            .filter(|r| r.state == RolloutState::Updating);
-        in_progress
-            .and_then(specs)
-            .is_some_and(|(new, old)| !new.needs_replacement(old))
+        if previous.state != RolloutState::Updating {
+            return false;
+        }
+
+        match (
+            self.specs.get(&self.service.current),
+            self.specs.get(&previous.to),
+        ) {
+            (Some(new_spec), Some(old_spec)) => !new_spec.needs_replacement(old_spec),
+            _ => false,
+        }
     }
 
     /// Clears `in_rollout` on tasks that already match the target, so that their earlier failures
     /// do not count against this rollout.
     pub(super) fn exclude_up_to_date_tasks(&mut self) {
-        let up_to_date: Vec<Task> = self
+        let up_to_date = self
             .tasks
-            .all()
-            .filter(|t| t.in_rollout && !self.is_outdated(t))
-            .cloned()
-            .collect();
-        for task in up_to_date {
+            .ids_where(|task| task.in_rollout && !self.is_outdated(task));
+
+        for id in up_to_date {
             self.tasks.put(Task {
                 in_rollout: false,
-                ..task
+                ..self.tasks[id].clone()
             });
         }
     }
 
     /// Returns the revision to roll back to if the new rollout fails.
     ///
-    /// This is the previous revision, unless its rollout did not complete or never started. That
-    /// happens when an operator scales a paused service, updates after a failed manual rollback, or
-    /// when two updates follow each other immediately. A manual rollback in progress counts as
-    /// complete, because the operator has rejected the revision that it started from.
+    /// This is the previous revision, unless its rollout did not complete or never started.
     fn last_good_revision(&self) -> Option<RevisionId> {
         let previous = self.service.previous?;
-        let is_completed = |state| {
-            matches!(
-                state,
-                RolloutState::Completed | RolloutState::RollbackCompleted
-            )
-        };
-        let incomplete = self.stored_rollout.filter(|r| !is_completed(r.state));
-        let is_manual_rollback =
-            |r: &Rollout| r.state == RolloutState::RollbackStarted && r.message == MANUAL_ROLLBACK;
-        let last_good = |r: &Rollout| {
-            if is_manual_rollback(r) {
-                Some(r.to)
-            } else {
-                r.from
-            }
-        };
-        let incomplete_from = incomplete
-            .and_then(last_good)
-            .filter(|from| self.specs.contains_key(from));
-        incomplete_from
-            .or_else(|| self.serving_revision_other_than(previous))
-            .or(Some(previous))
+
+        // An operator may scale a paused service, or update after a failed manual rollback.
+        if let Some(revision) = self.good_revision_of_incomplete_rollout()
+            && self.specs.contains_key(&revision)
+        {
+            return Some(revision);
+        }
+
+        // If two updates follow each other immediately, no task runs the first one.
+        Some(
+            self.serving_revision_other_than(previous)
+                .unwrap_or(previous),
+        )
+    }
+
+    /// Returns the last good revision according to the stored rollout, unless that has completed.
+    fn good_revision_of_incomplete_rollout(&self) -> Option<RevisionId> {
+        let stored = self.stored_rollout?;
+
+        match stored.state {
+            RolloutState::Completed | RolloutState::RollbackCompleted => None,
+            // The operator has rejected the revision that a manual rollback started from.
+            RolloutState::RollbackStarted if stored.message == MANUAL_ROLLBACK => Some(stored.to),
+            _ => stored.from,
+        }
     }
 
     /// Returns the revision of the oldest serving task, if no serving task matches `revision`.
     fn serving_revision_other_than(&self, revision: RevisionId) -> Option<RevisionId> {
         let spec = self.specs.get(&revision)?;
-        let serving: Vec<&Task> = self.tasks.live().filter(|t| self.is_serving(t)).collect();
-        let differs = |t: &&Task| {
-            self.specs
-                .get(&t.revision)
-                .is_none_or(|task_spec| spec.needs_replacement(task_spec))
-        };
-        if !serving.iter().all(differs) {
-            return None;
-        }
-        serving
-            .into_iter()
-            .min_by_key(|t| (t.created, t.id))
-            .map(|t| t.revision)
-    }
-
-    /// Counts each failed task of an active rollout once, and applies the failure action if the
-    /// maximum failure ratio is exceeded. The steps of a canary release have their own rules.
-    pub(super) fn count_failures(&mut self, soft_state: &SoftState) {
-        let is_replacing = |r: &&Rollout| r.state.is_active() && r.active_canary().is_none();
-        let Some(rollout) = self.rollout.as_ref().filter(is_replacing) else {
-            return;
-        };
-        let target = self.target_revision();
-        let Some(spec) = self.specs.get(&target).cloned() else {
-            return;
-        };
-        let config = self.update_config(&spec);
-        let is_counted =
-            |t: &Task| !is_injected(Bug::CountsOnlyTargetFailures) || t.revision == target;
-        // Include tasks of earlier revisions with the same task spec, as after scaling during an
-        // update.
-        let rollout_tasks = self
+        let serving: Vec<&Task> = self
             .tasks
             .live()
-            .filter(|t| t.in_rollout && !self.is_outdated(t) && is_counted(t));
-        let mut failed: Vec<Task> = rollout_tasks
-            .filter(|t| !rollout.failed.contains(&t.id))
-            .cloned()
+            .filter(|task| self.is_serving(task))
             .collect();
-        failed.retain(|task| self.has_failed(task, &spec, &config, soft_state));
-        let Some(failed_task) = failed.last().map(|task| task.id) else {
+
+        let is_revision_serving = serving
+            .iter()
+            .filter_map(|task| self.specs.get(&task.revision))
+            .any(|task_spec| !spec.needs_replacement(task_spec));
+        if is_revision_serving {
+            return None;
+        }
+
+        let oldest = serving
+            .into_iter()
+            .min_by_key(|task| (task.created, task.id))?;
+        Some(oldest.revision)
+    }
+
+    // ---- Failures
+
+    /// Counts each failed task of an active rollout once, and applies the failure action if the
+    /// maximum failure ratio is exceeded.
+    pub(super) fn count_failures(&mut self, soft_state: &SoftState) {
+        // The steps of a canary release have their own rules.
+        if !self.is_rollout_active() || self.active_canary().is_some() {
+            return;
+        }
+        let Some(spec) = self.specs.get(&self.target_revision()) else {
             return;
         };
-        let Some(mut updated) = self.rollout.clone() else {
+        let config = self.update_config(spec);
+
+        let mut new_failures = Vec::new();
+        for task in self.uncounted_rollout_tasks() {
+            if self.has_failed(&task, spec, &config, soft_state) {
+                new_failures.push(task.id);
+            }
+        }
+        let Some(&failed_task) = new_failures.last() else {
             return;
         };
-        updated.failed.extend(failed.iter().map(|task| task.id));
-        let ratio = updated.failed.len() as f64 / f64::from(updated.total.max(1));
-        let was_rollback = updated.state.is_rollback();
-        let updated = if ratio > config.max_failure_ratio {
-            self.apply_failure_action(updated, failed_task, config.failure_action)
-        } else {
-            updated
+
+        let Some(rollout) = &mut self.rollout else {
+            return;
         };
-        let rollback_started = updated.state.is_rollback() && !was_rollback;
-        self.rollout = Some(updated);
-        if rollback_started {
-            // Tasks that already run the rollback target were not created by the rollback.
-            self.exclude_up_to_date_tasks();
+        rollout.failed.extend(new_failures);
+        let failure_ratio = rollout.failed.len() as f64 / f64::from(rollout.total.max(1));
+        if failure_ratio > config.max_failure_ratio {
+            self.apply_failure_action(config.failure_action, failed_task);
         }
     }
 
-    fn apply_failure_action(
-        &self,
-        mut rollout: Rollout,
-        failed_task: TaskId,
-        action: FailureAction,
-    ) -> Rollout {
+    /// Returns the live tasks of the rollout that it has not counted as failed.
+    fn uncounted_rollout_tasks(&self) -> Vec<Task> {
+        let Some(rollout) = &self.rollout else {
+            return Vec::new();
+        };
+        let target = self.target_revision();
+
+        // This includes tasks of earlier revisions with the same task spec, as after scaling during
+        // an update.
+        self.tasks
+            .live()
+            .filter(|task| task.in_rollout && !self.is_outdated(task))
+            .filter(|task| !is_injected(Bug::CountsOnlyTargetFailures) || task.revision == target)
+            .filter(|task| !rollout.failed.contains(&task.id))
+            .cloned()
+            .collect()
+    }
+
+    /// Pauses the rollout or rolls it back, after `failed_task` has exceeded the failure ratio.
+    fn apply_failure_action(&mut self, action: FailureAction, failed_task: TaskId) {
+        let Some(rollout) = &mut self.rollout else {
+            return;
+        };
+
         // The id must come last. See `Rollout::failed_task`.
         let reason = format!("due to failure or early termination of task {failed_task}");
-        let rolling_back = rollout.state.is_rollback();
-        let can_roll_back = rollout
+        let has_rollback_target = rollout
             .from
             .is_some_and(|from| self.specs.contains_key(&from));
+
         match action {
             FailureAction::Continue => {}
-            FailureAction::Rollback if !rolling_back && can_roll_back => {
-                let to = rollout.to;
-                let updated_tasks = self.tasks.live().filter(|t| t.revision == to);
+            // A failed rollback is never rolled back. It stays paused.
+            FailureAction::Pause | FailureAction::Rollback if rollout.state.is_rollback() => {
+                rollout.state = RolloutState::RollbackPaused;
+                rollout.message = format!("rollback paused {reason}");
+            }
+            FailureAction::Rollback if has_rollback_target => {
+                let updated_tasks = self.tasks.live().filter(|task| task.revision == rollout.to);
                 rollout.total = u32::try_from(updated_tasks.count()).unwrap_or(u32::MAX);
                 rollout.state = RolloutState::RollbackStarted;
                 rollout.message = format!("update rolled back {reason}");
                 rollout.failed.clear();
+
+                // Tasks that already run the rollback target were not created by the rollback.
+                self.exclude_up_to_date_tasks();
             }
-            // A failed rollback is never rolled back. It stays paused.
             FailureAction::Pause | FailureAction::Rollback => {
-                rollout.state = if rolling_back {
-                    RolloutState::RollbackPaused
-                } else {
-                    RolloutState::Paused
-                };
-                let operation = if rolling_back { "rollback" } else { "update" };
-                rollout.message = format!("{operation} paused {reason}");
+                rollout.state = RolloutState::Paused;
+                rollout.message = format!("update paused {reason}");
             }
         }
-        rollout
     }
 
     /// Pauses the update if its rollback target is still missing after a grace period.
@@ -300,18 +329,19 @@ impl ServiceReconciler<'_> {
     /// node with stale state removes the service, and a concurrent update of a service with the
     /// same name wins. An operator must then intervene.
     pub(super) fn pause_if_rollback_target_missing(&mut self, soft_state: &mut SoftState) {
-        let is_missing = (!self.specs.contains_key(&self.target_revision())
-            || self.is_stable_spec_missing())
-            && self.specs.contains_key(&self.service.current);
-        if !is_missing {
+        let lacks_needed_spec =
+            !self.specs.contains_key(&self.target_revision()) || self.is_stable_spec_missing();
+        let has_current_spec = self.specs.contains_key(&self.service.current);
+        if !lacks_needed_spec || !has_current_spec {
             soft_state.forget_missing_rollback_target(self.service.id);
             return;
         }
-        let since =
-            Some(soft_state.observe_missing_rollback_target(self.service.id, self.now.mono));
-        if !self.is_overdue(None, since, ROLLBACK_TARGET_GRACE) {
+
+        let since = soft_state.observe_missing_rollback_target(self.service.id, self.now.mono);
+        if !self.is_overdue(None, Some(since), ROLLBACK_TARGET_GRACE) {
             return;
         }
+
         let Some(old) = &self.rollout else { return };
         self.rollout = Some(Rollout {
             from: None,
@@ -330,7 +360,8 @@ impl ServiceReconciler<'_> {
         });
     }
 
-    /// Returns whether `task` counts as a failure of the rollout.
+    /// Returns whether `task` counts as a failure of the rollout. Sets a timer if a timeout could
+    /// change the result.
     fn has_failed(
         &mut self,
         task: &Task,
@@ -339,35 +370,37 @@ impl ServiceReconciler<'_> {
         soft_state: &SoftState,
     ) -> bool {
         // A task that was shut down or lost with its node has not failed by itself.
-        let is_shut_down = !task.desired.is_live();
-        if is_shut_down || task.node.is_some_and(|n| self.is_lost(n, soft_state)) {
+        if !task.desired.is_live() || self.is_on_lost_node(task, soft_state) {
             return false;
         }
-        let passed_monitor = soft_state.has_run_for(task.id, config.monitor, self.now.mono);
+
         let Some(status) = self.tasks.status(task.id) else {
             // An unplaced task counts only if it replaces a live task. A slot that was already
             // empty, or lost its node, is no evidence against the revision.
             let old = task.replaces.and_then(|id| self.tasks.get(id));
-            return old.is_some_and(|old| old.desired.is_live())
-                && self.placement_timed_out(task, soft_state);
+            if old.is_none_or(|old| !old.desired.is_live()) {
+                return false;
+            }
+            return self.placement_timed_out(task, soft_state);
         };
-        if (soft_state.has_failed(status) || status.has_ended()) && !passed_monitor {
+
+        let has_failed_or_ended = soft_state.has_failed(status) || status.has_ended();
+        let has_passed_monitor = soft_state.has_run_for(task.id, config.monitor, self.now.mono);
+        if has_failed_or_ended && !has_passed_monitor {
             return true;
         }
-        self.is_overdue(
-            Some(task.slot),
-            soft_state.starting_since(task.id),
-            start_timeout(spec),
-        )
+
+        let starting_since = soft_state.starting_since(task.id);
+        self.is_overdue(Some(task.slot), starting_since, start_timeout(spec))
     }
 
+    /// Returns whether the task has had no node for too long. Sets a timer for that timeout.
     pub(super) fn placement_timed_out(&mut self, task: &Task, soft_state: &SoftState) -> bool {
-        self.is_overdue(
-            Some(task.slot),
-            soft_state.unplaced_since(task.id),
-            START_TIMEOUT,
-        )
+        let unplaced_since = soft_state.unplaced_since(task.id);
+        self.is_overdue(Some(task.slot), unplaced_since, START_TIMEOUT)
     }
+
+    // ---- Completion
 
     /// Completes the rollout once every desired slot serves the target revision and the monitor
     /// period has passed.
@@ -376,137 +409,165 @@ impl ServiceReconciler<'_> {
     /// keep being retried. It also does not wait for tasks that have ended permanently or could not
     /// be placed in time.
     pub(super) fn finish_rollout(&mut self, spec: &ServiceSpec, soft_state: &SoftState) {
-        if !self.rollout.as_ref().is_some_and(|r| r.state.is_active())
-            || self.canary_in_progress().is_some()
-        {
+        if !self.is_rollout_active() || self.canary_in_progress().is_some() {
             return;
         }
+
         for (slot, tasks) in self.slot_tasks(soft_state) {
-            let progress = self.rollout_progress(spec, &tasks, soft_state);
-            for mark in [
+            let progress = self.slot_progress(spec, &tasks, soft_state);
+            let index = &mut *self.index;
+            index.set(
                 Mark::RolloutPending,
-                Mark::RolloutFailed,
+                slot,
+                progress == SlotProgress::Pending,
+            );
+            index.set(Mark::RolloutFailed, slot, progress == SlotProgress::Failed);
+            index.set(
                 Mark::RolloutNotRunning,
-            ] {
-                self.index.set(mark, slot, progress == Some(mark));
-            }
+                slot,
+                progress == SlotProgress::NotRunning,
+            );
         }
-        let Some(rollout) = self
-            .rollout
-            .as_mut()
-            .filter(|_| self.index.count(Mark::RolloutPending) == 0)
-        else {
-            return;
-        };
-        let (failed_count, not_running_count) = (
-            self.index.count(Mark::RolloutFailed),
-            self.index.count(Mark::RolloutNotRunning),
-        );
-        let rolling_back = rollout.state.is_rollback();
-        rollout.state = if rolling_back {
-            RolloutState::RollbackCompleted
-        } else {
-            RolloutState::Completed
-        };
-        // The rollback of a canary release is over in a moment, so its reason stays in the message.
-        if rollout.rejection_reason().is_none() {
-            rollout.message = if rolling_back {
-                "rollback completed"
-            } else {
-                "update completed"
-            }
-            .to_owned();
+
+        if self.index.count(Mark::RolloutPending) == 0 {
+            self.complete_rollout();
         }
-        let tasks = |count: usize| {
-            if count == 1 {
-                "1 task".to_owned()
-            } else {
-                format!("{count} tasks")
-            }
-        };
-        if failed_count > 0 {
-            rollout.message += &format!("; {} failed", tasks(failed_count));
-        }
-        if not_running_count > 0 {
-            rollout.message += &format!("; {} not running", tasks(not_running_count));
-        }
-        rollout.completed = Some(self.now.wall);
     }
 
-    /// Returns the slot's mark in an active rollout, or `None` if the slot is done.
-    fn rollout_progress(
+    /// Marks the rollout as completed, and reports the slots that it did not wait for.
+    fn complete_rollout(&mut self) {
+        let Some(rollout) = &mut self.rollout else {
+            return;
+        };
+
+        let (state, message) = if rollout.state.is_rollback() {
+            (RolloutState::RollbackCompleted, "rollback completed")
+        } else {
+            (RolloutState::Completed, "update completed")
+        };
+        rollout.state = state;
+        rollout.completed = Some(self.now.wall);
+
+        // The rollback of a canary release is over in a moment, so its reason stays in the message.
+        if rollout.rejection_reason().is_none() {
+            rollout.message = message.to_owned();
+        }
+
+        let failed = self.index.count(Mark::RolloutFailed);
+        if failed > 0 {
+            rollout.message += &format!("; {} failed", format_task_count(failed));
+        }
+        let not_running = self.index.count(Mark::RolloutNotRunning);
+        if not_running > 0 {
+            rollout.message += &format!("; {} not running", format_task_count(not_running));
+        }
+    }
+
+    /// Returns the progress of the active rollout in one slot.
+    fn slot_progress(
         &mut self,
         spec: &ServiceSpec,
         tasks: &SlotTasks,
         soft_state: &SoftState,
-    ) -> Option<Mark> {
+    ) -> SlotProgress {
         let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else {
-            return Some(Mark::RolloutPending);
+            return SlotProgress::Pending;
         };
+
         // A node that accepts no new tasks cannot be updated now. Its task is updated later.
-        let is_blocked = |node| {
-            self.nodes
+        if let Slot::Node(node) = current.slot
+            && self
+                .nodes
                 .get(&node)
-                .is_some_and(|n| !n.is_ready() || n.has_disk_pressure)
-        };
-        if matches!(current.slot, Slot::Node(node) if is_blocked(node)) {
-            return None;
-        }
-        let (config, failed) = (self.update_config(spec), &self.rollout.as_ref()?.failed);
-        let slot_has_failed = self
-            .tasks
-            .in_slot(current.slot)
-            .any(|t| failed.contains(&t.id) && !self.is_outdated(t));
-        let must_move = self.placement_changed(&current, spec) && self.is_misplaced(&current, spec);
-        if tasks.successor.is_none()
-            && !self.is_outdated(&current)
-            && self.is_serving(&current)
-            && !must_move
+                .is_some_and(|node| !accepts_new_tasks(node))
         {
-            let is_monitored = current.in_rollout
-                && current.revision == self.target_revision()
-                && !slot_has_failed;
-            let since = soft_state
-                .running_since(current.id)
-                .filter(|_| is_monitored)?;
-            return (!self.is_overdue(Some(current.slot), Some(since), config.monitor))
-                .then_some(Mark::RolloutPending);
+            return SlotProgress::Done;
         }
+
+        let config = self.update_config(spec);
+        let must_move = self.violates_new_placement(&current, spec);
+        let needs_successor = must_move || self.is_outdated(&current);
+        if tasks.successor.is_none() && !needs_successor && self.is_serving(&current) {
+            return self.updated_slot_progress(&current, config.monitor, soft_state);
+        }
+
+        if self.has_counted_failure(current.slot) {
+            return SlotProgress::Failed;
+        }
+
         let latest = tasks.successor.map_or(current, |id| self.tasks[id].clone());
-        let is_up_to_date = !self.is_outdated(&latest);
-        // This task existed before the rollout and does not belong to it.
-        let predates_rollout = !latest.in_rollout && is_up_to_date;
-        if slot_has_failed
-            || predates_rollout && self.has_failed(&latest, spec, &config, soft_state)
-        {
-            return Some(Mark::RolloutFailed);
+        if self.is_outdated(&latest) {
+            return SlotProgress::Pending;
         }
-        if !is_up_to_date {
-            return Some(Mark::RolloutPending);
+
+        // `count_failures` ignores a task that existed before the rollout.
+        if !latest.in_rollout && self.has_failed(&latest, spec, &config, soft_state) {
+            return SlotProgress::Failed;
         }
-        // The task has passed the monitor period. Later failures do not affect this rollout.
+
+        // After the monitor period, failures of the task do not affect this rollout.
         if !must_move && soft_state.has_run_for(latest.id, config.monitor, self.now.mono) {
-            return None;
+            return SlotProgress::Done;
         }
-        let has_ended = self
-            .tasks
-            .status(latest.id)
-            .is_some_and(|s| s.will_not_restart);
-        if has_ended || self.placement_timed_out(&latest, soft_state) {
-            return Some(Mark::RolloutNotRunning);
+
+        if self.will_not_restart(latest.id) || self.placement_timed_out(&latest, soft_state) {
+            return SlotProgress::NotRunning;
         }
+
         // If the task's node has just gone down and the task is not replaced, it passes the monitor
         // period at this time.
         if let Some(since) = soft_state.running_since(latest.id) {
             self.wake_at(latest.slot, since + config.monitor);
         }
-        Some(Mark::RolloutPending)
+        SlotProgress::Pending
+    }
+
+    /// Returns the progress of a slot whose task is up to date and serving. The rollout waits for
+    /// the monitor period of the tasks that it has created, unless their slot has already failed.
+    fn updated_slot_progress(
+        &mut self,
+        task: &Task,
+        monitor: Duration,
+        soft_state: &SoftState,
+    ) -> SlotProgress {
+        let is_from_this_rollout = task.in_rollout && task.revision == self.target_revision();
+        if !is_from_this_rollout || self.has_counted_failure(task.slot) {
+            return SlotProgress::Done;
+        }
+
+        let Some(since) = soft_state.running_since(task.id) else {
+            return SlotProgress::Done;
+        };
+        if self.is_overdue(Some(task.slot), Some(since), monitor) {
+            SlotProgress::Done
+        } else {
+            SlotProgress::Pending
+        }
+    }
+
+    /// Returns whether the rollout has counted the failure of an up-to-date task in the slot.
+    fn has_counted_failure(&self, slot: Slot) -> bool {
+        let Some(rollout) = &self.rollout else {
+            return false;
+        };
+        self.tasks
+            .in_slot(slot)
+            .any(|task| rollout.failed.contains(&task.id) && !self.is_outdated(task))
+    }
+}
+
+/// Returns "1 task" or, for example, "3 tasks".
+fn format_task_count(count: usize) -> String {
+    if count == 1 {
+        "1 task".to_owned()
+    } else {
+        format!("{count} tasks")
     }
 }
 
 /// Returns how long a task may take from start to serving, including its health check.
 ///
-/// The worker enforces its own, shorter timeout. The leader's timeout is only a fallback.
+/// The executor enforces its own, shorter timeout. The leader's timeout is only a fallback.
 pub(super) fn start_timeout(spec: &ServiceSpec) -> Duration {
     (START_TIMEOUT * 2).saturating_add(spec.health_timeout())
 }
