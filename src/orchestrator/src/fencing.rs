@@ -1,7 +1,7 @@
 //! The leader's side of fencing for at-most-once tasks.
 //!
-//! Nodes send periodic permit requests that list their tasks (see `fencing` in `peer-executor`). The
-//! leader uses them to track which task of each slot may be running.
+//! Nodes send periodic permit requests that list their tasks (see `fencing` in `peer-executor`).
+//! The leader uses them to track which task of each slot may be running.
 //!
 //! Invariant: while a task may be running, no other task of its slot receives a permit.
 //!
@@ -80,23 +80,28 @@ impl PermitTable {
     ) -> Option<MonoTime> {
         let disconnect_timeout = spec.task.container.stop_after_disconnect?;
         let node = task.node?;
+
         // The task never had a permit. A permit is granted only after a majority of the voters has
         // stored the desired state `Running`.
         if task.desired == DesiredState::Ready || is_injected(Bug::NoFencingWait) {
             return None;
         }
+
         let last_contact = match self.reports.get(&node) {
             Some(report) if !report.active_tasks.contains(&task.id) => return None,
             Some(report) => report.received_at,
+            // The node's last permit came from a previous leader, before this term began.
             None => self.term_start,
         };
-        let last_contact = self
-            .agent_missing_at
-            .get(&node)
-            .copied()
-            .unwrap_or_default()
-            .max(last_contact);
-        Some(last_contact + fencing_timeout(disconnect_timeout, spec)).filter(|until| *until > now)
+
+        // Without an agent, nothing can stop the container, so the timeout restarts.
+        let timeout_start = match self.agent_missing_at.get(&node) {
+            Some(missing_at) => last_contact.max(*missing_at),
+            None => last_contact,
+        };
+
+        let until = timeout_start + fencing_timeout(disconnect_timeout, spec);
+        (until > now).then_some(until)
     }
 
     /// Returns whether the node has sent a request in this term.
@@ -119,6 +124,7 @@ impl PermitTable {
         if previous.is_some_and(|report| report.sequence >= sequence) {
             return None;
         }
+
         let active_tasks: BTreeSet<TaskId> = requests
             .iter()
             .filter(|request| request.may_be_running)
@@ -131,19 +137,20 @@ impl PermitTable {
             .symmetric_difference(&active_tasks)
             .copied()
             .collect();
+
+        // A node releases a permit by no longer reporting the task as active.
         for released in previously_active.difference(&active_tasks) {
             self.granted.remove(released);
         }
-        self.reports.insert(
-            from,
-            NodeReport {
-                sequence,
-                received_at: now,
-                active_tasks,
-                pending: requests,
-                responded: false,
-            },
-        );
+
+        let report = NodeReport {
+            sequence,
+            received_at: now,
+            active_tasks,
+            pending: requests,
+            responded: false,
+        };
+        self.reports.insert(from, report);
         Some(changed)
     }
 
@@ -155,11 +162,9 @@ impl PermitTable {
 
     /// Returns each node that awaits a response, with its sequence number and its pending requests.
     pub fn pending_requests(&self) -> Vec<(NodeId, u64, Vec<PermitRequest>)> {
-        let pending = self
-            .reports
+        self.reports
             .iter()
-            .filter(|(_, report)| !report.responded || !report.pending.is_empty());
-        pending
+            .filter(|(_, report)| !report.responded || !report.pending.is_empty())
             .map(|(node, report)| (*node, report.sequence, report.pending.clone()))
             .collect()
     }
@@ -182,6 +187,8 @@ impl PermitTable {
             self.granted.remove(&other);
         }
         self.granted.insert(task);
+
+        // The task may start as soon as the permit arrives, before the node reports again.
         if let Some(report) = self.reports.get_mut(&node) {
             report.active_tasks.insert(task);
             report.pending.retain(|request| request.task != task);
@@ -191,9 +198,13 @@ impl PermitTable {
     /// Marks the node's latest message as responded to. Returns `true` if this is the first
     /// response.
     pub fn mark_responded(&mut self, node: NodeId) -> bool {
-        self.reports
-            .get_mut(&node)
-            .is_some_and(|report| !std::mem::replace(&mut report.responded, true))
+        let Some(report) = self.reports.get_mut(&node) else {
+            return false;
+        };
+
+        let is_first = !report.responded;
+        report.responded = true;
+        is_first
     }
 
     /// Denies a pending request. It is not evaluated again until the node repeats it.

@@ -14,10 +14,10 @@
 use super::ServiceReconciler;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
-use peer_model::ids::{NodeId, TaskId};
-use peer_model::node::Availability;
+use peer_model::ids::TaskId;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The state of one slot in the current run.
@@ -36,43 +36,58 @@ impl JobSlotState {
     fn needs_task(&self) -> bool {
         !self.completed && !self.failed && !self.stopping && self.active.is_empty()
     }
+
+    /// Returns whether the slot counts against the job's number of concurrent tasks.
+    fn is_busy(&self) -> bool {
+        !self.completed && (self.stopping || !self.active.is_empty())
+    }
 }
 
 impl ServiceReconciler<'_> {
+    /// Reconciles the slots of a job: stops the tasks that must not continue, and starts tasks for
+    /// the slots that have not completed.
     pub(super) fn reconcile_job(
         &mut self,
         spec: &ServiceSpec,
         soft_state: &mut SoftState,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
+        // An update of a job starts a new run instead of a rollout.
         self.rollout = None;
+
         // Keep the tasks of every slot. They are the only record of which slots have completed.
-        self.tasks
-            .slots()
-            .into_iter()
-            .for_each(|slot| self.index.set(Mark::Desired, slot, true));
+        for slot in self.tasks.slots() {
+            self.index.set(Mark::Desired, slot, true);
+        }
+
         self.end_previous_runs();
         self.stop_tasks_on_lost_nodes(soft_state);
         self.evict_from_drained_nodes();
         self.stop_tasks_without_data();
         self.evict_repeatedly_failing(spec);
         self.stop_surplus_tasks(soft_state);
-        for slot in self.slots_to_start(spec, soft_state) {
+
+        self.mark_job_slots(spec, soft_state);
+        for slot in self.slots_to_start(spec) {
             let revision = self.service.current;
             self.index.set(Mark::Desired, slot, true);
             self.create_task(new_id(), slot, revision, None, DesiredState::Running);
         }
+
         self.place_pending_tasks();
         self.bind_volumes();
-        for task in self
+        self.start_tasks_waiting_for_volumes(soft_state);
+    }
+
+    /// Starts the prepared tasks whose volumes have become usable.
+    fn start_tasks_waiting_for_volumes(&mut self, soft_state: &SoftState) {
+        for id in self
             .tasks
-            .live()
-            .filter(|t| t.desired == DesiredState::Ready)
-            .cloned()
-            .collect::<Vec<_>>()
+            .ids_where(|task| task.desired == DesiredState::Ready)
         {
+            let task = self.tasks[id].clone();
             if self.can_use_volumes(&task, soft_state) {
-                self.advance_desired_state(task.id, DesiredState::Running, "");
+                self.start(id);
             }
         }
     }
@@ -80,13 +95,11 @@ impl ServiceReconciler<'_> {
     /// Removes the unfinished tasks of earlier runs. As in Swarm, their finished tasks become the
     /// slots' history, so their logs stay available.
     fn end_previous_runs(&mut self) {
-        let earlier = self
+        for id in self
             .tasks
-            .live()
-            .filter(|t| t.revision != self.service.current);
-        let earlier: Vec<(TaskId, bool)> = earlier.map(|t| (t.id, self.has_ended(t))).collect();
-        for (id, has_ended) in earlier {
-            let desired = if has_ended {
+            .live_ids_where(|task| !self.is_in_current_run(task))
+        {
+            let desired = if self.has_job_result(id) {
                 DesiredState::Shutdown
             } else {
                 DesiredState::Remove
@@ -97,148 +110,118 @@ impl ServiceReconciler<'_> {
 
     /// Shuts down unfinished tasks on drained or removed nodes. Finished tasks keep their result.
     fn evict_from_drained_nodes(&mut self) {
-        let drained = |node: NodeId| {
-            let node_spec = self.nodes.get(&node).map(|n| &n.spec);
-            node_spec.is_some_and(|node_spec| {
-                node_spec.removed || node_spec.availability == Availability::Drain
-            })
-        };
-        let to_evict: Vec<TaskId> = self
-            .tasks
-            .live()
-            .filter(|t| t.node.is_some_and(drained) && !self.has_ended(t))
-            .map(|t| t.id)
-            .collect();
+        let to_evict = self.tasks.live_ids_where(|task| {
+            let must_leave = task
+                .node
+                .is_some_and(|node| self.is_removed(node) || self.is_drained(node));
+            must_leave && !self.has_job_result(task.id)
+        });
+
         for id in to_evict {
-            self.advance_desired_state(id, DesiredState::Shutdown, "node is drained");
+            self.shut_down(id, "node is drained");
         }
     }
 
     /// Shuts down tasks with unlimited restarts that keep failing on their node, so that their
     /// slots move to another node.
     fn evict_repeatedly_failing(&mut self, spec: &ServiceSpec) {
-        let is_movable = |t: &&Task| {
-            matches!(t.slot, Slot::Replica(_)) && t.desired.is_live() && !self.has_ended(t)
-        };
-        let keeps_failing = |t: &&Task| {
-            self.phase(t.id) >= TaskPhase::Failed && self.should_move_after_failures(t, spec)
-        };
-        let to_evict: Vec<TaskId> = self
-            .tasks
-            .all()
-            .filter(is_movable)
-            .filter(keeps_failing)
-            .map(|t| t.id)
-            .collect();
+        let to_evict = self.tasks.live_ids_where(|task| {
+            let is_movable = matches!(task.slot, Slot::Replica(_)) && !self.has_job_result(task.id);
+            is_movable && self.is_failing(task.id) && self.should_move_after_failures(task, spec)
+        });
+
         for id in to_evict {
-            self.advance_desired_state(
-                id,
-                DesiredState::Shutdown,
-                "failed repeatedly on this node",
-            );
+            self.shut_down(id, "failed repeatedly on this node");
         }
     }
 
-    fn has_ended(&self, task: &Task) -> bool {
-        self.phase(task.id) == TaskPhase::Complete
-            || self
-                .tasks
-                .status(task.id)
-                .is_some_and(|s| s.will_not_restart)
+    fn is_in_current_run(&self, task: &Task) -> bool {
+        task.revision == self.service.current
+    }
+
+    /// Returns whether the task has succeeded, or has failed and will not be retried.
+    fn has_job_result(&self, id: TaskId) -> bool {
+        self.phase(id) == TaskPhase::Complete || self.will_not_restart(id)
     }
 
     /// Shuts down active tasks in completed slots, and duplicates that different leaders created
     /// for one slot.
     fn stop_surplus_tasks(&mut self, soft_state: &SoftState) {
-        for slot_state in self.job_slot_states(soft_state).into_values() {
-            let keep_count = usize::from(!slot_state.completed);
-            for id in slot_state.active.into_iter().skip(keep_count) {
-                self.advance_desired_state(id, DesiredState::Shutdown, "another task has its slot");
+        for state in self.job_slot_states(soft_state).into_values() {
+            let keep_count = if state.completed { 0 } else { 1 };
+            for id in state.active.into_iter().skip(keep_count) {
+                self.shut_down(id, "another task has its slot");
             }
         }
     }
 
+    /// Returns the state of each loaded slot that has a task in the current run.
     fn job_slot_states(&mut self, soft_state: &SoftState) -> BTreeMap<Slot, JobSlotState> {
-        let is_shut_down = |t: &&Task| t.revision == self.service.current && !t.desired.is_live();
-        let shut_down: Vec<TaskId> = self
-            .tasks
-            .all()
-            .filter(is_shut_down)
-            .map(|t| t.id)
-            .collect();
-        let stopping: BTreeSet<TaskId> = shut_down
-            .into_iter()
-            .filter(|id| !self.has_stopped(*id, soft_state))
-            .collect();
-        let mut slot_states: BTreeMap<Slot, JobSlotState> = BTreeMap::new();
-        for task in self
-            .tasks
-            .all()
-            .filter(|t| t.revision == self.service.current)
-        {
-            let slot_state = slot_states.entry(task.slot).or_default();
-            if self.phase(task.id) == TaskPhase::Complete {
-                slot_state.completed = true;
-            } else if !task.desired.is_live() {
-                slot_state.stopping |=
-                    stopping.contains(&task.id) || self.may_run_until(task, soft_state).is_some();
-            } else if self.has_ended(task) {
-                slot_state.failed = true;
+        let mut states: BTreeMap<Slot, JobSlotState> = BTreeMap::new();
+        for id in self.tasks.ids_where(|task| self.is_in_current_run(task)) {
+            let state = states.entry(self.tasks[id].slot).or_default();
+            if self.phase(id) == TaskPhase::Complete {
+                state.completed = true;
+            } else if !self.tasks[id].desired.is_live() {
+                let has_stopped = self.has_stopped(id, soft_state);
+                let may_still_run = self.may_run_until(&self.tasks[id], soft_state).is_some();
+                state.stopping |= !has_stopped || may_still_run;
+            } else if self.will_not_restart(id) {
+                state.failed = true;
             } else {
-                slot_state.active.push(task.id);
+                state.active.push(id);
             }
         }
-        for slot_state in slot_states.values_mut() {
-            slot_state.active.sort_by_key(|id| {
-                (
-                    std::cmp::Reverse(self.phase(*id)),
-                    self.tasks[*id].created,
-                    *id,
-                )
-            });
+
+        for state in states.values_mut() {
+            state
+                .active
+                .sort_by_key(|id| (Reverse(self.phase(*id)), self.tasks[*id].created, *id));
         }
-        slot_states
+        states
     }
 
-    fn slots_to_start(&mut self, spec: &ServiceSpec, soft_state: &SoftState) -> Vec<Slot> {
-        let slot_states = self.job_slot_states(soft_state);
-        let (total, concurrent, node_slots) = match spec.mode {
-            Mode::ReplicatedJob { concurrent, total } => {
-                (total, concurrent as usize, BTreeSet::new())
-            }
+    /// Updates [`Mark::JobOpen`] and [`Mark::JobBusy`].
+    fn mark_job_slots(&mut self, spec: &ServiceSpec, soft_state: &SoftState) {
+        let states = self.job_slot_states(soft_state);
+
+        // The run consists of the replica slots below `total`, or of the node slots.
+        let (total, node_slots) = match spec.mode {
+            Mode::ReplicatedJob { total, .. } => (total, BTreeSet::new()),
             // As in Swarm, a global job also runs on nodes that join or return later.
-            _ => (0, usize::MAX, self.node_slots(spec)),
+            _ => (0, self.node_slots(spec)),
         };
+
+        // A slot that has never had a task is not loaded, so all slots start as open. They are
+        // numbered from 0, as in Swarm. The docker CLI's progress display depends on this.
         if self.has_all_slots {
-            // Slots are numbered from 0, as in Swarm. The docker CLI's progress display depends on
-            // this.
-            self.index.replace(
-                Mark::JobOpen,
-                (0..total)
-                    .map(Slot::Replica)
-                    .chain(node_slots.clone())
-                    .collect(),
-            );
+            let all_slots = (0..total).map(Slot::Replica).chain(node_slots.clone());
+            self.index.replace(Mark::JobOpen, all_slots.collect());
         }
+
         for slot in self.tasks.slots() {
-            let state = slot_states.get(&slot);
-            let is_in_run = matches!(slot, Slot::Replica(number) if number < total)
-                || node_slots.contains(&slot);
-            let is_busy =
-                state.is_some_and(|s| !s.completed && (s.stopping || !s.active.is_empty()));
-            self.index.set(
-                Mark::JobOpen,
-                slot,
-                is_in_run && state.is_none_or(JobSlotState::needs_task),
-            );
+            let state = states.get(&slot);
+            let is_in_run = match slot {
+                Slot::Replica(number) => number < total,
+                Slot::Node(_) => node_slots.contains(&slot),
+            };
+            let is_open = is_in_run && state.is_none_or(JobSlotState::needs_task);
+            let is_busy = state.is_some_and(JobSlotState::is_busy);
+
+            self.index.set(Mark::JobOpen, slot, is_open);
             self.index.set(Mark::JobBusy, slot, is_busy);
         }
+    }
+
+    /// Returns as many open slots as the job's limit on concurrent tasks allows.
+    fn slots_to_start(&self, spec: &ServiceSpec) -> Vec<Slot> {
+        let concurrent = match spec.mode {
+            Mode::ReplicatedJob { concurrent, .. } => concurrent as usize,
+            _ => usize::MAX,
+        };
         let available = concurrent.saturating_sub(self.index.count(Mark::JobBusy));
-        self.index
-            .slots(Mark::JobOpen)
-            .iter()
-            .take(available)
-            .copied()
-            .collect()
+
+        let open = self.index.slots(Mark::JobOpen);
+        open.iter().take(available).copied().collect()
     }
 }

@@ -3,17 +3,26 @@
 use super::soft_state::SoftState;
 use super::worklist::Scope;
 use super::{Change, Plan, PlanContext, ServiceReconciler};
-use peer_model::ids::{NodeId, ServiceId};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
-use peer_model::time::MonoTime;
+use peer_model::time::{MonoTime, WallTime};
 use peer_scheduler::NodeInfo;
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Shut-down tasks are deleted after their node has been down for this long. If the node returns,
 /// the tombstones make it stop the containers.
 const LOST_NODE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// An ended task in its slot's history. The fields are compared in order, and newer is higher.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HistoryEntry {
+    /// The monotonic clock comes first. If the wall clock were set back, the newest tasks would be
+    /// deleted first, and the slot's retry count would be lost with them.
+    ended: Option<MonoTime>,
+    created: WallTime,
+    id: TaskId,
+}
 
 /// Returns whether the task has ended, was never placed, or is on a node that is not expected to
 /// report again.
@@ -25,69 +34,91 @@ fn is_reapable(
     now: MonoTime,
 ) -> bool {
     let Some(node) = task.node else { return true };
-    let removed = nodes.get(&node).is_some_and(|n| n.spec.removed);
-    let lost = soft_state
+
+    let is_node_removed = nodes.get(&node).is_some_and(|info| info.spec.removed);
+    let is_node_gone = soft_state
         .down_for(node, now)
         .is_some_and(|downtime| downtime >= LOST_NODE_RETENTION);
-    removed || lost || status.is_some_and(|s| s.has_ended())
+    is_node_removed || is_node_gone || status.is_some_and(TaskStatus::has_ended)
 }
 
 impl ServiceReconciler<'_> {
+    /// Deletes the stopped tasks of the loaded slots, except for each slot's history.
     pub(super) fn reap(&mut self, soft_state: &SoftState) {
-        let mut history = Vec::new();
+        let mut histories: BTreeMap<Slot, Vec<HistoryEntry>> = BTreeMap::new();
         let mut to_delete = Vec::new();
-        // The completed tasks of a job's current run are the only record of its progress.
-        let is_job = self
-            .specs
-            .get(&self.target_revision())
-            .is_some_and(|spec| spec.mode.is_job());
-        for task in self.tasks.all().filter(|t| !t.desired.is_live()) {
-            let status = self.tasks.status(task.id);
+
+        for task in self.tasks.all().filter(|task| !task.desired.is_live()) {
+            // The record of an at-most-once task keeps other tasks of its slot from starting.
             if let Some(until) = self.may_run_until(task, soft_state) {
                 self.worklist
                     .set_timer(task.service, Some(task.slot), until);
                 continue;
             }
+
+            let status = self.tasks.status(task.id);
             if !is_reapable(task, status, self.nodes, soft_state, self.now.mono) {
                 continue;
             }
-            let is_current_run = is_job && task.revision == self.service.current;
-            if is_current_run
-                && task.desired < DesiredState::Remove
-                && self.phase(task.id) == TaskPhase::Complete
-            {
+            if self.records_job_progress(task) {
                 continue;
             }
-            // A removed node never sends a final status. Its non-terminal tasks would otherwise
-            // appear to run forever.
-            let removed = task
-                .node
-                .and_then(|node| self.nodes.get(&node))
-                .is_some_and(|n| n.spec.removed);
-            let has_valid_status = status.is_some_and(|s| s.has_ended() || !removed);
-            let belongs_in_history =
-                task.desired == DesiredState::Shutdown && task.node.is_some() && has_valid_status;
-            let has_slot = self.is_desired(task.slot) || matches!(task.slot, Slot::Node(_));
-            if belongs_in_history && (has_slot || self.is_of_rejected_canary(task)) {
-                // Order by the monotonic clock first. If the wall clock were set back, the newest
-                // tasks would be deleted first, and the slot's retry count would be lost with them.
-                let ended = soft_state.ended_since(task.id);
-                history.push((task.slot, Reverse((ended, task.created, task.id))));
+
+            if self.belongs_in_history(task) {
+                histories.entry(task.slot).or_default().push(HistoryEntry {
+                    ended: soft_state.ended_since(task.id),
+                    created: task.created,
+                    id: task.id,
+                });
             } else {
                 to_delete.push(task.id);
             }
         }
-        history.sort_unstable();
-        for ended in history.chunk_by(|(first, _), (next, _)| first == next) {
-            // Always keep the newest task, because the slot's retry backoff is computed from it.
-            to_delete.extend(
-                ended
-                    .iter()
-                    .skip(self.input.history_limit.max(1))
-                    .map(|(_, Reverse((.., id)))| *id),
-            );
+
+        // Always keep the newest task, because the slot's retry backoff is computed from it.
+        let keep_count = self.input.history_limit.max(1);
+        for mut history in histories.into_values() {
+            history.sort_unstable();
+            let newest_first = history.iter().rev();
+            to_delete.extend(newest_first.skip(keep_count).map(|entry| entry.id));
         }
-        to_delete.into_iter().for_each(|id| self.tasks.remove(id));
+
+        for id in to_delete {
+            self.tasks.remove(id);
+        }
+    }
+
+    /// Returns whether the task has completed in a job's current run. Such tasks are the only
+    /// record of the job's progress.
+    fn records_job_progress(&self, task: &Task) -> bool {
+        let is_kept_result =
+            self.phase(task.id) == TaskPhase::Complete && task.desired < DesiredState::Remove;
+        if !is_kept_result || task.revision != self.service.current {
+            return false;
+        }
+
+        let spec = self.specs.get(&self.target_revision());
+        spec.is_some_and(|spec| spec.mode.is_job())
+    }
+
+    /// Returns whether a stopped task is kept until newer tasks displace it from the history.
+    fn belongs_in_history(&self, task: &Task) -> bool {
+        if task.desired != DesiredState::Shutdown {
+            return false;
+        }
+
+        // A task that never reached a node has nothing to show.
+        let (Some(node), Some(status)) = (task.node, self.tasks.status(task.id)) else {
+            return false;
+        };
+
+        // A removed node never sends a final status. Its tasks would appear to run forever.
+        if !status.has_ended() && self.is_removed(node) {
+            return false;
+        }
+
+        let has_slot = self.is_desired(task.slot) || matches!(task.slot, Slot::Node(_));
+        has_slot || self.is_of_rejected_canary(task)
     }
 }
 
@@ -99,32 +130,29 @@ pub(super) fn reap_orphans(
     context: &mut PlanContext,
     plan: &mut Plan,
 ) {
-    let (input, now) = (context.input, context.now);
+    let input = context.input;
+    let now = context.now;
     context.worklist.cancel_timers(service, scope);
+
     for task in scope.tasks(service, input.records) {
         plan.visited_tasks += 1;
+
+        // The record of an at-most-once task stays for as long as the task may be running.
         let spec = input.specs.get(&task.revision);
-        let until = spec.and_then(|spec| soft_state.permits.may_run_until(task, spec, now.mono));
-        until
-            .into_iter()
-            .for_each(|until| context.worklist.set_timer(service, Some(task.slot), until));
-        if until.is_none()
-            && is_reapable(
-                task,
-                input.records.status(task),
-                input.nodes,
-                soft_state,
-                now.mono,
-            )
-        {
+        let may_run_until =
+            spec.and_then(|spec| soft_state.permits.may_run_until(task, spec, now.mono));
+        if let Some(until) = may_run_until {
+            context.worklist.set_timer(service, Some(task.slot), until);
+        }
+
+        let status = input.records.status(task);
+        if may_run_until.is_none() && is_reapable(task, status, input.nodes, soft_state, now.mono) {
             plan.changes.push(Change::RemoveTask(task.id));
         } else if task.desired < DesiredState::Remove {
-            let message = "service removed".to_owned();
-            let updated = now.wall;
             plan.changes.push(Change::PutTask(Task {
                 desired: DesiredState::Remove,
-                updated,
-                message,
+                updated: now.wall,
+                message: "service removed".to_owned(),
                 ..task.clone()
             }));
         }
