@@ -5,12 +5,12 @@
 //! views differ, two replicas may start, which is harmless for a stateless service.
 //!
 //! A provisional task takes the slot of a task on an unreachable node. To the next leader it is an
-//! ordinary second task in that slot: the leader adopts it if the slot needs it, and otherwise stops
-//! it once the other task is serving.
+//! ordinary second task in that slot: the leader adopts it if the slot needs it, and otherwise
+//! stops it once the other task is serving.
 
 use super::ReconcileInput;
 use super::reservations::Reservations;
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::Addresses;
 use peer_model::node::Liveness;
@@ -20,7 +20,7 @@ use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
-use peer_scheduler::{PlacementRequest, rendezvous_hash};
+use peer_scheduler::{NodeInfo, PlacementRequest, Scheduler, rendezvous_hash};
 use std::collections::BTreeMap;
 
 /// Maximum number of nodes that try to run one service. The next node tries only if the earlier
@@ -38,57 +38,29 @@ pub fn provisional_tasks(
     now: WallTime,
     new_id: &mut dyn FnMut() -> TaskId,
 ) -> Vec<Task> {
-    let members = || input.nodes.values().filter(|node| !node.spec.removed);
-    let reachable = members()
-        .filter(|node| node.liveness <= Liveness::Suspect)
-        .count();
-    if reachable * 3 < members().count() || is_injected(Bug::NoProvisionalReplicas) {
+    if !reaches_third_of_cluster(input.nodes) || is_injected(Bug::NoProvisionalReplicas) {
         return Vec::new();
     }
+
     let mut scheduler = Reservations::new(input).into_scheduler();
     let mut tasks = Vec::new();
     for service in input.records.services() {
-        let Some(Vacancy {
-            slot,
-            revision,
-            spec,
-            current,
-            tried,
-        }) = Vacancy::of(service, input)
-        else {
+        let Some(vacancy) = Vacancy::of(service, input) else {
             continue;
         };
-        let service = service.id;
-        let request = PlacementRequest {
-            service,
-            spec,
-            recent_failures: &BTreeMap::new(),
-            replaces: None,
-        };
-        // Other nodes accept no task from a worker.
-        let is_full = |node: &NodeId| {
-            input
-                .nodes
-                .get(node)
-                .is_some_and(|info| info.role != Some(Role::Worker))
-        };
-        let fits = |node: &NodeId| {
-            is_full(node)
-                && !tried.contains(node)
-                && scheduler.check_new_task(*node, &request).is_ok()
-        };
-        let candidates = scheduler.eligible_nodes(current).into_iter().filter(fits);
-        let Some(node) = candidates.min_by_key(|node| rendezvous_hash(service, *node)) else {
+        let Some(node) = vacancy.select_node(service.id, &scheduler, input) else {
             continue;
         };
-        scheduler.reserve(node, service, spec);
+
+        // Reserve on other nodes too, so that all nodes select the same node for the next service.
+        scheduler.reserve(node, service.id, vacancy.spec);
         if node == me {
             tasks.push(Task {
                 id: new_id(),
-                service,
-                slot,
+                service: service.id,
+                slot: vacancy.slot,
                 node: Some(me),
-                revision,
+                revision: vacancy.revision,
                 desired: DesiredState::Running,
                 created: now,
                 updated: now,
@@ -100,95 +72,173 @@ pub fn provisional_tasks(
             });
         }
     }
+
     tasks
+}
+
+fn reaches_third_of_cluster(nodes: &BTreeMap<NodeId, NodeInfo>) -> bool {
+    let members = || nodes.values().filter(|node| !node.spec.removed);
+    let reachable = members()
+        .filter(|node| node.liveness <= Liveness::Suspect)
+        .count();
+    reachable * 3 >= members().count()
 }
 
 /// A stateless service without a reachable replica.
 struct Vacancy<'a> {
+    /// The slot for the provisional task.
     slot: Slot,
+    /// The revision for the provisional task.
     revision: RevisionId,
     /// The spec of `revision`.
     spec: &'a ServiceSpec,
-    /// The service's effective spec, whose constraints apply too.
-    current: &'a ServiceSpec,
+    /// The spec of the service's target revision, whose constraints apply too.
+    target_spec: &'a ServiceSpec,
     /// The reachable nodes whose provisional task is failing.
     tried: Vec<NodeId>,
 }
 
 impl<'a> Vacancy<'a> {
+    /// Returns the service's vacancy, if it may and must get a provisional replica.
     fn of(service: &Service, input: &ReconcileInput<'a>) -> Option<Self> {
         let rollout = input.current_rollout(service);
-        let effective = rollout.map_or(service.current, |r| r.target(service.rolled_back));
-        let current = input.specs.get(&effective)?;
-        let is_injected = is_injected(Bug::ProvisionalIgnoresState)
-            && matches!(current.mode, Mode::Replicated(1..));
-        if !current.is_stateless() && !is_injected {
+        let target = rollout.map_or(service.current, |r| r.target(service.rolled_back));
+        let target_spec = input.specs.get(&target)?;
+
+        let ignores_state = is_injected(Bug::ProvisionalIgnoresState)
+            && matches!(target_spec.mode, Mode::Replicated(1..));
+        if !target_spec.is_stateless() && !ignores_state {
             return None;
         }
-        let is_running =
-            |status: Option<&TaskStatus>| status.is_some_and(|s| s.phase == TaskPhase::Running);
-        let (mut lost, mut tried) = (Vec::new(), Vec::new());
-        let canary = input
-            .records
-            .rollout(service.id)
-            .and_then(|rollout| rollout.canary.as_ref());
+
+        let Outage { lost, tried } = Outage::of(service, input)?;
+        if tried.len() >= MAX_TRIES {
+            return None;
+        }
+        let lost = lost.into_iter().min()?;
+
+        // A paused update or a canary release must not spread, so its earlier revision applies.
+        let pinned = rollout
+            .filter(|r| r.state.is_paused() || r.active_canary().is_some())
+            .and_then(|r| r.from);
+        let mut revision = match pinned {
+            Some(from) if input.specs.contains_key(&from) => from,
+            _ => lost.revision,
+        };
+        let mut spec = input.specs.get(&revision)?;
+
+        if pinned.is_none() && !target_spec.needs_replacement(spec) {
+            // The target revision has the same tasks.
+            revision = target;
+            spec = target_spec;
+        } else {
+            // The earlier revision must be stateless too, given the present number of replicas.
+            let scaled = ServiceSpec {
+                mode: target_spec.mode,
+                ..ServiceSpec::clone(spec)
+            };
+            if !scaled.is_stateless() {
+                return None;
+            }
+        }
+
+        Some(Self {
+            slot: lost.slot,
+            revision,
+            spec,
+            target_spec,
+            tried,
+        })
+    }
+
+    /// Returns the node that must start the provisional task.
+    fn select_node(
+        &self,
+        service: ServiceId,
+        scheduler: &Scheduler,
+        input: &ReconcileInput,
+    ) -> Option<NodeId> {
+        let request = PlacementRequest {
+            service,
+            spec: self.spec,
+            recent_failures: &BTreeMap::new(),
+            replaces: None,
+        };
+
+        // Other nodes accept no task from a worker.
+        let is_full_node = |node: &NodeId| {
+            let info = input.nodes.get(node);
+            info.is_some_and(|info| info.role != Some(Role::Worker))
+        };
+
+        scheduler
+            .eligible_nodes(self.target_spec)
+            .into_iter()
+            .filter(|node| is_full_node(node) && !self.tried.contains(node))
+            .filter(|node| scheduler.check_new_task(*node, &request).is_ok())
+            .min_by_key(|node| rendezvous_hash(service, *node))
+    }
+}
+
+/// The tasks of a service that has no working replica on a reachable node.
+#[derive(Default)]
+struct Outage {
+    lost: Vec<LostTask>,
+    /// The reachable nodes whose provisional task is failing.
+    tried: Vec<NodeId>,
+}
+
+/// A task on an unreachable node. The lowest value gets a provisional replica: the oldest revision
+/// that was running is the most likely one to work.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LostTask {
+    was_not_running: bool,
+    revision: RevisionId,
+    slot: Slot,
+}
+
+impl Outage {
+    /// Returns `None` if a reachable node runs a replica, or is about to.
+    fn of(service: &Service, input: &ReconcileInput) -> Option<Self> {
+        let rollout = input.records.rollout(service.id);
+        let canary = rollout.and_then(|rollout| rollout.canary.as_ref());
         let canary_share = canary
             .and_then(|canary| canary.traffic_share(input.records.canary_command(service.id)));
-        for (task, status) in input
-            .tasks_of(service.id)
-            .filter(|(task, status)| task.desired.is_live() && !task.is_finished(*status))
-        {
+
+        let mut outage = Self::default();
+        for (task, status) in input.tasks_of(service.id) {
             let Some(node) = task.node else { continue };
-            let is_failing = !is_running(status) && status.is_some_and(TaskStatus::ever_failed);
+            if !task.desired.is_live() || task.is_finished(status) {
+                continue;
+            }
+
+            let is_running = status.is_some_and(|status| status.phase == TaskPhase::Running);
+            let is_failing = !is_running && status.is_some_and(TaskStatus::ever_failed);
             let is_lost = input
                 .nodes
                 .get(&node)
-                .is_none_or(|n| n.spec.removed || n.liveness == Liveness::Down);
+                .is_none_or(|info| info.spec.removed || info.liveness == Liveness::Down);
+
             // A canary task is never replaced, and it is a replica only while it receives traffic.
-            if canary.is_some_and(|canary| canary.has_slot(task.slot))
-                && (is_lost || canary_share == Some(0))
-            {
+            let is_canary = canary.is_some_and(|canary| canary.has_slot(task.slot));
+            if is_canary && (is_lost || canary_share == Some(0)) {
                 continue;
             }
+
             if is_lost {
-                lost.push((!is_running(status), task.revision, task.slot));
+                outage.lost.push(LostTask {
+                    was_not_running: !is_running,
+                    revision: task.revision,
+                    slot: task.slot,
+                });
             } else if task.is_provisional && is_failing {
-                tried.push(node);
+                outage.tried.push(node);
             } else if task.desired == DesiredState::Running {
                 // A task that is only prepared does not count, because only a leader can start it.
                 return None;
             }
         }
-        // The oldest revision that was running is the most likely one to work.
-        let (_, lost_revision, slot) =
-            lost.into_iter().min().filter(|_| tried.len() < MAX_TRIES)?;
-        let pinned = rollout
-            .filter(|r| r.state.is_paused() || r.active_canary().is_some())
-            .and_then(|r| r.from);
-        let revision = pinned
-            .filter(|from| input.specs.contains_key(from))
-            .unwrap_or(lost_revision);
-        let spec = input.specs.get(&revision)?;
-        if !current.needs_replacement(spec) && pinned.is_none() {
-            return Some(Self {
-                slot,
-                revision: effective,
-                spec: current,
-                current,
-                tried,
-            });
-        }
-        let was_stateless = ServiceSpec {
-            mode: current.mode,
-            ..ServiceSpec::clone(spec)
-        }
-        .is_stateless();
-        was_stateless.then_some(Self {
-            slot,
-            revision,
-            spec,
-            current,
-            tried,
-        })
+
+        Some(outage)
     }
 }

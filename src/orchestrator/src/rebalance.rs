@@ -1,8 +1,8 @@
 //! Rebalancing: plans the moves that even out a service's tasks.
 //!
 //! The moves are stored in a record, and `rolling_update` carries them out like a drain. A move is
-//! dropped when its task has been replaced, or when the new task cannot run. A rebalancing therefore
-//! always ends, and a failure leaves the old task serving.
+//! dropped when its task has been replaced, or when the new task cannot run. A rebalancing
+//! therefore always ends, and a failure leaves the old task serving.
 
 use super::reservations::Reservations;
 use super::soft_state::SoftState;
@@ -13,7 +13,7 @@ use peer_model::node::Liveness;
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::service::Service;
 use peer_model::spec::{Mode, ServiceSpec};
-use peer_model::task::{Task, TaskPhase};
+use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use peer_scheduler::{NodeInfo, PlacementRequest, ReplacedTask, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,12 +26,14 @@ pub enum RebalanceError {
     NotReplicated,
     /// A moved task would start without its data.
     #[error(
-        "its tasks keep data on their nodes: use `peer volume move`, or set the label peer.stateless=true if the data may be left behind"
+        "its tasks keep data on their nodes: use `peer volume move`, \
+         or set the label peer.stateless=true if the data may be left behind"
     )]
     HasLocalData,
     /// A rollout is active or paused, or a task is not running.
     #[error(
-        "its update is running or paused, or not all of its tasks are running: see `peer service ps`"
+        "its update is running or paused, or not all of its tasks are running: \
+         see `peer service ps`"
     )]
     NotConverged,
 }
@@ -43,18 +45,33 @@ pub fn plan_rebalance(
     services: &[ServiceId],
 ) -> Vec<Result<Moves, RebalanceError>> {
     let mut scheduler = Reservations::new(input).into_scheduler();
-    let plan = |id: &ServiceId| match (input.records.service(*id), input.moves(*id)) {
-        (Some(_), Some(moves)) => Ok(moves.clone()),
-        (Some(service), None) => {
-            Ok(Distribution::of(service, input)?.plan_moves(&mut scheduler, |_| true))
-        }
-        (None, _) => Err(RebalanceError::NotConverged),
-    };
-    services.iter().map(plan).collect()
+    let mut results = Vec::with_capacity(services.len());
+    for id in services {
+        results.push(plan_requested_moves(*id, input, &mut scheduler));
+    }
+    results
 }
 
-/// Starts the rebalancings that the cluster's policy asks for, if a check is due. Moves tasks only
-/// to nodes that have been ready for the rebalancing delay, so that a flapping node causes no churn.
+/// Plans the rebalancing of one service that an operator has requested.
+fn plan_requested_moves(
+    id: ServiceId,
+    input: &ReconcileInput,
+    scheduler: &mut Scheduler,
+) -> Result<Moves, RebalanceError> {
+    let Some(service) = input.records.service(id) else {
+        return Err(RebalanceError::NotConverged);
+    };
+    if let Some(remaining) = input.moves(id) {
+        return Ok(remaining.clone());
+    }
+
+    let distribution = Distribution::of(service, input)?;
+    Ok(distribution.plan_moves(scheduler, |_| true))
+}
+
+/// Starts the rebalancings that the cluster's policy requires, if a check is due. Moves tasks only
+/// to nodes that have been ready for the rebalancing delay, so that a flapping node causes no
+/// churn.
 ///
 /// Skips the services in `changed`, because this plan makes their records outdated.
 pub(super) fn rebalance_automatically(
@@ -65,33 +82,32 @@ pub(super) fn rebalance_automatically(
     now: MonoTime,
     plan: &mut Plan,
 ) {
-    if !soft_state.take_rebalance_check(input, now)
-        || input.rebalance_policy == RebalancePolicy::Off
-    {
+    // The next check must be scheduled even if the policy is off.
+    let is_check_due = soft_state.take_rebalance_check(input, now);
+    if !is_check_due || input.rebalance_policy == RebalancePolicy::Off {
         return;
     }
+
+    // The planned moves affect the following services, but not the real reservations.
     let mut scheduler = scheduler.clone();
     for service in input.records.services() {
         let id = service.id;
-        let is_candidate = input.moves(id).is_none()
-            && !changed.contains(&id)
-            && soft_state.may_rebalance(id, now);
-        let Some(distribution) = is_candidate
-            .then(|| Distribution::of(service, input).ok())
-            .flatten()
-        else {
-            continue;
-        };
-        let is_covered =
-            input.rebalance_policy == RebalancePolicy::Even || distribution.tasks.len() == 1;
-        if !is_covered || !distribution.spec.is_stateless() {
+        let is_being_rebalanced = input.moves(id).is_some();
+        if is_being_rebalanced || changed.contains(&id) || !soft_state.may_rebalance(id, now) {
             continue;
         }
-        let failing_nodes = distribution.failing_nodes.clone();
-        let is_allowed = |node| {
-            soft_state.is_stable(node, input.rebalance_delay, now) && !failing_nodes.contains(&node)
+
+        let Ok(distribution) = Distribution::of(service, input) else {
+            continue;
         };
-        let moves = distribution.plan_moves(&mut scheduler, is_allowed);
+        if !distribution.is_covered_by(input.rebalance_policy) {
+            continue;
+        }
+
+        let failing_nodes = distribution.failing_nodes.clone();
+        let moves = distribution.plan_moves(&mut scheduler, |node| {
+            soft_state.is_stable(node, input.rebalance_delay, now) && !failing_nodes.contains(&node)
+        });
         if !moves.is_empty() {
             soft_state.record_rebalance(id, &moves, input.rebalance_delay, now);
             plan.changes.push(Change::PutRebalance(Rebalance {
@@ -108,6 +124,7 @@ struct Distribution<'a> {
     service: ServiceId,
     spec: &'a ServiceSpec,
     nodes: &'a BTreeMap<NodeId, NodeInfo>,
+    /// The tasks of each node, sorted by slot. Empty if the service has at most one replica.
     tasks: BTreeMap<NodeId, Vec<&'a Task>>,
     /// The nodes on which a task of the history failed without ever recovering.
     failing_nodes: BTreeSet<NodeId>,
@@ -124,16 +141,19 @@ impl<'a> Distribution<'a> {
         let Mode::Replicated(replicas) = spec.mode else {
             return Err(RebalanceError::NotReplicated);
         };
-        let (mut tasks, mut failing_nodes) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+
+        let mut distribution = Self {
+            service: service.id,
+            spec,
+            nodes: input.nodes,
+            tasks: BTreeMap::new(),
+            failing_nodes: BTreeSet::new(),
+        };
         if replicas <= 1 {
-            return Ok(Self {
-                service: service.id,
-                spec,
-                nodes: input.nodes,
-                tasks,
-                failing_nodes,
-            });
+            return Ok(distribution);
         }
+
+        // `HasLocalData` takes precedence over `NotConverged`, so all tasks are checked first.
         let mut is_converged = rollout.is_none_or(|r| !r.state.is_active() && !r.state.is_paused());
         for (task, status) in input.tasks_of(service.id) {
             if spec.has_local_data()
@@ -143,65 +163,55 @@ impl<'a> Distribution<'a> {
             {
                 return Err(RebalanceError::HasLocalData);
             }
-            let phase = status.map_or(TaskPhase::Pending, |status| status.phase);
-            let is_current = || {
-                input
-                    .specs
-                    .get(&task.revision)
-                    .is_some_and(|old| !spec.needs_replacement(old))
-            };
-            let is_running = |node| {
-                phase == TaskPhase::Running
-                    && input
-                        .nodes
-                        .get(&node)
-                        .is_some_and(|n| n.liveness <= Liveness::Suspect)
-            };
-            match task.node {
-                Some(node) if task.desired.is_live() && is_running(node) && is_current() => {
-                    tasks.entry(node).or_default().push(task);
+
+            if task.desired.is_live() {
+                match task.node {
+                    Some(node)
+                        if is_running(status, node, input) && is_up_to_date(task, spec, input) =>
+                    {
+                        distribution.tasks.entry(node).or_default().push(task);
+                    }
+                    _ => is_converged = false,
                 }
-                _ if task.desired.is_live() => is_converged = false,
-                Some(node)
-                    if phase >= TaskPhase::Failed
-                        && is_current()
-                        && status.is_some_and(|s| s.crash_count() > 0) =>
-                {
-                    failing_nodes.insert(node);
-                }
-                _ => {}
+            } else if let Some(node) = task.node
+                && has_ended_in_crash(status)
+                && is_up_to_date(task, spec, input)
+            {
+                distribution.failing_nodes.insert(node);
             }
         }
-        if !is_converged || tasks.values().map(Vec::len).sum::<usize>() != replicas as usize {
+
+        let running: usize = distribution.tasks.values().map(Vec::len).sum();
+        if !is_converged || running != replicas as usize {
             return Err(RebalanceError::NotConverged);
         }
-        tasks
-            .values_mut()
-            .for_each(|tasks| tasks.sort_unstable_by_key(|task| task.slot));
-        Ok(Self {
-            service: service.id,
-            spec,
-            nodes: input.nodes,
-            tasks,
-            failing_nodes,
-        })
+
+        for tasks in distribution.tasks.values_mut() {
+            tasks.sort_unstable_by_key(|task| task.slot);
+        }
+        Ok(distribution)
     }
 
-    /// Repeatedly moves a task from the most crowded node to the least crowded one, while that makes
-    /// the distribution strictly more even. No task moves twice. Updates the reservations.
+    /// Returns whether `policy` lets the leader rebalance the service without a request.
+    fn is_covered_by(&self, policy: RebalancePolicy) -> bool {
+        let is_on_one_node = self.tasks.len() == 1;
+        (policy == RebalancePolicy::Even || is_on_one_node) && self.spec.is_stateless()
+    }
+
+    /// Repeatedly moves a task from the most crowded node to the least crowded one, while that
+    /// makes the distribution strictly more even. No task moves twice. Updates the reservations.
     fn plan_moves(
         mut self,
         scheduler: &mut Scheduler,
         is_allowed: impl Fn(NodeId) -> bool,
     ) -> Moves {
-        // The scheduler selects a node with failures only if there is no other.
-        let is_excluded = |node: &NodeId| !is_allowed(*node);
+        // A node that is not allowed as a target is given a failure. The scheduler selects such a
+        // node only if there is no other, and `better_node` then rejects it.
         let excluded: BTreeMap<NodeId, u32> = self
             .nodes
             .keys()
-            .copied()
-            .filter(is_excluded)
-            .map(|n| (n, 1))
+            .filter(|node| !is_allowed(**node))
+            .map(|node| (*node, 1))
             .collect();
         let request = PlacementRequest {
             service: self.service,
@@ -209,57 +219,83 @@ impl<'a> Distribution<'a> {
             recent_failures: &excluded,
             replaces: None,
         };
+
         let mut moves = Moves::new();
         while moves.len() < MAX_REBALANCE_MOVES {
             let Some(source) = most_crowded(self.tasks.keys().copied(), scheduler, &request) else {
                 break;
             };
-            let replaces = Some(ReplacedTask {
-                node: source,
-                released_spec: None,
-            });
-            let target = better_node(
-                source,
-                scheduler,
-                &PlacementRequest {
-                    replaces,
-                    ..request
-                },
-            );
+
+            let target = better_node(source, scheduler, &request);
             let task = self.tasks.get_mut(&source).and_then(Vec::pop);
-            let Some((task, target)) = task.zip(target) else {
+            let (Some(task), Some(target)) = (task, target) else {
+                // No further task can leave this node.
                 self.tasks.remove(&source);
                 continue;
             };
+
             scheduler.release(source, self.service, self.spec);
             scheduler.reserve(target, self.service, self.spec);
             moves.insert(task.id, target);
         }
+
         moves
     }
 }
 
+/// Returns whether a task is reported as running, and its node is alive or only suspected.
+fn is_running(status: Option<&TaskStatus>, node: NodeId, input: &ReconcileInput) -> bool {
+    let is_reachable = input
+        .nodes
+        .get(&node)
+        .is_some_and(|info| info.liveness <= Liveness::Suspect);
+    is_reachable && status.is_some_and(|status| status.phase == TaskPhase::Running)
+}
+
+/// Returns whether the task runs `spec`, or a spec that requires no replacement.
+fn is_up_to_date(task: &Task, spec: &ServiceSpec, input: &ReconcileInput) -> bool {
+    let task_spec = input.specs.get(&task.revision);
+    task_spec.is_some_and(|task_spec| !spec.needs_replacement(task_spec))
+}
+
+fn has_ended_in_crash(status: Option<&TaskStatus>) -> bool {
+    status.is_some_and(|status| status.phase >= TaskPhase::Failed && status.crash_count() > 0)
+}
+
+/// Returns the most crowded of `nodes`, among those that a move could improve.
 fn most_crowded(
     nodes: impl Iterator<Item = NodeId>,
     scheduler: &Scheduler,
     request: &PlacementRequest,
 ) -> Option<NodeId> {
     let crowding = scheduler.crowding(request);
-    // A single task can move only to even out a spread preference.
+
+    // A node's only task can move only to even out a spread preference.
     let can_improve = |node: &NodeId| crowding(*node).iter().any(|tasks| *tasks > 1);
     nodes.filter(can_improve).max_by_key(|node| crowding(*node))
 }
 
+/// Returns the best node for a task that leaves `source`, if it is less crowded than `source` is
+/// without that task.
 fn better_node(
     source: NodeId,
     scheduler: &Scheduler,
     request: &PlacementRequest,
 ) -> Option<NodeId> {
-    let target = scheduler
-        .select_node(request)
-        .ok()
-        .filter(|node| !request.recent_failures.contains_key(node))?;
-    let crowding = scheduler.crowding(request);
+    let request = PlacementRequest {
+        replaces: Some(ReplacedTask {
+            node: source,
+            released_spec: None,
+        }),
+        ..*request
+    };
+
+    let target = scheduler.select_node(&request).ok()?;
+    if request.recent_failures.contains_key(&target) {
+        return None;
+    }
+
+    let crowding = scheduler.crowding(&request);
     (crowding(target) < crowding(source)).then_some(target)
 }
 
@@ -267,34 +303,32 @@ impl ServiceReconciler<'_> {
     /// Drops the moves whose task is gone or must be replaced anyway, and those whose new task
     /// cannot run on the planned node.
     pub(super) fn drop_obsolete_moves(&mut self, spec: &ServiceSpec, soft_state: &SoftState) {
-        let is_updating = self
-            .rollout
-            .as_ref()
-            .is_some_and(|r| r.state.is_active() || r.state.is_paused());
-        let can_continue = |id: &TaskId, target: &NodeId| {
-            let Some(task) = self.tasks.get(*id).filter(|task| task.desired.is_live()) else {
-                return false;
-            };
-            let has_failed = |successor: &Task| {
-                let failed = self
-                    .tasks
-                    .status(successor.id)
-                    .is_some_and(|status| status.ever_failed());
-                successor.replaces == Some(*id) && (successor.node.is_none() || failed)
-            };
-            let is_available =
-                |node: &NodeInfo| node.is_available() && !self.is_lost(node.id, soft_state);
-            !self.is_outdated(task)
-                && self.is_serving(task)
-                && self.nodes.get(target).is_some_and(is_available)
-                && !self.tasks.live_in_slot(task.slot).any(has_failed)
+        if self.is_rollout_active() || self.is_rollout_paused() || spec.has_local_data() {
+            self.moves.clear();
+            return;
+        }
+
+        let mut moves = std::mem::take(&mut self.moves);
+        moves.retain(|id, target| self.can_continue_move(*id, *target, soft_state));
+        self.moves = moves;
+    }
+
+    fn can_continue_move(&self, id: TaskId, target: NodeId, soft_state: &SoftState) -> bool {
+        let Some(task) = self.tasks.get(id) else {
+            return false;
         };
-        let is_movable = !is_updating && !spec.has_local_data();
-        self.moves = self
-            .moves
-            .iter()
-            .filter(|(id, to)| is_movable && can_continue(id, to))
-            .map(|(a, b)| (*a, *b))
-            .collect();
+        if !task.desired.is_live() || self.is_outdated(task) || !self.is_serving(task) {
+            return false;
+        }
+
+        let is_target_available = self.nodes.get(&target).is_some_and(NodeInfo::is_available);
+        if !is_target_available || self.is_lost(target, soft_state) {
+            return false;
+        }
+
+        self.tasks
+            .live_in_slot(task.slot)
+            .filter(|successor| successor.replaces == Some(id))
+            .all(|successor| successor.node.is_some() && !self.has_ever_failed(successor.id))
     }
 }
