@@ -1,4 +1,5 @@
-//! Canary analysis: decides from counts of traffic whether a new revision is worse than the stable one.
+//! Canary analysis: decides from counts of traffic whether a new revision is worse than the stable
+//! one.
 //!
 //! The leader calls [`StepAnalysis::assess`] once per second. Each call tests the whole step, and
 //! also recent windows of doubling length, so that a long good period cannot hide a late
@@ -27,8 +28,8 @@ const DOUBTFUL: f64 = 2.5;
 const MIN_REQUESTS: u64 = 20;
 /// The requests that each revision needs for a test of the latency.
 const MIN_LATENCY_REQUESTS: u64 = 50;
-/// The lengths of the recent windows, in intervals. An interval is the time between two assessments.
-/// It is extended until the canary has had traffic.
+/// The lengths of the recent windows, in intervals. An interval is the time between two
+/// assessments. It is extended until the canary has had traffic.
 const WINDOWS: [usize; 7] = [8, 16, 32, 64, 128, 256, MAX_INTERVALS];
 const MAX_INTERVALS: usize = 512;
 
@@ -85,111 +86,157 @@ impl StepAnalysis {
         baseline: Option<&TrafficCounts>,
         thresholds: Option<&Thresholds>,
     ) -> Finding {
-        if self
-            .boundaries
-            .back()
-            .is_none_or(|last| last.canary != self.recorded.canary)
-        {
-            self.boundaries.push_back(self.recorded);
-        }
-        if self.boundaries.len() > MAX_INTERVALS + 1 {
-            self.boundaries.pop_front();
-        }
-        let with_baseline = |counts: SplitCounts| {
-            baseline.map_or(counts, |b| SplitCounts {
-                stable: *b,
-                ..counts
-            })
-        };
-        let total = with_baseline(*total);
-        let finding = |verdict, summary| Finding {
-            verdict,
-            summary,
-            counts: total,
-        };
+        self.end_interval();
+
+        let total = with_baseline(*total, baseline);
         let Some(thresholds) = thresholds else {
-            return finding(
-                Verdict::Inconclusive,
-                "the automatic analysis is off".to_owned(),
-            );
+            return Finding {
+                verdict: Verdict::Inconclusive,
+                summary: "the automatic analysis is off".to_owned(),
+                counts: total,
+            };
         };
 
-        let boundaries = &*self.boundaries.make_contiguous();
-        let recent = WINDOWS
-            .iter()
-            .filter_map(|length| boundaries.get(boundaries.len().checked_sub(length + 1)?..));
-        let recent = recent.map(|boundaries| {
-            let counts = with_baseline(self.recorded.since(&boundaries[0]));
-            (counts, counts, boundaries)
-        });
         // The shortest window comes first, because it has the clearest numbers after a late change.
-        for (counts, timed, boundaries) in
-            recent.chain([(total, with_baseline(self.recorded), boundaries)])
-        {
-            let is_significant =
-                |test: Test, counts| test.score(&counts, thresholds) >= Some(SIGNIFICANT);
-            let is_lasting = |test: Test| {
-                let mut gaps =
-                    boundaries.windows(boundaries.len().min(test.tolerated_intervals() + 1));
-                // Traffic whose time is unknown may be one burst, such as the failure of the previous
-                // leader's node. It is left out like a gap.
-                is_significant(test, timed)
-                    && gaps.all(|gap| {
-                        is_significant(
-                            test,
-                            with_baseline(counts.since(&gap[gap.len() - 1].since(&gap[0]))),
-                        )
-                    })
+        let boundaries = &*self.boundaries.make_contiguous();
+        for length in WINDOWS {
+            let Some(start) = boundaries.len().checked_sub(length + 1) else {
+                continue;
             };
-            if let Some(test) = Test::ALL
-                .into_iter()
-                .find(|test| is_significant(*test, counts) && is_lasting(*test))
-            {
-                return Finding {
-                    verdict: test.verdict(),
-                    summary: test.describe(&counts),
-                    counts,
-                };
+            let counts = with_baseline(self.recorded.since(&boundaries[start]), baseline);
+            let recent = Window {
+                counts,
+                timed_counts: counts,
+                boundaries: &boundaries[start..],
+                baseline,
+            };
+            if let Some(finding) = recent.find_degradation(thresholds) {
+                return finding;
             }
         }
 
-        let scores = Test::ALL.map(|test| (test, test.score(&total, thresholds)));
-        if let Some((test, _)) = scores.iter().find(|(_, score)| *score >= Some(DOUBTFUL)) {
-            return finding(
-                Verdict::Inconclusive,
-                format!("not yet certain: {}", test.describe(&total)),
-            );
-        }
-        let Some((test, _)) = scores.iter().find(|(_, score)| score.is_some()) else {
-            let (canary, stable) = (total.canary.total(), total.stable.total());
-            let summary = format!(
-                "too little traffic to compare: {canary} for the canary and {stable} for the stable revision, \
-                 but each needs {MIN_REQUESTS} requests or connections"
-            );
-            return finding(Verdict::Inconclusive, summary);
+        let whole_step = Window {
+            counts: total,
+            timed_counts: with_baseline(self.recorded, baseline),
+            boundaries,
+            baseline,
         };
-        let latency = latencies(&total, 0.5)
-            .map(|[canary, stable]| format!("; median {canary} against {stable}"));
-        let mut summary = test.describe(&total) + &latency.unwrap_or_default();
-        if [*test, Test::Median]
-            .iter()
-            .any(|test| test.is_above_limit(&total, thresholds))
-        {
-            summary.push_str(" (above the limit, but not significantly)");
+        if let Some(finding) = whole_step.find_degradation(thresholds) {
+            return finding;
         }
-        let timed = total
-            .stable
-            .latency
-            .count()
-            .min(total.canary.latency.count());
-        if (MIN_REQUESTS..MIN_LATENCY_REQUESTS).contains(&timed) {
-            return finding(
-                Verdict::Inconclusive,
-                format!("too few requests to compare the latency: {summary}"),
-            );
+
+        let (verdict, summary) = verdict_without_degradation(&total, thresholds);
+        Finding {
+            verdict,
+            summary,
+            counts: total,
         }
-        finding(Verdict::Acceptable, summary)
     }
+
+    /// Adds a boundary, unless the canary has had no traffic since the last one.
+    fn end_interval(&mut self) {
+        let last = self.boundaries.back();
+        if last.is_none_or(|last| last.canary != self.recorded.canary) {
+            self.boundaries.push_back(self.recorded);
+        }
+
+        if self.boundaries.len() > MAX_INTERVALS + 1 {
+            self.boundaries.pop_front();
+        }
+    }
+}
+
+/// Replaces the stable revision's counts with `baseline`, if there is one.
+fn with_baseline(counts: SplitCounts, baseline: Option<&TrafficCounts>) -> SplitCounts {
+    match baseline {
+        Some(baseline) => SplitCounts {
+            stable: *baseline,
+            ..counts
+        },
+        None => counts,
+    }
+}
+
+/// The traffic of a whole step, or of its latest intervals.
+struct Window<'a> {
+    counts: SplitCounts,
+    /// The part of `counts` whose time is known.
+    timed_counts: SplitCounts,
+    /// The cumulative counts at the boundaries of the window's intervals, oldest first.
+    boundaries: &'a [SplitCounts],
+    baseline: Option<&'a TrafficCounts>,
+}
+
+impl Window<'_> {
+    /// Returns the finding of the first test that shows a significant and lasting degradation.
+    fn find_degradation(&self, thresholds: &Thresholds) -> Option<Finding> {
+        let test = Test::ALL.into_iter().find(|test| {
+            test.is_significant(&self.counts, thresholds) && self.is_lasting(*test, thresholds)
+        })?;
+
+        Some(Finding {
+            verdict: test.verdict(),
+            summary: test.describe(&self.counts),
+            counts: self.counts,
+        })
+    }
+
+    /// Returns whether the test stays significant when any few consecutive intervals are left out.
+    fn is_lasting(&self, test: Test, thresholds: &Thresholds) -> bool {
+        // Traffic whose time is unknown may be one burst, such as the failure of the previous
+        // leader's node. It is left out like a gap.
+        if !test.is_significant(&self.timed_counts, thresholds) {
+            return false;
+        }
+
+        let boundaries_per_gap = self.boundaries.len().min(test.tolerated_intervals() + 1);
+        self.boundaries.windows(boundaries_per_gap).all(|gap| {
+            let in_gap = gap[gap.len() - 1].since(&gap[0]);
+            let without_gap = with_baseline(self.counts.since(&in_gap), self.baseline);
+            test.is_significant(&without_gap, thresholds)
+        })
+    }
+}
+
+/// Returns the verdict and the summary for a step in which no window is worse. The verdict is
+/// either acceptable or inconclusive.
+fn verdict_without_degradation(total: &SplitCounts, thresholds: &Thresholds) -> (Verdict, String) {
+    let scores = Test::ALL.map(|test| (test, test.score(total, thresholds)));
+    if let Some((doubtful, _)) = scores.iter().find(|(_, score)| *score >= Some(DOUBTFUL)) {
+        let summary = format!("not yet certain: {}", doubtful.describe(total));
+        return (Verdict::Inconclusive, summary);
+    }
+
+    // The summary describes the first test that has enough traffic.
+    let Some((test, _)) = scores.iter().find(|(_, score)| score.is_some()) else {
+        let canary = total.canary.total();
+        let stable = total.stable.total();
+        let summary = format!(
+            "too little traffic to compare: {canary} for the canary and {stable} for the stable \
+             revision, but each needs {MIN_REQUESTS} requests or connections"
+        );
+        return (Verdict::Inconclusive, summary);
+    };
+
+    let mut summary = test.describe(total);
+    if let Some([canary, stable]) = latencies(total, 0.5) {
+        summary += &format!("; median {canary} against {stable}");
+    }
+    if test.is_above_limit(total, thresholds) || Test::Median.is_above_limit(total, thresholds) {
+        summary.push_str(" (above the limit, but not significantly)");
+    }
+
+    let timed_requests = total
+        .stable
+        .latency
+        .count()
+        .min(total.canary.latency.count());
+    if (MIN_REQUESTS..MIN_LATENCY_REQUESTS).contains(&timed_requests) {
+        let summary = format!("too few requests to compare the latency: {summary}");
+        return (Verdict::Inconclusive, summary);
+    }
+
+    (Verdict::Acceptable, summary)
 }
 
 /// A way in which a canary can be worse.
@@ -217,8 +264,9 @@ impl Test {
         }
     }
 
-    /// Returns the number of consecutive intervals that never suffice for a rejection. Slow requests
-    /// get more time, because they are normal in a new process and do less harm than errors.
+    /// Returns the number of consecutive intervals that never suffice for a rejection. Slow
+    /// requests get more time, because they are normal in a new process and do less harm than
+    /// errors.
     fn tolerated_intervals(self) -> usize {
         match self {
             Self::Errors | Self::FailedConnections => 3,
@@ -226,6 +274,7 @@ impl Test {
         }
     }
 
+    /// Returns the number of requests or connections on which the test is based.
     fn trials(self, counts: &TrafficCounts) -> u64 {
         match self {
             Self::Errors => counts.requests,
@@ -254,6 +303,7 @@ impl Test {
             max_error_increase: increase,
             max_latency_ratio: ratio,
         } = *thresholds;
+
         match self {
             Self::Errors | Self::FailedConnections if trials >= MIN_REQUESTS => Some(
                 proportion_test(self.failures(stable), self.failures(canary), increase),
@@ -268,67 +318,80 @@ impl Test {
         }
     }
 
+    fn is_significant(self, counts: &SplitCounts, thresholds: &Thresholds) -> bool {
+        self.score(counts, thresholds)
+            .is_some_and(|score| score >= SIGNIFICANT)
+    }
+
     /// Returns true if the observed value exceeds its threshold, even if that may be chance.
-    fn is_above_limit(
-        self,
-        SplitCounts { stable, canary }: &SplitCounts,
-        thresholds: &Thresholds,
-    ) -> bool {
-        let is_slower = |quantile| {
-            let both = canary
-                .latency
-                .quantile_ms(quantile)
-                .zip(stable.latency.quantile_ms(quantile));
-            both.is_some_and(|(canary, stable)| canary > stable * thresholds.max_latency_ratio)
-        };
+    fn is_above_limit(self, counts: &SplitCounts, thresholds: &Thresholds) -> bool {
         match self {
             Self::Errors | Self::FailedConnections => {
-                self.failures(canary).rate()
-                    > self.failures(stable).rate() + thresholds.max_error_increase
+                let limit = self.failures(&counts.stable).rate() + thresholds.max_error_increase;
+                self.failures(&counts.canary).rate() > limit
             }
-            Self::Median => is_slower(0.5),
-            Self::Tail => is_slower(0.95),
+            Self::Median => is_slower(counts, 0.5, thresholds),
+            Self::Tail => is_slower(counts, 0.95, thresholds),
         }
     }
 
+    /// Returns one sentence with the values that the test compares.
     fn describe(self, counts: &SplitCounts) -> String {
-        let [canary_trials, stable_trials] =
-            [&counts.canary, &counts.stable].map(|counts| self.trials(counts));
-        let failures = |unit| {
-            let [canary, stable] =
-                [&counts.canary, &counts.stable].map(|counts| 100.0 * self.failures(counts).rate());
-            format!(
-                "the canary failed {canary:.1}% of {canary_trials} {unit}, \
-                 the stable revision {stable:.1}% of {stable_trials}"
-            )
-        };
-        let latency = |name, quantile| {
-            let [canary, stable] = latencies(counts, quantile).unwrap_or_default();
-            format!(
-                "the canary's {name} latency was {canary} in {canary_trials} requests, \
-                 the stable revision's {stable} in {stable_trials}"
-            )
-        };
         match self {
-            Self::Errors => failures("requests"),
-            Self::FailedConnections => failures("connections"),
-            Self::Median => latency("median", 0.5),
-            Self::Tail => latency("95th percentile", 0.95),
+            Self::Errors => self.describe_failures(counts, "requests"),
+            Self::FailedConnections => self.describe_failures(counts, "connections"),
+            Self::Median => self.describe_latency(counts, "median", 0.5),
+            Self::Tail => self.describe_latency(counts, "95th percentile", 0.95),
         }
+    }
+
+    fn describe_failures(self, counts: &SplitCounts, unit: &str) -> String {
+        let canary_percent = 100.0 * self.failures(&counts.canary).rate();
+        let stable_percent = 100.0 * self.failures(&counts.stable).rate();
+        let canary_trials = self.trials(&counts.canary);
+        let stable_trials = self.trials(&counts.stable);
+
+        format!(
+            "the canary failed {canary_percent:.1}% of {canary_trials} {unit}, \
+             the stable revision {stable_percent:.1}% of {stable_trials}"
+        )
+    }
+
+    fn describe_latency(self, counts: &SplitCounts, name: &str, quantile: f64) -> String {
+        let [canary, stable] = latencies(counts, quantile).unwrap_or_default();
+        let canary_trials = self.trials(&counts.canary);
+        let stable_trials = self.trials(&counts.stable);
+
+        format!(
+            "the canary's {name} latency was {canary} in {canary_trials} requests, \
+             the stable revision's {stable} in {stable_trials}"
+        )
     }
 }
 
-/// Formats a quantile of the canary's latency and of the stable revision's.
+/// Returns whether a quantile of the canary's latency exceeds the stable revision's by more than
+/// the tolerated ratio.
+fn is_slower(counts: &SplitCounts, quantile: f64, thresholds: &Thresholds) -> bool {
+    let canary = counts.canary.latency.quantile_ms(quantile);
+    let stable = counts.stable.latency.quantile_ms(quantile);
+
+    match (canary, stable) {
+        (Some(canary), Some(stable)) => canary > stable * thresholds.max_latency_ratio,
+        _ => false,
+    }
+}
+
+/// Formats a quantile of the canary's latency and of the stable revision's, in this order.
 fn latencies(counts: &SplitCounts, quantile: f64) -> Option<[String; 2]> {
-    let both = [
-        counts.canary.latency.quantile_ms(quantile)?,
-        counts.stable.latency.quantile_ms(quantile)?,
-    ];
-    Some(both.map(|ms| {
-        if ms < 10.0 {
-            format!("{ms:.1} ms")
-        } else {
-            format!("{ms:.0} ms")
-        }
-    }))
+    let canary = counts.canary.latency.quantile_ms(quantile)?;
+    let stable = counts.stable.latency.quantile_ms(quantile)?;
+    Some([format_latency(canary), format_latency(stable)])
+}
+
+fn format_latency(ms: f64) -> String {
+    if ms < 10.0 {
+        format!("{ms:.1} ms")
+    } else {
+        format!("{ms:.0} ms")
+    }
 }

@@ -39,14 +39,18 @@ impl Proportion {
 
     /// Returns the log-likelihood ratio of the observed rate to the probability `p`.
     fn log_likelihood_ratio(self, p: f64) -> f64 {
-        let term = |count: f64, p: f64| {
-            if count > 0.0 {
-                count * ln(count / (self.trials * p))
-            } else {
-                0.0
-            }
-        };
-        term(self.events, p) + term(self.trials - self.events, 1.0 - p)
+        let non_events = self.trials - self.events;
+        self.outcome_term(self.events, p) + self.outcome_term(non_events, 1.0 - p)
+    }
+
+    /// Returns the part of the log-likelihood ratio for one outcome, which has the probability `p`
+    /// and occurred `count` times.
+    fn outcome_term(self, count: f64, p: f64) -> f64 {
+        if count > 0.0 {
+            count * ln(count / (self.trials * p))
+        } else {
+            0.0
+        }
     }
 
     /// Returns the derivative of the log-likelihood at the probability `p`.
@@ -62,57 +66,84 @@ pub fn proportion_test(stable: Proportion, canary: Proportion, tolerance: f64) -
     if canary.rate() <= stable.rate() + tolerance {
         return 0.0;
     }
+
     // Bisection finds the most likely stable rate for which the hypothesis holds.
-    let (mut low, mut high) = (stable.rate(), canary.rate() - tolerance);
+    let mut low = stable.rate();
+    let mut high = canary.rate() - tolerance;
     for _ in 0..32 {
         let p = (low + high) / 2.0;
         if stable.slope(p) + canary.slope(p + tolerance) > 0.0 {
-            low = p
+            low = p;
         } else {
-            high = p
+            high = p;
         }
     }
     let p = (low + high) / 2.0;
-    (2.0 * (stable.log_likelihood_ratio(p) + canary.log_likelihood_ratio(p + tolerance)))
-        .max(0.0)
-        .sqrt()
+
+    // G has a chi-squared distribution with one degree of freedom, so its root is a z-score.
+    let g = 2.0 * (stable.log_likelihood_ratio(p) + canary.log_likelihood_ratio(p + tolerance));
+    g.max(0.0).sqrt()
 }
 
 /// The Mann-Whitney U test of the hypothesis that the canary's latencies are not above the stable
-/// ones multiplied by `ratio`. The variance has no correction for ties, which makes it conservative.
+/// ones multiplied by `ratio`. The variance has no correction for ties, which makes it
+/// conservative.
 pub fn median_test(stable: &LatencyHistogram, canary: &LatencyHistogram, ratio: f64) -> f64 {
+    // Move each stable request to the slowest bucket that is still tolerated for it.
     let mut tolerated = [0.0; LATENCY_BUCKETS];
     for (bucket, count) in stable.0.iter().enumerate().filter(|(_, count)| **count > 0) {
         tolerated[tolerated_bucket(bucket, ratio, MEDIAN_ALLOWANCE_MS)] += *count as f64;
     }
+
     // `u` counts the pairs of requests in which the canary's is slower. A tie counts as a half.
-    let (mut u, mut m, mut n) = (0.0, 0.0, 0.0);
-    for (tolerated, canary) in tolerated.into_iter().zip(canary.0) {
-        u += canary as f64 * (m + tolerated / 2.0);
-        (m, n) = (m + tolerated, n + canary as f64);
+    let mut u = 0.0;
+    let mut stable_total = 0.0;
+    let mut canary_total = 0.0;
+    for (stable_count, canary_count) in tolerated.into_iter().zip(canary.0) {
+        u += canary_count as f64 * (stable_total + stable_count / 2.0);
+        stable_total += stable_count;
+        canary_total += canary_count as f64;
     }
-    (u - m * n / 2.0) / (m * n * (m + n + 1.0) / 12.0).sqrt().max(1.0)
+
+    let pairs: f64 = stable_total * canary_total;
+    let mean = pairs / 2.0;
+    let variance = pairs * (stable_total + canary_total + 1.0) / 12.0;
+    (u - mean) / variance.sqrt().max(1.0)
 }
 
 /// Tests the hypothesis that the canary's 95th percentile is not above the stable one multiplied by
 /// `ratio`. It compares the shares of the requests beyond these two latencies, with a tolerance of
 /// five percentage points.
 pub fn tail_test(stable: &LatencyHistogram, canary: &LatencyHistogram, ratio: f64) -> f64 {
-    let beyond = |histogram: &LatencyHistogram, bucket: usize| {
-        let slower = histogram.0[bucket + 1..]
-            .iter()
-            .fold(0, |sum: u64, count| sum.saturating_add(*count));
-        Proportion::new(slower, histogram.count())
-    };
-    let (mut bucket, mut tail, limit) = (LATENCY_BUCKETS - 1, 0.0, TAIL * stable.count() as f64);
-    while bucket > 0 && tail + stable.0[bucket] as f64 <= limit {
-        (tail, bucket) = (tail + stable.0[bucket] as f64, bucket - 1);
-    }
+    let stable_bucket = last_bucket_before_tail(stable);
+    let canary_bucket = tolerated_bucket(stable_bucket, ratio, TAIL_ALLOWANCE_MS);
+
     proportion_test(
-        beyond(stable, bucket),
-        beyond(canary, tolerated_bucket(bucket, ratio, TAIL_ALLOWANCE_MS)),
+        share_beyond(stable, stable_bucket),
+        share_beyond(canary, canary_bucket),
         TAIL,
     )
+}
+
+/// Returns the bucket of the 95th percentile. At most [`TAIL`] of the requests are beyond it.
+fn last_bucket_before_tail(histogram: &LatencyHistogram) -> usize {
+    let limit = TAIL * histogram.count() as f64;
+    let mut bucket = LATENCY_BUCKETS - 1;
+    let mut tail = 0.0;
+
+    while bucket > 0 && tail + histogram.0[bucket] as f64 <= limit {
+        tail += histogram.0[bucket] as f64;
+        bucket -= 1;
+    }
+    bucket
+}
+
+/// Returns the share of the requests in the buckets after `bucket`.
+fn share_beyond(histogram: &LatencyHistogram, bucket: usize) -> Proportion {
+    let slower = histogram.0[bucket + 1..]
+        .iter()
+        .fold(0, |sum: u64, count| sum.saturating_add(*count));
+    Proportion::new(slower, histogram.count())
 }
 
 /// Returns the last bucket that is tolerated for a stable latency in `bucket`. It rounds up, so
@@ -120,6 +151,7 @@ pub fn tail_test(stable: &LatencyHistogram, canary: &LatencyHistogram, ratio: f6
 fn tolerated_bucket(bucket: usize, ratio: f64, allowance_ms: f64) -> usize {
     let bound = LatencyHistogram::upper_bound_ms(bucket);
     let limit = (bound * ratio).max(bound + allowance_ms);
+
     (bucket..LATENCY_BUCKETS)
         .find(|b| LatencyHistogram::upper_bound_ms(*b) >= limit)
         .unwrap_or(LATENCY_BUCKETS - 1)
@@ -128,13 +160,14 @@ fn tolerated_bucket(bucket: usize, ratio: f64, allowance_ms: f64) -> usize {
 /// Returns the natural logarithm of a positive number. The precision of [`f64::ln`] may differ
 /// between platforms and builds.
 fn ln(x: f64) -> f64 {
-    let exponent = (x.to_bits() >> 52) as f64 - 1023.0;
-    let mantissa = f64::from_bits(x.to_bits() & ((1 << 52) - 1) | 1f64.to_bits());
-    let (exponent, mantissa) = if mantissa > SQRT_2 {
-        (exponent + 1.0, mantissa / 2.0)
-    } else {
-        (exponent, mantissa)
-    };
+    // Split `x` into `mantissa * 2^exponent`, with a mantissa between 1/√2 and √2.
+    let mut exponent = (x.to_bits() >> 52) as f64 - 1023.0;
+    let mut mantissa = f64::from_bits(x.to_bits() & ((1 << 52) - 1) | 1f64.to_bits());
+    if mantissa > SQRT_2 {
+        exponent += 1.0;
+        mantissa /= 2.0;
+    }
+
     // ln(m) = 2 artanh(y), and the series of artanh converges quickly for |y| < 0.18.
     let y = (mantissa - 1.0) / (mantissa + 1.0);
     let series = (0..10)
