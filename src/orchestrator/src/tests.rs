@@ -1,6 +1,6 @@
-//! Test harness for the orchestrator: one service, one leader and simulated workers.
+//! Test harness for the orchestrator: one service, one leader and simulated executors.
 //!
-//! The workers follow their assignments unless a test configures a failure.
+//! The executors follow their assignments unless a test configures a failure.
 
 use super::*;
 use peer_model::canary::CanaryCommand;
@@ -50,7 +50,7 @@ enum Behavior {
     FailsPermanently,
 }
 
-/// One service, with the state of its leader and its workers.
+/// One service, with the state of its leader and its executors.
 struct Harness {
     service: Service,
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,

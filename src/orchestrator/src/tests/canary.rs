@@ -761,9 +761,9 @@ fn provisional_replica_runs_the_stable_revision() {
     let stable: Vec<Task> = harness.serving().into_iter().cloned().collect();
     harness.update(deploy("2").spec());
     harness.run_until_step(0);
-    stable
-        .iter()
-        .for_each(|task| harness.node(task.node.unwrap()).liveness = Liveness::Down);
+    for task in &stable {
+        harness.node(task.node.unwrap()).liveness = Liveness::Down;
+    }
     assert_eq!(harness.tags(), "22");
     let start = |node| {
         provisional_tasks(&harness.input(), node, WallTime(0), &mut || {

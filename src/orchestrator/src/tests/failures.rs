@@ -297,9 +297,9 @@ fn node_failure_penalty_expires() {
             .filter(|t| t.node == Some(id(1)))
             .map(|t| t.id)
             .collect();
-        flaky
-            .iter()
-            .for_each(|task| record_failed_attempt(harness.status.get_mut(task).unwrap()));
+        for task in &flaky {
+            record_failed_attempt(harness.status.get_mut(task).unwrap());
+        }
         harness.mono = harness.mono + ago;
         harness.nodes.get_mut(&id(3)).unwrap().liveness = Liveness::Down;
         harness.run_until("all tasks are serving", |s| s.serving().len() == 6);
