@@ -44,17 +44,22 @@ pub fn run_filters(
     spec: &ServiceSpec,
     reservation: &Reservation,
 ) -> Option<FilterFailure> {
-    // Report a suspected node only if it passes every other filter. See
-    // `NodeInfo::not_ready_reason`.
-    let suspected = allocation.not_ready_reason == Some(NotReadyReason::Suspect);
-    if let Some(reason) = allocation.not_ready_reason.filter(|_| !suspected) {
+    if let Some(reason) = allocation.not_ready_reason
+        && reason != NotReadyReason::Suspect
+    {
         return Some(FilterFailure::NotReady(reason));
     }
-    let has_disk_pressure =
-        allocation.node.has_disk_pressure && !is_injected(Bug::IgnoresDiskPressure);
-    check_fit(allocation, usage, spec, reservation)
-        .or_else(|| has_disk_pressure.then_some(FilterFailure::DiskPressure))
-        .or_else(|| suspected.then_some(FilterFailure::NotReady(NotReadyReason::Suspect)))
+
+    if let Some(failure) = check_fit(allocation, usage, spec, reservation) {
+        return Some(failure);
+    }
+    if allocation.node.has_disk_pressure && !is_injected(Bug::IgnoresDiskPressure) {
+        return Some(FilterFailure::DiskPressure);
+    }
+
+    // Only a suspicion can be left. It is reported last because it is brief. See
+    // `NodeInfo::not_ready_reason`.
+    allocation.not_ready_reason.map(FilterFailure::NotReady)
 }
 
 /// Runs the filters for a new task that do not depend on the node's liveness, availability or
@@ -67,13 +72,7 @@ pub fn check_fit(
 ) -> Option<FilterFailure> {
     check_placement(&allocation.node, spec)
         .or_else(|| check_resources(allocation, usage, reservation))
-        .or_else(|| {
-            reservation
-                .ports
-                .iter()
-                .find(|port| allocation.is_port_taken(usage, **port))
-                .map(|port| FilterFailure::HostPort(*port))
-        })
+        .or_else(|| check_host_ports(allocation, usage, reservation))
         .or_else(|| check_max_replicas(usage, spec))
 }
 
@@ -81,43 +80,40 @@ pub fn check_fit(
 /// other tasks.
 pub fn check_placement(node: &NodeInfo, spec: &ServiceSpec) -> Option<FilterFailure> {
     let placement = &spec.task.placement;
-    if let Some(index) = placement
-        .constraints
-        .iter()
-        .position(|constraint| !node.satisfies(constraint))
-    {
-        return Some(FilterFailure::Constraint(index));
+    for (index, constraint) in placement.constraints.iter().enumerate() {
+        if !node.satisfies(constraint) {
+            return Some(FilterFailure::Constraint(index));
+        }
     }
-    (!node.supports_platform(&placement.platforms)).then_some(FilterFailure::Platform)
+
+    if !node.supports_platform(&placement.platforms) {
+        return Some(FilterFailure::Platform);
+    }
+    None
 }
 
 /// Checks that the node has enough CPUs, memory and generic resources for `reservation`.
-///
-/// A task that reserves nothing always passes. A CPU or memory capacity of 0 means unknown and
-/// imposes no limit.
 pub fn check_resources(
     allocation: &NodeAllocation,
     usage: &NodeUsage<'_>,
     reservation: &Reservation,
 ) -> Option<FilterFailure> {
-    let exceeds = |reserved: u64, requested: u64, capacity: u64| {
-        requested > 0 && capacity > 0 && reserved.saturating_add(requested) > capacity
-    };
-    if exceeds(
-        usage.nano_cpus,
-        reservation.nano_cpus,
-        allocation.node.description.nano_cpus,
-    ) {
+    let capacity = &allocation.node.description;
+    if exceeds_capacity(usage.nano_cpus, reservation.nano_cpus, capacity.nano_cpus) {
         return Some(FilterFailure::Cpus);
     }
-    if exceeds(
-        usage.memory,
-        reservation.memory,
-        allocation.node.description.memory_bytes,
-    ) {
+    if exceeds_capacity(usage.memory, reservation.memory, capacity.memory_bytes) {
         return Some(FilterFailure::Memory);
     }
+
     find_generic_shortage(allocation, usage, reservation).map(FilterFailure::Generic)
+}
+
+/// Returns whether `requested` does not fit beside what is already `reserved`.
+///
+/// A task that reserves nothing always fits. A capacity of 0 means unknown and imposes no limit.
+fn exceeds_capacity(reserved: u64, requested: u64, capacity: u64) -> bool {
+    requested > 0 && capacity > 0 && reserved.saturating_add(requested) > capacity
 }
 
 /// Returns the index of the first reserved generic resource of which the node has too few units.
@@ -129,26 +125,41 @@ fn find_generic_shortage(
     usage: &NodeUsage<'_>,
     reservation: &Reservation,
 ) -> Option<usize> {
-    if reservation.generic.is_empty() || allocation.node.description.engine == EngineState::Unknown
-    {
+    let description = &allocation.node.description;
+    if reservation.generic.is_empty() || description.engine == EngineState::Unknown {
         return None;
     }
-    let advertised =
-        generic_resources::from_engine_labels(&allocation.node.description.engine_labels);
-    reservation.generic.iter().position(|(kind, count)| {
-        allocation
-            .generic_reserved(usage, kind)
-            .saturating_add(*count)
-            > advertised.get(kind).copied().unwrap_or_default()
+
+    let advertised = generic_resources::from_engine_labels(&description.engine_labels);
+    reservation.generic.iter().position(|(kind, requested)| {
+        let capacity = advertised.get(kind).copied().unwrap_or_default();
+        let reserved = allocation.generic_reserved(usage, kind);
+        reserved.saturating_add(*requested) > capacity
     })
+}
+
+/// Checks that no other task on the node uses one of the reservation's host ports.
+fn check_host_ports(
+    allocation: &NodeAllocation,
+    usage: &NodeUsage<'_>,
+    reservation: &Reservation,
+) -> Option<FilterFailure> {
+    let taken = reservation
+        .ports
+        .iter()
+        .find(|port| allocation.is_port_taken(usage, **port))?;
+    Some(FilterFailure::HostPort(*taken))
 }
 
 /// Checks the limit on replicas per node. Global services are exempt because they run one task per
 /// node.
 fn check_max_replicas(usage: &NodeUsage<'_>, spec: &ServiceSpec) -> Option<FilterFailure> {
     let max = spec.task.placement.max_replicas;
-    let limit_applies = max > 0 && !matches!(spec.mode, Mode::Global | Mode::GlobalJob);
-    (limit_applies && u64::from(usage.service_tasks) >= max).then_some(FilterFailure::MaxReplicas)
+    if max == 0 || matches!(spec.mode, Mode::Global | Mode::GlobalJob) {
+        return None;
+    }
+
+    (u64::from(usage.service_tasks) >= max).then_some(FilterFailure::MaxReplicas)
 }
 
 impl FilterFailure {
@@ -157,6 +168,7 @@ impl FilterFailure {
         let FilterFailure::NotReady(reason) = self else {
             return None;
         };
+
         match reason {
             NotReadyReason::Removed => Some("removed"),
             NotReadyReason::Down => Some("down"),
@@ -194,13 +206,8 @@ impl FilterFailure {
             FilterFailure::Memory => "insufficient memory".to_owned(),
             FilterFailure::DiskPressure => "insufficient disk space".to_owned(),
             FilterFailure::Generic(index) => {
-                let kind = spec
-                    .task
-                    .resources
-                    .reserve_generic
-                    .keys()
-                    .nth(index)
-                    .map(String::as_str);
+                let reserved = &spec.task.resources.reserve_generic;
+                let kind = reserved.keys().nth(index).map(String::as_str);
                 format!("insufficient {}", kind.unwrap_or("generic resources"))
             }
             FilterFailure::HostPort((protocol, number)) => {
@@ -250,10 +257,13 @@ impl NoSuitableNode {
     /// Builds the error from the number of nodes that each filter rejected.
     pub fn new(counts: BTreeMap<FilterFailure, u32>, spec: &ServiceSpec) -> Self {
         let mut counts: Vec<(FilterFailure, u32)> = counts.into_iter().collect();
+
         // Removed nodes are irrelevant to the user.
         counts.retain(|(failure, _)| *failure != FilterFailure::NotReady(NotReadyReason::Removed));
+
         // The sort is stable, so equal counts stay in filter order.
         counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+
         Self {
             reasons: counts
                 .into_iter()
@@ -270,9 +280,10 @@ impl NoSuitableNode {
 
 impl fmt::Display for NoSuitableNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.reasons.is_empty() {
-            true => f.write_str("no suitable node (there are no nodes)"),
-            false => write!(f, "no suitable node ({})", self.reasons.join("; ")),
+        if self.reasons.is_empty() {
+            f.write_str("no suitable node (there are no nodes)")
+        } else {
+            write!(f, "no suitable node ({})", self.reasons.join("; "))
         }
     }
 }

@@ -90,11 +90,20 @@ pub fn reserves_resources(spec: &ServiceSpec) -> bool {
     nano_cpus > 0 || memory > 0 || !generic.is_empty() || !ports.is_empty()
 }
 
+/// Returns whether a global service with this spec should have a task on the node.
+fn is_eligible(node: &NodeInfo, spec: &ServiceSpec) -> bool {
+    if node.spec.removed || node.liveness == Liveness::Down {
+        return false;
+    }
+    node.spec.availability != Availability::Drain && filter::check_placement(node, spec).is_none()
+}
+
 /// Selects nodes for tasks and tracks the reservations on each node.
 #[derive(Debug, Clone, Default)]
 pub struct Scheduler {
     /// Sorted by node id.
     allocations: Vec<NodeAllocation>,
+    /// The reservations of each service on each node. Neither map has empty entries.
     by_service: BTreeMap<ServiceId, BTreeMap<NodeId, ServiceReservations>>,
 }
 
@@ -113,6 +122,7 @@ impl Scheduler {
         let Some(index) = self.allocation_index(node) else {
             return;
         };
+
         let reservation = Reservation::from_spec(spec);
         self.allocations[index].reserve(&reservation);
         self.by_service
@@ -146,10 +156,12 @@ impl Scheduler {
         let Some(service_reservations) = by_node.get_mut(&node) else {
             return;
         };
+
         let reservation = Reservation::from_spec(spec);
         if service_reservations.remove(&reservation) {
             self.allocations[index].release(&reservation);
         }
+
         if service_reservations.count == 0 {
             by_node.remove(&node);
         }
@@ -172,6 +184,7 @@ impl Scheduler {
         let spread_tree = SpreadTree::build(self, request);
         let mut service_reservations = NodeMapCursor::new(self.by_service.get(&request.service));
         let mut recent_failures = NodeMapCursor::new(Some(request.recent_failures));
+
         let mut best: Option<(Score, NodeId)> = None;
         for (index, allocation) in self.allocations.iter().enumerate() {
             let id = allocation.node.id;
@@ -183,20 +196,25 @@ impl Scheduler {
                 load: allocation.load_with(&usage, &reservation),
                 tie_breaker: rendezvous_hash(request.service, id),
             };
+
             // Comparing the score first avoids running the filters on most nodes.
             let is_better = best.as_ref().is_none_or(|(best_score, best_id)| {
                 spread_tree
                     .compare(&score, id, best_score, *best_id)
                     .is_lt()
             });
-            if is_better
-                && filter::run_filters(allocation, &usage, request.spec, &reservation).is_none()
-            {
+            if !is_better {
+                continue;
+            }
+            if filter::run_filters(allocation, &usage, request.spec, &reservation).is_none() {
                 best = Some((score, id));
             }
         }
-        best.map(|(_, id)| id)
-            .ok_or_else(|| self.explain_rejections(request, &reservation))
+
+        match best {
+            Some((_, id)) => Ok(id),
+            None => Err(self.explain_rejections(request, &reservation)),
+        }
     }
 
     /// Checks that `node` can accept a new task. Used for global services, whose tasks have a fixed
@@ -206,40 +224,28 @@ impl Scheduler {
         node: NodeId,
         request: &PlacementRequest<'_>,
     ) -> Result<(), UnsuitableNode> {
-        let Some(index) = self.allocation_index(node) else {
+        let Some(allocation) = self.allocation(node) else {
             return Err(UnsuitableNode::unknown_node());
         };
+
         let reservation = Reservation::from_spec(request.spec);
-        let service_reservations = self
-            .by_service
-            .get(&request.service)
-            .and_then(|by_node| by_node.get(&node));
-        let usage = self.allocations[index].usage_for(request, service_reservations);
-        filter::run_filters(&self.allocations[index], &usage, request.spec, &reservation)
-            .map_or(Ok(()), |failure| Err(failure.into_error(request.spec)))
+        let usage = allocation.usage_for(request, self.service_reservations(request.service, node));
+        match filter::run_filters(allocation, &usage, request.spec, &reservation) {
+            Some(failure) => Err(failure.into_error(request.spec)),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether `node` has room for a new task, even if it is drained, paused, down or short
     /// of disk space.
     pub fn fits_new_task(&self, node: NodeId, request: &PlacementRequest<'_>) -> bool {
-        let Some(allocation) = self
-            .allocation_index(node)
-            .map(|index| &self.allocations[index])
-        else {
+        let Some(allocation) = self.allocation(node) else {
             return false;
         };
-        let service_reservations = self
-            .by_service
-            .get(&request.service)
-            .and_then(|by_node| by_node.get(&node));
-        let usage = allocation.usage_for(request, service_reservations);
-        filter::check_fit(
-            allocation,
-            &usage,
-            request.spec,
-            &Reservation::from_spec(request.spec),
-        )
-        .is_none()
+
+        let reservation = Reservation::from_spec(request.spec);
+        let usage = allocation.usage_for(request, self.service_reservations(request.service, node));
+        filter::check_fit(allocation, &usage, request.spec, &reservation).is_none()
     }
 
     /// Checks that a task with a reservation on `node` may stay there.
@@ -254,19 +260,20 @@ impl Scheduler {
         node: NodeId,
         spec: &ServiceSpec,
     ) -> Result<(), UnsuitableNode> {
-        let Some(index) = self.allocation_index(node) else {
+        let Some(allocation) = self.allocation(node) else {
             return Err(UnsuitableNode::unknown_node());
         };
+        if let Some(failure) = filter::check_placement(&allocation.node, spec) {
+            return Err(failure.into_error(spec));
+        }
+
+        // Check the task as if it were added to the node's other tasks.
         let reservation = Reservation::from_spec(spec);
-        let allocation = &self.allocations[index];
-        let failure = filter::check_placement(&allocation.node, spec).or_else(|| {
-            filter::check_resources(
-                allocation,
-                &allocation.usage_excluding(&reservation),
-                &reservation,
-            )
-        });
-        failure.map_or(Ok(()), |failure| Err(failure.into_error(spec)))
+        let usage = allocation.usage_excluding(&reservation);
+        match filter::check_resources(allocation, &usage, &reservation) {
+            Some(failure) => Err(failure.into_error(spec)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the nodes on which a global service should have a task, sorted by id.
@@ -275,45 +282,54 @@ impl Scheduler {
     /// or down. A node that is paused, is suspected or has an unreachable engine keeps its existing
     /// task. Call [`Self::check_new_task`] before creating a task on any of these nodes.
     pub fn eligible_nodes(&self, spec: &ServiceSpec) -> Vec<NodeId> {
-        let is_eligible = |node: &NodeInfo| {
-            !node.spec.removed
-                && node.spec.availability != Availability::Drain
-                && node.liveness != Liveness::Down
-                && filter::check_placement(node, spec).is_none()
-        };
         self.allocations
             .iter()
             .map(|allocation| &allocation.node)
-            .filter(|node| is_eligible(node))
+            .filter(|node| is_eligible(node, spec))
             .map(|node| node.id)
             .collect()
     }
 
-    /// Returns a function that gives a node's crowding: the numbers of the service's tasks in each of
-    /// the node's spread groups, outermost first, and then on the node itself. The task that
+    /// Returns a function that gives a node's crowding: the numbers of the service's tasks in each
+    /// of the node's spread groups, outermost first, and then on the node itself. The task that
     /// `request` replaces is not counted. A placement selects a node with the lowest crowding.
     pub fn crowding(&self, request: &PlacementRequest<'_>) -> impl Fn(NodeId) -> Vec<u32> {
         let tree = SpreadTree::build(self, request);
-        let (service, replaced) = (request.service, request.replaces.map(|task| task.node));
+        let service = request.service;
+        let replaced_node = request.replaces.map(|task| task.node);
+
         move |node| {
             let Some(index) = self.allocation_index(node) else {
                 return Vec::new();
             };
-            let on_node = self
-                .task_count(service, node)
-                .saturating_sub(u32::from(replaced == Some(node)));
-            tree.task_counts(tree.path_offset(index))
-                .chain([on_node])
-                .collect()
+
+            let mut on_node = self.task_count(service, node);
+            if replaced_node == Some(node) {
+                on_node = on_node.saturating_sub(1);
+            }
+
+            let in_groups = tree.task_counts(tree.path_offset(index));
+            in_groups.chain([on_node]).collect()
         }
     }
 
     /// Returns the number of tasks of `service` that have a reservation on `node`.
     pub fn task_count(&self, service: ServiceId, node: NodeId) -> u32 {
-        self.by_service
-            .get(&service)
-            .and_then(|by_node| by_node.get(&node))
-            .map_or(0, |service_reservations| service_reservations.count)
+        self.service_reservations(service, node)
+            .map_or(0, |reservations| reservations.count)
+    }
+
+    fn service_reservations(
+        &self,
+        service: ServiceId,
+        node: NodeId,
+    ) -> Option<&ServiceReservations> {
+        self.by_service.get(&service)?.get(&node)
+    }
+
+    fn allocation(&self, node: NodeId) -> Option<&NodeAllocation> {
+        let index = self.allocation_index(node)?;
+        Some(&self.allocations[index])
     }
 
     fn allocation_index(&self, node: NodeId) -> Option<usize> {
@@ -322,6 +338,7 @@ impl Scheduler {
             .ok()
     }
 
+    /// Counts the nodes that each filter rejects.
     fn explain_rejections(
         &self,
         request: &PlacementRequest<'_>,
@@ -337,6 +354,7 @@ impl Scheduler {
                 *counts.entry(failure).or_default() += 1;
             }
         }
+
         NoSuitableNode::new(counts, request.spec)
     }
 }

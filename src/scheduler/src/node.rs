@@ -67,21 +67,25 @@ impl NodeInfo {
         if self.spec.removed {
             return Some(NotReadyReason::Removed);
         }
+
         match self.liveness {
             Liveness::Down => return Some(NotReadyReason::Down),
             Liveness::Away => return Some(NotReadyReason::Away),
             Liveness::Suspect | Liveness::Alive => {}
         }
+
         match self.spec.availability {
             Availability::Drain => return Some(NotReadyReason::Draining),
             Availability::Pause => return Some(NotReadyReason::Paused),
             Availability::Active => {}
         }
+
         match self.description.engine {
             EngineState::Ready => {}
             EngineState::Unreachable(_) => return Some(NotReadyReason::EngineUnreachable),
             EngineState::Unknown => return Some(NotReadyReason::EngineUnknown),
         }
+
         // Checked last because suspicion is brief. Otherwise the reason shown for a pending task
         // would keep changing.
         (self.liveness == Liveness::Suspect).then_some(NotReadyReason::Suspect)
@@ -139,6 +143,7 @@ impl NodeInfo {
                 label_equals(self.description.engine_labels.get(key), expected)
             }
         };
+
         is_equal == constraint.equal
     }
 
@@ -147,14 +152,19 @@ impl NodeInfo {
     /// An empty list matches every node. An empty OS or architecture, on either side, matches any
     /// value.
     pub fn supports_platform(&self, platforms: &[(String, String)]) -> bool {
-        let matches = |actual: &str, expected: &str, is_equal: fn(&str, &str) -> bool| {
-            actual.is_empty() || expected.is_empty() || is_equal(actual, expected)
-        };
         platforms.is_empty()
-            || platforms.iter().any(|(os, arch)| {
-                matches(&self.description.os, os, |a, b| a.eq_ignore_ascii_case(b))
-                    && matches(&self.description.arch, arch, same_arch)
-            })
+            || platforms
+                .iter()
+                .any(|(os, arch)| self.has_platform(os, arch))
+    }
+
+    fn has_platform(&self, os: &str, arch: &str) -> bool {
+        let own_os = &self.description.os;
+        let own_arch = &self.description.arch;
+
+        let os_matches = own_os.is_empty() || os.is_empty() || own_os.eq_ignore_ascii_case(os);
+        let arch_matches = own_arch.is_empty() || arch.is_empty() || same_arch(own_arch, arch);
+        os_matches && arch_matches
     }
 }
 
@@ -163,9 +173,11 @@ fn label_equals(actual: Option<&String>, expected: &str) -> bool {
 }
 
 fn id_equals(id: NodeId, expected: &str) -> bool {
-    let parsed = match expected.bytes().any(|b| b.is_ascii_uppercase()) {
-        true => expected.to_ascii_lowercase().parse::<NodeId>(),
-        false => expected.parse(),
+    // Most ids are already in lower case, and need no copy.
+    let parsed: Result<NodeId, _> = if expected.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        expected.to_ascii_lowercase().parse()
+    } else {
+        expected.parse()
     };
     parsed == Ok(id)
 }
@@ -187,6 +199,7 @@ fn normalize_arch(name: &str) -> &str {
         ("i386", "386"),
         ("i686", "386"),
     ];
+
     ALIASES
         .iter()
         .find(|(alias, _)| name.eq_ignore_ascii_case(alias))

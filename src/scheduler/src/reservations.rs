@@ -1,7 +1,7 @@
 //! Per-node accounting of tasks, reserved resources and host ports.
 
+use super::PlacementRequest;
 use super::node::{NodeInfo, NotReadyReason};
-use super::{PlacementRequest, ReplacedTask};
 use peer_model::generic_resources::GenericResources;
 use peer_model::ids::NodeId;
 use peer_model::spec::{Protocol, ServiceSpec};
@@ -48,35 +48,39 @@ pub struct ServiceReservations {
     pub count: u32,
     /// Each distinct reservation with its task count. There is usually one distinct reservation, or
     /// two during an update that changes the spec's reservation.
-    reservations: Vec<(Reservation, u32)>,
+    reservations: Vec<CountedReservation>,
+}
+
+/// A reservation and the number of tasks that have it.
+#[derive(Debug, Clone)]
+struct CountedReservation {
+    reservation: Reservation,
+    tasks: u32,
 }
 
 impl ServiceReservations {
     /// Records one task with this reservation.
     pub fn add(&mut self, reservation: Reservation) {
         self.count += 1;
-        match self
-            .reservations
-            .iter_mut()
-            .find(|(existing, _)| *existing == reservation)
-        {
-            Some((_, count)) => *count += 1,
-            None => self.reservations.push((reservation, 1)),
+
+        match self.position(&reservation) {
+            Some(index) => self.reservations[index].tasks += 1,
+            None => self.reservations.push(CountedReservation {
+                reservation,
+                tasks: 1,
+            }),
         }
     }
 
     /// Removes one task with this reservation. Returns `false` if there is none.
     pub fn remove(&mut self, reservation: &Reservation) -> bool {
-        let Some(index) = self
-            .reservations
-            .iter()
-            .position(|(existing, _)| existing == reservation)
-        else {
+        let Some(index) = self.position(reservation) else {
             return false;
         };
+
         self.count = self.count.saturating_sub(1);
-        self.reservations[index].1 -= 1;
-        if self.reservations[index].1 == 0 {
+        self.reservations[index].tasks -= 1;
+        if self.reservations[index].tasks == 0 {
             self.reservations.swap_remove(index);
         }
         true
@@ -84,11 +88,14 @@ impl ServiceReservations {
 
     /// Returns the recorded reservation that matches `spec`, if any.
     fn find_by_spec(&self, spec: &ServiceSpec) -> Option<&Reservation> {
-        let reservation = Reservation::from_spec(spec);
+        let index = self.position(&Reservation::from_spec(spec))?;
+        Some(&self.reservations[index].reservation)
+    }
+
+    fn position(&self, reservation: &Reservation) -> Option<usize> {
         self.reservations
             .iter()
-            .map(|(existing, _)| existing)
-            .find(|existing| **existing == reservation)
+            .position(|counted| counted.reservation == *reservation)
     }
 }
 
@@ -103,6 +110,7 @@ pub struct NodeAllocation {
     nano_cpus: u64,
     memory: u64,
     generic: GenericResources,
+    /// The number of tasks that use each host port.
     ports: BTreeMap<Port, u32>,
     /// The part of the totals above that is used only after another task on this node has ended.
     deferred: DeferredResources,
@@ -128,7 +136,10 @@ pub struct NodeUsage<'r> {
     pub nano_cpus: u64,
     /// Reserved memory, in bytes.
     pub memory: u64,
+    /// The host ports of the excluded task.
     freed_ports: &'r [Port],
+    /// The generic resources to subtract from the node's total: those of the excluded task, and the
+    /// deferred ones. They are references, so that computing a usage allocates nothing.
     freed_generic: [Option<&'r GenericResources>; 2],
 }
 
@@ -150,28 +161,25 @@ impl NodeAllocation {
     /// Marks an existing reservation as deferred: its task waits for another task on this node to
     /// end.
     pub fn mark_deferred(&mut self, reservation: &Reservation) {
-        self.deferred.nano_cpus = self
-            .deferred
-            .nano_cpus
-            .saturating_add(reservation.nano_cpus);
-        self.deferred.memory = self.deferred.memory.saturating_add(reservation.memory);
+        let deferred = &mut self.deferred;
+        deferred.nano_cpus = deferred.nano_cpus.saturating_add(reservation.nano_cpus);
+        deferred.memory = deferred.memory.saturating_add(reservation.memory);
+
         for (kind, count) in &reservation.generic {
-            *self.deferred.generic.entry(kind.clone()).or_default() += count;
+            *deferred.generic.entry(kind.clone()).or_default() += count;
         }
     }
 
     /// Undoes [`Self::mark_deferred`].
     pub fn unmark_deferred(&mut self, reservation: &Reservation) {
-        self.deferred.nano_cpus = self
-            .deferred
-            .nano_cpus
-            .saturating_sub(reservation.nano_cpus);
-        self.deferred.memory = self.deferred.memory.saturating_sub(reservation.memory);
+        let deferred = &mut self.deferred;
+        deferred.nano_cpus = deferred.nano_cpus.saturating_sub(reservation.nano_cpus);
+        deferred.memory = deferred.memory.saturating_sub(reservation.memory);
+
         for (kind, count) in &reservation.generic {
-            self.deferred
-                .generic
-                .entry(kind.clone())
-                .and_modify(|deferred| *deferred = deferred.saturating_sub(*count));
+            if let Some(units) = deferred.generic.get_mut(kind) {
+                *units = units.saturating_sub(*count);
+            }
         }
     }
 
@@ -180,10 +188,12 @@ impl NodeAllocation {
         self.tasks += 1;
         self.nano_cpus = self.nano_cpus.saturating_add(reservation.nano_cpus);
         self.memory = self.memory.saturating_add(reservation.memory);
+
         for (kind, count) in &reservation.generic {
             let reserved = self.generic.entry(kind.clone()).or_default();
             *reserved = reserved.saturating_add(*count);
         }
+
         for port in &reservation.ports {
             *self.ports.entry(*port).or_default() += 1;
         }
@@ -194,11 +204,13 @@ impl NodeAllocation {
         self.tasks = self.tasks.saturating_sub(1);
         self.nano_cpus = self.nano_cpus.saturating_sub(reservation.nano_cpus);
         self.memory = self.memory.saturating_sub(reservation.memory);
+
         for (kind, count) in &reservation.generic {
             if let Some(reserved) = self.generic.get_mut(kind) {
                 *reserved = reserved.saturating_sub(*count);
             }
         }
+
         for port in &reservation.ports {
             if let Some(count) = self.ports.get_mut(port) {
                 *count -= 1;
@@ -224,28 +236,29 @@ impl NodeAllocation {
             freed_ports: &[],
             freed_generic: [None; 2],
         };
-        let (
-            Some(ReplacedTask {
-                node,
-                released_spec,
-            }),
-            Some(service_reservations),
-        ) = (request.replaces, service_reservations)
+
+        let (Some(replaced), Some(service_reservations)) = (request.replaces, service_reservations)
         else {
             return usage;
         };
-        if node != self.node.id {
+        if replaced.node != self.node.id {
             return usage;
         }
+
+        // The replaced task is never counted as a task, in either update order.
         usage.service_tasks = usage.service_tasks.saturating_sub(1);
         usage.tasks = usage.tasks.saturating_sub(1);
-        if let Some(freed) = released_spec.and_then(|spec| service_reservations.find_by_spec(spec))
+
+        // Its resources are available to the new task only if it stops first.
+        if let Some(spec) = replaced.released_spec
+            && let Some(freed) = service_reservations.find_by_spec(spec)
         {
             usage.nano_cpus = usage.nano_cpus.saturating_sub(freed.nano_cpus);
             usage.memory = usage.memory.saturating_sub(freed.memory);
             usage.freed_ports = &freed.ports;
             usage.freed_generic = [Some(&freed.generic), None];
         }
+
         usage
     }
 
@@ -271,16 +284,14 @@ impl NodeAllocation {
 
     /// Returns how many units of the generic resource `kind` are reserved in `usage`.
     pub fn generic_reserved(&self, usage: &NodeUsage<'_>, kind: &str) -> u64 {
+        let total = self.generic.get(kind).copied().unwrap_or_default();
         let freed = usage
             .freed_generic
             .iter()
             .flatten()
-            .filter_map(|freed| freed.get(kind));
-        self.generic
-            .get(kind)
-            .copied()
-            .unwrap_or_default()
-            .saturating_sub(freed.sum())
+            .filter_map(|freed| freed.get(kind))
+            .sum();
+        total.saturating_sub(freed)
     }
 
     /// Returns whether `port` is in use by a task other than a replaced task that stops before the
@@ -299,31 +310,27 @@ impl NodeAllocation {
     pub fn load_with(&self, usage: &NodeUsage<'_>, reservation: &Reservation) -> u64 {
         const TASK_WEIGHT: u64 = 1_000;
         const WEIGHT_PER_RESERVED_PERMILLE: u64 = 10;
-        let cpus = permille(
-            usage.nano_cpus.saturating_add(reservation.nano_cpus),
-            self.node.description.nano_cpus,
-        );
-        let memory = permille(
-            usage.memory.saturating_add(reservation.memory),
-            self.node.description.memory_bytes,
-        );
-        u64::from(usage.tasks) * TASK_WEIGHT
-            + cpus
-                .max(memory)
-                .saturating_mul(WEIGHT_PER_RESERVED_PERMILLE)
-                .min(u64::MAX / 2)
+
+        let capacity = &self.node.description;
+        let nano_cpus = usage.nano_cpus.saturating_add(reservation.nano_cpus);
+        let memory = usage.memory.saturating_add(reservation.memory);
+        let reserved_permille =
+            permille(nano_cpus, capacity.nano_cpus).max(permille(memory, capacity.memory_bytes));
+
+        // The upper bound keeps the sum from overflowing.
+        let resource_load = reserved_permille
+            .saturating_mul(WEIGHT_PER_RESERVED_PERMILLE)
+            .min(u64::MAX / 2);
+        u64::from(usage.tasks) * TASK_WEIGHT + resource_load
     }
 }
 
 /// Returns `part` as thousandths of `capacity`, or 0 if the capacity is unknown (0).
 fn permille(part: u64, capacity: u64) -> u64 {
-    if part == 0 {
-        0
-    } else {
-        part.saturating_mul(1_000)
-            .checked_div(capacity)
-            .unwrap_or(0)
+    if part == 0 || capacity == 0 {
+        return 0;
     }
+    part.saturating_mul(1_000) / capacity
 }
 
 /// Forward-only cursor over a map keyed by node id. Looking up all nodes in order takes a single
@@ -343,6 +350,8 @@ impl<'m, V> NodeMapCursor<'m, V> {
     /// Returns the value for `id`. Successive calls must pass increasing ids.
     pub fn get(&mut self, id: NodeId) -> Option<&'m V> {
         let remaining = self.remaining.as_mut()?;
+
+        // Skip the entries of the nodes before `id`.
         while remaining.next_if(|(key, _)| **key < id).is_some() {}
         remaining
             .next_if(|(key, _)| **key == id)

@@ -9,6 +9,9 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+/// The parent of the branches on the outermost level of a [`SpreadTree`].
+const ROOT: u32 = u32::MAX;
+
 /// A node's score for one request. Fields are compared in order, and lower is better.
 #[derive(Debug, Clone, Copy)]
 pub struct Score {
@@ -49,29 +52,35 @@ impl SpreadTree {
         if tree.levels == 0 {
             return tree;
         }
+
+        // A branch is identified by its parent and by its value of the level's attribute.
         let mut branch_ids: BTreeMap<(u32, Cow<'_, str>), u32> = BTreeMap::new();
         let mut service_reservations =
             NodeMapCursor::new(scheduler.by_service.get(&request.service));
         tree.path.reserve(scheduler.allocations.len() * tree.levels);
+
         for allocation in &scheduler.allocations {
             let tasks_on_node = allocation
                 .usage_for(request, service_reservations.get(allocation.node.id))
                 .service_tasks;
-            let mut parent = u32::MAX;
+
+            let mut parent = ROOT;
             for attribute in preferences {
                 // The number of branches is at most nodes times levels.
-                let next_branch = u32::try_from(tree.tasks.len()).unwrap_or(u32::MAX - 1);
+                let next_branch = u32::try_from(tree.tasks.len()).unwrap_or(ROOT - 1);
                 let branch = *branch_ids
                     .entry((parent, allocation.node.attribute(attribute)))
                     .or_insert(next_branch);
                 if branch == next_branch {
                     tree.tasks.push(0);
                 }
+
                 tree.tasks[branch as usize] += tasks_on_node;
                 tree.path.push(branch);
                 parent = branch;
             }
         }
+
         tree
     }
 
@@ -87,7 +96,7 @@ impl SpreadTree {
             .get(path_offset..path_offset + self.levels)
             .unwrap_or_default();
         path.iter()
-            .map(|b| self.tasks.get(*b as usize).copied().unwrap_or(0))
+            .map(|branch| self.tasks.get(*branch as usize).copied().unwrap_or(0))
     }
 
     /// Compares two scored nodes. `Less` means that `a` is better. The node id breaks any remaining
@@ -95,6 +104,7 @@ impl SpreadTree {
     pub fn compare(&self, a: &Score, a_id: NodeId, b: &Score, b_id: NodeId) -> Ordering {
         let node_key =
             |score: &Score, id: NodeId| (score.service_tasks, score.load, score.tie_breaker, id);
+
         a.failures
             .cmp(&b.failures)
             .then_with(|| {
