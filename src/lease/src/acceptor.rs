@@ -47,21 +47,52 @@ impl Grant {
         timing: Timing,
         now: MonoTime,
     ) -> Option<Self> {
-        (durable.promised != Term::ZERO).then_some(Self {
+        if durable.promised == Term::ZERO {
+            return None;
+        }
+
+        Some(Self {
             ballot: durable.promised,
             expires: now + timing.grant_duration,
         })
     }
 }
 
-impl Lease {
-    /// Returns the expiry time of this voter's grant, if it is unexpired and not for `node`.
-    pub(super) fn conflicting_grant_expiry(&self, node: NodeId, now: MonoTime) -> Option<MonoTime> {
-        self.grant
-            .filter(|g| g.ballot.node != node && g.expires > now)
-            .map(|g| g.expires)
+/// The part of a voter's state that is not persisted.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Acceptor {
+    /// The latest grant, which may have expired.
+    pub grant: Option<Grant>,
+    /// The highest released ballot. Delayed proposals with this ballot do not renew the grant.
+    pub released: Option<Term>,
+}
+
+impl Acceptor {
+    /// Returns the grant if it is unexpired.
+    pub fn active_grant(&self, now: MonoTime) -> Option<Grant> {
+        self.grant.filter(|grant| grant.expires > now)
     }
 
+    /// Returns the expiry time of the grant, if it is unexpired and not for `node`.
+    pub fn conflicting_grant_expiry(&self, node: NodeId, now: MonoTime) -> Option<MonoTime> {
+        let grant = self.active_grant(now)?;
+        (grant.ballot.node != node).then_some(grant.expires)
+    }
+
+    /// Starts a grant, which replaces any other.
+    pub fn grant_to(&mut self, ballot: Term, expires: MonoTime) {
+        self.grant = Some(Grant { ballot, expires });
+    }
+
+    /// Drops the grant if it is for `ballot`.
+    pub fn drop_grant(&mut self, ballot: Term) {
+        if self.grant.is_some_and(|grant| grant.ballot == ballot) {
+            self.grant = None;
+        }
+    }
+}
+
+impl Lease {
     /// Promises `ballot` unless the ballot is too low, the candidate's voter set is outdated, or
     /// another node has an unexpired grant (R1).
     pub(super) fn on_prepare(
@@ -75,25 +106,33 @@ impl Lease {
             return;
         }
         self.observe_round(ballot.round);
-        if voter_set.id < self.durable.voter_set.id && !is_injected(Bug::AcceptsStaleVoterSet) {
-            let voter_set = self.durable.voter_set.clone();
-            self.send(from, LeaseMessage::StaleVoterSet { voter_set });
+
+        if self.is_stale(voter_set) {
+            self.reject_stale_voter_set(from);
             return;
         }
-        let has_conflicting_grant = self.conflicting_grant_expiry(from, now).is_some()
-            && !is_injected(Bug::PromiseWhileGranted);
+
         // An equal ballot is a retransmission after a lost response. It is safe to promise it
         // again.
-        if ballot < self.durable.min_ballot() || has_conflicting_grant {
+        if ballot < self.durable.min_ballot() {
             self.reject(from, now);
             return;
         }
-        let changed = ballot != self.durable.promised;
-        self.durable.promised = ballot;
-        if changed {
+
+        // Another node may hold the lease for as long as this voter's grant to it lasts.
+        let has_conflicting_grant = self.acceptor.conflicting_grant_expiry(from, now).is_some();
+        if has_conflicting_grant && !is_injected(Bug::PromiseWhileGranted) {
+            self.reject(from, now);
+            return;
+        }
+
+        // The write is queued first, so the promise is durable before the candidate receives it.
+        if ballot != self.durable.promised {
+            self.durable.promised = ballot;
             self.save();
         }
         self.send(from, LeaseMessage::Promise { ballot });
+
         if from != self.me {
             self.yield_to(ballot, now);
         }
@@ -104,14 +143,16 @@ impl Lease {
     /// Ignores the message if this node has a different voter set. The leader then gets no response
     /// and resends the full proposal.
     pub(super) fn on_renew(&mut self, from: NodeId, seq: u64, id: VoterSetId, now: MonoTime) {
-        if self.durable.voter_set.id == id {
-            let voter_set = self.durable.voter_set.clone();
-            let response = LeaseMessage::Renewed {
-                round: id.term.round,
-                seq,
-            };
-            self.accept(from, id.term, voter_set, response, now);
+        if self.durable.voter_set.id != id {
+            return;
         }
+
+        let voter_set = self.durable.voter_set.clone();
+        let response = LeaseMessage::Renewed {
+            round: id.term.round,
+            seq,
+        };
+        self.accept(from, id.term, voter_set, response, now);
     }
 
     pub(super) fn on_propose(
@@ -122,13 +163,8 @@ impl Lease {
         voter_set: VoterSet,
         now: MonoTime,
     ) {
-        self.accept(
-            from,
-            ballot,
-            voter_set,
-            LeaseMessage::Accepted { ballot, seq },
-            now,
-        );
+        let response = LeaseMessage::Accepted { ballot, seq };
+        self.accept(from, ballot, voter_set, response, now);
     }
 
     /// Accepts a proposal and starts a new grant, unless the ballot is too low or released, or the
@@ -145,32 +181,36 @@ impl Lease {
             return;
         }
         self.observe_round(ballot.round);
+
         if ballot < self.durable.min_ballot() {
             self.reject(from, now);
             return;
         }
-        if voter_set.id < self.durable.voter_set.id && !is_injected(Bug::AcceptsStaleVoterSet) {
-            let voter_set = self.durable.voter_set.clone();
-            self.send(from, LeaseMessage::StaleVoterSet { voter_set });
+        if self.is_stale(&voter_set) {
+            self.reject_stale_voter_set(from);
             return;
         }
-        let mut changed = voter_set.id > self.durable.voter_set.id;
-        if changed {
+
+        let is_new_voter_set = voter_set.id > self.durable.voter_set.id;
+        if is_new_voter_set {
             self.adopt(voter_set);
         }
-        if self.released == Some(ballot) {
+
+        // The leader has given up this ballot, so the proposal is a delayed one.
+        if self.acceptor.released == Some(ballot) {
             return;
         }
-        changed |= ballot != self.durable.promised;
+
+        // An ordinary renewal changes nothing that is persisted, so it needs no write (R4).
+        let is_new_ballot = ballot != self.durable.promised;
         self.durable.promised = ballot;
-        self.grant = Some(Grant {
-            ballot,
-            expires: now + self.timing.grant_duration,
-        });
-        if changed {
+        self.acceptor
+            .grant_to(ballot, now + self.timing.grant_duration);
+        if is_new_voter_set || is_new_ballot {
             self.save();
         }
         self.send(from, response);
+
         if from != self.me {
             self.follow(ballot, now);
         }
@@ -184,31 +224,44 @@ impl Lease {
         if !is_valid_ballot(from, ballot) {
             return;
         }
-        self.released = self.released.max(Some(ballot));
-        if self.grant.is_some_and(|g| g.ballot == ballot) {
-            self.grant = None;
-        }
-        if self.leader_hint.is_some_and(|(term, _)| term == ballot) {
+
+        self.acceptor.released = self.acceptor.released.max(Some(ballot));
+        self.acceptor.drop_grant(ballot);
+        if self.leader_hint.is_some_and(|hint| hint.term == ballot) {
             self.leader_hint = None;
         }
+
         if from != self.me {
             self.on_lease_released(from, now);
         }
     }
 
+    /// Returns true if the sender's voter set is older than this voter's. The sender would count
+    /// votes against a majority that may no longer intersect the current ones.
+    fn is_stale(&self, voter_set: &VoterSet) -> bool {
+        voter_set.id < self.durable.voter_set.id && !is_injected(Bug::AcceptsStaleVoterSet)
+    }
+
+    /// Refuses a request, and sends this voter's newer voter set.
+    fn reject_stale_voter_set(&mut self, to: NodeId) {
+        let voter_set = self.durable.voter_set.clone();
+        self.send(to, LeaseMessage::StaleVoterSet { voter_set });
+    }
+
+    /// Refuses a request, and reports this voter's promise and grant.
     fn reject(&mut self, to: NodeId, now: MonoTime) {
-        let active_grant = self.grant.filter(|g| g.expires > now);
-        let remaining = active_grant.map_or(Duration::ZERO, |g| g.expires.since(now));
-        self.send(
-            to,
-            LeaseMessage::Rejected {
-                promised: self.durable.min_ballot(),
-                holder: active_grant.map(|g| g.ballot.node),
-                // Round up, because a retry that is a millisecond early would be refused again.
-                remaining_ms: u32::try_from(remaining.as_micros().div_ceil(1_000))
-                    .unwrap_or(u32::MAX),
-            },
-        );
+        let grant = self.acceptor.active_grant(now);
+        let remaining = grant.map_or(Duration::ZERO, |grant| grant.expires.since(now));
+
+        // Round up, because a retry that is a millisecond early would be refused again.
+        let remaining_ms = u32::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX);
+
+        let rejection = LeaseMessage::Rejected {
+            promised: self.durable.min_ballot(),
+            holder: grant.map(|grant| grant.ballot.node),
+            remaining_ms,
+        };
+        self.send(to, rejection);
     }
 }
 

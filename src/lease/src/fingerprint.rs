@@ -7,8 +7,13 @@
 //! it no longer matters. Every struct is destructured in full, so that a new field does not compile
 //! until it is hashed or explicitly ignored.
 
-use super::proposer::{Leading, PendingChange, Preparing, Proposal, Role};
-use super::reconfiguration::Members;
+use super::acceptor::Acceptor;
+use super::members::{MemberState, Members};
+use super::proposer::{
+    CampaignSchedule, Leading, MAX_PREPARE_BACKOFF_EXPONENT, PendingChange, Preparing, Proposal,
+    Role,
+};
+use super::reconfiguration::ChangeGate;
 use super::recovery::{MAX_BACKOFF_EXPONENT, Recovery, RecoveryResponse};
 use super::{DurableState, Lease};
 use peer_model::time::MonoTime;
@@ -19,19 +24,25 @@ use std::time::Duration;
 #[derive(Clone, Copy)]
 struct StepClock {
     now: MonoTime,
-    step: u64,
+    step_us: u64,
 }
 
 impl StepClock {
+    fn new(now: MonoTime, step: Duration) -> Self {
+        let step_us = u64::try_from(step.as_micros()).unwrap_or(u64::MAX).max(1);
+        Self { now, step_us }
+    }
+
     /// Returns the number of steps until `at`, rounded up.
     fn until(self, at: MonoTime) -> u64 {
-        at.0.saturating_sub(self.now.0).div_ceil(self.step)
+        at.0.saturating_sub(self.now.0).div_ceil(self.step_us)
     }
 
     /// Returns the number of steps since `at`. All ages above `max_age` give the same result.
     fn since(self, at: MonoTime, max_age: Duration) -> u64 {
-        let max_age = u64::try_from(max_age.as_micros()).unwrap_or(u64::MAX) / self.step;
-        (self.now.0.saturating_sub(at.0) / self.step).min(max_age.saturating_add(1))
+        let steps = self.now.0.saturating_sub(at.0) / self.step_us;
+        let max_steps = u64::try_from(max_age.as_micros()).unwrap_or(u64::MAX) / self.step_us;
+        steps.min(max_steps.saturating_add(1))
     }
 }
 
@@ -45,87 +56,80 @@ impl Lease {
             me: _,
             timing: _,
             reconfig_timeouts: _,
-            durable:
-                DurableState {
-                    promised,
-                    voter_set,
-                    round_used,
-                    promise_floor,
-                    restored,
-                },
+            durable,
+            members,
+            acceptor: Acceptor { grant, released },
             recovery,
             disk_unverified,
-            grant,
-            released,
             role,
-            campaign_at,
-            // Only affects the jitter.
-            failed_campaigns: _,
+            campaign:
+                CampaignSchedule {
+                    next_at: campaign_at,
+                    // Only affects the jitter.
+                    failures: _,
+                    is_disabled: is_shutting_down,
+                    // Only delays campaigns, and the model has no resignations.
+                    resigned_until: _,
+                },
             highest_round,
+            change_gate:
+                ChangeGate {
+                    is_open: changes_allowed,
+                    closes_after_change: _,
+                },
             // Informational only.
             leader_hint: _,
-            shutting_down,
-            // Only delays campaigns, and the model has no resignations.
-            resigned_until: _,
-            changes_allowed,
-            changes_gated: _,
-            removed,
-            // The model has no workers.
-            members:
-                Members {
-                    states,
-                    departed,
-                    workers: _,
-                },
-            jitter_rng: _,
+            jitter: _,
             outputs,
         } = self;
         debug_assert!(outputs.is_empty());
-        let clock = StepClock {
-            now,
-            step: u64::try_from(step.as_micros()).unwrap_or(u64::MAX).max(1),
-        };
-        (
-            promised,
-            voter_set.id,
-            &voter_set.voters,
-            round_used,
-            promise_floor,
-            restored,
-        )
-            .hash(hasher);
+        let clock = StepClock::new(now, step);
+
+        fingerprint_durable(durable, hasher);
         disk_unverified.hash(hasher);
-        recovery
-            .as_ref()
-            .map(|recovery| fingerprint_recovery(recovery, clock, hasher))
-            .is_some()
-            .hash(hasher);
-        (released, highest_round, shutting_down, changes_allowed).hash(hasher);
-        grant
-            .filter(|g| g.expires > now)
-            .map(|g| (g.ballot, clock.until(g.expires)))
-            .hash(hasher);
-        campaign_at.map(|at| clock.until(at)).hash(hasher);
-        // The age of a member's liveness affects only reconfiguration.
-        let max_age = self
-            .reconfig_timeouts
-            .replace_after
-            .max(self.reconfig_timeouts.admit_after)
-            .max(self.reconfig_timeouts.bootstrap_admit_after);
-        for (node, (state, since)) in states {
-            (
-                node,
-                *state as u8,
-                changes_allowed.then(|| clock.since(*since, max_age)),
-            )
-                .hash(hasher);
+        if let Some(recovery) = recovery {
+            fingerprint_recovery(recovery, clock, hasher);
         }
-        (departed, removed).hash(hasher);
+        recovery.is_some().hash(hasher);
+        (released, highest_round, is_shutting_down, changes_allowed).hash(hasher);
+
+        // An expired grant is the same as none.
+        let active_grant = grant
+            .filter(|grant| grant.expires > now)
+            .map(|grant| (grant.ballot, clock.until(grant.expires)));
+        active_grant.hash(hasher);
+        campaign_at.map(|at| clock.until(at)).hash(hasher);
+
+        self.fingerprint_members(members, clock, hasher);
         match role {
             Role::Follower => 0u8.hash(hasher),
             Role::Preparing(preparing) => fingerprint_preparing(preparing, clock, hasher),
             Role::Leading(leading) => self.fingerprint_leading(leading, clock, hasher),
         }
+    }
+
+    fn fingerprint_members(&self, members: &Members, clock: StepClock, hasher: &mut impl Hasher) {
+        let Members {
+            states,
+            departed,
+            removed,
+            // The model has no workers.
+            workers: _,
+        } = members;
+
+        // The age of a member's liveness affects only reconfiguration.
+        let timeouts = self.reconfig_timeouts;
+        let max_age = timeouts
+            .replace_after
+            .max(timeouts.admit_after)
+            .max(timeouts.bootstrap_admit_after);
+        let may_reconfigure = self.change_gate.is_open;
+        for (node, MemberState { liveness, since }) in states {
+            let age = may_reconfigure.then(|| clock.since(*since, max_age));
+            (node, *liveness as u8, age).hash(hasher);
+        }
+
+        (departed, removed).hash(hasher);
     }
 
     fn fingerprint_leading(&self, leading: &Leading, clock: StepClock, hasher: &mut impl Hasher) {
@@ -140,35 +144,28 @@ impl Lease {
             no_change_before,
             last_accepted,
             promised_higher,
-            // Only selects between the compact and the full form of a proposal.
             renew_at,
             resend_at,
         } = leading;
         let lease_duration = self.timing.lease_duration;
+
         (2u8, ballot, seq, committed, promised_higher).hash(hasher);
-        (
-            lease_end.map(|at| clock.until(at)),
-            clock.until(*renew_at),
-            resend_at.map(|at| clock.until(at)),
-        )
-            .hash(hasher);
-        for (
-            seq,
-            Proposal {
+        lease_end.map(|at| clock.until(at)).hash(hasher);
+        clock.until(*renew_at).hash(hasher);
+        resend_at.map(|at| clock.until(at)).hash(hasher);
+
+        for (seq, proposal) in proposals {
+            let Proposal {
                 started_at,
                 accepted,
-            },
-        ) in proposals
-        {
+            } = proposal;
             (seq, clock.since(*started_at, lease_duration), accepted).hash(hasher);
         }
+
         // The times of the last acceptances affect only reconfiguration and the choice of spares.
-        let has_spares = self
-            .members
-            .states
-            .keys()
-            .any(|n| !self.durable.voter_set.voters.contains(n));
-        if self.changes_allowed || has_spares {
+        let voters = &self.durable.voter_set.voters;
+        let has_spares = self.members.all().any(|node| !voters.contains(&node));
+        if self.change_gate.is_open || has_spares {
             let replace_timeout = self
                 .reconfig_timeouts
                 .replace_after
@@ -180,13 +177,28 @@ impl Lease {
                 (node, clock.since(*at, max_age)).hash(hasher);
             }
         }
+
+        // Until the lease is acquired, the start of the term determines when the proposer gives up.
         if lease_end.is_none() {
             clock.since(*started_at, lease_duration).hash(hasher);
         }
         if let Some(PendingChange { since, previous }) = change {
-            (clock.since(*since, lease_duration / 3), previous).hash(hasher);
+            (clock.since(*since, self.timing.commit_timeout()), previous).hash(hasher);
         }
     }
+}
+
+fn fingerprint_durable(durable: &DurableState, hasher: &mut impl Hasher) {
+    let DurableState {
+        promised,
+        voter_set,
+        round_used,
+        promise_floor,
+        restored,
+    } = durable;
+
+    (promised, voter_set.id, &voter_set.voters).hash(hasher);
+    (round_used, promise_floor, restored).hash(hasher);
 }
 
 fn fingerprint_preparing(preparing: &Preparing, clock: StepClock, hasher: &mut impl Hasher) {
@@ -198,9 +210,11 @@ fn fingerprint_preparing(preparing: &Preparing, clock: StepClock, hasher: &mut i
         attempts,
         resend_at,
     } = preparing;
+
     (1u8, ballot, promised, sent_to_self, clock.until(*resend_at)).hash(hasher);
-    // The backoff stops growing after the third attempt.
-    (*attempts).min(3).hash(hasher);
+    // The backoff stops growing at this limit.
+    (*attempts).min(MAX_PREPARE_BACKOFF_EXPONENT).hash(hasher);
+
     for (node, until) in granted_until {
         let left = clock.until(*until);
         if left > 0 {
@@ -218,15 +232,14 @@ fn fingerprint_recovery(recovery: &Recovery, clock: StepClock, hasher: &mut impl
         next_query_at,
         attempts,
     } = recovery;
-    (
-        nonce,
-        clock.until(*old_grants_expire_at),
-        trust_disk_at.map(|at| clock.until(at)),
-        clock.until(*next_query_at),
-    )
-        .hash(hasher);
+
+    nonce.hash(hasher);
+    clock.until(*old_grants_expire_at).hash(hasher);
+    trust_disk_at.map(|at| clock.until(at)).hash(hasher);
+    clock.until(*next_query_at).hash(hasher);
     // The backoff stops growing at this limit.
     (*attempts).min(MAX_BACKOFF_EXPONENT).hash(hasher);
+
     for (node, RecoveryResponse { promised, state }) in responses {
         (node, promised, state).hash(hasher);
     }

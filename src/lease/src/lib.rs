@@ -12,23 +12,32 @@
 //! send until all earlier writes are durable, because the safety of promises and acceptances
 //! depends on it. The lease is independent of records, transport and tasks.
 //!
+//! Each role keeps its state in its own module. The message handlers are methods of [`Lease`],
+//! because one message can affect several roles: a promise also ends this node's own campaign.
+//!
 //! - `acceptor`: the voter's role.
 //! - `proposer`: the candidate's and the leader's role.
 //! - `reconfiguration`: adding, replacing and removing voters.
 //! - `recovery`: restoring a voter's promises after a restart.
+//! - `members`: the liveness and roles of the cluster's members.
+//! - `jitter`: the random and optional delays.
 //! - `fingerprint`: the state hash for the model checker.
 
 mod acceptor;
 mod fingerprint;
 #[cfg(test)]
 mod harness;
+mod jitter;
+mod members;
 mod proposer;
 mod reconfiguration;
 mod recovery;
 #[cfg(test)]
 mod tests;
 
-use acceptor::Grant;
+use acceptor::{Acceptor, Grant};
+use jitter::Jitter;
+use members::Members;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
@@ -36,10 +45,8 @@ use peer_model::record::Term;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::{VoterSet, VoterSetId};
 use peer_model::wire::message::LeaseMessage;
-use proposer::Role;
-use rand::rngs::ChaCha8Rng;
-use rand::{RngExt, SeedableRng};
-use reconfiguration::Members;
+use proposer::{CampaignSchedule, Role};
+use reconfiguration::ChangeGate;
 use recovery::Recovery;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -72,25 +79,24 @@ pub struct Timing {
 }
 
 impl Timing {
+    /// Limits the durations to values that keep the protocol safe.
     fn clamped(self) -> Self {
         let grant_duration = self.grant_duration.max(Duration::from_millis(10));
-        let lease_duration = self
+        let mut lease_duration = self
             .lease_duration
             .min(grant_duration * 94 / 100)
             .max(Duration::from_millis(6));
         let renew_interval = self
             .renew_interval
             .clamp(Duration::from_millis(1), lease_duration / 2);
-        let lease_duration = if is_injected(Bug::ActsAfterLeaseExpiry) {
-            grant_duration * 2
-        } else {
-            lease_duration
-        };
-        let lease_duration = if is_injected(Bug::NoDriftMargin) {
-            grant_duration
-        } else {
-            lease_duration
-        };
+
+        if is_injected(Bug::ActsAfterLeaseExpiry) {
+            lease_duration = grant_duration * 2;
+        }
+        if is_injected(Bug::NoDriftMargin) {
+            lease_duration = grant_duration;
+        }
+
         Self {
             grant_duration,
             lease_duration,
@@ -113,6 +119,11 @@ impl Timing {
     /// Returns how long to wait for a response before resending a message.
     fn resend_interval(self) -> Duration {
         self.lease_duration / 10
+    }
+
+    /// Returns how long a change of the voter set may stay uncommitted before it is reverted (R6).
+    fn commit_timeout(self) -> Duration {
+        self.lease_duration / 3
     }
 }
 
@@ -177,6 +188,13 @@ impl DurableState {
     fn min_ballot(&self) -> Term {
         self.promised.max(self.promise_floor)
     }
+
+    /// Returns the highest round that appears in this state.
+    fn highest_round(&self) -> u64 {
+        self.round_used
+            .max(self.min_ballot().round)
+            .max(self.voter_set.id.term.round)
+    }
 }
 
 /// An action or notification for the caller, which must process outputs in order.
@@ -200,18 +218,11 @@ pub enum Output {
     VoterSetCommitted(VoterSet),
 }
 
-/// The source of jitter. `None` disables jitter and all optional delays, for the model checker.
-#[derive(Debug)]
-struct JitterRng(Option<ChaCha8Rng>);
-
-impl Clone for JitterRng {
-    fn clone(&self) -> Self {
-        Self(
-            self.0
-                .as_ref()
-                .map(|rng| ChaCha8Rng::deserialize_state(&rng.serialize_state())),
-        )
-    }
+/// The current leader according to recent messages. It is informational only.
+#[derive(Debug, Clone, Copy)]
+struct LeaderHint {
+    term: Term,
+    expires: MonoTime,
 }
 
 /// One node's state machine for the lease protocol, as voter, candidate and leader.
@@ -221,40 +232,24 @@ pub struct Lease {
     timing: Timing,
     reconfig_timeouts: ReconfigTimeouts,
     durable: DurableState,
+    members: Members,
 
-    // Acceptor state.
+    // The voter's role.
+    acceptor: Acceptor,
     /// The recovery in progress. Until it completes, this node promises and accepts nothing.
     recovery: Option<Recovery>,
     /// True if the last recovery ended by timeout, without enough responses to verify the disk.
     disk_unverified: bool,
-    /// Nodes that were permanently removed from the cluster. Recovery does not wait for them.
-    removed: BTreeSet<NodeId>,
-    /// This voter's latest grant, which may have expired.
-    grant: Option<Grant>,
-    /// The highest released ballot. Delayed proposals with this ballot do not renew the grant.
-    released: Option<Term>,
 
-    // Proposer state.
+    // The candidate's and the leader's role.
     role: Role,
-    /// When to start the next election, unless an event postpones it.
-    campaign_at: Option<MonoTime>,
-    /// The number of failed campaigns since the last successful election. Used for backoff.
-    failed_campaigns: u32,
+    campaign: CampaignSchedule,
     /// The highest round that this node has used or seen in any message.
     highest_round: u64,
-    /// The leader's term according to recent messages, and when that information expires.
-    leader_hint: Option<(Term, MonoTime)>,
-    /// True while the agent is shutting down. The node still votes but does not campaign.
-    shutting_down: bool,
-    /// Until this time the node campaigns late, because it resigned.
-    resigned_until: MonoTime,
-    /// False while the next change of the voter set waits for [`Lease::allow_changes`].
-    changes_allowed: bool,
-    /// True if the caller must allow each change of the voter set individually.
-    changes_gated: bool,
-    members: Members,
+    change_gate: ChangeGate,
 
-    jitter_rng: JitterRng,
+    leader_hint: Option<LeaderHint>,
+    jitter: Jitter,
     outputs: VecDeque<Output>,
 }
 
@@ -267,64 +262,41 @@ impl Lease {
     pub fn new(
         me: NodeId,
         timing: Timing,
-        durable: DurableState,
+        mut durable: DurableState,
         is_first_start: bool,
         seed: u64,
         now: MonoTime,
     ) -> Self {
         let timing = timing.clamped();
-        let drops_promise = is_injected(Bug::ForgottenPromise) && !is_first_start;
-        let durable = if drops_promise {
-            DurableState {
-                promised: Term::ZERO,
-                ..durable
-            }
-        } else {
-            durable
-        };
-        let grant = if is_first_start || is_injected(Bug::NoBootWait) {
-            None
-        } else {
-            Grant::assumed_after_restart(&durable, timing, now)
-        };
+        if !is_first_start && is_injected(Bug::ForgottenPromise) {
+            durable.promised = Term::ZERO;
+        }
+
+        let mut acceptor = Acceptor::default();
+        if !is_first_start && !is_injected(Bug::NoBootWait) {
+            acceptor.grant = Grant::assumed_after_restart(&durable, timing, now);
+        }
+
         let mut lease = Self {
             me,
             timing,
             reconfig_timeouts: ReconfigTimeouts::default(),
-            highest_round: durable
-                .round_used
-                .max(durable.min_ballot().round)
-                .max(durable.voter_set.id.term.round),
+            highest_round: durable.highest_round(),
             durable,
+            members: Members::default(),
+            acceptor,
             recovery: None,
             disk_unverified: false,
-            removed: BTreeSet::new(),
-            grant,
-            released: None,
             role: Role::Follower,
-            campaign_at: None,
-            failed_campaigns: 0,
+            campaign: CampaignSchedule::default(),
+            change_gate: ChangeGate::default(),
             leader_hint: None,
-            shutting_down: false,
-            resigned_until: MonoTime(0),
-            changes_allowed: true,
-            changes_gated: false,
-            members: Members::default(),
-            jitter_rng: JitterRng(Some(ChaCha8Rng::seed_from_u64(seed))),
+            jitter: Jitter::new(seed),
             outputs: VecDeque::new(),
         };
-        // Recovery would mask these injected bugs, so it is skipped when one of them is active.
-        let masked_by_recovery = [
-            Bug::NoBootWait,
-            Bug::ForgottenPromise,
-            Bug::AckBeforeFsync,
-            Bug::AcceptsStaleVoterSet,
-            Bug::NoPromiseRecovery,
-        ];
-        let skip_recovery = masked_by_recovery.into_iter().any(is_injected);
-        if !is_first_start && !skip_recovery {
-            let nonce = lease.random_nonce();
-            lease.recovery = Some(Recovery::new(nonce, now + timing.grant_duration, now));
+
+        if !is_first_start && !recovery::would_mask_injected_bug() {
+            lease.start_recovery(now);
         }
         lease.schedule_campaign(now);
         lease
@@ -340,7 +312,7 @@ impl Lease {
     ///
     /// Intended for the model checker, which explores later calls by itself.
     pub fn without_optional_delays(mut self, now: MonoTime) -> Self {
-        self.jitter_rng = JitterRng(None);
+        self.jitter = Jitter::disabled();
         self.schedule_campaign(now);
         self
     }
@@ -373,22 +345,37 @@ impl Lease {
         if let Some(term) = self.held_term(now) {
             return Some((self.me, term));
         }
-        // Recovery may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
-        let names_leader = |g: &Grant| {
-            g.expires > now && g.ballot.node != self.me && g.ballot.node != recovery::NO_NODE
-        };
-        let by_grant = self.grant.filter(names_leader).map(|g| g.ballot);
-        let by_hint = self
-            .leader_hint
-            .filter(|(_, until)| *until > now)
-            .map(|(term, _)| term);
-        // A non-voter receives no renewals, so it reports the author of the latest voter set.
-        let author = self.durable.voter_set.id.term;
-        let by_record =
-            (!self.is_voter() && author != Term::ZERO && self.members.may_be_up(author.node))
-                .then_some(author);
-        let term = by_grant.or(by_hint).or(by_record)?;
+
+        let term = self
+            .term_of_grant(now)
+            .or_else(|| self.term_of_hint(now))
+            .or_else(|| self.term_of_voter_set())?;
+
+        // This node does not hold the lease, so a term of its own is outdated.
         (term.node != self.me).then_some((term.node, term))
+    }
+
+    /// Returns the term of the other node to which this voter has an unexpired grant.
+    fn term_of_grant(&self, now: MonoTime) -> Option<Term> {
+        let term = self.acceptor.active_grant(now)?.ballot;
+
+        // Recovery may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
+        (term.node != self.me && term.node != recovery::NO_NODE).then_some(term)
+    }
+
+    fn term_of_hint(&self, now: MonoTime) -> Option<Term> {
+        let hint = self.leader_hint?;
+        (hint.expires > now).then_some(hint.term)
+    }
+
+    /// Returns the term that wrote the latest voter set, if this node is not a voter. Such a node
+    /// receives no renewals, so it has no better evidence.
+    fn term_of_voter_set(&self) -> Option<Term> {
+        let term = self.durable.voter_set.id.term;
+        if self.is_voter() || term == Term::ZERO {
+            return None;
+        }
+        self.members.may_be_up(term.node).then_some(term)
     }
 
     /// Returns how often the leader and the voters exchange renewal messages.
@@ -403,9 +390,8 @@ impl Lease {
 
     /// Returns the ballot and expiry time of this voter's grant, if it is unexpired.
     pub fn granted(&self, now: MonoTime) -> Option<(Term, MonoTime)> {
-        self.grant
-            .filter(|g| g.expires > now)
-            .map(|g| (g.ballot, g.expires))
+        let grant = self.acceptor.active_grant(now)?;
+        Some((grant.ballot, grant.expires))
     }
 
     /// Returns this node's own ballot while it is a candidate or the leader.
@@ -433,13 +419,15 @@ impl Lease {
 
     /// Returns when [`Lease::handle_deadline`] must be called next.
     pub fn deadline(&self) -> Option<MonoTime> {
+        if self.is_worker() {
+            return None;
+        }
+        if let Some(recovery) = &self.recovery {
+            return Some(recovery.deadline(&self.durable));
+        }
+
         match &self.role {
-            _ if self.is_worker() => None,
-            _ if self.recovery.is_some() => self
-                .recovery
-                .as_ref()
-                .map(|recovery| recovery.deadline(!self.durable.restored)),
-            Role::Follower => self.campaign_at,
+            Role::Follower => self.campaign.next_at,
             Role::Preparing(preparing) => Some(preparing.resend_at),
             Role::Leading(leading) => Some(leading.deadline(self.timing)),
         }
@@ -456,21 +444,19 @@ impl Lease {
     /// `from`.
     pub fn handle(&mut self, from: NodeId, message: LeaseMessage, now: MonoTime) {
         self.step_down_if_expired(now);
+        if self.is_worker() {
+            return;
+        }
+
+        // A recovering node does not vote, but its next ballot must exceed those that it has seen.
+        if self.is_recovering()
+            && let Some(round) = round_of_vote_request(&message)
+        {
+            self.observe_round(round);
+            return;
+        }
+
         match message {
-            _ if self.is_worker() => {}
-            LeaseMessage::Prepare {
-                ballot: Term { round, .. },
-                ..
-            }
-            | LeaseMessage::Propose {
-                ballot: Term { round, .. },
-                ..
-            }
-            | LeaseMessage::Renew { round, .. }
-                if self.recovery.is_some() =>
-            {
-                self.observe_round(round);
-            }
             LeaseMessage::Prepare { ballot, voter_set } => {
                 self.on_prepare(from, ballot, &voter_set, now)
             }
@@ -485,22 +471,18 @@ impl Lease {
                 epoch,
                 version,
             } => {
+                let term = Term { round, node: from };
                 let id = VoterSetId {
                     epoch,
-                    term: Term { round, node: from },
+                    term,
                     version,
                 };
                 self.on_renew(from, seq, id, now);
             }
-            LeaseMessage::Renewed { round, seq } => self.on_accepted(
-                from,
-                Term {
-                    round,
-                    node: self.me,
-                },
-                seq,
-                now,
-            ),
+            LeaseMessage::Renewed { round, seq } => {
+                let ballot = self.own_ballot(round);
+                self.on_accepted(from, ballot, seq, now);
+            }
             LeaseMessage::Release { ballot } => self.on_release(from, ballot, now),
             LeaseMessage::Promise { ballot } => self.on_promise(from, ballot, now),
             LeaseMessage::Accepted { ballot, seq } => self.on_accepted(from, ballot, seq, now),
@@ -509,13 +491,8 @@ impl Lease {
                 holder,
                 remaining_ms,
             } => {
-                self.on_rejected(
-                    from,
-                    promised,
-                    holder,
-                    Duration::from_millis(remaining_ms.into()),
-                    now,
-                );
+                let remaining = Duration::from_millis(remaining_ms.into());
+                self.on_rejected(from, promised, holder, remaining, now);
             }
             LeaseMessage::StaleVoterSet { voter_set } => self.learn_voter_set(voter_set, now),
             LeaseMessage::RecoveryRequest { nonce } => self.on_recovery_request(from, nonce),
@@ -533,10 +510,16 @@ impl Lease {
     /// Runs the work that is due at `now`: recovery queries, a campaign, a resend or a renewal.
     pub fn handle_deadline(&mut self, now: MonoTime) {
         self.step_down_if_expired(now);
+        if self.is_worker() {
+            return;
+        }
+        if self.is_recovering() {
+            self.continue_recovery(now);
+            return;
+        }
+
         match &self.role {
-            _ if self.is_worker() => {}
-            _ if self.recovery.is_some() => self.continue_recovery(now),
-            Role::Follower if self.campaign_at.is_some_and(|at| at <= now) => self.campaign(now),
+            Role::Follower if self.campaign.is_due(now) => self.start_campaign(now),
             Role::Follower => {}
             Role::Preparing(_) => self.send_prepares(now),
             Role::Leading(_) => self.handle_leader_deadline(now),
@@ -550,15 +533,19 @@ impl Lease {
         if voter_set.id <= self.durable.voter_set.id || !is_valid_voter_set(&voter_set) {
             return;
         }
+
         self.adopt(voter_set);
         self.save();
+
         if is_injected(Bug::NoStepDown) {
             return;
         }
         self.step_down(now);
+
         // The set's author is probably still the leader, so wait for its next renewal.
         if self.is_voter() && self.durable.voter_set.voters.len() > 1 {
-            self.schedule_campaign(now + self.optional_delay(self.timing.grant_duration));
+            let wait = self.jitter.optional_delay(self.timing.grant_duration);
+            self.schedule_campaign(now + wait);
         }
     }
 
@@ -576,18 +563,15 @@ impl Lease {
 
     /// Sets the liveness of all members that have not been removed, including this node.
     pub fn set_members(&mut self, live: &BTreeMap<NodeId, Liveness>, now: MonoTime) {
+        let present = live.iter().map(|(node, liveness)| (*node, Some(*liveness)));
         let departed: Vec<_> = self
             .members
             .all()
-            .filter(|n| !live.contains_key(n))
-            .map(|n| (n, None))
+            .filter(|node| !live.contains_key(node))
+            .map(|node| (node, None))
             .collect();
-        self.update_members(
-            live.iter()
-                .map(|(node, state)| (*node, Some(*state)))
-                .chain(departed),
-            now,
-        );
+
+        self.update_members(present.chain(departed), now);
     }
 
     /// Updates the liveness of new or changed members. `None` stands for a node that is no longer a
@@ -597,9 +581,10 @@ impl Lease {
         changes: impl IntoIterator<Item = (NodeId, Option<Liveness>)>,
         now: MonoTime,
     ) {
-        changes
-            .into_iter()
-            .for_each(|(node, state)| self.members.update(node, state, now));
+        for (node, liveness) in changes {
+            self.members.update(node, liveness, now);
+        }
+
         self.try_finish_recovery(now);
         self.reconfigure(now);
     }
@@ -612,22 +597,21 @@ impl Lease {
     /// the lease messages of workers.
     pub fn set_worker(&mut self, node: NodeId, is_worker: bool, now: MonoTime) {
         if is_worker && !is_injected(Bug::WorkerVotes) {
-            self.members.workers.insert(node);
-            self.members.update(node, None, now);
+            self.members.demote(node);
             if node == self.me {
                 self.revert_pending_change();
                 self.hand_over(now);
             }
-        } else if self.members.workers.remove(&node) {
-            self.members.departed.remove(&node);
-            if node == self.me {
+        } else {
+            let was_worker = self.members.promote(node);
+            if was_worker && node == self.me {
                 self.schedule_campaign(now);
             }
         }
     }
 
     fn is_worker(&self) -> bool {
-        self.members.workers.contains(&self.me)
+        self.members.is_worker(self.me)
     }
 
     /// Makes every further change of the voter set wait for [`Lease::allow_changes`].
@@ -635,19 +619,19 @@ impl Lease {
     /// The caller uses this to replicate the writes that the old voters acknowledged to the new
     /// voters before the next change.
     pub fn forbid_changes(&mut self) {
-        (self.changes_allowed, self.changes_gated) = (false, true);
+        self.change_gate.close();
     }
 
     /// Allows one change of the voter set. Returns true if a change was proposed immediately.
     pub fn allow_changes(&mut self, now: MonoTime) -> bool {
-        self.changes_allowed = true;
+        self.change_gate.open();
         self.reconfigure(now)
     }
 
     /// Releases the lease for a graceful shutdown, so that another node can acquire it immediately.
     /// This node does not campaign again.
     pub fn release(&mut self, now: MonoTime) {
-        self.shutting_down = true;
+        self.campaign.is_disabled = true;
         self.hand_over(now);
     }
 
@@ -656,22 +640,22 @@ impl Lease {
     /// For the next ten minutes, the node campaigns two grant durations later than the other
     /// voters. It therefore leads again only if no other voter can.
     pub fn resign(&mut self, now: MonoTime) {
-        self.resigned_until = now + RESIGNATION_PERIOD;
+        self.campaign.resigned_until = now + RESIGNATION_PERIOD;
         self.revert_pending_change();
         self.hand_over(now);
     }
 
+    /// Steps down. A leader also releases its lease, so that the voters drop their grants (R4).
     fn hand_over(&mut self, now: MonoTime) {
         if let Role::Leading(leading) = &self.role {
             let ballot = leading.ballot;
             for to in self.other_voters() {
                 self.send(to, LeaseMessage::Release { ballot });
             }
-            if self.grant.is_some_and(|g| g.ballot == ballot) {
-                self.grant = None;
-            }
-            self.released = Some(ballot);
+            self.acceptor.drop_grant(ballot);
+            self.acceptor.released = Some(ballot);
         }
+
         self.step_down(now);
     }
 
@@ -689,30 +673,29 @@ impl Lease {
         self.step_down(now);
         self.recovery = None;
         self.durable.restored = false;
-        self.shutting_down = false;
-        let other_voters = voters
-            .into_iter()
-            .filter(|n| *n != self.me)
-            .take(MAX_FORCED_VOTERS - 1);
-        let voters: BTreeSet<NodeId> = other_voters.chain([self.me]).collect();
+        self.campaign.is_disabled = false;
+
         let round = self
             .highest_round
             .saturating_add(FORCED_RECOVERY_ROUND_GAP)
             .min(MAX_ROUND);
         self.highest_round = round;
         self.durable.round_used = round;
-        let epoch = self.durable.voter_set.id.epoch.saturating_add(1);
+
         let id = VoterSetId {
-            epoch,
-            term: Term {
-                round,
-                node: self.me,
-            },
+            epoch: self.durable.voter_set.id.epoch.saturating_add(1),
+            term: self.own_ballot(round),
             version: 0,
         };
+        let others = voters
+            .into_iter()
+            .filter(|node| *node != self.me)
+            .take(MAX_FORCED_VOTERS - 1);
+        let voters = others.chain([self.me]).collect();
         self.durable.voter_set = VoterSet { id, voters };
         self.save();
-        self.failed_campaigns = 0;
+
+        self.campaign.failures = 0;
         self.schedule_campaign(now);
     }
 
@@ -723,23 +706,17 @@ impl Lease {
     /// partition keeps renewing until it learns of the removal. The operator who removes it accepts
     /// that risk, as with [`Lease::force_recover`].
     pub fn replace_removed_voters(&mut self, now: MonoTime) {
-        let removed_voter = self
-            .durable
-            .voter_set
-            .voters
-            .iter()
-            .find(|n| **n != self.me)
-            .copied();
+        let removed_voter = self.other_voters().first().copied();
         self.force_recover(BTreeSet::from([self.me]), now);
+
+        // A grant to any removed voter blocks the promises to all remaining nodes.
         if let Some(node) = removed_voter {
             let ballot = Term {
                 round: self.durable.promised.round,
                 node,
             };
-            self.grant = Some(Grant {
-                ballot,
-                expires: now + self.timing.grant_duration,
-            });
+            self.acceptor
+                .grant_to(ballot, now + self.timing.grant_duration);
             self.schedule_campaign(now);
         }
     }
@@ -756,6 +733,7 @@ impl Lease {
         self.outputs.push_back(Output::Send { to, message });
     }
 
+    /// Replaces the voter set in memory. The caller must call [`Self::save`].
     fn adopt(&mut self, voter_set: VoterSet) {
         self.observe_round(voter_set.id.term.round);
         self.durable.voter_set = voter_set;
@@ -765,42 +743,33 @@ impl Lease {
         self.highest_round = self.highest_round.max(round.min(MAX_ROUND));
     }
 
-    fn random_nonce(&mut self) -> u64 {
-        self.jitter_rng.0.as_mut().map_or(0, |rng| rng.random())
+    /// Returns this node's ballot in `round`.
+    fn own_ballot(&self, round: u64) -> Term {
+        Term {
+            round,
+            node: self.me,
+        }
     }
 
     /// Returns all voters except this node.
     fn other_voters(&self) -> Vec<NodeId> {
-        self.durable
-            .voter_set
-            .voters
-            .iter()
-            .copied()
-            .filter(|n| *n != self.me)
-            .collect()
-    }
-
-    /// Returns `wait`, or zero in the model checker. Use it for delays that only reduce traffic or
-    /// collisions between candidates. No invariant may depend on them.
-    fn optional_delay(&self, wait: Duration) -> Duration {
-        if self.jitter_rng.0.is_some() {
-            wait
-        } else {
-            Duration::ZERO
-        }
-    }
-
-    fn jitter(&mut self, up_to: Duration) -> Duration {
-        let micros = u64::try_from(up_to.as_micros()).unwrap_or(u64::MAX);
-        Duration::from_micros(
-            self.jitter_rng
-                .0
-                .as_mut()
-                .map_or(0, |rng| rng.random_range(0..=micros)),
-        )
+        let voters = self.durable.voter_set.voters.iter().copied();
+        voters.filter(|node| *node != self.me).collect()
     }
 }
 
+/// Returns the sender's round if the message requests a promise or an acceptance.
+fn round_of_vote_request(message: &LeaseMessage) -> Option<u64> {
+    match message {
+        LeaseMessage::Prepare { ballot, .. } | LeaseMessage::Propose { ballot, .. } => {
+            Some(ballot.round)
+        }
+        LeaseMessage::Renew { round, .. } => Some(*round),
+        _ => None,
+    }
+}
+
+/// Returns false for a voter set that no correct leader creates.
 fn is_valid_voter_set(voter_set: &VoterSet) -> bool {
     (1..=MAX_VOTERS).contains(&voter_set.voters.len()) && voter_set.id.term.round <= MAX_ROUND
 }

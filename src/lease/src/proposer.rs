@@ -8,7 +8,7 @@
 //! still accept the leader's renewals after the partition heals. For the same reason, a candidate
 //! retries with the same ballot until a voter reports a higher promise.
 
-use super::{Lease, MAX_ROUND, Output, Timing};
+use super::{LeaderHint, Lease, MAX_ROUND, Output, Timing};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::Term;
@@ -21,6 +21,42 @@ use std::time::Duration;
 /// The maximum number of proposals in flight. It is reached only if responses take this many
 /// renewal intervals.
 const MAX_PROPOSALS_IN_FLIGHT: usize = 8;
+/// The maximum number of times that the interval between a candidate's retries doubles.
+pub(super) const MAX_PREPARE_BACKOFF_EXPONENT: u32 = 3;
+/// The maximum number of times that a candidate's jitter doubles after failed campaigns.
+const MAX_JITTER_EXPONENT: u32 = 4;
+/// A candidate waits for at most this many other candidates to campaign first.
+const MAX_CANDIDATE_RANK: u32 = 8;
+
+/// Determines when this node campaigns.
+#[derive(Debug, Clone, Default)]
+pub(super) struct CampaignSchedule {
+    /// When to start the next election, unless an event postpones it.
+    pub next_at: Option<MonoTime>,
+    /// The number of failed campaigns since the last successful election. Used for backoff.
+    pub failures: u32,
+    /// True while the agent is shutting down. The node still votes but does not campaign.
+    pub is_disabled: bool,
+    /// Until this time the node campaigns late, because it resigned.
+    pub resigned_until: MonoTime,
+}
+
+impl CampaignSchedule {
+    pub fn is_due(&self, now: MonoTime) -> bool {
+        self.next_at.is_some_and(|at| at <= now)
+    }
+
+    fn record_failure(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Moves a scheduled campaign to `until` if it is earlier.
+    fn postpone(&mut self, until: MonoTime) {
+        if let Some(at) = &mut self.next_at {
+            *at = until.max(*at);
+        }
+    }
+}
 
 /// The state of this node as a proposer.
 #[derive(Debug, Clone)]
@@ -101,7 +137,56 @@ pub(super) struct PendingChange {
     pub previous: Option<BTreeSet<NodeId>>,
 }
 
+impl Preparing {
+    fn new(ballot: Term, now: MonoTime) -> Self {
+        Self {
+            ballot,
+            promised: BTreeSet::new(),
+            sent_to_self: false,
+            granted_until: BTreeMap::new(),
+            attempts: 0,
+            resend_at: now,
+        }
+    }
+
+    /// Returns the earliest time at which a majority can promise, based on the grants reported in
+    /// refusals. Voters that have not refused are assumed to be available now.
+    fn majority_available_at(&self, voter_set: &VoterSet, now: MonoTime) -> MonoTime {
+        let mut available_at: Vec<MonoTime> = voter_set
+            .voters
+            .iter()
+            .map(|voter| self.granted_until.get(voter).copied().unwrap_or(now))
+            .collect();
+        available_at.sort_unstable();
+
+        let last_of_majority = available_at.get(voter_set.majority() - 1);
+        last_of_majority.copied().unwrap_or(now)
+    }
+}
+
 impl Leading {
+    fn new(ballot: Term, now: MonoTime) -> Self {
+        Self {
+            ballot,
+            started_at: now,
+            seq: 0,
+            proposals: BTreeMap::new(),
+            lease_end: None,
+            committed: None,
+            change: None,
+            no_change_before: now,
+            last_accepted: BTreeMap::new(),
+            promised_higher: BTreeSet::new(),
+            renew_at: now,
+            resend_at: None,
+        }
+    }
+
+    /// Returns true if a proposal has succeeded in this term, even if the lease has ended since.
+    fn has_acquired_lease(&self) -> bool {
+        self.lease_end.is_some()
+    }
+
     /// Returns true if the lease is held at `now` with more than the safety margin left.
     pub fn holds_lease(&self, now: MonoTime, timing: Timing) -> bool {
         self.lease_end
@@ -113,10 +198,10 @@ impl Leading {
     /// That is the end of the lease minus the safety margin. A proposer that has not acquired the
     /// lease yet gets one lease duration to do so.
     pub fn expires_at(&self, timing: Timing) -> MonoTime {
-        self.lease_end
-            .map_or(self.started_at + timing.lease_duration, |lease_end| {
-                lease_end - timing.safety_margin()
-            })
+        match self.lease_end {
+            Some(lease_end) => lease_end - timing.safety_margin(),
+            None => self.started_at + timing.lease_duration,
+        }
     }
 
     /// Returns the time of the next renewal, resend or expiry, whichever is first.
@@ -135,9 +220,48 @@ impl Leading {
         !voter_set.is_majority(voter_set.voters.difference(&self.promised_higher))
     }
 
-    /// Discards the proposals in flight. Their acceptances must not count for a changed voter set.
-    pub fn clear_proposals(&mut self) {
-        self.proposals.clear();
+    /// Starts the proposal with the next sequence number.
+    fn add_proposal(&mut self, now: MonoTime) {
+        self.seq += 1;
+        let proposal = Proposal {
+            started_at: now,
+            accepted: BTreeSet::new(),
+        };
+        self.proposals.insert(self.seq, proposal);
+
+        while self.proposals.len() > MAX_PROPOSALS_IN_FLIGHT {
+            self.proposals.pop_first();
+        }
+    }
+
+    /// Records that `from` has accepted the proposal `seq`. If the proposal has thereby succeeded,
+    /// returns the end of the lease that it grants.
+    fn record_acceptance(
+        &mut self,
+        from: NodeId,
+        seq: u64,
+        voter_set: &VoterSet,
+        timing: Timing,
+        now: MonoTime,
+    ) -> Option<MonoTime> {
+        self.last_accepted.insert(from, now);
+        self.promised_higher.remove(&from);
+
+        let proposal = self.proposals.get_mut(&seq)?;
+        proposal.accepted.insert(from);
+        if !voter_set.is_majority(&proposal.accepted) {
+            return None;
+        }
+
+        // Acceptances do not count if the lease that they would grant has already ended (R4).
+        let lease_end = proposal.started_at + timing.lease_duration;
+        if now + timing.safety_margin() >= lease_end {
+            return None;
+        }
+
+        // Earlier proposals could grant only a shorter lease.
+        self.proposals = self.proposals.split_off(&seq);
+        Some(lease_end)
     }
 }
 
@@ -156,18 +280,24 @@ impl Role {
 impl Lease {
     /// Schedules a campaign after `from`, and after this voter's grant to another node expires.
     pub(super) fn schedule_campaign(&mut self, from: MonoTime) {
-        if !self.is_voter() || self.shutting_down || self.recovery.is_some() {
-            self.campaign_at = None;
+        if !self.may_campaign() || self.is_recovering() {
+            self.campaign.next_at = None;
             return;
         }
-        let earliest = self.conflicting_grant_expiry(self.me, from).unwrap_or(from);
-        let delay = self.candidate_delay();
-        let handicap = if from < self.resigned_until {
-            self.timing.grant_duration * 2
-        } else {
-            Duration::ZERO
-        };
-        self.campaign_at = Some(earliest + delay + handicap);
+
+        let grant_expiry = self.acceptor.conflicting_grant_expiry(self.me, from);
+        let mut at = grant_expiry.unwrap_or(from) + self.candidate_delay();
+
+        // A node that has resigned leads again only if no other voter can (R9).
+        if from < self.campaign.resigned_until {
+            at = at + self.timing.grant_duration * 2;
+        }
+
+        self.campaign.next_at = Some(at);
+    }
+
+    fn may_campaign(&self) -> bool {
+        self.is_voter() && !self.campaign.is_disabled
     }
 
     /// Returns how long this candidate waits before it campaigns.
@@ -175,44 +305,50 @@ impl Lease {
     /// Voters campaign in order of id, skipping those that are down. The jitter grows with each
     /// failed campaign. A sole voter does not wait.
     fn candidate_delay(&mut self) -> Duration {
-        if self.durable.voter_set.voters.len() == 1 {
+        let voters = &self.durable.voter_set.voters;
+        if voters.len() == 1 {
             return Duration::ZERO;
         }
-        let before_me = |n: &&NodeId| **n < self.me && self.members.may_be_up(**n);
-        let rank = self
-            .durable
-            .voter_set
-            .voters
+
+        let earlier_candidates = voters
             .iter()
-            .filter(before_me)
+            .filter(|voter| **voter < self.me && self.members.may_be_up(**voter))
             .count();
+        let rank = u32::try_from(earlier_candidates)
+            .unwrap_or(u32::MAX)
+            .min(MAX_CANDIDATE_RANK);
+
         let stagger = self.timing.candidate_stagger();
-        let rank = u32::try_from(rank).unwrap_or(u32::MAX).min(8);
-        self.optional_delay(stagger * rank)
-            + self.jitter(stagger * (1 << self.failed_campaigns.min(4)))
+        let max_jitter = stagger * (1 << self.campaign.failures.min(MAX_JITTER_EXPONENT));
+        self.jitter.optional_delay(stagger * rank) + self.jitter.random_delay(max_jitter)
     }
 
     /// Abandons this node's campaign or lease and becomes a follower.
     pub(super) fn step_down(&mut self, now: MonoTime) {
         if let Role::Leading(leading) = &self.role
-            && leading.lease_end.is_some()
+            && leading.has_acquired_lease()
         {
             self.outputs.push_back(Output::Lost(leading.ballot));
         }
+
         self.role = Role::Follower;
         self.schedule_campaign(now);
     }
 
+    /// Steps down if the lease is about to end, or was not acquired in time (R4).
     pub(super) fn step_down_if_expired(&mut self, now: MonoTime) {
-        if let Role::Leading(leading) = &self.role
-            && now >= leading.expires_at(self.timing)
-        {
-            if leading.lease_end.is_none() {
-                self.failed_campaigns = self.failed_campaigns.saturating_add(1);
-            }
-            self.revert_pending_change();
-            self.step_down(now);
+        let Role::Leading(leading) = &self.role else {
+            return;
+        };
+        if now < leading.expires_at(self.timing) {
+            return;
         }
+
+        if !leading.has_acquired_lease() {
+            self.campaign.record_failure();
+        }
+        self.revert_pending_change();
+        self.step_down(now);
     }
 
     /// Abandons a lower ballot of this node after it promised `ballot` to another candidate (R7).
@@ -224,7 +360,11 @@ impl Lease {
         if self.role.ballot().is_some_and(|own| own > ballot) {
             return;
         }
-        self.step_down(now + self.optional_delay(self.timing.resend_interval() * 2));
+
+        let wait = self
+            .jitter
+            .optional_delay(self.timing.resend_interval() * 2);
+        self.step_down(now + wait);
     }
 
     /// Becomes a follower after accepting another node's proposal (R7). That node has promises from
@@ -233,8 +373,12 @@ impl Lease {
         if is_injected(Bug::NoStepDown) {
             return;
         }
-        self.failed_campaigns = 0;
-        self.leader_hint = Some((ballot, now + self.timing.grant_duration));
+
+        self.campaign.failures = 0;
+        self.leader_hint = Some(LeaderHint {
+            term: ballot,
+            expires: now + self.timing.grant_duration,
+        });
         self.step_down(now);
     }
 
@@ -243,10 +387,10 @@ impl Lease {
         match &mut self.role {
             Role::Follower => self.schedule_campaign(now),
             Role::Preparing(preparing) => {
+                // The grants that blocked this campaign are gone, so retry soon.
+                let soon = now + self.timing.candidate_stagger();
                 preparing.granted_until.clear();
-                preparing.resend_at = preparing
-                    .resend_at
-                    .min(now + self.timing.candidate_stagger());
+                preparing.resend_at = preparing.resend_at.min(soon);
             }
             Role::Leading(leading) => {
                 leading.last_accepted.remove(&by);
@@ -257,31 +401,28 @@ impl Lease {
 
 // Phase 1: collecting promises.
 impl Lease {
-    pub(super) fn campaign(&mut self, now: MonoTime) {
-        if !self.is_voter() || self.shutting_down {
-            self.campaign_at = None;
+    /// Becomes a candidate with a new ballot (R3), unless this voter has a grant to another node.
+    pub(super) fn start_campaign(&mut self, now: MonoTime) {
+        if !self.may_campaign() {
+            self.campaign.next_at = None;
             return;
         }
-        if self.conflicting_grant_expiry(self.me, now).is_some() {
+        if self
+            .acceptor
+            .conflicting_grant_expiry(self.me, now)
+            .is_some()
+        {
             self.schedule_campaign(now);
             return;
         }
-        self.campaign_at = None;
+
         let round = self.highest_round.saturating_add(1).min(MAX_ROUND);
         self.observe_round(round);
-        self.durable.round_used = round;
-        self.role = Role::Preparing(Preparing {
-            ballot: Term {
-                round,
-                node: self.me,
-            },
-            promised: BTreeSet::new(),
-            sent_to_self: false,
-            granted_until: BTreeMap::new(),
-            attempts: 0,
-            resend_at: now,
-        });
+        self.campaign.next_at = None;
+        self.role = Role::Preparing(Preparing::new(self.own_ballot(round), now));
+
         // Persist the round before sending it, so that a ballot is never reused after a restart.
+        self.durable.round_used = round;
         self.save();
         self.send_prepares(now);
     }
@@ -289,28 +430,34 @@ impl Lease {
     /// Sends `Prepare` to the voters that have not promised yet, and schedules a retry with
     /// exponential backoff. A refusal may move the retry to when enough grants have expired.
     pub(super) fn send_prepares(&mut self, now: MonoTime) {
-        let resend_interval = self.optional_delay(self.timing.resend_interval());
-        let jitter = self.jitter(self.timing.candidate_stagger());
-        let others = self.other_voters();
+        let interval = self.jitter.optional_delay(self.timing.resend_interval());
+        let jitter = self.jitter.random_delay(self.timing.candidate_stagger());
+        let mut recipients = self.other_voters();
         let Role::Preparing(preparing) = &mut self.role else {
             return;
         };
-        preparing.resend_at = now + resend_interval * (1 << preparing.attempts.min(3)) + jitter;
+
+        let backoff = interval * (1 << preparing.attempts.min(MAX_PREPARE_BACKOFF_EXPONENT));
+        preparing.resend_at = now + backoff + jitter;
         preparing.attempts = preparing.attempts.saturating_add(1);
         preparing.granted_until.retain(|_, until| *until > now);
-        let ballot = preparing.ballot;
-        let mut to: Vec<NodeId> = others
-            .into_iter()
-            .filter(|n| !preparing.promised.contains(n))
-            .collect();
-        if preparing.sent_to_self && !preparing.promised.contains(&self.me) {
-            to.push(self.me);
+
+        // `count_promises` sends the first `Prepare` to this node.
+        if preparing.sent_to_self {
+            recipients.push(self.me);
         }
-        for to in to {
-            let voter_set = self.durable.voter_set.clone();
-            self.send(to, LeaseMessage::Prepare { ballot, voter_set });
+        recipients.retain(|voter| !preparing.promised.contains(voter));
+
+        let ballot = preparing.ballot;
+        for to in recipients {
+            self.send_prepare(to, ballot);
         }
         self.count_promises(now);
+    }
+
+    fn send_prepare(&mut self, to: NodeId, ballot: Term) {
+        let voter_set = self.durable.voter_set.clone();
+        self.send(to, LeaseMessage::Prepare { ballot, voter_set });
     }
 
     pub(super) fn on_promise(&mut self, from: NodeId, ballot: Term, now: MonoTime) {
@@ -323,21 +470,24 @@ impl Lease {
         }
     }
 
+    /// Starts phase 2 if a majority has promised. Requests this node's own promise if that would
+    /// complete the majority.
     fn count_promises(&mut self, now: MonoTime) {
         let voter_set = &self.durable.voter_set;
         let Role::Preparing(preparing) = &mut self.role else {
             return;
         };
+        let ballot = preparing.ballot;
+
         if voter_set.is_majority(&preparing.promised) {
-            let ballot = preparing.ballot;
             self.propose_first(ballot, now);
-        } else if !preparing.sent_to_self
-            && voter_set.is_majority(preparing.promised.iter().chain([&self.me]))
-        {
+            return;
+        }
+
+        let with_own_promise = preparing.promised.iter().chain([&self.me]);
+        if !preparing.sent_to_self && voter_set.is_majority(with_own_promise) {
             preparing.sent_to_self = true;
-            let (to, ballot) = (self.me, preparing.ballot);
-            let voter_set = voter_set.clone();
-            self.send(to, LeaseMessage::Prepare { ballot, voter_set });
+            self.send_prepare(self.me, ballot);
         }
     }
 
@@ -346,32 +496,16 @@ impl Lease {
     /// It carries the voter set with a new id that contains this term. Committing that id first
     /// prevents an earlier leader's uncommitted change from taking effect later.
     fn propose_first(&mut self, ballot: Term, now: MonoTime) {
-        let id = VoterSetId {
-            epoch: self.durable.voter_set.id.epoch,
-            term: ballot,
-            version: 0,
-        };
-        let id = if is_injected(Bug::ReusesVoterSetId) {
-            self.durable.voter_set.id
-        } else {
-            id
-        };
-        self.durable.voter_set.id = id;
+        if !is_injected(Bug::ReusesVoterSetId) {
+            self.durable.voter_set.id = VoterSetId {
+                epoch: self.durable.voter_set.id.epoch,
+                term: ballot,
+                version: 0,
+            };
+        }
         self.save();
-        self.role = Role::Leading(Box::new(Leading {
-            ballot,
-            started_at: now,
-            seq: 0,
-            proposals: BTreeMap::new(),
-            lease_end: None,
-            committed: None,
-            change: None,
-            no_change_before: now,
-            last_accepted: BTreeMap::new(),
-            promised_higher: BTreeSet::new(),
-            renew_at: now,
-            resend_at: None,
-        }));
+
+        self.role = Role::Leading(Box::new(Leading::new(ballot, now)));
         self.propose(now);
     }
 
@@ -386,62 +520,53 @@ impl Lease {
         now: MonoTime,
     ) {
         self.observe_round(promised.round);
-        let until = now + remaining.min(self.timing.grant_duration);
-        if let Some(grantee) = grantee
-            && promised.node == grantee
-            && grantee != self.me
-            && until > now
-        {
-            self.leader_hint = Some((promised, until));
+
+        // Only a grant to another node delays this one.
+        let other_grantee = grantee.filter(|node| *node != self.me);
+        let grant_expiry = now + remaining.min(self.timing.grant_duration);
+        if other_grantee == Some(promised.node) && grant_expiry > now {
+            self.leader_hint = Some(LeaderHint {
+                term: promised,
+                expires: grant_expiry,
+            });
         }
+
         match &mut self.role {
             Role::Follower => {}
+            // The voter will never promise this ballot, so the next campaign needs a higher one.
             Role::Preparing(preparing) if promised > preparing.ballot => {
-                self.failed_campaigns = self.failed_campaigns.saturating_add(1);
-                self.step_down(now);
-                if grantee.is_some_and(|node| node != self.me) {
-                    self.campaign_at = self.campaign_at.map(|at| at.max(until));
+                self.fail_campaign(now);
+                if other_grantee.is_some() {
+                    self.campaign.postpone(grant_expiry);
                 }
             }
-            Role::Preparing(preparing) => {
-                if grantee.is_some_and(|node| node != self.me) {
-                    preparing.granted_until.insert(from, until);
-                    let earliest = self.majority_available_at(now);
-                    let jitter = self.jitter(self.timing.candidate_stagger());
-                    if let Role::Preparing(preparing) = &mut self.role
-                        && earliest > now
-                    {
-                        preparing.resend_at = earliest + jitter;
-                    }
+            // The ballot is still usable. Retry when enough grants have expired.
+            Role::Preparing(preparing) if other_grantee.is_some() => {
+                preparing.granted_until.insert(from, grant_expiry);
+                let available_at = preparing.majority_available_at(&self.durable.voter_set, now);
+                let jitter = self.jitter.random_delay(self.timing.candidate_stagger());
+                if available_at > now {
+                    preparing.resend_at = available_at + jitter;
                 }
             }
+            Role::Preparing(_) => {}
             Role::Leading(leading) => {
                 if promised > leading.ballot {
                     leading.promised_higher.insert(from);
                 }
-                if leading.lease_end.is_none() && leading.is_preempted(&self.durable.voter_set) {
-                    self.failed_campaigns = self.failed_campaigns.saturating_add(1);
-                    self.step_down(now);
+
+                // A leader keeps the lease that it has until its next renewal. See
+                // `needs_higher_ballot`.
+                if !leading.has_acquired_lease() && leading.is_preempted(&self.durable.voter_set) {
+                    self.fail_campaign(now);
                 }
             }
         }
     }
 
-    /// Returns the earliest time at which a majority can promise, based on the grants reported in
-    /// refusals. Voters that have not refused are assumed to be available now.
-    fn majority_available_at(&self, now: MonoTime) -> MonoTime {
-        let Role::Preparing(preparing) = &self.role else {
-            return now;
-        };
-        let voter_set = &self.durable.voter_set;
-        let available_at = |n: &NodeId| preparing.granted_until.get(n).copied().unwrap_or(now);
-        let mut available_times: Vec<MonoTime> =
-            voter_set.voters.iter().map(available_at).collect();
-        available_times.sort_unstable();
-        available_times
-            .get(voter_set.majority() - 1)
-            .copied()
-            .unwrap_or(now)
+    fn fail_campaign(&mut self, now: MonoTime) {
+        self.campaign.record_failure();
+        self.step_down(now);
     }
 }
 
@@ -459,18 +584,27 @@ impl Lease {
         let Role::Leading(leading) = &self.role else {
             return;
         };
+
         if leading.renew_at <= now {
-            if self.needs_higher_ballot(now) {
-                self.revert_pending_change();
-                self.step_down(now);
-                self.campaign(now);
-                return;
-            }
-            if !self.reconfigure(now) {
-                self.propose(now);
-            }
+            self.renew(now);
         } else if leading.resend_at.is_some_and(|at| at <= now) {
             self.resend_proposal(now);
+        }
+    }
+
+    /// Sends the next proposal, or starts a new election if the ballot is no longer good enough.
+    fn renew(&mut self, now: MonoTime) {
+        if self.needs_higher_ballot(now) {
+            self.revert_pending_change();
+            self.step_down(now);
+            self.start_campaign(now);
+            return;
+        }
+
+        // The proposal of a changed voter set also renews the lease.
+        let has_proposed = self.reconfigure(now);
+        if !has_proposed {
+            self.propose(now);
         }
     }
 
@@ -484,41 +618,36 @@ impl Lease {
         let Role::Leading(leading) = &self.role else {
             return false;
         };
-        let term_is_established =
-            now >= leading.started_at + self.optional_delay(self.timing.grant_duration);
-        (term_is_established && !leading.promised_higher.is_empty())
-            || leading.is_preempted(&self.durable.voter_set)
+        if leading.is_preempted(&self.durable.voter_set) {
+            return true;
+        }
+
+        let min_term = self.jitter.optional_delay(self.timing.grant_duration);
+        let is_term_established = now >= leading.started_at + min_term;
+        is_term_established && !leading.promised_higher.is_empty()
     }
 
     /// Sends a new proposal with the same ballot and the next sequence number (R4). The lease that
     /// it can win is measured from `now`.
     pub(super) fn propose(&mut self, now: MonoTime) {
-        let (renew, resend) = (
-            self.optional_delay(self.timing.renew_interval),
-            self.optional_delay(self.timing.resend_interval()),
-        );
+        let renew_interval = self.jitter.optional_delay(self.timing.renew_interval);
+        let resend_interval = self.jitter.optional_delay(self.timing.resend_interval());
         let is_sole_voter = self.durable.voter_set.voters.len() == 1;
         let Some(leading) = self.leading() else {
             return;
         };
-        leading.seq += 1;
-        leading.proposals.insert(
-            leading.seq,
-            Proposal {
-                started_at: now,
-                accepted: BTreeSet::new(),
-            },
-        );
-        while leading.proposals.len() > MAX_PROPOSALS_IN_FLIGHT {
-            leading.proposals.pop_first();
-        }
-        leading.renew_at = now + renew;
-        leading.resend_at = (!is_sole_voter).then_some(now + resend);
+
+        leading.add_proposal(now);
+        leading.renew_at = now + renew_interval;
+        leading.resend_at = (!is_sole_voter).then_some(now + resend_interval);
+
         let spares = self.spares_to_try(now);
         let voters = self.durable.voter_set.voters.iter().copied();
-        let (compact, full) = voters.partition(|voter| self.uses_compact_renewal(*voter));
+        let (compact, full): (Vec<_>, Vec<_>) =
+            voters.partition(|voter| self.uses_compact_renewal(*voter));
         self.send_renewal(compact);
-        self.send_proposal([full, spares].concat());
+        self.send_proposal(full);
+        self.send_proposal(spares);
     }
 
     /// Returns true if `voter` should receive a compact renewal, which omits the committed voter
@@ -527,38 +656,35 @@ impl Lease {
         let Role::Leading(leading) = &self.role else {
             return false;
         };
+
         let id = self.durable.voter_set.id;
         let is_committed = leading.committed == Some(id) && id.term == leading.ballot;
-        voter != self.me && is_committed && self.jitter_rng.0.is_some()
+        voter != self.me && is_committed && self.jitter.is_enabled()
     }
 
-    fn send_renewal(&mut self, to: Vec<NodeId>) {
-        let VoterSetId {
-            epoch,
-            term: Term { round, .. },
-            version,
-        } = self.durable.voter_set.id;
+    /// Sends the latest proposal in its compact form.
+    fn send_renewal(&mut self, recipients: Vec<NodeId>) {
+        let id = self.durable.voter_set.id;
         let Some(leading) = self.leading() else {
             return;
         };
         let seq = leading.seq;
-        to.into_iter().for_each(|to| {
-            self.send(
-                to,
-                LeaseMessage::Renew {
-                    round,
-                    seq,
-                    epoch,
-                    version,
-                },
-            )
-        });
+
+        for to in recipients {
+            let renewal = LeaseMessage::Renew {
+                round: id.term.round,
+                seq,
+                epoch: id.epoch,
+                version: id.version,
+            };
+            self.send(to, renewal);
+        }
     }
 
     /// Resends the latest proposal in full to the voters that have not accepted it. Its lease is
     /// still measured from the first send.
     fn resend_proposal(&mut self, now: MonoTime) {
-        let resend = self.optional_delay(self.timing.resend_interval());
+        let resend_interval = self.jitter.optional_delay(self.timing.resend_interval());
         let voters = self.durable.voter_set.voters.clone();
         let Some(leading) = self.leading() else {
             return;
@@ -567,68 +693,66 @@ impl Lease {
             leading.resend_at = None;
             return;
         };
-        let to: Vec<NodeId> = voters.difference(&proposal.accepted).copied().collect();
-        leading.resend_at = (!to.is_empty()).then_some(now + resend);
-        self.send_proposal(to);
+
+        let missing: Vec<NodeId> = voters.difference(&proposal.accepted).copied().collect();
+        leading.resend_at = (!missing.is_empty()).then_some(now + resend_interval);
+        self.send_proposal(missing);
     }
 
-    fn send_proposal(&mut self, to: Vec<NodeId>) {
-        let Some((ballot, seq)) = self.leading().map(|l| (l.ballot, l.seq)) else {
+    /// Sends the latest proposal with the whole voter set.
+    fn send_proposal(&mut self, recipients: Vec<NodeId>) {
+        let Some(leading) = self.leading() else {
             return;
         };
-        for to in to {
-            let voter_set = self.durable.voter_set.clone();
-            self.send(
-                to,
-                LeaseMessage::Propose {
-                    ballot,
-                    seq,
-                    voter_set,
-                },
-            );
+        let ballot = leading.ballot;
+        let seq = leading.seq;
+
+        for to in recipients {
+            let proposal = LeaseMessage::Propose {
+                ballot,
+                seq,
+                voter_set: self.durable.voter_set.clone(),
+            };
+            self.send(to, proposal);
         }
     }
 
+    /// Handles the acceptance of the proposal `seq` by a voter or a spare.
     pub(super) fn on_accepted(&mut self, from: NodeId, ballot: Term, seq: u64, now: MonoTime) {
-        let (lease_duration, margin) = (self.timing.lease_duration, self.timing.safety_margin());
-        let voter_set = self.durable.voter_set.clone();
-        let Some(leading) = self.leading() else {
+        let Role::Leading(leading) = &mut self.role else {
             return;
         };
         if leading.ballot != ballot || seq > leading.seq {
             return;
         }
-        leading.last_accepted.insert(from, now);
-        leading.promised_higher.remove(&from);
-        if let Some(proposal) = leading.proposals.get_mut(&seq) {
-            proposal.accepted.insert(from);
-            let lease_end = proposal.started_at + lease_duration;
-            // Acceptances do not count if the lease that they would grant has already ended (R4).
-            if voter_set.is_majority(&proposal.accepted) && now + margin < lease_end {
-                leading.proposals = leading.proposals.split_off(&seq);
-                self.on_proposal_accepted(lease_end, &voter_set);
-            }
+
+        let voter_set = &self.durable.voter_set;
+        if let Some(lease_end) = leading.record_acceptance(from, seq, voter_set, self.timing, now) {
+            self.on_proposal_succeeded(lease_end);
         }
+
+        // The acceptance may have committed a change or verified a spare.
         self.reconfigure(now);
     }
 
-    fn on_proposal_accepted(&mut self, lease_end: MonoTime, voter_set: &VoterSet) {
-        let Some(leading) = self.leading() else {
+    /// Acquires or extends the lease, and commits the current voter set. A majority of that set has
+    /// accepted it, because all proposals in flight carry the current set.
+    fn on_proposal_succeeded(&mut self, lease_end: MonoTime) {
+        let Role::Leading(leading) = &mut self.role else {
             return;
         };
-        let ballot = leading.ballot;
-        let first = leading.lease_end.is_none();
-        leading.lease_end = leading.lease_end.max(Some(lease_end));
-        let newly_committed = leading.committed.replace(voter_set.id) != Some(voter_set.id);
-        if newly_committed {
-            leading.change = None;
-        }
-        if first {
-            self.failed_campaigns = 0;
+
+        if !leading.has_acquired_lease() {
+            self.campaign.failures = 0;
             self.leader_hint = None;
-            self.outputs.push_back(Output::Acquired(ballot));
+            self.outputs.push_back(Output::Acquired(leading.ballot));
         }
-        if newly_committed {
+        leading.lease_end = leading.lease_end.max(Some(lease_end));
+
+        let voter_set = &self.durable.voter_set;
+        if leading.committed != Some(voter_set.id) {
+            leading.committed = Some(voter_set.id);
+            leading.change = None;
             self.outputs
                 .push_back(Output::VoterSetCommitted(voter_set.clone()));
         }
@@ -647,8 +771,11 @@ impl Lease {
         let Some(leading) = self.leading() else {
             return;
         };
-        leading.clear_proposals();
+
+        // The acceptances of the proposals in flight must not count for the changed voter set.
+        leading.proposals.clear();
         leading.change = Some(change);
+
         self.store_next_voter_set(voters);
         self.propose(now);
     }
@@ -656,24 +783,20 @@ impl Lease {
     /// Reverts an uncommitted change at the end of a term, so that the next campaign counts votes
     /// against the last committed voters.
     pub(super) fn revert_pending_change(&mut self) {
-        let Role::Leading(leading) = &self.role else {
-            return;
-        };
-        if let Some(previous) = leading
-            .change
-            .as_ref()
-            .and_then(|change| change.previous.clone())
+        if let Role::Leading(leading) = &self.role
+            && let Some(change) = &leading.change
+            && let Some(previous) = &change.previous
         {
-            self.store_next_voter_set(previous);
+            self.store_next_voter_set(previous.clone());
         }
     }
 
     /// Stores `voters` under the next version of the id. The id is unique because it contains this
     /// node's own ballot, which no other node uses.
-    pub(super) fn store_next_voter_set(&mut self, voters: BTreeSet<NodeId>) {
-        let id = &mut self.durable.voter_set.id;
-        id.version = id.version.saturating_add(1);
-        self.durable.voter_set.voters = voters;
+    fn store_next_voter_set(&mut self, voters: BTreeSet<NodeId>) {
+        let voter_set = &mut self.durable.voter_set;
+        voter_set.id.version = voter_set.id.version.saturating_add(1);
+        voter_set.voters = voters;
         self.save();
     }
 }

@@ -15,6 +15,7 @@
 //! previous set, the attempted set or the restored set. The majorities of all three intersect
 //! pairwise, as after any step.
 
+use super::members::Members;
 use super::proposer::{Leading, PendingChange, Role};
 use super::{Lease, ReconfigTimeouts};
 use peer_model::ids::NodeId;
@@ -23,7 +24,8 @@ use peer_model::invariants;
 use peer_model::node::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How many non-voters of each kind (responsive and silent) receive a trial proposal per round.
@@ -31,61 +33,39 @@ const SPARES_PER_ROUND: usize = 4;
 /// The smallest number of voters that tolerates the failure of one.
 const MIN_FAULT_TOLERANT_VOTERS: usize = 3;
 
-/// The liveness of the cluster's members, as reported by the membership layer.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Members {
-    /// Each member's liveness and the time at which it last changed.
-    pub states: BTreeMap<NodeId, (Liveness, MonoTime)>,
-    /// Nodes that were members earlier in this generation but no longer are. Excludes voters that
-    /// this node has not learned about yet.
-    pub departed: BTreeSet<NodeId>,
-    /// The workers, which may include this node. They are not in `states`.
-    pub workers: BTreeSet<NodeId>,
+/// Lets the caller delay changes of the voter set. See [`Lease::forbid_changes`].
+#[derive(Debug, Clone)]
+pub(super) struct ChangeGate {
+    /// False while the next change waits for [`Lease::allow_changes`].
+    pub is_open: bool,
+    /// True if the caller must allow each change individually.
+    pub closes_after_change: bool,
 }
 
-impl Members {
-    /// Records the liveness of one member, which may be new, or its departure.
-    pub fn update(&mut self, node: NodeId, state: Option<Liveness>, now: MonoTime) {
-        let state = state.filter(|_| !self.workers.contains(&node));
-        let Some(state) = state else {
-            return self
-                .departed
-                .extend(self.states.remove(&node).map(|_| node));
-        };
-        self.departed.remove(&node);
-        let entry = self.states.entry(node).or_insert((state, now));
-        if entry.0 != state {
-            *entry = (state, now);
+impl Default for ChangeGate {
+    fn default() -> Self {
+        Self {
+            is_open: true,
+            closes_after_change: false,
         }
     }
+}
 
-    /// Returns true unless `node` is known to be down, stopped or a worker.
-    pub fn may_be_up(&self, node: NodeId) -> bool {
-        !self.workers.contains(&node)
-            && !matches!(
-                self.states.get(&node),
-                Some((Liveness::Down | Liveness::Away, _))
-            )
+impl ChangeGate {
+    /// Closes the gate now, and after every later change.
+    pub fn close(&mut self) {
+        self.is_open = false;
+        self.closes_after_change = true;
     }
 
-    /// Returns the ids of all members, regardless of liveness.
-    pub fn all(&self) -> impl Iterator<Item = NodeId> {
-        self.states.keys().copied()
+    pub fn open(&mut self) {
+        self.is_open = true;
     }
 
-    /// Returns true once any member has been reported in this generation, even if only this node.
-    pub fn are_known(&self) -> bool {
-        !self.states.is_empty()
-    }
-
-    fn contains(&self, node: NodeId) -> bool {
-        self.states.contains_key(&node)
-    }
-
-    fn has_been(&self, node: NodeId, state: Liveness, at_least: Duration, now: MonoTime) -> bool {
-        self.states
-            .get(&node)
-            .is_some_and(|(current, since)| *current == state && now.since(*since) >= at_least)
+    fn record_change(&mut self) {
+        if self.closes_after_change {
+            self.is_open = false;
+        }
     }
 }
 
@@ -100,10 +80,23 @@ fn target_size(nodes: usize) -> usize {
     }
 }
 
+/// One change of the voter set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Add(NodeId),
     Remove(NodeId),
+}
+
+impl Step {
+    /// Returns the voters after this step.
+    fn apply(self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let mut voters = voters.clone();
+        match self {
+            Step::Add(node) => voters.insert(node),
+            Step::Remove(node) => voters.remove(&node),
+        };
+        voters
+    }
 }
 
 /// The inputs from which the leader chooses the next reconfiguration step.
@@ -111,8 +104,6 @@ struct ReconfigPlanner<'a> {
     me: NodeId,
     voter_set: &'a VoterSet,
     members: &'a Members,
-    /// The nodes that operators are known to have removed from the cluster.
-    removed: &'a BTreeSet<NodeId>,
     leading: &'a Leading,
     timeouts: ReconfigTimeouts,
     /// How long a node counts as responsive after it accepted a proposal.
@@ -123,61 +114,72 @@ struct ReconfigPlanner<'a> {
 impl ReconfigPlanner<'_> {
     /// Returns the time since `node` last accepted a proposal, or since the start of this term.
     fn silence(&self, node: NodeId) -> Duration {
-        self.now.since(
-            self.leading
-                .last_accepted
-                .get(&node)
-                .copied()
-                .unwrap_or(self.leading.started_at),
-        )
+        let last_accepted = self.leading.last_accepted.get(&node).copied();
+        self.now
+            .since(last_accepted.unwrap_or(self.leading.started_at))
     }
 
+    /// Returns true if `node` is the leader or has recently accepted a proposal.
     fn is_responsive(&self, node: NodeId) -> bool {
-        node == self.me
-            || self
-                .leading
-                .last_accepted
-                .get(&node)
-                .is_some_and(|at| self.now.since(*at) <= self.responsive_window)
+        if node == self.me {
+            return true;
+        }
+
+        let last_accepted = self.leading.last_accepted.get(&node);
+        last_accepted.is_some_and(|at| self.now.since(*at) <= self.responsive_window)
     }
 
     fn is_voter(&self, node: NodeId) -> bool {
         self.voter_set.voters.contains(&node)
     }
 
-    fn other_voters(&self) -> impl Iterator<Item = NodeId> {
-        let me = self.me;
-        self.voter_set
-            .voters
-            .iter()
-            .copied()
-            .filter(move |n| *n != me)
+    fn voter_count(&self) -> usize {
+        self.voter_set.voters.len()
     }
 
-    /// Returns true if `node` was removed from the cluster or demoted. Removal is either observed, or
-    /// inferred for a node that is not a known member and is silent. The last three voters need proof.
+    fn other_voters(&self) -> impl Iterator<Item = NodeId> {
+        let me = self.me;
+        let voters = self.voter_set.voters.iter().copied();
+        voters.filter(move |node| *node != me)
+    }
+
+    /// Returns true if `node` was removed from the cluster or demoted.
     fn is_removed(&self, node: NodeId) -> bool {
-        if self.members.workers.contains(&node) {
+        if self.members.is_excluded(node) || self.members.departed.contains(&node) {
             return true;
         }
-        let is_presumed =
-            !self.members.contains(node) && self.silence(node) >= self.timeouts.replace_after;
-        self.members.departed.contains(&node)
-            || self.removed.contains(&node)
-            || (is_presumed && !self.is_minimal())
+
+        // The last three voters need proof of their removal.
+        if self.is_minimal() {
+            return false;
+        }
+
+        // Otherwise, a node that is not a known member and stays silent is presumed removed.
+        !self.members.contains(node) && self.silence(node) >= self.timeouts.replace_after
+    }
+
+    /// Returns true if the set tolerates the failure of one voter.
+    fn is_fault_tolerant(&self) -> bool {
+        self.voter_count() >= MIN_FAULT_TOLERANT_VOTERS
     }
 
     /// Returns true if the set would no longer tolerate a failure if it lost a voter.
     fn is_minimal(&self) -> bool {
-        self.voter_set.voters.len() == MIN_FAULT_TOLERANT_VOTERS
+        self.voter_count() == MIN_FAULT_TOLERANT_VOTERS
     }
 
     /// Returns true if `node` has been down for long enough. A voter must also be silent, because
     /// membership may be wrong about a voter that still responds to the leader.
     fn is_dead(&self, node: NodeId) -> bool {
-        let after = self.timeouts.replace_after;
-        self.members.has_been(node, Liveness::Down, after, self.now)
-            && (!self.is_voter(node) || self.silence(node) >= after)
+        let timeout = self.timeouts.replace_after;
+        if !self
+            .members
+            .has_been(node, Liveness::Down, timeout, self.now)
+        {
+            return false;
+        }
+
+        !self.is_voter(node) || self.silence(node) >= timeout
     }
 
     fn is_silent_too_long(&self, node: NodeId) -> bool {
@@ -185,105 +187,104 @@ impl ReconfigPlanner<'_> {
     }
 
     /// Returns the cluster size that determines the number of voters. It includes nodes that are
-    /// suspect, briefly stopped or only recently down.
+    /// suspect, briefly stopped or only recently down, and voters that are not known members yet.
     fn stable_cluster_size(&self) -> usize {
+        let members = self.members.all().filter(|node| !self.is_dead(*node));
         let unknown_voters = self
             .other_voters()
-            .filter(|n| !self.members.contains(*n) && !self.is_removed(*n))
-            .count();
-        self.members
-            .states
-            .keys()
-            .filter(|n| !self.is_dead(**n))
-            .count()
-            + unknown_voters
+            .filter(|node| !self.members.contains(*node) && !self.is_removed(*node));
+
+        members.count() + unknown_voters.count()
     }
 
     /// Returns the desired number of voters. Failures never reduce it below three, because a single
     /// disk would then acknowledge writes, and a failed voter that returns could not restore the
     /// quorum.
     fn target(&self) -> usize {
-        let is_fault_tolerant = self.voter_set.voters.len() >= MIN_FAULT_TOLERANT_VOTERS;
-        target_size(self.stable_cluster_size()).max(if is_fault_tolerant {
-            MIN_FAULT_TOLERANT_VOTERS
+        let target = target_size(self.stable_cluster_size());
+        if self.is_fault_tolerant() {
+            target.max(MIN_FAULT_TOLERANT_VOTERS)
         } else {
-            1
-        })
+            target
+        }
     }
 
     /// Returns how long a node must have been alive before it is tried as a voter.
     fn admit_after(&self) -> Duration {
-        let ReconfigTimeouts {
-            admit_after,
-            bootstrap_admit_after,
-            ..
-        } = self.timeouts;
-        if self.voter_set.voters.len() < MIN_FAULT_TOLERANT_VOTERS {
-            bootstrap_admit_after
+        if self.is_fault_tolerant() {
+            self.timeouts.admit_after
         } else {
-            admit_after
+            self.timeouts.bootstrap_admit_after
         }
     }
 
     /// Returns the next time at which a live non-voter becomes old enough to be tried.
     fn next_admission_time(&self) -> Option<MonoTime> {
-        let alive = self
-            .members
+        self.members
             .states
             .iter()
-            .filter(|(n, (state, _))| *state == Liveness::Alive && !self.is_voter(**n));
-        alive
-            .map(|(_, (_, since))| *since + self.admit_after())
+            .filter(|(node, state)| state.liveness == Liveness::Alive && !self.is_voter(**node))
+            .map(|(_, state)| state.since + self.admit_after())
             .filter(|at| *at > self.now)
             .min()
     }
 
     /// Returns the non-voters that have been alive for long enough to be tried as voters.
-    fn spares(&self) -> Vec<NodeId> {
-        let alive = |n: &NodeId| {
-            self.members
-                .has_been(*n, Liveness::Alive, self.admit_after(), self.now)
-        };
-        self.members
-            .states
-            .keys()
-            .copied()
-            .filter(|n| !self.is_voter(*n) && alive(n))
-            .collect()
+    fn spares(&self) -> impl Iterator<Item = NodeId> {
+        let min_age = self.admit_after();
+        self.members.all().filter(move |node| {
+            !self.is_voter(*node)
+                && self
+                    .members
+                    .has_been(*node, Liveness::Alive, min_age, self.now)
+        })
     }
 
     /// Returns the spares that recently accepted a trial proposal. This proves that their disk
     /// works and that the network works in both directions.
-    fn verified_spares(&self) -> Vec<NodeId> {
-        self.spares()
-            .into_iter()
-            .filter(|n| self.is_responsive(*n))
-            .collect()
+    fn verified_spares(&self) -> impl Iterator<Item = NodeId> {
+        self.spares().filter(|node| self.is_responsive(*node))
     }
 
-    /// Returns true if spares should be tried. This starts as soon as a voter is down, so that a
-    /// replacement is ready when it is needed.
+    /// Returns true if spares should be tried.
     fn needs_spares(&self) -> bool {
-        let may_have_failed = |n| {
-            self.members
-                .has_been(n, Liveness::Down, Duration::ZERO, self.now)
-                && !self.is_responsive(n)
-        };
-        self.voter_set.voters.len() < self.target()
+        self.voter_count() < self.target()
             || self
                 .other_voters()
-                .any(|n| self.is_removed(n) || may_have_failed(n) || self.is_silent_too_long(n))
+                .any(|voter| self.may_need_replacement(voter))
+    }
+
+    /// Returns true if `voter` must be replaced, or may have to be soon. That is so as soon as it
+    /// is down, so that a replacement is ready when it is needed.
+    fn may_need_replacement(&self, voter: NodeId) -> bool {
+        let is_down = self.members.liveness(voter) == Some(Liveness::Down);
+        let may_have_failed = is_down && !self.is_responsive(voter);
+        may_have_failed || self.is_removed(voter) || self.is_silent_too_long(voter)
+    }
+
+    /// Returns the spares that receive the latest proposal as a trial.
+    fn spares_for_trial(&self) -> Vec<NodeId> {
+        let (mut selected, silent): (Vec<_>, Vec<_>) =
+            self.spares().partition(|node| self.is_responsive(*node));
+
+        // Keep including responsive spares, so that they stay verified.
+        selected.truncate(SPARES_PER_ROUND);
+
+        // Each proposal goes to the next few silent spares.
+        if !silent.is_empty() {
+            let offset = self.leading.proposal_count() * SPARES_PER_ROUND % silent.len();
+            let count = silent.len().min(SPARES_PER_ROUND);
+            selected.extend(silent.iter().cycle().skip(offset).take(count));
+        }
+
+        selected
     }
 
     /// Returns true if a majority of the voter set that results from `step` is responsive.
     fn keeps_quorum(&self, step: Step) -> bool {
-        let mut voters = self.voter_set.voters.clone();
-        match step {
-            Step::Add(node) => voters.insert(node),
-            Step::Remove(node) => voters.remove(&node),
-        };
-        let responsive = voters.iter().filter(|n| self.is_responsive(**n)).count();
-        responsive > voters.len() / 2
+        let voters = step.apply(&self.voter_set.voters);
+        let responsive = voters.iter().filter(|node| self.is_responsive(**node));
+        responsive.count() > voters.len() / 2
     }
 
     /// Returns the next step towards the desired voter set, if one is needed and safe.
@@ -291,86 +292,98 @@ impl ReconfigPlanner<'_> {
         if !self.members.contains(self.me) || !self.is_voter(self.me) {
             return None;
         }
-        // A removed node can never vote again, so there is no reason to wait for its replacement.
-        let removal = self
-            .other_voters()
-            .find(|n| self.is_removed(*n))
-            .map(Step::Remove);
-        let step = removal
+
+        let step = self
+            .drop_removed_voter()
             .or_else(|| self.grow_to_odd_size())
             .or_else(|| self.replace_failed_voter())
-            .or_else(|| self.resize());
-        step.filter(|step| self.keeps_quorum(*step))
+            .or_else(|| self.resize())?;
+        self.keeps_quorum(step).then_some(step)
+    }
+
+    /// A removed node can never vote again, so there is no reason to wait for its replacement.
+    fn drop_removed_voter(&self) -> Option<Step> {
+        let removed = self.other_voters().find(|node| self.is_removed(*node))?;
+        Some(Step::Remove(removed))
+    }
+
+    fn add_verified_spare(&self) -> Option<Step> {
+        self.verified_spares().next().map(Step::Add)
     }
 
     /// Grows an even-sized set to the next odd size. This takes priority because an even-sized set
     /// tolerates no more failures than the odd size below it.
     fn grow_to_odd_size(&self) -> Option<Step> {
-        let size = self.voter_set.voters.len();
-        let should_grow = size.is_multiple_of(2) && size < self.target();
-        if should_grow {
-            self.verified_spares().first().copied().map(Step::Add)
+        let size = self.voter_count();
+        if size.is_multiple_of(2) && size < self.target() {
+            self.add_verified_spare()
         } else {
             None
         }
     }
 
+    /// Returns a voter that is dead or, failing that, one that has been unresponsive for too long.
     fn failed_voter(&self) -> Option<NodeId> {
-        let dead = self.other_voters().find(|n| self.is_dead(*n));
-        dead.or_else(|| self.other_voters().find(|n| self.is_silent_too_long(*n)))
+        let dead = self.other_voters().find(|node| self.is_dead(*node));
+        dead.or_else(|| {
+            self.other_voters()
+                .find(|node| self.is_silent_too_long(*node))
+        })
     }
 
+    /// Adds the replacement for a failed voter in one step, and removes that voter in a later one.
     fn replace_failed_voter(&self) -> Option<Step> {
         let failed_voter = self.failed_voter()?;
-        if self.voter_set.voters.len() > self.target() {
+        if self.voter_count() > self.target() {
             return Some(Step::Remove(failed_voter));
         }
-        let replacement = self.verified_spares().first().copied().map(Step::Add);
+        if let Some(step) = self.add_verified_spare() {
+            return Some(step);
+        }
+
         // Without a replacement, remove a dead voter but keep one that is alive and unresponsive.
         let may_remove = self.is_dead(failed_voter) && !self.is_minimal();
-        replacement.or_else(|| may_remove.then_some(Step::Remove(failed_voter)))
+        may_remove.then_some(Step::Remove(failed_voter))
     }
 
+    /// Grows or shrinks the set towards its desired size.
     fn resize(&self) -> Option<Step> {
-        let (size, target) = (self.voter_set.voters.len(), self.target());
-        if size < target {
-            let verified = self.verified_spares();
-            // An odd-sized set needs two more voters. Adding only one would reduce availability.
-            let required = if size.is_multiple_of(2) { 1 } else { 2 };
-            return if verified.len() >= required {
-                verified.first().copied().map(Step::Add)
-            } else {
-                None
-            };
-        }
+        let size = self.voter_count();
+        let target = self.target();
         if size > target {
             return self.voter_to_remove().map(Step::Remove);
         }
+
+        // An odd-sized set needs two more voters. Adding only one would reduce availability.
+        let required_spares = if size.is_multiple_of(2) { 1 } else { 2 };
+        if size < target && self.verified_spares().count() >= required_spares {
+            return self.add_verified_spare();
+        }
+
         None
     }
 
     /// Returns the other voter that is best to remove: an unresponsive one, else one that is not
     /// alive, else the one with the highest id.
     fn voter_to_remove(&self) -> Option<NodeId> {
-        let alive = |n: NodeId| {
-            self.members
-                .has_been(n, Liveness::Alive, Duration::ZERO, self.now)
-        };
-        self.other_voters()
-            .min_by_key(|n| (self.is_responsive(*n), alive(*n), std::cmp::Reverse(*n)))
+        self.other_voters().min_by_key(|node| {
+            let is_alive = self.members.liveness(*node) == Some(Liveness::Alive);
+            (self.is_responsive(*node), is_alive, Reverse(*node))
+        })
     }
 }
 
 impl Lease {
+    /// Returns the planner if this node is proposing.
     fn reconfig_planner(&self, now: MonoTime) -> Option<ReconfigPlanner<'_>> {
         let Role::Leading(leading) = &self.role else {
             return None;
         };
+
         Some(ReconfigPlanner {
             me: self.me,
             voter_set: &self.durable.voter_set,
             members: &self.members,
-            removed: &self.removed,
             leading,
             timeouts: self.reconfig_timeouts,
             responsive_window: self.timing.grant_duration,
@@ -383,125 +396,118 @@ impl Lease {
     /// Only a node that accepts is added as a voter. Adding an unresponsive node could lose the
     /// quorum.
     pub(super) fn spares_to_try(&self, now: MonoTime) -> Vec<NodeId> {
-        let Some(planner) = self
-            .reconfig_planner(now)
-            .filter(ReconfigPlanner::needs_spares)
-        else {
-            return Vec::new();
-        };
-        let mut spares = planner.spares();
-        let (responsive, silent): (Vec<_>, Vec<_>) =
-            spares.drain(..).partition(|n| planner.is_responsive(*n));
-        // Rotate through the silent spares. Keep including responsive ones so that they stay
-        // verified.
-        let offset = planner.leading.proposal_count() * SPARES_PER_ROUND % silent.len().max(1);
-        let rotating = silent
-            .iter()
-            .cycle()
-            .skip(offset)
-            .take(silent.len().min(SPARES_PER_ROUND))
-            .copied();
-        responsive
-            .into_iter()
-            .take(SPARES_PER_ROUND)
-            .chain(rotating)
-            .collect()
+        match self.reconfig_planner(now) {
+            Some(planner) if planner.needs_spares() => planner.spares_for_trial(),
+            _ => Vec::new(),
+        }
     }
 
     /// Starts the next reconfiguration step, or reverts one that was not committed in time. Returns
     /// true if it sent a proposal.
     pub(super) fn reconfigure(&mut self, now: MonoTime) -> bool {
-        let commit_timeout = self.timing.lease_duration / 3;
-        if self.held_term(now).is_none() {
-            return false;
-        }
         let Role::Leading(leading) = &self.role else {
             return false;
         };
-        if let Some(change) = &leading.change {
+        if !leading.holds_lease(now, self.timing) {
+            return false;
+        }
+
+        // Only one change may be uncommitted at a time.
+        if leading.change.is_some() {
             if is_injected(Bug::OverlappingVoterChanges) {
                 return self.start_next_step(now);
             }
-            let timed_out = now >= change.since + commit_timeout;
-            let Some(previous) = change.previous.clone().filter(|_| timed_out) else {
-                return false;
-            };
-            self.revert_step(previous, now);
-            return true;
+            return self.revert_step_if_overdue(now);
         }
-        if leading.committed != Some(self.durable.voter_set.id)
-            || !self.changes_allowed
-            || now < leading.no_change_before
-        {
+
+        // The set that the term started with must be committed too (R3).
+        if leading.committed != Some(self.durable.voter_set.id) {
             return false;
         }
-        if self.start_next_step(now) {
-            return true;
+        if !self.change_gate.is_open || now < leading.no_change_before {
+            return false;
         }
-        self.schedule_early_trial(now);
-        false
+
+        let has_proposed = self.start_next_step(now);
+        if !has_proposed {
+            self.schedule_early_trial(now);
+        }
+        has_proposed
     }
 
     /// Moves the next renewal forward to the moment at which a new spare becomes eligible. Applies
     /// only while there are fewer than three voters.
     fn schedule_early_trial(&mut self, now: MonoTime) {
-        let growing = self.reconfig_planner(now).filter(|planner| {
-            planner.voter_set.voters.len() < MIN_FAULT_TOLERANT_VOTERS && planner.needs_spares()
-        });
-        let at = growing.and_then(|planner| planner.next_admission_time());
-        if let (Some(at), Some(leading)) = (at, self.leading()) {
+        let Some(planner) = self.reconfig_planner(now) else {
+            return;
+        };
+        if planner.is_fault_tolerant() || !planner.needs_spares() {
+            return;
+        }
+
+        if let Some(at) = planner.next_admission_time()
+            && let Some(leading) = self.leading()
+        {
             leading.renew_at = leading.renew_at.min(at);
         }
     }
 
+    /// Proposes the next step, if there is one. Returns true if it did.
     fn start_next_step(&mut self, now: MonoTime) -> bool {
-        let Some(step) = self
-            .reconfig_planner(now)
-            .and_then(|planner| planner.next_step())
-        else {
+        let Some(planner) = self.reconfig_planner(now) else {
             return false;
         };
-        self.changes_allowed &= !self.changes_gated;
-        let previous = self.durable.voter_set.voters.clone();
-        let mut voters: BTreeSet<NodeId> = previous.clone();
-        match step {
-            Step::Add(node) => voters.insert(node),
-            Step::Remove(node) => voters.remove(&node),
+        let Some(step) = planner.next_step() else {
+            return false;
         };
-        if is_injected(Bug::SingleStepVoterSwap) && matches!(step, Step::Add(_)) {
-            let failed_voter = self
-                .reconfig_planner(now)
-                .and_then(|planner| planner.failed_voter());
-            failed_voter.inspect(|failed_voter| _ = voters.remove(failed_voter));
+
+        let previous = self.durable.voter_set.voters.clone();
+        let mut voters = step.apply(&previous);
+        if is_injected(Bug::SingleStepVoterSwap)
+            && matches!(step, Step::Add(_))
+            && let Some(failed_voter) = planner.failed_voter()
+        {
+            voters.remove(&failed_voter);
         }
         debug_assert!(
             is_injected(Bug::SingleStepVoterSwap)
                 || invariants::majorities_intersect(&previous, &voters),
             "{previous:?} {voters:?}"
         );
-        self.change_voter_set(
-            voters,
-            PendingChange {
-                since: now,
-                previous: Some(previous),
-            },
-            now,
-        );
+
+        let change = PendingChange {
+            since: now,
+            previous: Some(previous),
+        };
+        self.change_gate.record_change();
+        self.change_voter_set(voters, change, now);
         true
     }
 
-    fn revert_step(&mut self, previous: BTreeSet<NodeId>, now: MonoTime) {
-        let pause = self.reconfig_timeouts.replace_after;
-        if let Some(leading) = self.leading() {
-            leading.no_change_before = now + pause;
+    /// Proposes the previous voters again if the pending step was not committed in time. Returns
+    /// true if it did.
+    fn revert_step_if_overdue(&mut self, now: MonoTime) -> bool {
+        let Role::Leading(leading) = &mut self.role else {
+            return false;
+        };
+        let Some(change) = &leading.change else {
+            return false;
+        };
+        if now < change.since + self.timing.commit_timeout() {
+            return false;
         }
-        self.change_voter_set(
-            previous,
-            PendingChange {
-                since: now,
-                previous: None,
-            },
-            now,
-        );
+
+        // A revert is never reverted.
+        let Some(previous) = change.previous.clone() else {
+            return false;
+        };
+
+        let revert = PendingChange {
+            since: now,
+            previous: None,
+        };
+        leading.no_change_before = now + self.reconfig_timeouts.replace_after;
+        self.change_voter_set(previous, revert, now);
+        true
     }
 }

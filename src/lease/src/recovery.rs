@@ -24,19 +24,22 @@
 //! A set of one or two voters may have been replaced without the other voter's involvement. In that
 //! case the node queries all members.
 
-use super::acceptor::Grant;
-use super::{Lease, Output, is_valid_voter_set};
+use super::{DurableState, Lease, is_valid_voter_set};
 use peer_model::ids::NodeId;
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::{LeaseMessage, RecoveryState};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The maximum number of times that the interval between recovery queries doubles.
 pub(super) const MAX_BACKOFF_EXPONENT: u32 = 3;
 /// An id that no node has. A grant to it blocks promises to all candidates.
 pub(super) const NO_NODE: NodeId = NodeId::from_u128(0);
+/// A set of at most this many voters may have been replaced without the other voter's involvement.
+const MAX_SMALL_SET: usize = 2;
 
 /// The state of a recovery in progress.
 #[derive(Debug, Clone)]
@@ -66,7 +69,7 @@ pub(super) struct RecoveryResponse {
 
 impl Recovery {
     /// Starts a recovery whose first queries are due immediately.
-    pub fn new(nonce: u64, old_grants_expire_at: MonoTime, now: MonoTime) -> Self {
+    fn new(nonce: u64, old_grants_expire_at: MonoTime, now: MonoTime) -> Self {
         Self {
             nonce,
             responses: BTreeMap::new(),
@@ -86,21 +89,109 @@ impl Recovery {
     }
 
     /// Returns the time of the next query or, if earlier and allowed, of the disk fallback.
-    pub fn deadline(&self, may_trust_disk: bool) -> MonoTime {
-        self.trust_disk_at
-            .filter(|_| may_trust_disk)
-            .map_or(self.next_query_at, |at| at.min(self.next_query_at))
+    pub fn deadline(&self, durable: &DurableState) -> MonoTime {
+        match self.fallback_at(durable) {
+            Some(at) => at.min(self.next_query_at),
+            None => self.next_query_at,
+        }
     }
+
+    /// Returns when the node may trust its disk. It never may if the disk is known to be restored.
+    fn fallback_at(&self, durable: &DurableState) -> Option<MonoTime> {
+        if durable.restored {
+            None
+        } else {
+            self.trust_disk_at
+        }
+    }
+
+    /// Starts the wait for the disk fallback when a majority has responded, and cancels it when
+    /// that is no longer the case.
+    fn update_fallback(&mut self, me: NodeId, voter_set: &VoterSet, at: MonoTime) {
+        // A node whose own disk was restored may have lost the evidence about this disk.
+        let witnesses = self
+            .responses
+            .iter()
+            .filter(|(_, response)| response.state != RecoveryState::Restored)
+            .map(|(node, _)| node);
+
+        if !voter_set.is_majority(witnesses.chain([&me])) {
+            self.trust_disk_at = None;
+        } else if self.trust_disk_at.is_none() {
+            self.trust_disk_at = Some(at);
+        }
+    }
+
+    /// Returns true if `node` has responded, and was not recovering itself.
+    fn has_recovered(&self, node: NodeId) -> bool {
+        self.responses
+            .get(&node)
+            .is_some_and(|response| response.state == RecoveryState::Recovered)
+    }
+
+    /// Returns true if the recovered voters that have responded intersect every majority that this
+    /// voter may have been part of.
+    fn has_enough_recovered_voters(&self, voter_set: &VoterSet) -> bool {
+        let voters = &voter_set.voters;
+        if voters.len() <= MAX_SMALL_SET {
+            return false;
+        }
+
+        let recovered = voters.iter().filter(|node| self.has_recovered(**node));
+        recovered.count() >= required_responses(voters.len())
+    }
+
+    fn have_all_responded(&self, peers: &BTreeSet<NodeId>) -> bool {
+        peers.iter().all(|node| self.responses.contains_key(node))
+    }
+
+    /// Returns the peers to query now, and schedules the next queries with exponential backoff.
+    fn take_due_queries(
+        &mut self,
+        peers: BTreeSet<NodeId>,
+        interval: Duration,
+        now: MonoTime,
+    ) -> Vec<NodeId> {
+        if self.next_query_at > now {
+            return Vec::new();
+        }
+
+        self.next_query_at = now + interval * (1 << self.attempts.min(MAX_BACKOFF_EXPONENT));
+        self.attempts += 1;
+
+        // A peer that was recovering is queried again, because it counts for more afterwards.
+        peers
+            .into_iter()
+            .filter(|node| !self.has_recovered(*node))
+            .collect()
+    }
+}
+
+/// Returns true if an injected bug is active that recovery would hide. Recovery is then skipped.
+pub(super) fn would_mask_injected_bug() -> bool {
+    let masked = [
+        Bug::NoBootWait,
+        Bug::ForgottenPromise,
+        Bug::AckBeforeFsync,
+        Bug::AcceptsStaleVoterSet,
+        Bug::NoPromiseRecovery,
+    ];
+    masked.into_iter().any(is_injected)
 }
 
 /// Returns how many other voters must respond in order to intersect every majority that includes
 /// this voter, both in a set of size `voters` and in its successor.
 fn required_responses(voters: usize) -> usize {
     let majority = |n: usize| n / 2 + 1;
-    // A majority of a grown set may include this voter and the new voter. Neither of them counts.
-    let grown = majority(voters + 1).saturating_sub(2);
-    let shrunk = majority(voters.saturating_sub(1)).saturating_sub(1);
-    voters - grown.min(shrunk).min(voters)
+
+    // Find the fewest other current voters that such a majority can contain. A majority of a grown
+    // set may include this voter and the new voter. Neither of them counts.
+    let others_if_grown = majority(voters + 1).saturating_sub(2);
+    let others_if_shrunk = majority(voters.saturating_sub(1)).saturating_sub(1);
+    let fewest_others = others_if_grown.min(others_if_shrunk).min(voters);
+
+    // There are `voters - 1` other voters, and fewer than `fewest_others` may stay silent.
+    voters - fewest_others
 }
 
 impl Lease {
@@ -118,26 +209,42 @@ impl Lease {
     ///
     /// If the last recovery ended by trusting the disk, the node steps down and recovers again.
     pub fn on_disk_restored(&mut self, now: MonoTime) {
-        if std::mem::take(&mut self.disk_unverified) {
-            let nonce = self.random_nonce();
-            self.recovery = Some(Recovery::new(nonce, now + self.timing.grant_duration, now));
+        if self.disk_unverified {
+            self.disk_unverified = false;
+            self.start_recovery(now);
             self.step_down(now);
         }
-        if self.recovery.is_some() && !self.durable.restored {
+
+        if self.is_recovering() && !self.durable.restored {
             // Persist the flag, in case the node restarts before the recovery completes.
             self.durable.restored = true;
             self.save();
         }
     }
 
+    pub(super) fn start_recovery(&mut self, now: MonoTime) {
+        let nonce = self.jitter.random_nonce();
+        self.recovery = Some(Recovery::new(nonce, now + self.timing.grant_duration, now));
+    }
+
+    /// Returns whether [`Self::recovery_peers`] is complete. It is not until the voter set is known
+    /// and, for a small set, the members.
+    fn are_recovery_peers_known(&self) -> bool {
+        match self.durable.voter_set.voters.len() {
+            0 => false,
+            1..=MAX_SMALL_SET => self.members.are_known(),
+            _ => true,
+        }
+    }
+
     /// Returns the nodes to query during recovery.
     fn recovery_peers(&self) -> BTreeSet<NodeId> {
         let mut peers = self.durable.voter_set.voters.clone();
-        if peers.len() <= 2 {
+        if peers.len() <= MAX_SMALL_SET {
             peers.extend(self.members.all());
         }
-        peers.remove(&self.me);
-        peers.retain(|n| !self.removed.contains(n) && !self.members.workers.contains(n));
+
+        peers.retain(|node| *node != self.me && !self.members.is_excluded(*node));
         peers
     }
 
@@ -145,64 +252,51 @@ impl Lease {
     ///
     /// Members ignore a removed node, so its ballots cannot succeed, and it no longer responds.
     pub fn forget_voter(&mut self, node: NodeId, now: MonoTime) {
-        self.removed.insert(node);
+        self.members.removed.insert(node);
         self.try_finish_recovery(now);
     }
 
     /// Finishes the recovery if possible, and otherwise resends the queries when they are due.
     pub(super) fn continue_recovery(&mut self, now: MonoTime) {
         self.try_finish_recovery(now);
-        if self.recovery.is_none() {
+        if !self.is_recovering() {
             return;
         }
-        let resend_interval = self.optional_delay(self.timing.resend_interval());
+
+        let interval = self.jitter.optional_delay(self.timing.resend_interval());
         let peers = self.recovery_peers();
         let Some(recovery) = &mut self.recovery else {
             return;
         };
-        if recovery.next_query_at > now {
-            return;
-        }
-        recovery.next_query_at =
-            now + resend_interval * (1 << recovery.attempts.min(MAX_BACKOFF_EXPONENT));
-        recovery.attempts += 1;
+
         let nonce = recovery.nonce;
-        let needs_query = |n: &NodeId| {
-            recovery
-                .responses
-                .get(n)
-                .is_none_or(|response| response.state != RecoveryState::Recovered)
-        };
-        for to in peers.into_iter().filter(needs_query) {
-            self.outputs.push_back(Output::Send {
-                to,
-                message: LeaseMessage::RecoveryRequest { nonce },
-            });
+        for to in recovery.take_due_queries(peers, interval, now) {
+            self.send(to, LeaseMessage::RecoveryRequest { nonce });
         }
     }
 
     /// Responds to a recovery query. The response is queued behind pending writes, so it reports
     /// only durable state.
     pub(super) fn on_recovery_request(&mut self, from: NodeId, nonce: u64) {
-        let promised = self
-            .durable
-            .min_ballot()
-            .max(self.role.ballot().unwrap_or(Term::ZERO));
-        let voter_set = self.durable.voter_set.clone();
-        let state = match (&self.recovery, self.durable.restored) {
-            (None, _) => RecoveryState::Recovered,
-            (Some(_), false) => RecoveryState::Recovering,
-            (Some(_), true) => RecoveryState::Restored,
+        // A candidate promises its own ballot last, but the sender may have promised it already.
+        let own_ballot = self.role.ballot().unwrap_or(Term::ZERO);
+        let promised = self.durable.min_ballot().max(own_ballot);
+
+        let state = if !self.is_recovering() {
+            RecoveryState::Recovered
+        } else if self.durable.restored {
+            RecoveryState::Restored
+        } else {
+            RecoveryState::Recovering
         };
-        self.send(
-            from,
-            LeaseMessage::RecoveryResponse {
-                nonce,
-                promised,
-                voter_set,
-                state,
-            },
-        );
+
+        let response = LeaseMessage::RecoveryResponse {
+            nonce,
+            promised,
+            voter_set: self.durable.voter_set.clone(),
+            state,
+        };
+        self.send(from, response);
     }
 
     pub(super) fn on_recovery_response(
@@ -214,99 +308,88 @@ impl Lease {
         state: RecoveryState,
         now: MonoTime,
     ) {
-        let Some(recovery) = self
-            .recovery
-            .as_mut()
-            .filter(|recovery| recovery.nonce == nonce)
-        else {
+        let Some(recovery) = &mut self.recovery else {
             return;
         };
-        recovery.responses.insert(
-            from,
-            RecoveryResponse {
-                promised: promised.max(voter_set.id.term),
-                state,
-            },
-        );
+        if recovery.nonce != nonce {
+            return;
+        }
+
+        let response = RecoveryResponse {
+            promised: promised.max(voter_set.id.term),
+            state,
+        };
+        recovery.responses.insert(from, response);
         self.observe_round(promised.round);
+
         if voter_set.id > self.durable.voter_set.id && is_valid_voter_set(&voter_set) {
             self.adopt(voter_set);
             self.save();
+
             // The new voter set may contain nodes that have not been queried yet.
             if let Some(recovery) = &mut self.recovery {
                 recovery.next_query_at = now;
             }
         }
+
         self.try_finish_recovery(now);
     }
 
     /// Ends the recovery if one of the conditions in the module documentation holds.
     pub(super) fn try_finish_recovery(&mut self, now: MonoTime) {
-        if self.recovery.is_none() {
+        if !self.is_recovering() {
             return;
         }
-        // There is no node to query until the voter set is known and, for a small set, the members.
-        let voters = self.durable.voter_set.voters.len();
-        let peers_are_known = voters > 2 || (voters > 0 && self.members.are_known());
-        let peers = if peers_are_known {
-            self.recovery_peers()
-        } else {
-            BTreeSet::new()
-        };
+
+        let known_peers = self
+            .are_recovery_peers_known()
+            .then(|| self.recovery_peers());
         let Some(recovery) = &mut self.recovery else {
             return;
         };
-        let voters = &self.durable.voter_set.voters;
-        let witnesses = recovery
-            .responses
-            .iter()
-            .filter(|(_, response)| response.state != RecoveryState::Restored);
-        let has_majority = self
-            .durable
-            .voter_set
-            .is_majority(witnesses.map(|(node, _)| node).chain([&self.me]));
-        recovery.trust_disk_at = has_majority.then(|| {
-            recovery
-                .trust_disk_at
-                .unwrap_or(now + self.timing.grant_duration)
-        });
-        let recovered_count = voters
-            .iter()
-            .filter(|n| {
-                recovery
-                    .responses
-                    .get(n)
-                    .is_some_and(|response| response.state == RecoveryState::Recovered)
-            })
-            .count();
-        let all_responded = peers.iter().all(|n| recovery.responses.contains_key(n));
-        let confirmed_by_peers = (peers_are_known && all_responded)
-            || (voters.len() > 2 && recovered_count >= required_responses(voters.len()));
-        let disk_fallback_due =
-            !self.durable.restored && recovery.trust_disk_at.is_some_and(|at| at <= now);
-        if !confirmed_by_peers && !disk_fallback_due {
-            return;
+        let voter_set = &self.durable.voter_set;
+        recovery.update_fallback(self.me, voter_set, now + self.timing.grant_duration);
+
+        let have_all_responded =
+            known_peers.is_some_and(|peers| recovery.have_all_responded(&peers));
+        let is_confirmed = have_all_responded || recovery.has_enough_recovered_voters(voter_set);
+        let is_fallback_due = recovery
+            .fallback_at(&self.durable)
+            .is_some_and(|at| at <= now);
+
+        if is_confirmed || is_fallback_due {
+            self.disk_unverified = !is_confirmed;
+            self.finish_recovery(now);
         }
-        let (highest_promise, old_grants_expire_at) =
-            (recovery.highest_promise(), recovery.old_grants_expire_at);
-        self.disk_unverified = !confirmed_by_peers;
-        self.recovery = None;
-        let missed_promise = highest_promise > self.durable.promised;
-        let restored = std::mem::take(&mut self.durable.restored);
-        let raises_floor = highest_promise > self.durable.min_ballot();
+    }
+
+    /// Ends the recovery, and restricts the voter according to the responses.
+    fn finish_recovery(&mut self, now: MonoTime) {
+        let Some(recovery) = self.recovery.take() else {
+            return;
+        };
+        let highest_promise = recovery.highest_promise();
+        let was_restored = self.durable.restored;
+
+        // This voter may have promised the highest reported ballot, and then forgotten it.
+        let raises_min_ballot = highest_promise > self.durable.min_ballot();
         self.durable.promise_floor = self.durable.promise_floor.max(highest_promise);
-        if raises_floor || restored {
+        self.durable.restored = false;
+        if raises_min_ballot || was_restored {
             self.save();
         }
-        if missed_promise || restored {
-            self.grant = Some(Grant {
-                ballot: Term {
-                    round: highest_promise.round,
-                    node: NO_NODE,
-                },
-                expires: old_grants_expire_at,
-            });
+
+        // It may also have forgotten a grant, to an unknown node. Block all candidates until that
+        // grant has expired.
+        if highest_promise > self.durable.promised || was_restored {
+            let ballot = Term {
+                round: highest_promise.round,
+                node: NO_NODE,
+            };
+            self.acceptor
+                .grant_to(ballot, recovery.old_grants_expire_at);
         }
+
         self.schedule_campaign(now);
     }
 }

@@ -4,6 +4,7 @@
 use super::harness::{Conditions, MS, SECOND, World, node_id, timing};
 use super::*;
 use peer_model::injected_bugs::inject_in_thread;
+use rand::RngExt;
 use std::collections::BTreeSet;
 
 /// Creates a cluster with short reconfiguration timeouts, so that a short run has many changes.
@@ -132,7 +133,7 @@ fn run_fault_scenario(seed: u64, restore_disks: bool) -> Result<RunStats, String
         if world.nodes[node]
             .lease
             .as_ref()
-            .is_some_and(|l| l.shutting_down)
+            .is_some_and(|l| l.campaign.is_disabled)
         {
             world.crash(node);
         }
@@ -221,7 +222,9 @@ fn restored_disks_never_cause_two_leaders() {
 fn restored_voter_does_not_help_another_voter_trust_its_disk() {
     let mut world = World::all_up(1, 5, 5);
     assert!(world.run_until(10 * SECOND, |w| w.leader().is_some()));
-    [0, 2, 3, 4].into_iter().for_each(|node| world.crash(node));
+    for node in [0, 2, 3, 4] {
+        world.crash(node);
+    }
     world.start(4);
     world.call(4, Lease::on_disk_restored);
     world.start(3);
@@ -838,7 +841,9 @@ fn forced_recovery_elects_leader_after_quorum_loss() {
     let mut world = World::all_up(6, 5, 5);
     expect_leader(&mut world, 2 * SECOND);
     world.run(5 * SECOND);
-    [0, 1, 2].into_iter().for_each(|node| world.crash(node));
+    for node in [0, 1, 2] {
+        world.crash(node);
+    }
     world.run(60 * SECOND);
     assert_eq!(
         world.leader(),
@@ -851,7 +856,9 @@ fn forced_recovery_elects_leader_after_quorum_loss() {
     let leader = expect_leader(&mut world, 5 * SECOND);
     assert!([3, 4].contains(&leader));
     // The old majority returns and adopts the voter set with the higher epoch.
-    [0, 1, 2].into_iter().for_each(|node| world.start(node));
+    for node in [0, 1, 2] {
+        world.start(node);
+    }
     expect_voters(&mut world, 60 * SECOND, &[0, 1, 2, 3, 4]);
     let epochs: BTreeSet<u32> = world
         .nodes

@@ -1,0 +1,117 @@
+//! The lease's view of the cluster's members.
+
+use peer_model::ids::NodeId;
+use peer_model::node::Liveness;
+use peer_model::time::MonoTime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The liveness and roles of the cluster's members, as reported by the caller.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Members {
+    /// The members that can vote, including this node.
+    pub states: BTreeMap<NodeId, MemberState>,
+    /// Nodes that were members earlier in this generation but no longer are. Excludes voters that
+    /// this node has not learned about yet.
+    pub departed: BTreeSet<NodeId>,
+    /// The nodes that operators are known to have removed from the cluster. Removal is permanent.
+    pub removed: BTreeSet<NodeId>,
+    /// The workers, which may include this node. They are not in `states`.
+    pub workers: BTreeSet<NodeId>,
+}
+
+/// A member's liveness and the time at which it last changed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MemberState {
+    pub liveness: Liveness,
+    pub since: MonoTime,
+}
+
+impl Members {
+    /// Records the liveness of one member, which may be new. `None` records its departure.
+    pub fn update(&mut self, node: NodeId, liveness: Option<Liveness>, now: MonoTime) {
+        match liveness {
+            Some(liveness) if !self.is_worker(node) => self.set_liveness(node, liveness, now),
+            _ => self.depart(node),
+        }
+    }
+
+    fn set_liveness(&mut self, node: NodeId, liveness: Liveness, now: MonoTime) {
+        self.departed.remove(&node);
+
+        if self.liveness(node) != Some(liveness) {
+            let state = MemberState {
+                liveness,
+                since: now,
+            };
+            self.states.insert(node, state);
+        }
+    }
+
+    fn depart(&mut self, node: NodeId) {
+        if self.states.remove(&node).is_some() {
+            self.departed.insert(node);
+        }
+    }
+
+    /// Records that `node` is a worker. For the lease, it is then no longer a member.
+    pub fn demote(&mut self, node: NodeId) {
+        self.workers.insert(node);
+        self.depart(node);
+    }
+
+    /// Records that `node` is not a worker. Returns true if it was one.
+    pub fn promote(&mut self, node: NodeId) -> bool {
+        let was_worker = self.workers.remove(&node);
+        if was_worker {
+            self.departed.remove(&node);
+        }
+        was_worker
+    }
+
+    /// Returns the ids of all members, regardless of liveness.
+    pub fn all(&self) -> impl Iterator<Item = NodeId> {
+        self.states.keys().copied()
+    }
+
+    /// Returns true once any member has been reported in this generation, even if only this node.
+    pub fn are_known(&self) -> bool {
+        !self.states.is_empty()
+    }
+
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.states.contains_key(&node)
+    }
+
+    pub fn liveness(&self, node: NodeId) -> Option<Liveness> {
+        self.states.get(&node).map(|state| state.liveness)
+    }
+
+    pub fn is_worker(&self, node: NodeId) -> bool {
+        self.workers.contains(&node)
+    }
+
+    /// Returns true if `node` was removed or is a worker. Members ignore its lease messages.
+    pub fn is_excluded(&self, node: NodeId) -> bool {
+        self.removed.contains(&node) || self.is_worker(node)
+    }
+
+    /// Returns true unless `node` is known to be down, stopped or a worker.
+    pub fn may_be_up(&self, node: NodeId) -> bool {
+        let is_absent = matches!(self.liveness(node), Some(Liveness::Down | Liveness::Away));
+        !is_absent && !self.is_worker(node)
+    }
+
+    /// Returns true if `node` has had this liveness without interruption for `at_least`.
+    pub fn has_been(
+        &self,
+        node: NodeId,
+        liveness: Liveness,
+        at_least: Duration,
+        now: MonoTime,
+    ) -> bool {
+        self.states
+            .get(&node)
+            .is_some_and(|state| state.liveness == liveness && now.since(state.since) >= at_least)
+    }
+}
