@@ -64,10 +64,18 @@ const RECORD_PREFIX: u8 = b'r';
 const LOG_PREFIX: u8 = b'n';
 /// Bit mask that limits the random jump of the hybrid clock at startup to 16 milliseconds.
 const STARTUP_CLOCK_JUMP_MASK: u32 = 0xf_ffff;
+/// Size limit for decoding the key or the value of a version vector entry.
+const MAX_LOG_ENTRY_BYTES: usize = 64;
 /// Minimum interval between two reports of refused records of the same node.
 const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of nodes whose refused records are reported within one interval.
 const MAX_REFUSAL_REPORTS: usize = 1_024;
+
+/// A record's log, and its number in that log.
+type Position = (LogId, u32);
+
+/// A disk key and its new value. `None` deletes the entry.
+type DiskWrite = (Vec<u8>, Option<Vec<u8>>);
 
 /// Moves a record to the heap. The agent uses `Arc::new`. The simulator, which runs many cores in
 /// one process, can use it to share one copy of identical records.
@@ -78,8 +86,10 @@ pub struct Store {
     me: NodeId,
     records: RecordIndex,
     /// The current version of each key, indexed by log position. Deltas are built from this index.
-    by_log: BTreeMap<(LogId, u32), Arc<Record>>,
+    by_log: BTreeMap<Position, Arc<Record>>,
     allocator: RecordAllocator,
+
+    // Replication.
     versions: VersionTracker,
     peer_progress: PeerProgress,
     partial_delta: Option<PartialDelta>,
@@ -88,6 +98,8 @@ pub struct Store {
     is_relaying: bool,
     /// The recipient and the nonce of the open request for a snapshot.
     snapshot_request: Option<(NodeId, u64)>,
+
+    // This node's own writes.
     /// The highest hybrid timestamp that this node has issued or accepted.
     clock: Hlc,
     /// The log of the current generation.
@@ -98,14 +110,17 @@ pub struct Store {
     previous_generations: BTreeMap<u32, u32>,
     /// True once a peer has shown that it has writes of this node that the local disk lacks.
     rollback_detected: bool,
+
+    // Collection of tombstones.
     /// Stored tombstones that another node has already collected, which proves that every member
     /// received them.
-    collected_by_peers: BTreeSet<(LogId, u32)>,
+    collected_by_peers: BTreeSet<Position>,
     /// Expired tombstones that every member has, each with the time at which this node learned
     /// that.
-    acked_by_all: BTreeMap<(LogId, u32), MonoTime>,
+    acked_by_all: BTreeMap<Position, MonoTime>,
     /// The confirmed tombstones that are settled.
-    settled: BTreeSet<(LogId, u32)>,
+    settled: BTreeSet<Position>,
+
     /// Logs that may have lost their last current record since the last [`Store::commit`].
     possibly_empty_logs: Vec<LogId>,
     /// The keys whose current version is a proposal.
@@ -113,6 +128,7 @@ pub struct Store {
     /// Operators' writes that were replaced since the last [`Store::commit`], each by a version
     /// that is not based on it.
     replaced: Vec<Arc<Record>>,
+
     rejected_count: u64,
     /// When a refused record was last reported for each node.
     refusal_reported_at: BTreeMap<NodeId, MonoTime>,
@@ -193,9 +209,48 @@ impl Store {
         allocator: RecordAllocator,
         durable: impl IntoIterator<Item = (&'a Vec<u8>, &'a Vec<u8>)>,
     ) -> Result<Self, LoadError> {
-        let mut store = Self {
+        let mut store = Self::empty(me, generation, allocator);
+
+        let mut logs = VersionVector::new();
+        for (key, bytes) in durable {
+            let decode_error = |reason| LoadError::Record {
+                key: key.clone(),
+                reason,
+            };
+            match key.split_first() {
+                Some((&RECORD_PREFIX, _)) => {
+                    let record = decode_disk_record(key, bytes)?;
+                    store.clock = store.clock.max(record.latest_timestamp());
+                    store.insert(allocator(record));
+                }
+                Some((&LOG_PREFIX, log)) => {
+                    let log = codec::decode(log, MAX_LOG_ENTRY_BYTES).map_err(decode_error)?;
+                    let number = codec::decode(bytes, MAX_LOG_ENTRY_BYTES).map_err(decode_error)?;
+                    logs.insert(log, number);
+                }
+                _ => {}
+            }
+        }
+
+        // The records are loaded first, because a log without records gets no version.
+        for (log, number) in logs {
+            if log.author == me {
+                store.previous_generations.insert(log.generation, number);
+            }
+            if store.has_records(log) {
+                store.versions.set(log, number);
+            }
+        }
+
+        store.start_own_log(generation);
+        store.possibly_empty_logs.clear();
+        Ok(store)
+    }
+
+    fn empty(me: NodeId, seed: u64, allocator: RecordAllocator) -> Self {
+        Self {
             me,
-            records: RecordIndex::new(generation),
+            records: RecordIndex::new(seed),
             by_log: BTreeMap::new(),
             allocator,
             versions: VersionTracker::default(),
@@ -221,73 +276,30 @@ impl Store {
             rejected_count: 0,
             refusal_reported_at: BTreeMap::new(),
             outputs: VecDeque::new(),
-        };
-        let mut logs = VersionVector::new();
-        for (key, bytes) in durable {
-            let error = |reason| LoadError::Record {
-                key: key.clone(),
-                reason,
-            };
-            match key.split_first() {
-                Some((&RECORD_PREFIX, _)) => {
-                    let mut record: Record =
-                        codec::decode(bytes, limits::MAX_MESSAGE_BYTES).map_err(error)?;
-                    if *key != disk_record_key(&record.key) {
-                        return Err(LoadError::KeyMismatch(key.clone()));
-                    }
-                    // An earlier release may have stored this value without being able to check it.
-                    if let Some(value) = record
-                        .value
-                        .as_mut()
-                        .filter(|value| !record.key.matches_value(value))
-                    {
-                        *value = Value::Unknown(Box::new(value.to_raw()));
-                    }
-                    if record.latest_timestamp() > MAX_TIMESTAMP {
-                        return Err(LoadError::InvalidTimestamp(key.clone()));
-                    }
-                    store.clock = store.clock.max(record.latest_timestamp());
-                    store.insert(allocator(record));
-                }
-                Some((&LOG_PREFIX, log)) => {
-                    let log: LogId = codec::decode(log, 64).map_err(error)?;
-                    logs.insert(log, codec::decode(bytes, 64).map_err(error)?);
-                }
-                _ => {}
-            }
         }
-        for (log, number) in logs {
-            if log.author == me {
-                store.previous_generations.insert(log.generation, number);
-            }
-            if store.has_records(log) {
-                store.versions.set(log, number);
-            }
-        }
-        let mut generation = (generation ^ (generation >> 32)) as u32;
-        while store.previous_generations.contains_key(&generation) {
+    }
+
+    /// Starts the log of this generation, under an id that no known earlier generation has used.
+    fn start_own_log(&mut self, random: u64) {
+        let mut generation = (random ^ (random >> 32)) as u32;
+        while self.previous_generations.contains_key(&generation) {
             generation = generation.wrapping_add(1);
         }
+
         if is_injected(Bug::ReusesLogAfterRestart) {
             generation = 1;
-            store.own_number = store
-                .previous_generations
-                .get(&generation)
-                .copied()
-                .unwrap_or(0);
+            self.own_number = self.previous_generations.get(&1).copied().unwrap_or(0);
         }
-        store.own_log.generation = generation;
+        self.own_log.generation = generation;
+        self.peer_progress
+            .set_tracked_logs(BTreeSet::from([self.own_log]));
+
         // Two generations that start from the same disk snapshot must not issue the same
         // timestamps, because a timestamp permanently identifies a revision. Each generation
         // therefore advances the clock by its own random amount.
-        if !store.is_empty() {
-            store.clock.0 += u64::from(generation & STARTUP_CLOCK_JUMP_MASK);
+        if !self.is_empty() {
+            self.clock.0 += u64::from(generation & STARTUP_CLOCK_JUMP_MASK);
         }
-        store.possibly_empty_logs.clear();
-        store
-            .peer_progress
-            .set_tracked_logs(BTreeSet::from([store.own_log]));
-        Ok(store)
     }
 
     // Reads
@@ -306,10 +318,8 @@ impl Store {
     /// Returns the timestamp of the key's value, which the API reports as Docker's `Version.Index`.
     /// Returns `None` if the key is absent or deleted.
     pub fn index(&self, key: &Key) -> Option<Hlc> {
-        self.records
-            .get(key)
-            .filter(|r| r.value.is_some())
-            .map(|r| r.write_id().hlc)
+        let record = self.records.get(key)?;
+        record.value.is_some().then(|| record.write_id().hlc)
     }
 
     /// Returns the number of records, including tombstones.
@@ -330,13 +340,10 @@ impl Store {
     /// Returns the protocol version that every agent must support, because a feature of that
     /// version has been used.
     pub fn min_protocol(&self) -> u16 {
-        let mut used = self
-            .records
-            .keys_in(Key::MinProtocol(0)..=Key::MinProtocol(u16::MAX));
-        if let Some(Key::MinProtocol(version)) = used.next_back() {
-            *version
-        } else {
-            Feature::BASE.since
+        let all_versions = Key::MinProtocol(0)..=Key::MinProtocol(u16::MAX);
+        match self.records.keys_in(all_versions).next_back() {
+            Some(Key::MinProtocol(version)) => *version,
+            _ => Feature::BASE.since,
         }
     }
 
@@ -419,15 +426,15 @@ impl Store {
         } else {
             1
         };
+
         let range = (self.own_log, first)..=(self.own_log, u32::MAX);
         self.by_log.range(range).map(|(_, record)| record.as_ref())
     }
 
+    /// Returns true if any current record belongs to `log`.
     fn has_records(&self, log: LogId) -> bool {
-        self.by_log
-            .range((log, 0)..)
-            .next()
-            .is_some_and(|((first, _), _)| *first == log)
+        let next = self.by_log.range((log, 0)..).next();
+        next.is_some_and(|((next_log, _), _)| *next_log == log)
     }
 
     // Writes
@@ -442,11 +449,14 @@ impl Store {
     /// Like [`Store::next_timestamp`], but returns the next timestamp whose counter is `counter`.
     pub fn next_timestamp_with_counter(&mut self, counter: u16, now: Now) -> Hlc {
         let next = self.next_timestamp(now);
+
+        // If this millisecond is already past the counter, use the next one.
         let wall = if next.counter() <= counter {
             next.wall()
         } else {
             WallTime(next.wall().0 + 1)
         };
+
         self.clock = Hlc::new(wall, counter);
         self.clock
     }
@@ -463,21 +473,29 @@ impl Store {
         term: Term,
         now: Now,
     ) -> Vec<Stamp> {
-        let append = |(key, value): (Key, Option<Value>)| {
-            if ordering::needs_order(&key, value.as_ref())
-                && self.record(&key).is_some_and(|r| !r.lineage.is_empty())
-            {
+        let mut records = Vec::with_capacity(changes.len());
+        for (key, value) in changes {
+            let record = if self.becomes_proposal(&key, value.as_ref()) {
                 self.append_proposal(key, value, now)
             } else {
                 self.append_plain(key, value, term, now)
-            }
-        };
-        let records: Vec<_> = changes.into_iter().map(append).collect();
-        let stamps = records.iter().map(|r| r.stamp).collect();
+            };
+            records.push(record);
+        }
+
+        let stamps = records.iter().map(|record| record.stamp).collect();
         self.commit_own(records);
         stamps
     }
 
+    fn becomes_proposal(&self, key: &Key, value: Option<&Value>) -> bool {
+        ordering::needs_order(key, value)
+            && self
+                .record(key)
+                .is_some_and(|record| !record.lineage.is_empty())
+    }
+
+    /// Adds a record with a new timestamp and no lineage to this generation's log.
     fn append_plain(
         &mut self,
         key: Key,
@@ -491,6 +509,7 @@ impl Store {
             author: self.me,
         };
         let record = self.append(key, value, stamp, Lineage::default());
+
         debug_assert!(
             has_valid_term(&record),
             "wrong term for {:?}: only leader-owned keys have a term",
@@ -511,6 +530,7 @@ impl Store {
             value.as_ref().is_none_or(|v| key.matches_value(v)),
             "the value does not match the key {key:?}"
         );
+
         self.append_record(Record {
             key,
             value,
@@ -530,6 +550,7 @@ impl Store {
         })
     }
 
+    /// Gives `record` the next sequence number of this generation's log, and stores it.
     fn append_record(&mut self, record: Record) -> Arc<Record> {
         let seq = self.next_seq();
         let record = (self.allocator)(Record { seq, ..record });
@@ -546,9 +567,8 @@ impl Store {
     }
 
     fn push(&mut self, records: Vec<Arc<Record>>) {
-        self.outputs.push_back(Output::Push(
-            records.into_iter().map(Arc::unwrap_or_clone).collect(),
-        ));
+        let records = records.into_iter().map(Arc::unwrap_or_clone).collect();
+        self.outputs.push_back(Output::Push(records));
     }
 
     fn next_seq(&mut self) -> u64 {
@@ -557,6 +577,7 @@ impl Store {
             self.own_log.generation = self.own_log.generation.wrapping_add(1);
             self.own_number = 0;
         }
+
         self.own_number += 1;
         self.versions.set(self.own_log, self.own_number);
         self.own_log.seq(self.own_number)
@@ -579,6 +600,7 @@ impl Store {
             });
             return false;
         }
+
         self.clock = self.clock.max(record.latest_timestamp());
         self.insert_if_newer(record)
     }
@@ -590,14 +612,14 @@ impl Store {
     /// clock may be the wrong one. Until the clock is fixed, this node neither stores nor
     /// acknowledges this record or any later record of its log.
     fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
-        let limit = now
-            .wall
-            .0
-            .saturating_add(limits::MAX_CLOCK_DRIFT.as_millis() as u64);
-        if record.latest_timestamp().wall().0 <= limit || is_injected(Bug::HlcUnbounded) {
+        let max_drift_ms = limits::MAX_CLOCK_DRIFT.as_millis() as u64;
+        let limit = WallTime(now.wall.0.saturating_add(max_drift_ms));
+        if record.latest_timestamp().wall() <= limit || is_injected(Bug::HlcUnbounded) {
             return false;
         }
-        let reason = "its timestamp is too far ahead (max_clock_drift): check the clocks of that node and this node";
+
+        let reason = "its timestamp is too far ahead (max_clock_drift): \
+                      check the clocks of that node and this node";
         self.report_refused(record.stamp.author, 1, reason, now.mono);
         true
     }
@@ -615,14 +637,15 @@ impl Store {
             return;
         }
         self.rejected_count += count;
-        self.refusal_reported_at
-            .retain(|_, reported_at| now.since(*reported_at) < REFUSAL_REPORT_INTERVAL);
-        if !self.refusal_reported_at.contains_key(&author)
-            && self.refusal_reported_at.len() < MAX_REFUSAL_REPORTS
-        {
-            self.refusal_reported_at.insert(author, now);
-            self.outputs.push_back(Output::Rejected { author, reason });
+
+        let reported = &mut self.refusal_reported_at;
+        reported.retain(|_, reported_at| now.since(*reported_at) < REFUSAL_REPORT_INTERVAL);
+        if reported.contains_key(&author) || reported.len() >= MAX_REFUSAL_REPORTS {
+            return;
         }
+
+        reported.insert(author, now);
+        self.outputs.push_back(Output::Rejected { author, reason });
     }
 
     /// Stores the record if it is newer than the current version of its key. Returns true if it was
@@ -632,15 +655,19 @@ impl Store {
             if !supersedes(record, stored) {
                 return false;
             }
+
+            // The new version is not based on the stored one, so operators' writes may be lost.
             if !stored.lineage.is_empty() && !record.lineage.extends(&stored.lineage) {
                 self.replaced.push(stored.clone());
             }
         }
+
         self.outputs.push_back(Output::Changed(record.key.clone()));
         self.insert(record.clone());
         true
     }
 
+    /// Makes `record` the current version of its key in all indexes, even if it is not newer.
     fn insert(&mut self, record: Arc<Record>) {
         if let Some(old) = self.records.insert(record.clone()) {
             self.remove_from_log_index(&old);
@@ -648,6 +675,7 @@ impl Store {
                 self.proposals.remove(&old.key);
             }
         }
+
         if record.is_proposal() {
             self.proposals.insert(record.key.clone());
         }
@@ -667,37 +695,28 @@ impl Store {
     fn commit(&mut self, records: &[Arc<Record>], mut changed_logs: BTreeSet<LogId>) {
         // A replaced proposal is written again in the same disk write, so a crash cannot lose it.
         let rewritten = self.resolve_replaced();
-        changed_logs.extend(rewritten.first().map(|record| record.position().0));
-        let is_current = |r: &&Arc<Record>| {
-            self.records
-                .get(&r.key)
-                .is_some_and(|stored| Arc::ptr_eq(stored, r))
-        };
-        let current = records.iter().chain(&rewritten).filter(is_current);
-        let mut writes: Vec<_> = current
-            .map(|r| (disk_record_key(&r.key), Some(codec::encode(r.as_ref()))))
-            .collect();
-        changed_logs.extend(self.possibly_empty_logs.drain(..));
-        for log in &changed_logs {
-            let number = self.versions.get(*log);
-            let is_own_log = log.author == self.me;
-            if !self.has_records(*log) {
-                self.versions.set(*log, 0);
-            }
-            if is_own_log && *log != self.own_log {
-                let highest = self.previous_generations.entry(log.generation).or_default();
-                *highest = (*highest).max(number);
-            }
-            // The entries of this node's own logs stay on disk, even if a log is empty. They are
-            // needed to detect a disk rollback.
-            match (self.versions.get(*log), number) {
-                (0, _) if !is_own_log => writes.push((disk_log_key(*log), None)),
-                (_, number) if number > 0 => {
-                    writes.push((disk_log_key(*log), Some(codec::encode(&number))))
-                }
-                _ => {}
-            }
+        if let Some(record) = rewritten.first() {
+            let (log, _) = record.position();
+            changed_logs.insert(log);
         }
+
+        let mut writes: Vec<DiskWrite> = records
+            .iter()
+            .chain(&rewritten)
+            .filter(|record| self.is_current(record))
+            .map(|record| {
+                (
+                    disk_record_key(&record.key),
+                    Some(codec::encode(record.as_ref())),
+                )
+            })
+            .collect();
+
+        changed_logs.extend(self.possibly_empty_logs.drain(..));
+        for log in changed_logs {
+            self.commit_log(log, &mut writes);
+        }
+
         if !writes.is_empty() {
             writes.sort_unstable();
             self.outputs.push_back(Output::Persist(writes));
@@ -706,48 +725,109 @@ impl Store {
             self.push(rewritten);
         }
     }
+
+    fn is_current(&self, record: &Arc<Record>) -> bool {
+        let stored = self.records.get(&record.key);
+        stored.is_some_and(|stored| Arc::ptr_eq(stored, record))
+    }
+
+    /// Removes `log` from the version vector if it has no current record, and adds the change of
+    /// its disk entry to `writes`.
+    fn commit_log(&mut self, log: LogId, writes: &mut Vec<DiskWrite>) {
+        let number = self.versions.get(log);
+        if !self.has_records(log) {
+            self.versions.set(log, 0);
+        }
+
+        let is_own = log.author == self.me;
+        if is_own && log != self.own_log {
+            let highest = self.previous_generations.entry(log.generation).or_default();
+            *highest = (*highest).max(number);
+        }
+
+        // The entries of this node's own logs stay on disk, even if a log is empty. They are
+        // needed to detect a disk rollback.
+        if !is_own && self.versions.get(log) == 0 {
+            writes.push((disk_log_key(log), None));
+        } else if number > 0 {
+            writes.push((disk_log_key(log), Some(codec::encode(&number))));
+        }
+    }
+}
+
+/// Decodes and checks the record that is stored under the disk key `key`.
+fn decode_disk_record(key: &[u8], bytes: &[u8]) -> Result<Record, LoadError> {
+    let mut record: Record =
+        codec::decode(bytes, limits::MAX_MESSAGE_BYTES).map_err(|reason| LoadError::Record {
+            key: key.to_vec(),
+            reason,
+        })?;
+    if key != disk_record_key(&record.key) {
+        return Err(LoadError::KeyMismatch(key.to_vec()));
+    }
+
+    // An earlier release may have stored this value without being able to check it.
+    if let Some(value) = &mut record.value
+        && !record.key.matches_value(value)
+    {
+        *value = Value::Unknown(Box::new(value.to_raw()));
+    }
+
+    if record.latest_timestamp() > MAX_TIMESTAMP {
+        return Err(LoadError::InvalidTimestamp(key.to_vec()));
+    }
+    Ok(record)
 }
 
 /// Returns true if `new` replaces `stored`.
 fn supersedes(new: &Record, stored: &Record) -> bool {
+    // A release loses to a proposal that creates the key again, although its stamp is higher.
     let creates_again =
         stored.is_release() && new.is_initial_proposal() && stored.lineage.excludes(new.write_id());
     creates_again || version_order(new) > version_order(stored)
 }
 
-/// Returns the sort key that orders the versions of one key.
-///
-/// Versions are ordered by stamp, except that the removal of a node wins over later writes, and a
-/// release wins over its tombstone. Two generations that started from the same disk snapshot can
-/// issue the same stamp. The log position then breaks the tie in the same way on all nodes.
-///
-/// A removal by another node wins over a node's own removal, which a hostile worker could have shown
-/// to only some nodes.
-fn version_order(record: &Record) -> (bool, bool, Term, Hlc, bool, (LogId, u32)) {
-    let is_final = record.is_final();
-    let is_imposed = is_final && record.key != Key::NodeSpec(record.stamp.author);
-    (
-        is_final,
-        is_imposed,
-        record.stamp.term,
-        record.stamp.hlc,
-        record.is_release(),
-        record.position(),
-    )
+/// The rank of a version among those of its key. The highest wins, and the fields are compared in
+/// order.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct VersionOrder {
+    /// The removal of a node wins over later writes.
+    is_final: bool,
+    /// A removal by another node wins over a node's own removal, which a hostile worker could have
+    /// shown to only some nodes.
+    is_imposed: bool,
+    term: Term,
+    hlc: Hlc,
+    /// A release wins over its tombstone.
+    is_release: bool,
+    /// Two generations that started from the same disk snapshot can issue the same stamp. The
+    /// position then breaks the tie in the same way on all nodes.
+    position: Position,
 }
 
+fn version_order(record: &Record) -> VersionOrder {
+    let is_final = record.is_final();
+    VersionOrder {
+        is_final,
+        is_imposed: is_final && record.key != Key::NodeSpec(record.stamp.author),
+        term: record.stamp.term,
+        hlc: record.stamp.hlc,
+        is_release: record.is_release(),
+        position: record.position(),
+    }
+}
+
+/// Returns true if the record has a term exactly if the leader owns its key. A provisional task is
+/// exempt, because a node writes it without a leader.
 fn has_valid_term(record: &Record) -> bool {
-    record.key.is_leader_owned() == (record.stamp.term != Term::ZERO)
-        || record.is_provisional_task()
+    let has_term = record.stamp.term != Term::ZERO;
+    record.key.is_leader_owned() == has_term || record.is_provisional_task()
 }
 
 /// Returns the reason why a received record is invalid, or `None` if it is valid.
 fn rejection_reason(record: &Record) -> Option<&'static str> {
-    let author = record.stamp.author;
-    if record
-        .value
-        .as_ref()
-        .is_some_and(|v| !record.key.matches_value(v))
+    if let Some(value) = &record.value
+        && !record.key.matches_value(value)
     {
         return Some("its value does not match its key");
     }
@@ -756,40 +836,61 @@ fn rejection_reason(record: &Record) -> Option<&'static str> {
     {
         return Some("it is larger than the limit (max_record_bytes)");
     }
+
+    // A record with a lineage is an operator's write, to which the remaining rules do not apply.
     if !record.lineage.is_empty() {
-        let is_valid = ordering::needs_order(&record.key, record.value.as_ref())
-            && record.lineage.writes().len() <= limits::MAX_LINEAGE
-            && if record.is_release() {
-                record.value.is_none()
-                    && record.stamp.term != Term::ZERO
-                    && record.stamp.hlc.counter() == 0
-            } else {
-                record.is_proposal() || record.stamp.term.node == author
-            };
-        return (!is_valid)
-            .then_some("it is neither a valid proposal nor confirmed by the leader of its term");
+        if is_valid_ordered_write(record) {
+            return None;
+        }
+        return Some("it is neither a valid proposal nor confirmed by the leader of its term");
     }
+
     if !has_valid_term(record) {
         return Some("leader-owned records must have a term, and other records must not");
     }
-    if record.stamp.term != Term::ZERO && record.stamp.term.node != author {
+    if record.stamp.term != Term::ZERO && record.stamp.term.node != record.stamp.author {
         return Some("it is a leader-owned record, but its author is not the leader of its term");
     }
-    let wrong_author = match (&record.key, &record.value) {
+    if belongs_to_other_node(record) {
+        return Some("it belongs to one node, but another node wrote it");
+    }
+
+    None
+}
+
+/// Returns true if a record with a lineage is a release, a proposal or a confirmed write.
+fn is_valid_ordered_write(record: &Record) -> bool {
+    if !ordering::needs_order(&record.key, record.value.as_ref()) {
+        return false;
+    }
+    if record.lineage.writes().len() > limits::MAX_LINEAGE {
+        return false;
+    }
+
+    // A release keeps the term and the timestamp of the confirmed tombstone that it replaces.
+    let stamp = record.stamp;
+    if record.is_release() {
+        return record.value.is_none() && stamp.term != Term::ZERO && stamp.hlc.counter() == 0;
+    }
+
+    record.is_proposal() || stamp.term.node == stamp.author
+}
+
+/// Returns true if only one node may write the record's value, and its author is another node. Any
+/// node may write a tombstone.
+fn belongs_to_other_node(record: &Record) -> bool {
+    let author = record.stamp.author;
+    match (&record.key, &record.value) {
         (Key::TaskStatus(_), Some(Value::TaskStatus(status))) => status.node != author,
         (Key::TaskStatus(_), _) | (_, None) => false,
         (key, Some(_)) => key.writer() == Writer::Node && key.owner() != Some(author),
-    };
-    wrong_author.then_some("it belongs to one node, but another node wrote it")
+    }
 }
 
 /// Returns the record key in a disk key, or `None` if the disk entry is not a record.
 pub fn decode_disk_record_key(entry: &[u8]) -> Option<Key> {
-    codec::decode(
-        entry.strip_prefix(&[RECORD_PREFIX])?,
-        limits::MAX_MESSAGE_BYTES,
-    )
-    .ok()
+    let encoded = entry.strip_prefix(&[RECORD_PREFIX])?;
+    codec::decode(encoded, limits::MAX_MESSAGE_BYTES).ok()
 }
 
 /// Returns the disk key under which the record of `key` is stored.
