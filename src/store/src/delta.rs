@@ -6,13 +6,14 @@
 //! together when the last one arrives. An incomplete delta changes nothing, and the next
 //! anti-entropy round requests it again.
 
-use super::Store;
+use super::{Position, Store};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_DELTA_PAGES;
 use peer_model::record::{LogId, Record};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// If no page arrives for this long, a delta from another node may replace the incomplete one.
@@ -47,36 +48,89 @@ pub(super) struct PartialDelta {
 }
 
 impl PartialDelta {
+    fn new(from: NodeId, first_page: Delta, now: MonoTime) -> Self {
+        Self {
+            from,
+            combined: first_page,
+            received: VersionVector::new(),
+            pages: 0,
+            last_page_at: now,
+        }
+    }
+
     /// Returns true if `node` is the sender of this delta.
     pub fn is_from(&self, node: NodeId) -> bool {
         self.from == node
     }
 
+    /// Returns true while the next page is not overdue.
+    fn is_active(&self, now: MonoTime) -> bool {
+        now < self.last_page_at + PAGE_TIMEOUT
+    }
+
     /// Returns true if `page` is the requested next page, which starts where the previous page
     /// ended.
     fn is_next_page(&self, from: NodeId, page: &Delta) -> bool {
-        let starts_at_received = |log: &LogId, number: &u32| {
+        let is_same_request = self.from == from
+            && self.combined.nonce == page.nonce
+            && self.combined.scope == page.scope;
+        if !is_same_request || page.base.is_empty() {
+            return false;
+        }
+
+        page.base.iter().all(|(log, start)| {
             self.received
                 .get(log)
-                .is_none_or(|received| received == number)
-        };
-        self.from == from
-            && (self.combined.nonce, &self.combined.scope) == (page.nonce, &page.scope)
-            && !page.base.is_empty()
-            && page
-                .base
-                .iter()
-                .all(|(log, number)| starts_at_received(log, number))
+                .is_none_or(|received| received == start)
+        })
     }
 
     fn append_page(&mut self, page: Delta) {
+        // Each log keeps the base of the first page that lists it.
         for (log, start) in page.base {
             self.combined.base.entry(log).or_insert(start);
         }
+
         self.combined.records.extend(page.records);
         self.combined.up_to.extend(page.up_to);
         self.combined.has_more = page.has_more;
     }
+}
+
+/// Describes which parts of a complete delta this node can merge.
+struct DeltaCheck {
+    /// The logs that this node has up to the delta's base. Merging any other would leave a gap.
+    contiguous_logs: BTreeSet<LogId>,
+    /// True if this node has had every version in the delta's base.
+    has_whole_base: bool,
+    /// The new records that are rejected because of their timestamp.
+    too_far_ahead: BTreeSet<Position>,
+    /// True if one of those records is a confirmed write.
+    rejects_confirmed_write: bool,
+}
+
+impl DeltaCheck {
+    /// Returns true if every number that the delta skips belongs to a record whose successor this
+    /// node has or accepts.
+    ///
+    /// A rejected record may have superseded a record of any log, and that record is then neither
+    /// in the delta nor stored here. In that case, only consecutive numbers may be merged.
+    fn is_gap_free(&self) -> bool {
+        self.has_whole_base && self.too_far_ahead.is_empty()
+    }
+}
+
+/// The result of merging the records of a delta.
+#[derive(Default)]
+struct MergedRecords {
+    /// The records that became the current version of their key.
+    stored: Vec<Arc<Record>>,
+    /// The tombstones that this node has already collected.
+    collected: Vec<Position>,
+    /// If the delta is not gap-free, the last consecutive number of each log.
+    reached: VersionVector,
+    /// True if a record was skipped because it follows a gap.
+    has_skipped: bool,
 }
 
 impl Store {
@@ -91,9 +145,11 @@ impl Store {
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
         self.detect_disk_rollback(&page.up_to);
         self.peer_progress.record_ack(from, &page.up_to);
+
         let Some(delta) = self.reassemble_delta(from, page, now.mono) else {
             return false;
         };
+
         let is_complete = self.merge_delta(from, delta, now);
         self.merge_early_records(now);
         is_complete
@@ -104,204 +160,263 @@ impl Store {
     pub fn is_receiving_delta(&self, now: MonoTime) -> bool {
         self.partial_delta
             .as_ref()
-            .is_some_and(|partial| now < partial.last_page_at + PAGE_TIMEOUT)
+            .is_some_and(|partial| partial.is_active(now))
     }
 
     /// Returns true if the store is waiting for the next page of a delta from `node`.
     pub fn is_receiving_delta_from(&self, node: NodeId, now: MonoTime) -> bool {
-        self.is_receiving_delta(now)
-            && self
-                .partial_delta
-                .as_ref()
-                .is_some_and(|partial| partial.is_from(node))
+        self.partial_delta
+            .as_ref()
+            .is_some_and(|partial| partial.is_active(now) && partial.is_from(node))
     }
 
-    /// Adds a page to the buffered delta. Returns the delta if it is complete.
+    /// Adds a page to the buffered delta. Returns the delta if it is complete, and otherwise
+    /// requests the next page.
     pub(super) fn reassemble_delta(
         &mut self,
         from: NodeId,
         page: Delta,
         now: MonoTime,
     ) -> Option<Delta> {
-        let has_more = page.has_more;
-        let mut partial = match self.partial_delta.take() {
-            Some(mut partial) if partial.is_next_page(from, &page) => {
-                partial.append_page(page);
-                partial
-            }
-            other if !has_more => {
-                self.partial_delta = other;
-                return Some(page);
-            }
-            Some(other) if other.from != from && now < other.last_page_at + PAGE_TIMEOUT => {
-                self.partial_delta = Some(other);
-                return None;
-            }
-            // This is a delayed later page. It must not be treated as a first page.
-            other if self.lacks_base(&page.base) => {
-                self.partial_delta = other;
-                return None;
-            }
-            _ => PartialDelta {
-                from,
-                combined: page,
-                received: VersionVector::new(),
-                pages: 0,
-                last_page_at: now,
-            },
+        let continues_partial = self
+            .partial_delta
+            .as_ref()
+            .is_some_and(|partial| partial.is_next_page(from, &page));
+
+        let partial = if continues_partial {
+            let mut partial = self.partial_delta.take()?;
+            partial.append_page(page);
+            partial
+        } else if !page.has_more {
+            // A delta of one page does not affect the buffered one.
+            return Some(page);
+        } else if self.may_start_paged_delta(from, &page, now) {
+            self.partial_delta = None;
+            PartialDelta::new(from, page, now)
+        } else {
+            return None;
         };
-        if !has_more {
+
+        if !partial.combined.has_more {
             return Some(partial.combined);
         }
-        partial.pages += 1;
-        partial.last_page_at = now;
-        if partial.pages < MAX_DELTA_PAGES {
-            if !self.is_snapshot(from, partial.combined.nonce) {
-                partial.received = self.versions.in_scope(&partial.combined.scope);
-            }
-            for (log, up_to) in &partial.combined.up_to {
-                let received = partial.received.entry(*log).or_insert(0);
-                *received = (*received).max(*up_to);
-            }
-            let (nonce, scope, received) = (
-                partial.combined.nonce,
-                partial.combined.scope.clone(),
-                partial.received.clone(),
-            );
-            self.send(
-                from,
-                Message::NextPageRequest {
-                    nonce,
-                    scope,
-                    received,
-                },
-            );
-            self.partial_delta = Some(partial);
-        }
+        self.request_next_page(partial, now);
         None
     }
 
+    /// Returns true if `page` is a first page, and may replace the buffered delta.
+    fn may_start_paged_delta(&self, from: NodeId, page: &Delta, now: MonoTime) -> bool {
+        if self.is_receiving_delta(now) && !self.is_receiving_delta_from(from, now) {
+            return false;
+        }
+
+        // A page with an unknown base is a delayed later page.
+        !self.lacks_base(&page.base)
+    }
+
+    /// Buffers `partial` and requests its next page. Drops it if it has too many pages.
+    fn request_next_page(&mut self, mut partial: PartialDelta, now: MonoTime) {
+        partial.pages += 1;
+        partial.last_page_at = now;
+        if partial.pages >= MAX_DELTA_PAGES {
+            return;
+        }
+
+        // The next page omits what is stored or buffered. A snapshot must also contain the records
+        // that this node has stored.
+        if !self.is_snapshot(partial.from, partial.combined.nonce) {
+            partial.received = self.versions.in_scope(&partial.combined.scope);
+        }
+        for (log, up_to) in &partial.combined.up_to {
+            let received = partial.received.entry(*log).or_insert(0);
+            *received = (*received).max(*up_to);
+        }
+
+        let request = Message::NextPageRequest {
+            nonce: partial.combined.nonce,
+            scope: partial.combined.scope.clone(),
+            received: partial.received.clone(),
+        };
+        self.send(partial.from, request);
+        self.partial_delta = Some(partial);
+    }
+
+    /// Merges a complete delta in one disk write, and acknowledges it. [`Store::handle_delta`]
+    /// describes the result.
     pub(super) fn merge_delta(&mut self, from: NodeId, delta: Delta, now: Now) -> bool {
-        let Delta {
-            base,
-            records,
-            up_to,
-            ..
-        } = delta;
-        // Merge a log only if this node has it up to the delta's base. Otherwise there would be a
-        // gap. That happens if the log was emptied, or if a previous generation sent the request
-        // and the disk was then restored from a snapshot. A log has no base if the requester
-        // already had all of it.
-        let has_base = |log: &LogId| {
-            base.get(log)
-                .is_some_and(|start| self.versions.highest_ever(*log) >= *start)
-        };
-        let contiguous_logs: BTreeSet<LogId> =
-            up_to.keys().filter(|log| has_base(log)).copied().collect();
-        let has_whole_base = !self.lacks_base(&base);
-        let mut too_far_ahead = BTreeSet::new();
-        let mut lacks_confirmed_write = false;
-        for record in &records {
-            let (log, number) = record.position();
-            if number > self.versions.get(log) && self.check_too_far_ahead(record, now) {
-                too_far_ahead.insert((log, number));
-                lacks_confirmed_write |= record.is_confirmed();
-            }
-        }
-        // The delta is only gap-free if this node has its whole base and accepts all of its
-        // records. A rejected record may have superseded a record of any log, and that record is
-        // then neither in the delta nor stored here. In that case, accept only records with
-        // consecutive numbers.
-        let consecutive_only = !too_far_ahead.is_empty() || !has_whole_base;
-        let mut skipped_records = false;
-        let mut reached = VersionVector::new();
-        let mut merged = Vec::new();
-        let mut collected = Vec::new();
-        for record in records {
-            let (log, number) = record.position();
-            let is_new = number > self.versions.get(log)
-                && up_to.get(&log).is_some_and(|up_to| number <= *up_to);
-            if !is_new || !contiguous_logs.contains(&log) {
-                continue;
-            }
-            if consecutive_only {
-                let reached = reached.entry(log).or_insert(self.versions.get(log));
-                if too_far_ahead.contains(&(log, number)) {
-                    continue;
-                }
-                if number != reached.saturating_add(1) {
-                    skipped_records = true;
-                    continue;
-                }
-                *reached = number;
-            }
-            if self.is_collected_tombstone(&record) {
-                collected.push((log, number));
-                continue;
-            }
-            let record = (self.allocator)(record);
-            if self.merge(&record) {
-                merged.push(record);
-            }
-        }
-        let mut changed_logs = BTreeSet::new();
-        for (log, number) in up_to
-            .iter()
-            .filter(|(log, _)| contiguous_logs.contains(log))
-        {
-            // Do not add a log to the version vector again if it has no current record on either
-            // node.
-            let number = if consecutive_only {
-                reached.get(log).unwrap_or(&0)
-            } else {
-                number
-            };
-            if *number > self.versions.get(*log)
-                && (self.versions.get(*log) > 0 || self.has_records(*log))
-            {
-                self.versions.set(*log, *number);
-                changed_logs.insert(*log);
-            }
-        }
-        let mut acked: VersionVector = changed_logs
-            .iter()
-            .map(|log| (*log, self.versions.get(*log)))
-            .collect();
-        let was_emptied = |(log, number): &(&LogId, &u32)| {
-            self.versions.get(**log) < **number && **number <= self.versions.highest_ever(**log)
-        };
-        acked.extend(up_to.iter().filter(was_emptied));
-        // Also acknowledge logs that were received completely but whose records are all superseded
-        // here. They never appear in the version vector, and `from` may be rejecting the records
-        // that superseded them. For this node's own logs, acknowledge only the numbers that are on
-        // disk.
-        let is_superseded = |log: &LogId| {
-            !consecutive_only && contiguous_logs.contains(log) && self.versions.get(*log) == 0
-        };
-        let may_ack = |log: &LogId, number: &u32| {
-            log.author != self.me || self.previous_generations.get(&log.generation) >= Some(number)
-        };
-        acked.extend(
-            up_to
-                .iter()
-                .filter(|(log, number)| is_superseded(log) && may_ack(log, number)),
-        );
-        self.commit(&merged, changed_logs);
-        if !collected.is_empty() {
-            self.send(
-                from,
-                Message::TombstonesCollected {
-                    positions: collected,
-                },
-            );
+        let check = self.check_delta(&delta, now);
+        let merged = self.merge_records(delta.records, &delta.up_to, &check);
+        let changed_logs = self.advance_versions(&delta.up_to, &check, &merged.reached);
+
+        // The commit removes emptied logs from the version vector, so read the versions first. The
+        // messages follow the write, so they are sent only once it is durable.
+        let acked = self.versions_to_ack(&delta.up_to, &check, &changed_logs);
+        self.commit(&merged.stored, changed_logs);
+        if !merged.collected.is_empty() {
+            let positions = merged.collected;
+            self.send(from, Message::TombstonesCollected { positions });
         }
         if !acked.is_empty() {
             self.send(from, Message::PushAck { versions: acked });
         }
-        has_whole_base
-            && !skipped_records
-            && !lacks_confirmed_write
-            && too_far_ahead.iter().all(|(log, _)| log.author == from)
+
+        if !check.has_whole_base || merged.has_skipped || check.rejects_confirmed_write {
+            return false;
+        }
+        check
+            .too_far_ahead
+            .iter()
+            .all(|(log, _)| log.author == from)
+    }
+
+    /// Determines what can be merged, and reports the records that are too far ahead.
+    fn check_delta(&mut self, delta: &Delta, now: Now) -> DeltaCheck {
+        // This node lacks a log's base if the log was emptied, or if a previous generation sent the
+        // request and the disk was then restored from a snapshot. A log has no base if the
+        // requester already had all of it.
+        let has_base = |log: &LogId| {
+            let start = delta.base.get(log);
+            start.is_some_and(|start| self.versions.highest_ever(*log) >= *start)
+        };
+        let mut check = DeltaCheck {
+            contiguous_logs: delta.up_to.keys().copied().filter(has_base).collect(),
+            has_whole_base: !self.lacks_base(&delta.base),
+            too_far_ahead: BTreeSet::new(),
+            rejects_confirmed_write: false,
+        };
+
+        for record in &delta.records {
+            let (log, number) = record.position();
+            if number <= self.versions.get(log) {
+                continue;
+            }
+            if self.check_too_far_ahead(record, now) {
+                check.too_far_ahead.insert((log, number));
+                check.rejects_confirmed_write |= record.is_confirmed();
+            }
+        }
+
+        check
+    }
+
+    /// Merges the records that `check` allows. Does not change the version vector.
+    fn merge_records(
+        &mut self,
+        records: Vec<Record>,
+        up_to: &VersionVector,
+        check: &DeltaCheck,
+    ) -> MergedRecords {
+        let mut result = MergedRecords::default();
+        for record in records {
+            let (log, number) = record.position();
+            let known = self.versions.get(log);
+            let is_covered = up_to.get(&log).is_some_and(|last| number <= *last);
+            if number <= known || !is_covered || !check.contiguous_logs.contains(&log) {
+                continue;
+            }
+
+            if !check.is_gap_free() {
+                let reached = result.reached.entry(log).or_insert(known);
+                if check.too_far_ahead.contains(&(log, number)) {
+                    continue;
+                }
+                if number != reached.saturating_add(1) {
+                    result.has_skipped = true;
+                    continue;
+                }
+                *reached = number;
+            }
+
+            if self.is_collected_tombstone(&record) {
+                result.collected.push((log, number));
+                continue;
+            }
+
+            let record = (self.allocator)(record);
+            if self.merge(&record) {
+                result.stored.push(record);
+            }
+        }
+
+        result
+    }
+
+    /// Advances the version vector over the merged records. Returns the logs that have advanced.
+    fn advance_versions(
+        &mut self,
+        up_to: &VersionVector,
+        check: &DeltaCheck,
+        reached: &VersionVector,
+    ) -> BTreeSet<LogId> {
+        let mut changed_logs = BTreeSet::new();
+        for (&log, &last) in up_to {
+            if !check.contiguous_logs.contains(&log) {
+                continue;
+            }
+
+            let known = self.versions.get(log);
+            let number = if check.is_gap_free() {
+                last
+            } else {
+                reached.get(&log).copied().unwrap_or(0)
+            };
+            if number <= known {
+                continue;
+            }
+
+            // Do not add a log to the version vector again if it has no current record on either
+            // node.
+            if known == 0 && !self.has_records(log) {
+                continue;
+            }
+
+            self.versions.set(log, number);
+            changed_logs.insert(log);
+        }
+
+        changed_logs
+    }
+
+    /// Returns the versions to acknowledge after a delta was merged.
+    fn versions_to_ack(
+        &self,
+        up_to: &VersionVector,
+        check: &DeltaCheck,
+        changed_logs: &BTreeSet<LogId>,
+    ) -> VersionVector {
+        let mut acked: VersionVector = changed_logs
+            .iter()
+            .map(|log| (*log, self.versions.get(*log)))
+            .collect();
+
+        for (&log, &number) in up_to {
+            let known = self.versions.get(log);
+
+            // This node had these records, and has removed the log since.
+            let was_emptied = known < number && number <= self.versions.highest_ever(log);
+
+            // The log was received completely, but its records are all superseded here. It never
+            // appears in the version vector, and the sender may be rejecting the records that
+            // superseded it.
+            let is_superseded =
+                known == 0 && check.is_gap_free() && check.contiguous_logs.contains(&log);
+
+            if was_emptied || (is_superseded && self.may_ack_superseded(log, number)) {
+                acked.insert(log, number);
+            }
+        }
+
+        acked
+    }
+
+    /// Returns false for a number of one of this node's own logs that is not on its disk.
+    fn may_ack_superseded(&self, log: LogId, number: u32) -> bool {
+        if log.author != self.me {
+            return true;
+        }
+
+        let on_disk = self.previous_generations.get(&log.generation);
+        on_disk.is_some_and(|on_disk| *on_disk >= number)
     }
 
     /// Returns true if `base` contains a version that this node has never had.
