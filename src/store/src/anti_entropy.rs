@@ -34,6 +34,7 @@ use std::sync::Arc;
 /// bucket hashes.
 const MAX_LOGS_WITHOUT_BUCKETS: usize = 24;
 
+/// The place of a page within its delta.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Page {
     First,
@@ -51,16 +52,13 @@ impl Store {
     /// Requests all records that `to` has and this node lacks. If `to` also lacks records, it sends
     /// a request in the other direction (a reverse request). The response contains `nonce`.
     pub fn request_delta(&mut self, to: NodeId, nonce: u64) {
-        let versions = self.versions.logs().clone();
-        self.send(
-            to,
-            Message::DeltaRequest {
-                nonce,
-                scope: Scope::All,
-                versions,
-                is_reverse: false,
-            },
-        );
+        let request = Message::DeltaRequest {
+            nonce,
+            scope: Scope::All,
+            versions: self.versions.logs().clone(),
+            is_reverse: false,
+        };
+        self.send(to, request);
     }
 
     /// Handles [`Message::CompareHash`].
@@ -69,14 +67,17 @@ impl Store {
             self.peer_progress
                 .record_full_match(from, self.versions.logs(), hash);
             self.send(from, Message::HashMatch { hash });
-        } else if self.versions.logs().len() <= MAX_LOGS_WITHOUT_BUCKETS
-            && !self.is_receiving_delta(now)
-        {
+        } else if self.has_few_logs() && !self.is_receiving_delta(now) {
             self.request_delta(from, 0);
         } else {
             let buckets = self.versions.bucket_hashes(self.versions.bucket_count());
             self.send(from, Message::HashMismatch { buckets });
         }
+    }
+
+    /// Returns true if the version vector is small enough to be sent without comparing buckets.
+    fn has_few_logs(&self) -> bool {
+        self.versions.logs().len() <= MAX_LOGS_WITHOUT_BUCKETS
     }
 
     /// Handles [`Message::HashMatch`]. Returns true if the local version vector still has this
@@ -96,36 +97,34 @@ impl Store {
         if !(1..=MAX_BUCKETS).contains(&bucket_count) || self.is_receiving_delta(now) {
             return;
         }
+
         let local_buckets = self.versions.bucket_hashes(bucket_count);
-        let differs = |n: usize| local_buckets.get(n) != peer_buckets.get(n);
-        self.peer_progress.record_ack(
-            from,
-            self.versions
-                .logs()
-                .iter()
-                .filter(|(log, _)| !differs(bucket_index(**log, bucket_count))),
-        );
+        let differs = |bucket: usize| local_buckets[bucket] != peer_buckets[bucket];
+
+        // An equal hash shows that the peer has the same versions of the bucket's logs.
+        let logs = self.versions.logs().iter();
+        let matching = logs.filter(|(log, _)| !differs(bucket_index(**log, bucket_count)));
+        self.peer_progress.record_ack(from, matching);
+
         let indexes: Vec<u16> = (0..bucket_count)
-            .filter(|n| differs(*n))
-            .map(|n| n as u16)
+            .filter(|bucket| differs(*bucket))
+            .map(|bucket| bucket as u16)
             .collect();
         if indexes.is_empty() {
             return;
         }
+
         let scope = Scope::Buckets {
             bucket_count: bucket_count as u16,
             indexes,
         };
-        let versions = self.versions.in_scope(&scope);
-        self.send(
-            from,
-            Message::DeltaRequest {
-                nonce: 0,
-                scope,
-                versions,
-                is_reverse: false,
-            },
-        );
+        let request = Message::DeltaRequest {
+            nonce: 0,
+            versions: self.versions.in_scope(&scope),
+            scope,
+            is_reverse: false,
+        };
+        self.send(from, request);
     }
 
     /// Handles [`Message::DeltaRequest`]. Sends the first page, and a reverse request if `from` has
@@ -141,17 +140,26 @@ impl Store {
     ) {
         self.detect_disk_rollback(versions);
         self.peer_progress.record_ack(from, versions);
+
         let delta = self.build_delta_page(nonce, scope.clone(), versions, Page::First);
         self.send(from, delta);
+
         // A reverse request never triggers another one. Otherwise two nodes could exchange requests
-        // forever. Also send no request while receiving a paged delta, because the response would
-        // restart that delta. A later round finds the records that are still missing.
-        if !is_reverse
-            && !self.is_receiving_delta(now)
-            && versions
-                .iter()
-                .any(|(log, number)| self.versions.get(*log) < *number)
-        {
+        // forever.
+        if is_reverse {
+            return;
+        }
+
+        // The response would restart the paged delta. A later round finds the records that are
+        // still missing.
+        if self.is_receiving_delta(now) {
+            return;
+        }
+
+        let is_peer_ahead = versions
+            .iter()
+            .any(|(log, number)| self.versions.get(*log) < *number);
+        if is_peer_ahead {
             self.send_reverse_request(from, scope, versions);
         }
     }
@@ -173,33 +181,30 @@ impl Store {
     /// of that request.
     fn send_reverse_request(&mut self, to: NodeId, scope: Scope, listed: &VersionVector) {
         let mut versions = self.versions.in_scope(&scope);
+
         // For emptied logs, request only the records after the last one that this node had.
-        for log in listed
-            .keys()
-            .filter(|log| self.versions.get(**log) < self.versions.highest_ever(**log))
-        {
-            versions.insert(*log, self.versions.highest_ever(*log));
+        for &log in listed.keys() {
+            let highest_ever = self.versions.highest_ever(log);
+            if self.versions.get(log) < highest_ever {
+                versions.insert(log, highest_ever);
+            }
         }
-        self.send(
-            to,
-            Message::DeltaRequest {
-                nonce: 0,
-                scope,
-                versions,
-                is_reverse: true,
-            },
-        );
+
+        let request = Message::DeltaRequest {
+            nonce: 0,
+            scope,
+            versions,
+            is_reverse: true,
+        };
+        self.send(to, request);
     }
 
     /// Handles [`Message::TombstonesCollected`]. The tombstones are only marked here.
     /// [`Store::collect_tombstones`] deletes them once they have expired on the local clock.
     pub fn handle_tombstones_collected(&mut self, positions: &[(LogId, u32)]) {
         for position in positions {
-            if self
-                .by_log
-                .get(position)
-                .is_some_and(|record| record.value.is_none())
-            {
+            let record = self.by_log.get(position);
+            if record.is_some_and(|record| record.value.is_none()) {
                 self.collected_by_peers.insert(*position);
             }
         }
@@ -212,23 +217,25 @@ impl Store {
         members: impl Iterator<Item = NodeId>,
         horizon: WallTime,
     ) -> Vec<NodeId> {
+        // The acknowledgements of other logs are not recorded, so anti-entropy would not help.
         let mut needed = VersionVector::new();
         for record in self.records.tombstones_before(horizon) {
             let (log, number) = record.position();
             if self.peer_progress.is_tracked(log) {
-                needed
-                    .entry(log)
-                    .and_modify(|highest| *highest = number.max(*highest))
-                    .or_insert(number);
+                let highest = needed.entry(log).or_insert(number);
+                *highest = number.max(*highest);
             }
         }
+
         members
-            .filter(|node| {
-                needed
-                    .iter()
-                    .any(|(log, number)| !self.peer_has(*node, *log, *number))
-            })
+            .filter(|node| !self.peer_has_all(*node, &needed))
             .collect()
+    }
+
+    fn peer_has_all(&self, node: NodeId, versions: &VersionVector) -> bool {
+        versions
+            .iter()
+            .all(|(log, number)| self.peer_has(node, *log, *number))
     }
 
     /// Handles [`Message::Push`]. Returns the records that were new to this node. In a large
@@ -247,8 +254,8 @@ impl Store {
     /// Merges the buffered records whose gap has closed. Returns those that were new to this node.
     pub(super) fn merge_early_records(&mut self, now: Now) -> Vec<Arc<Record>> {
         let mut unseen = Vec::new();
-        while let Some((from, records)) = self.early_records.pop_ready(&self.versions) {
-            unseen.extend(self.merge_push(from, records, now));
+        while let Some(run) = self.early_records.pop_ready(&self.versions) {
+            unseen.extend(self.merge_push(run.sender, run.records, now));
         }
         unseen
     }
@@ -267,38 +274,54 @@ impl Store {
         }
     }
 
+    /// Merges the pushed records that leave no gap, buffers the others, and acknowledges the push.
+    /// Returns the records that this node has never had.
     fn merge_push(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) -> Vec<Arc<Record>> {
         records.sort_by_key(Record::position);
-        let (mut new_records, mut unseen) = (Vec::new(), Vec::new());
-        let mut changed_logs = BTreeSet::new();
-        let mut acked = VersionVector::new();
+
         // The sender has the records that it pushed. If it forwards this node's own writes, it may
         // still lack later ones.
         let mut peer_versions = VersionVector::new();
+        let mut acked = VersionVector::new();
         let mut blocked_logs = BTreeSet::new();
+        let mut changed_logs = BTreeSet::new();
+        let mut new_records = Vec::new();
+        let mut unseen = Vec::new();
+
         for record in records {
             let (log, number) = record.position();
             let known = self.versions.get(log);
-            acked.insert(log, known);
             peer_versions.insert(log, number);
-            if blocked_logs.contains(&log)
-                || (number > known && self.check_too_far_ahead(&record, now))
-            {
-                blocked_logs.insert(log);
-            } else if number > known.saturating_add(1) && !is_injected(Bug::VersionVectorSkipsGap) {
-                self.early_records.insert(from, record, now.mono);
-            } else if number > known {
-                // A record of an emptied log is not new. Nodes would otherwise relay it forever.
-                let is_unseen = number > self.versions.highest_ever(log);
-                self.versions.set(log, number);
-                changed_logs.insert(log);
-                acked.insert(log, number);
-                let record = (self.allocator)(record);
-                self.merge(&record);
-                unseen.extend(is_unseen.then(|| record.clone()));
-                new_records.push(record);
+            acked.insert(log, known);
+            if number <= known || blocked_logs.contains(&log) {
+                continue;
             }
+
+            // The rest of the log would follow a gap that cannot close yet.
+            if self.check_too_far_ahead(&record, now) {
+                blocked_logs.insert(log);
+                continue;
+            }
+
+            let leaves_gap = number > known.saturating_add(1);
+            if leaves_gap && !is_injected(Bug::VersionVectorSkipsGap) {
+                self.early_records.insert(from, record, now.mono);
+                continue;
+            }
+
+            // A record of an emptied log is not new. Nodes would otherwise relay it forever.
+            let record = (self.allocator)(record);
+            if number > self.versions.highest_ever(log) {
+                unseen.push(record.clone());
+            }
+
+            self.versions.set(log, number);
+            changed_logs.insert(log);
+            acked.insert(log, number);
+            self.merge(&record);
+            new_records.push(record);
         }
+
         self.peer_progress.record_ack(from, &peer_versions);
         self.commit(&new_records, changed_logs);
         self.send(from, Message::PushAck { versions: acked });
@@ -309,20 +332,18 @@ impl Store {
     /// superseded by a record in another log. Requesting only one log would make the version vector
     /// cover a key that this node does not have.
     fn repair_gap(&mut self, peer: NodeId) {
-        if self.versions.logs().len() <= MAX_LOGS_WITHOUT_BUCKETS {
-            let versions = self.versions.logs().clone();
-            self.send(
-                peer,
-                Message::DeltaRequest {
-                    nonce: 0,
-                    scope: Scope::All,
-                    versions,
-                    is_reverse: true,
-                },
-            );
-        } else {
+        if !self.has_few_logs() {
             self.start_anti_entropy(peer);
+            return;
         }
+
+        let request = Message::DeltaRequest {
+            nonce: 0,
+            scope: Scope::All,
+            versions: self.versions.logs().clone(),
+            is_reverse: true,
+        };
+        self.send(peer, request);
     }
 
     /// Handles [`Message::PushAck`] by recording the versions that `from` has on disk.
@@ -334,7 +355,11 @@ impl Store {
     /// Discards the acknowledgements and the incomplete delta of a node that has left or restarted.
     pub fn forget_peer(&mut self, node: NodeId) {
         self.peer_progress.forget(node);
-        self.partial_delta.take_if(|partial| partial.is_from(node));
+        if let Some(partial) = &self.partial_delta
+            && partial.is_from(node)
+        {
+            self.partial_delta = None;
+        }
     }
 
     /// Sets the voters. The store tracks their acknowledgements for all logs.
@@ -355,35 +380,42 @@ impl Store {
         let mut up_to = VersionVector::new();
         let mut bytes = 0;
         let mut has_more = false;
+
         'logs: for (log, last) in self.versions.in_scope(&scope) {
             if !self.is_relaying && log.author != self.me {
                 continue;
             }
+
             let known = peer_versions.get(&log).copied().unwrap_or(0);
             // A later page lists the base of every log, so that it cannot be mistaken for a first
             // page.
             if page == Page::Later && known > 0 {
                 base.insert(log, known);
             }
+
             if known >= last {
                 up_to.insert(log, last);
                 continue;
             }
+
             base.insert(log, known);
             for (&(_, number), record) in self.by_log.range((log, known + 1)..=(log, last)) {
                 let size = estimated_size(record);
-                if !records.is_empty()
-                    && (bytes + size > MAX_DELTA_BYTES || records.len() >= MAX_DELTA_RECORDS)
-                {
+                let is_full = bytes + size > MAX_DELTA_BYTES || records.len() >= MAX_DELTA_RECORDS;
+
+                // Every page has at least one record, even if that exceeds the limit.
+                if is_full && !records.is_empty() {
                     up_to.insert(log, number - 1);
                     has_more = true;
                     break 'logs;
                 }
+
                 bytes += size;
                 records.push(record.as_ref().clone());
             }
             up_to.insert(log, last);
         }
+
         Message::Delta {
             nonce,
             scope,
@@ -398,22 +430,19 @@ impl Store {
     /// Normal replication restores the lost writes, because their numbers are never reused. Other
     /// state that the disk lost cannot be detected.
     pub(super) fn detect_disk_rollback(&mut self, peer_versions: &VersionVector) {
-        let own_logs = LogId {
+        let own_log = |generation| LogId {
             author: self.me,
-            generation: 0,
-        }..=LogId {
-            author: self.me,
-            generation: u32::MAX,
+            generation,
         };
-        for (log, number) in peer_versions.range(own_logs) {
+
+        for (log, number) in peer_versions.range(own_log(0)..=own_log(u32::MAX)) {
             let local_number = if *log == self.own_log {
                 self.own_number
             } else {
-                self.previous_generations
-                    .get(&log.generation)
-                    .copied()
-                    .unwrap_or(0)
+                let on_disk = self.previous_generations.get(&log.generation);
+                on_disk.copied().unwrap_or(0)
             };
+
             if *number > local_number && !self.rollback_detected {
                 self.rollback_detected = true;
                 self.outputs.push_back(Output::DiskRollback {
@@ -434,16 +463,16 @@ impl Store {
 /// 1.
 pub fn records_per_message(records: &[Record]) -> usize {
     let mut bytes = 0;
-    let fits = |record: &&Record| {
+    let mut count = 0;
+    for record in records.iter().take(MAX_DELTA_RECORDS) {
         bytes += estimated_size(record);
-        bytes <= MAX_DELTA_BYTES
-    };
-    records
-        .iter()
-        .take(MAX_DELTA_RECORDS)
-        .take_while(fits)
-        .count()
-        .max(1)
+        if bytes > MAX_DELTA_BYTES {
+            break;
+        }
+        count += 1;
+    }
+
+    count.max(1)
 }
 
 /// Returns an upper bound of the encoded size of a record in bytes.

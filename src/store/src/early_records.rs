@@ -2,8 +2,8 @@
 //!
 //! Each message has its own stream, so a small push often arrives before an earlier large one.
 //! Requesting a delta for every such gap would send the records in transit again and again. The
-//! store therefore waits briefly for the missing records. To the rest of the store, a buffered record
-//! is simply a delayed push.
+//! store therefore waits briefly for the missing records. To the rest of the store, a buffered
+//! record is simply a delayed push.
 
 use super::anti_entropy::estimated_size;
 use super::version_vector::VersionTracker;
@@ -11,18 +11,33 @@ use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::record::{LogId, Record};
 use peer_model::time::MonoTime;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long records wait for a gap to close before the store requests a delta.
 const MAX_WAIT: Duration = Duration::from_millis(200);
 
-/// The waiting records, each with its sender.
+/// The waiting records.
 #[derive(Debug, Default)]
 pub(super) struct EarlyRecords {
-    logs: BTreeMap<LogId, BTreeMap<u32, (NodeId, Record)>>,
+    /// The records of each log, by number. No log's map is empty.
+    logs: BTreeMap<LogId, BTreeMap<u32, EarlyRecord>>,
+    /// The estimated size of all records.
     bytes: usize,
     deadline: Option<MonoTime>,
+}
+
+#[derive(Debug)]
+struct EarlyRecord {
+    sender: NodeId,
+    record: Record,
+}
+
+/// Records of one log from one sender, which can be merged like a push.
+pub(super) struct ReadyRun {
+    pub sender: NodeId,
+    pub records: Vec<Record>,
 }
 
 impl EarlyRecords {
@@ -37,36 +52,55 @@ impl EarlyRecords {
             self.deadline = Some(now);
             return;
         }
-        self.deadline.get_or_insert(now + MAX_WAIT);
+
+        if self.deadline.is_none() {
+            self.deadline = Some(now + MAX_WAIT);
+        }
+
         let (log, number) = record.position();
-        self.logs
-            .entry(log)
-            .or_default()
-            .entry(number)
-            .or_insert_with(|| {
-                self.bytes += estimated_size(&record);
-                (from, record)
+        if let Entry::Vacant(entry) = self.logs.entry(log).or_default().entry(number) {
+            self.bytes += estimated_size(&record);
+            entry.insert(EarlyRecord {
+                sender: from,
+                record,
             });
+        }
     }
 
     /// Removes and returns a run of records from one sender that no longer follows a gap.
-    pub fn pop_ready(&mut self, versions: &VersionTracker) -> Option<(NodeId, Vec<Record>)> {
-        let (log, sender, mut last) = self.logs.iter().find_map(|(log, records)| {
-            let (first, (sender, _)) = records.first_key_value()?;
-            (first - 1 <= versions.get(*log)).then_some((*log, *sender, versions.get(*log)))
-        })?;
-        let (records, mut run) = (self.logs.get_mut(&log)?, Vec::new());
-        while let Some(entry) = records
-            .first_entry()
-            .filter(|entry| entry.key() - 1 <= last && entry.get().0 == sender)
-        {
-            last = last.max(*entry.key());
-            run.push(entry.remove().1);
+    pub fn pop_ready(&mut self, versions: &VersionTracker) -> Option<ReadyRun> {
+        let (log, sender) = self.first_ready(versions)?;
+        let waiting = self.logs.get_mut(&log)?;
+
+        let mut last_number = versions.get(log);
+        let mut records = Vec::new();
+        while let Some(entry) = waiting.first_entry() {
+            let number = *entry.key();
+            if number - 1 > last_number || entry.get().sender != sender {
+                break;
+            }
+
+            let record = entry.remove().record;
+            self.bytes -= estimated_size(&record);
+            last_number = last_number.max(number);
+            records.push(record);
         }
-        self.bytes -= run.iter().map(estimated_size).sum::<usize>();
-        self.logs.retain(|_, records| !records.is_empty());
-        self.deadline = self.deadline.filter(|_| !self.logs.is_empty());
-        Some((sender, run))
+
+        if waiting.is_empty() {
+            self.logs.remove(&log);
+        }
+        if self.logs.is_empty() {
+            self.deadline = None;
+        }
+        Some(ReadyRun { sender, records })
+    }
+
+    /// Returns a log whose first waiting record no longer follows a gap, and that record's sender.
+    fn first_ready(&self, versions: &VersionTracker) -> Option<(LogId, NodeId)> {
+        self.logs.iter().find_map(|(log, waiting)| {
+            let (number, first) = waiting.first_key_value()?;
+            (number - 1 <= versions.get(*log)).then_some((*log, first.sender))
+        })
     }
 
     /// Drops all records if the wait is over, and returns their senders.
@@ -74,11 +108,9 @@ impl EarlyRecords {
         if self.deadline.is_none_or(|at| at > now) {
             return BTreeSet::new();
         }
-        std::mem::take(self)
-            .logs
-            .values()
-            .flat_map(BTreeMap::values)
-            .map(|(sender, _)| *sender)
-            .collect()
+
+        let dropped = std::mem::take(self);
+        let records = dropped.logs.values().flat_map(BTreeMap::values);
+        records.map(|early| early.sender).collect()
     }
 }

@@ -59,28 +59,37 @@ impl PeerProgress {
     /// Records that `from` has the same version vector as this node. This happens every second, so
     /// `hash` is used to skip a vector that has not changed.
     pub fn record_full_match(&mut self, from: NodeId, versions: &VersionVector, hash: u64) {
-        if !self.voters.contains(&from) {
-            let tracked = self
-                .tracked_logs
-                .iter()
-                .filter_map(|log| Some((*log, *versions.get(log)?)))
-                .collect::<Vec<_>>();
-            self.record_ack(from, tracked.iter().map(|(log, number)| (log, number)));
-        } else if self.last_hashes.insert(from, hash) != Some(hash) {
-            self.record_ack(from, versions);
+        if self.voters.contains(&from) {
+            let last_hash = self.last_hashes.insert(from, hash);
+            if last_hash != Some(hash) {
+                self.record_ack(from, versions);
+            }
+            return;
         }
+
+        // Only a few logs are tracked for other nodes, so look up just those.
+        let tracked: Vec<(&LogId, &u32)> = self
+            .tracked_logs
+            .iter()
+            .filter_map(|log| versions.get_key_value(log))
+            .collect();
+        self.record_ack(from, tracked);
     }
 
     /// Discards all acknowledgements of `node`. Call it when the node leaves or restarts, because
     /// it may restart with an older disk.
     pub fn forget(&mut self, node: NodeId) {
-        let log = |n, generation| LogId {
-            author: NodeId::from_u128(n),
-            generation,
+        let first_log = LogId {
+            author: NodeId::from_u128(0),
+            generation: 0,
         };
-        let node_range = (node, log(0, 0))..=(node, log(u128::MAX, u32::MAX));
-        let keys: Vec<(NodeId, LogId)> =
-            self.acked.range(node_range).map(|(key, _)| *key).collect();
+        let last_log = LogId {
+            author: NodeId::from_u128(u128::MAX),
+            generation: u32::MAX,
+        };
+
+        let entries = self.acked.range((node, first_log)..=(node, last_log));
+        let keys: Vec<(NodeId, LogId)> = entries.map(|(key, _)| *key).collect();
         for key in keys {
             self.acked.remove(&key);
         }
@@ -107,6 +116,8 @@ impl PeerProgress {
     pub fn retain_logs(&mut self, keep: impl Fn(LogId) -> bool) {
         let before = self.acked.len();
         self.acked.retain(|(_, log), _| keep(*log));
+
+        // The next full match must record the versions again, even if its hash is unchanged.
         if self.acked.len() < before {
             self.last_hashes.clear();
         }
@@ -115,9 +126,8 @@ impl PeerProgress {
     fn drop_untracked(&mut self) {
         self.last_hashes
             .retain(|node, _| self.voters.contains(node));
-        let (voters, tracked_logs) = (&self.voters, &self.tracked_logs);
         self.acked
-            .retain(|(node, log), _| voters.contains(node) || tracked_logs.contains(log));
+            .retain(|(node, log), _| self.voters.contains(node) || self.tracked_logs.contains(log));
     }
 
     /// Returns the total number of entries.

@@ -63,12 +63,14 @@ impl VersionTracker {
         } else {
             self.logs.insert(log, number)
         };
+
         if let Some(previous) = previous {
             self.hash = self.hash.wrapping_sub(entry_hash(log, previous));
             if number == 0 {
                 self.remember_emptied(log, previous);
             }
         }
+
         if number != 0 {
             self.hash = self.hash.wrapping_add(entry_hash(log, number));
         }
@@ -108,23 +110,21 @@ impl VersionTracker {
 
     /// Returns the entries within `scope`.
     pub fn in_scope(&self, scope: &Scope) -> VersionVector {
-        match scope {
-            Scope::All => self.logs.clone(),
-            Scope::Buckets {
-                bucket_count,
-                indexes,
-            } => {
-                let indexes: BTreeSet<u16> = indexes.iter().copied().collect();
-                let is_selected = |log: &LogId| {
-                    indexes.contains(&(bucket_index(*log, usize::from(*bucket_count)) as u16))
-                };
-                self.logs
-                    .iter()
-                    .filter(|(log, _)| is_selected(log))
-                    .map(|(log, number)| (*log, *number))
-                    .collect()
-            }
-        }
+        let Scope::Buckets {
+            bucket_count,
+            indexes,
+        } = scope
+        else {
+            return self.logs.clone();
+        };
+
+        let bucket_count = usize::from(*bucket_count);
+        let selected: BTreeSet<u16> = indexes.iter().copied().collect();
+        self.logs
+            .iter()
+            .filter(|(log, _)| selected.contains(&(bucket_index(**log, bucket_count) as u16)))
+            .map(|(log, number)| (*log, *number))
+            .collect()
     }
 }
 
@@ -135,7 +135,8 @@ pub(super) fn bucket_index(log: LogId, bucket_count: usize) -> usize {
 
 fn log_hash(log: LogId) -> u64 {
     let author = log.author.as_u128();
-    mix(mix(mix((author >> 64) as u64) ^ author as u64) ^ u64::from(log.generation))
+    let author_hash = mix(mix((author >> 64) as u64) ^ author as u64);
+    mix(author_hash ^ u64::from(log.generation))
 }
 
 fn entry_hash(log: LogId, number: u32) -> u64 {
