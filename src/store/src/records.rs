@@ -91,13 +91,16 @@ type OrderedRecords = BTreeMap<Key, Arc<Record>>;
 pub(super) struct RecordIndex {
     hasher: FixedState,
     by_key: HashTable<Arc<Record>>,
+    /// The records that have a value, indexed by [`KeyKind`].
     live: [OrderedRecords; KeyKind::Unknown as usize + 1],
     tombstones: OrderedRecords,
     /// The number of tombstones for each second in which one was written.
     tombstone_ages: BTreeMap<u64, usize>,
     tasks_by_slot: BTreeMap<(ServiceId, Slot, TaskId), Arc<Record>>,
     tasks_by_node: BTreeMap<(NodeId, TaskId), Arc<Record>>,
+    /// The ports that services publish. If a service uses both modes for a port, ingress wins.
     ports: BTreeMap<(Protocol, u16, ServiceId), PublishMode>,
+    /// The number of values that this build cannot read.
     unknown_count: usize,
 }
 
@@ -105,23 +108,22 @@ const FIRST_TASK: TaskId = TaskId::from_u128(0);
 const LAST_TASK: TaskId = TaskId::from_u128(u128::MAX);
 
 fn task_of(record: &Arc<Record>) -> Option<&Task> {
-    if let Some(Value::Task(task)) = &record.value {
-        Some(task)
-    } else {
-        None
+    match &record.value {
+        Some(Value::Task(task)) => Some(task),
+        _ => None,
     }
-}
-
-fn second_of(record: &Record) -> u64 {
-    record.latest_timestamp().wall().0 / 1_000
 }
 
 fn service_of(record: &Record) -> Option<&Service> {
-    if let Some(Value::Service(service)) = &record.value {
-        Some(service)
-    } else {
-        None
+    match &record.value {
+        Some(Value::Service(service)) => Some(service),
+        _ => None,
     }
+}
+
+/// Returns the second since the Unix epoch in which the record was written.
+fn second_of(record: &Record) -> u64 {
+    record.latest_timestamp().wall().0 / 1_000
 }
 
 impl RecordIndex {
@@ -170,14 +172,21 @@ impl RecordIndex {
 
     /// Iterates over all records in key order, including tombstones.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Record>> {
-        let (mut live, mut tombstones) = (
-            self.live.iter().flatten().peekable(),
-            self.tombstones.iter().peekable(),
-        );
+        let mut live = self.live.iter().flatten().peekable();
+        let mut tombstones = self.tombstones.iter().peekable();
+
+        // Merge the two sorted sequences.
         std::iter::from_fn(move || {
-            let tombstone =
-                tombstones.next_if(|(key, _)| live.peek().is_none_or(|(next, _)| key < next));
-            tombstone.or_else(|| live.next()).map(|(_, record)| record)
+            let is_tombstone_next = match (tombstones.peek(), live.peek()) {
+                (Some((tombstone_key, _)), Some((live_key, _))) => tombstone_key < live_key,
+                (_, next_live) => next_live.is_none(),
+            };
+            let (_, record) = if is_tombstone_next {
+                tombstones.next()?
+            } else {
+                live.next()?
+            };
+            Some(record)
         })
     }
 
@@ -237,11 +246,15 @@ impl RecordIndex {
         protocol: Protocol,
         port: u16,
     ) -> impl Iterator<Item = (&Service, PublishMode)> {
-        let keys = (protocol, port, ServiceId::from_u128(0))
-            ..=(protocol, port, ServiceId::from_u128(u128::MAX));
-        self.ports.range(keys).filter_map(|((.., id), mode)| {
-            Some((service_of(self.get(&Key::Service(*id))?)?, *mode))
-        })
+        let first = (protocol, port, ServiceId::from_u128(0));
+        let last = (protocol, port, ServiceId::from_u128(u128::MAX));
+
+        self.ports
+            .range(first..=last)
+            .filter_map(|((.., id), mode)| {
+                let record = self.get(&Key::Service(*id))?;
+                Some((service_of(record)?, *mode))
+            })
     }
 
     /// Returns the number of pairs of a port and a service that publishes it.
@@ -257,107 +270,111 @@ impl RecordIndex {
     /// Iterates over the tombstones that were written before `time`, in key order. Takes constant
     /// time if no tombstone is that old.
     pub fn tombstones_before(&self, time: WallTime) -> impl Iterator<Item = &Record> {
-        let any = self
-            .tombstone_ages
-            .first_key_value()
-            .is_some_and(|(second, _)| *second <= time.0 / 1_000);
+        let oldest_second = self.tombstone_ages.keys().next();
+        let may_have_any = oldest_second.is_some_and(|second| *second <= time.0 / 1_000);
+
         self.tombstones()
-            .take_while(move |_| any)
+            .take_while(move |_| may_have_any)
             .filter(move |record| record.latest_timestamp().wall() < time)
     }
 
     /// Inserts `record` and returns the version that it replaces.
     pub fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
+        let old = self.replace_in_hash_table(record.clone());
+        if let Some(old) = &old {
+            self.remove_from_secondary_indexes(old);
+
+            // The key moves between the values and the tombstones.
+            if old.value.is_some() != record.value.is_some() {
+                self.ordered_index_for(old).remove(&old.key);
+            }
+        }
+
+        self.add_to_secondary_indexes(&record);
         self.ordered_index_for(&record)
-            .insert(record.key.clone(), record.clone());
-        self.unindex(&record.key);
-        self.unknown_count += usize::from(matches!(record.value, Some(Value::Unknown(_))));
-        if let Some(service) = service_of(&record) {
-            for port in &service.ports {
-                let mode = self
-                    .ports
-                    .entry((port.protocol, port.published, service.id))
-                    .or_insert(port.mode);
-                if port.mode == PublishMode::Ingress {
-                    *mode = port.mode;
-                }
-            }
-        }
-        if let Some(task) = task_of(&record) {
-            self.tasks_by_slot
-                .insert((task.service, task.slot, task.id), record.clone());
-            self.tasks_by_node
-                .extend(task.node.map(|node| ((node, task.id), record.clone())));
-        }
-        let has_value = record.value.is_some();
-        if !has_value {
-            *self.tombstone_ages.entry(second_of(&record)).or_default() += 1;
-        }
-        let hash = |record: &Arc<Record>| self.hasher.hash_one(&record.key);
-        let old = match self
-            .by_key
-            .entry(hash(&record), |stored| stored.key == record.key, hash)
-        {
-            Entry::Occupied(stored) => std::mem::replace(stored.into_mut(), record),
-            Entry::Vacant(vacant) => {
-                vacant.insert(record);
-                return None;
-            }
-        };
-        if old.value.is_some() != has_value {
-            self.ordered_index_for(&old).remove(&old.key);
-        }
-        Some(old)
+            .insert(record.key.clone(), record);
+        old
     }
 
     /// Removes and returns the record of `key`, without leaving a tombstone.
     pub fn remove(&mut self, key: &Key) -> Option<Arc<Record>> {
-        self.unindex(key);
-        let (old, _) = self
-            .by_key
-            .find_entry(self.hasher.hash_one(key), |record| record.key == *key)
-            .ok()?
-            .remove();
+        let hash = self.hasher.hash_one(key);
+        let entry = self.by_key.find_entry(hash, |record| record.key == *key);
+        let (old, _) = entry.ok()?.remove();
+
+        self.remove_from_secondary_indexes(&old);
         self.ordered_index_for(&old).remove(key)
     }
 
-    /// Removes the current version of `key` from the indexes of tasks, ports and ages.
-    fn unindex(&mut self, key: &Key) {
-        let Some(old) = self.get(key).cloned() else {
-            return;
-        };
-        self.unknown_count -= usize::from(matches!(old.value, Some(Value::Unknown(_))));
-        if old.value.is_none()
-            && let btree_map::Entry::Occupied(mut count) =
-                self.tombstone_ages.entry(second_of(&old))
-        {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
+    fn replace_in_hash_table(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
+        let hash = |record: &Arc<Record>| self.hasher.hash_one(&record.key);
+        let has_same_key = |stored: &Arc<Record>| stored.key == record.key;
+
+        match self.by_key.entry(hash(&record), has_same_key, hash) {
+            Entry::Occupied(stored) => Some(std::mem::replace(stored.into_mut(), record)),
+            Entry::Vacant(vacant) => {
+                vacant.insert(record);
+                None
             }
-        }
-        if let Some(&Task {
-            id,
-            service,
-            slot,
-            node,
-            ..
-        }) = task_of(&old)
-        {
-            self.tasks_by_slot.remove(&(service, slot, id));
-            if let Some(node) = node {
-                self.tasks_by_node.remove(&(node, id));
-            }
-        }
-        if let Some(service) = service_of(&old) {
-            service.ports.iter().for_each(|port| {
-                _ = self
-                    .ports
-                    .remove(&(port.protocol, port.published, service.id))
-            });
         }
     }
 
+    /// Adds a record to the indexes of tasks, ports and ages, and to the count of unknown values.
+    fn add_to_secondary_indexes(&mut self, record: &Arc<Record>) {
+        match &record.value {
+            None => *self.tombstone_ages.entry(second_of(record)).or_default() += 1,
+            Some(Value::Unknown(_)) => self.unknown_count += 1,
+            Some(Value::Task(task)) => {
+                self.tasks_by_slot
+                    .insert((task.service, task.slot, task.id), record.clone());
+                if let Some(node) = task.node {
+                    self.tasks_by_node.insert((node, task.id), record.clone());
+                }
+            }
+            Some(Value::Service(service)) => {
+                for port in &service.ports {
+                    let key = (port.protocol, port.published, service.id);
+                    let mode = self.ports.entry(key).or_insert(port.mode);
+                    if port.mode == PublishMode::Ingress {
+                        *mode = PublishMode::Ingress;
+                    }
+                }
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Undoes [`Self::add_to_secondary_indexes`].
+    fn remove_from_secondary_indexes(&mut self, record: &Record) {
+        match &record.value {
+            None => {
+                let age = self.tombstone_ages.entry(second_of(record));
+                if let btree_map::Entry::Occupied(mut count) = age {
+                    *count.get_mut() -= 1;
+                    if *count.get() == 0 {
+                        count.remove();
+                    }
+                }
+            }
+            Some(Value::Unknown(_)) => self.unknown_count -= 1,
+            Some(Value::Task(task)) => {
+                self.tasks_by_slot
+                    .remove(&(task.service, task.slot, task.id));
+                if let Some(node) = task.node {
+                    self.tasks_by_node.remove(&(node, task.id));
+                }
+            }
+            Some(Value::Service(service)) => {
+                for port in &service.ports {
+                    let key = (port.protocol, port.published, service.id);
+                    self.ports.remove(&key);
+                }
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Returns the ordered index to which `record` belongs.
     fn ordered_index_for(&mut self, record: &Record) -> &mut OrderedRecords {
         if record.value.is_some() {
             &mut self.live[KeyKind::of(&record.key) as usize]

@@ -44,27 +44,30 @@ impl Store {
 
     /// Returns the highest number of `log` that this node is known to have had.
     pub fn highest_known(&self, log: LogId) -> u32 {
-        let own = match log.author == self.me {
-            true if log == self.own_log => return self.own_number,
-            true => self.previous_generations.get(&log.generation).copied(),
-            false => None,
-        };
-        own.unwrap_or_else(|| self.versions.highest_ever(log))
+        if log == self.own_log {
+            return self.own_number;
+        }
+        if log.author == self.me
+            && let Some(number) = self.previous_generations.get(&log.generation)
+        {
+            return *number;
+        }
+
+        self.versions.highest_ever(log)
     }
 
     /// Requests all records of `from`. `nonce` must be random and not 0.
     pub fn request_snapshot(&mut self, from: NodeId, nonce: u64) {
         self.snapshot_request = Some((from, nonce));
-        let versions = VersionVector::new();
-        self.send(
-            from,
-            Message::DeltaRequest {
-                nonce,
-                scope: Scope::All,
-                versions,
-                is_reverse: true,
-            },
-        );
+
+        // With an empty version vector, the delta contains every record.
+        let request = Message::DeltaRequest {
+            nonce,
+            scope: Scope::All,
+            versions: VersionVector::new(),
+            is_reverse: true,
+        };
+        self.send(from, request);
     }
 
     /// Returns true if a delta with this sender and nonce responds to [`Store::request_snapshot`].
@@ -81,28 +84,33 @@ impl Store {
     ) -> Option<Snapshot> {
         let delta = self.reassemble_delta(from, page, now.mono)?;
         self.snapshot_request = None;
+
         // A last page whose earlier pages were dropped has a base.
         if delta.base.values().any(|start| *start > 0) {
             return None;
         }
-        let valid = delta
-            .records
-            .iter()
-            .filter(|record| rejection_reason(record).is_none());
-        let mut records = BTreeMap::new();
+
         // A key that changed between two pages occurs twice, with the later version last.
-        records.extend(valid.map(|record| (record.key.clone(), record.clone())));
+        let mut records = BTreeMap::new();
+        for record in &delta.records {
+            if rejection_reason(record).is_none() {
+                records.insert(record.key.clone(), record.clone());
+            }
+        }
         let snapshot = Snapshot {
             records,
             versions: delta.up_to.clone(),
         };
-        self.merge_delta(from, delta, now).then_some(snapshot)
+
+        let is_complete = self.merge_delta(from, delta, now);
+        is_complete.then_some(snapshot)
     }
 
-    /// Replaces the records of `keys` with the snapshot's, and removes those that it lacks. Sets the
-    /// versions of `logs` back to the snapshot's, so `keys` must include their later records.
+    /// Replaces the records of `keys` with the snapshot's, and removes those that it lacks. Sets
+    /// the versions of `logs` back to the snapshot's, so `keys` must include their later records.
     pub fn revert(&mut self, keys: Vec<Key>, logs: BTreeSet<LogId>, snapshot: &Snapshot) {
-        let (mut restored, mut deletions) = (Vec::new(), Vec::new());
+        let mut restored = Vec::new();
+        let mut deletions = Vec::new();
         for key in keys {
             if let Some(record) = snapshot.records.get(&key) {
                 let record = (self.allocator)(record.clone());
@@ -115,13 +123,16 @@ impl Store {
             }
             self.outputs.push_back(Output::Changed(key));
         }
+
         for log in &logs {
-            self.versions
-                .rewind(*log, snapshot.versions.get(log).copied().unwrap_or(0));
+            let number = snapshot.versions.get(log).copied().unwrap_or(0);
+            self.versions.rewind(*log, number);
         }
-        let index = self.outputs.len();
+
+        // Add the deletions to the commit's disk write, if it has one, so that both are atomic.
+        let first_output_of_commit = self.outputs.len();
         self.commit(&restored, logs);
-        match self.outputs.get_mut(index) {
+        match self.outputs.get_mut(first_output_of_commit) {
             Some(Output::Persist(writes)) => writes.append(&mut deletions),
             _ if deletions.is_empty() => {}
             _ => self.outputs.push_back(Output::Persist(deletions)),

@@ -19,7 +19,7 @@ use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::lineage::{Lineage, WriteId};
 use peer_model::record::{Key, LogId, Record, Stamp};
-use peer_model::time::{Now, WallTime};
+use peer_model::time::{MonoTime, Now, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -38,68 +38,103 @@ impl Store {
         retention: Duration,
         now: Now,
     ) -> usize {
-        let horizon = WallTime(now.wall.0.saturating_sub(retention.as_millis() as u64));
-        let expired_before = if is_injected(Bug::TombstoneCollectedEarly) {
-            WallTime(u64::MAX)
-        } else {
-            horizon
-        };
-        let mut on_all_members = BTreeMap::<LogId, u32>::new();
-        let (mut acked_by_all, mut settled, mut collectable) =
-            (BTreeMap::new(), BTreeSet::new(), Vec::new());
-        for record in self
-            .records
-            .tombstones_before(expired_before)
-            .filter(|record| !record.is_proposal())
-        {
-            let position @ (log, number) = record.position();
-            let version = |node: &NodeId| {
-                if *node == self.me {
-                    self.versions.get(log)
-                } else {
-                    self.peer_progress.acked_version(*node, log)
-                }
-            };
-            let lowest = on_all_members
+        let mut horizon = WallTime(now.wall.0.saturating_sub(retention.as_millis() as u64));
+        if is_injected(Bug::TombstoneCollectedEarly) {
+            horizon = WallTime(u64::MAX);
+        }
+
+        let collectable = self.review_expired_tombstones(members, horizon, now.mono);
+        self.collected_by_peers
+            .retain(|position| self.by_log.contains_key(position));
+        self.delete_records(&collectable);
+
+        // Acknowledgements of another node's emptied log are no longer needed.
+        self.peer_progress
+            .retain_logs(|log| log.author == self.me || self.versions.get(log) > 0);
+        collectable.len()
+    }
+
+    /// Updates the state of the tombstones that were written before `horizon`, and starts tracking
+    /// the acknowledgements of their logs. Returns the keys of those that can be deleted.
+    fn review_expired_tombstones(
+        &mut self,
+        members: &[NodeId],
+        horizon: WallTime,
+        now: MonoTime,
+    ) -> Vec<Key> {
+        let mut version_on_all_members: BTreeMap<LogId, u32> = BTreeMap::new();
+        let mut acked_by_all = BTreeMap::new();
+        let mut settled = BTreeSet::new();
+        let mut collectable = Vec::new();
+
+        for record in self.records.tombstones_before(horizon) {
+            if record.is_proposal() {
+                continue;
+            }
+
+            let position = record.position();
+            let (log, number) = position;
+            let on_all_members = *version_on_all_members
                 .entry(log)
-                .or_insert_with(|| members.iter().map(version).min().unwrap_or(u32::MAX));
-            let since = (number <= *lowest).then(|| {
-                self.acked_by_all
-                    .get(&position)
-                    .copied()
-                    .unwrap_or(now.mono)
-            });
-            acked_by_all.extend(since.map(|since| (position, since)));
-            let is_settled = since.is_some_and(|since| now.mono.since(since) >= MAX_MESSAGE_DELAY);
+                .or_insert_with(|| self.lowest_version(members, log));
+
+            let mut is_settled = false;
+            if number <= on_all_members {
+                let since = self.acked_by_all.get(&position).copied().unwrap_or(now);
+                acked_by_all.insert(position, since);
+                is_settled = now.since(since) >= MAX_MESSAGE_DELAY;
+            }
+
+            // A confirmed tombstone is not deleted. It waits for its release.
             if record.is_confirmed() {
-                settled.extend(is_settled.then_some(position));
-            } else if is_settled
-                || self.collected_by_peers.contains(&position)
-                || is_injected(Bug::TombstoneCollectedUnacked)
-            {
+                if is_settled {
+                    settled.insert(position);
+                }
+                continue;
+            }
+
+            let is_on_all_members = is_settled || self.collected_by_peers.contains(&position);
+            if is_on_all_members || is_injected(Bug::TombstoneCollectedUnacked) {
                 collectable.push(record.key.clone());
             }
         }
-        (self.acked_by_all, self.settled) = (acked_by_all, settled);
-        let by_log = &self.by_log;
-        self.collected_by_peers
-            .retain(|position| by_log.contains_key(position));
-        self.peer_progress
-            .set_tracked_logs(on_all_members.into_keys().chain([self.own_log]).collect());
-        let mut writes = Vec::with_capacity(collectable.len());
-        for key in &collectable {
+
+        self.acked_by_all = acked_by_all;
+        self.settled = settled;
+        let tracked_logs = version_on_all_members.into_keys().chain([self.own_log]);
+        self.peer_progress.set_tracked_logs(tracked_logs.collect());
+        collectable
+    }
+
+    /// Returns the version of `log` that all `members` are known to have.
+    fn lowest_version(&self, members: &[NodeId], log: LogId) -> u32 {
+        let versions = members.iter().map(|node| {
+            if *node == self.me {
+                self.versions.get(log)
+            } else {
+                self.peer_progress.acked_version(*node, log)
+            }
+        });
+        versions.min().unwrap_or(u32::MAX)
+    }
+
+    /// Deletes the records of `keys` from memory and from the disk, without leaving tombstones.
+    fn delete_records(&mut self, keys: &[Key]) {
+        if keys.is_empty() {
+            return;
+        }
+
+        let mut writes = Vec::with_capacity(keys.len());
+        for key in keys {
             if let Some(old) = self.records.remove(key) {
                 self.remove_from_log_index(&old);
             }
             writes.push((disk_record_key(key), None));
         }
-        if !writes.is_empty() {
-            self.outputs.push_back(Output::Persist(writes));
-            self.commit(&[], BTreeSet::new());
-        }
-        self.peer_progress
-            .retain_logs(|log| log.author == self.me || self.versions.get(log) > 0);
-        collectable.len()
+        self.outputs.push_back(Output::Persist(writes));
+
+        // This removes the logs that have become empty.
+        self.commit(&[], BTreeSet::new());
     }
 
     /// Returns true if the last [`Store::collect_tombstones`] found this confirmed tombstone to be
@@ -120,28 +155,23 @@ impl Store {
     pub fn release(&mut self, keys: Vec<Key>, now: Now) {
         let mut records = Vec::new();
         for key in keys {
-            let Some(tombstone) = self
-                .records
-                .get(&key)
-                .filter(|r| self.is_settled(r))
-                .cloned()
-            else {
+            let Some(tombstone) = self.records.get(&key).cloned() else {
                 continue;
             };
-            let lineage = Lineage::new(
-                WriteId::release(self.next_timestamp(now)),
-                tombstone.lineage.writes(),
-            );
-            records.push(self.append(
-                key,
-                None,
-                Stamp {
-                    author: self.me,
-                    ..tombstone.stamp
-                },
-                lineage,
-            ));
+            if !self.is_settled(&tombstone) {
+                continue;
+            }
+
+            // The release keeps the tombstone's term and timestamp, so it ranks directly above it.
+            let stamp = Stamp {
+                author: self.me,
+                ..tombstone.stamp
+            };
+            let write = WriteId::release(self.next_timestamp(now));
+            let lineage = Lineage::new(write, tombstone.lineage.writes());
+            records.push(self.append(key, None, stamp, lineage));
         }
+
         self.commit_own(records);
     }
 }
