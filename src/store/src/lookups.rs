@@ -2,6 +2,7 @@
 
 use super::Store;
 use super::records::KeyKind;
+use peer_model::access::{ApiCa, ApiClient};
 use peer_model::audit::AuditEntry;
 use peer_model::backup::FormerNode;
 use peer_model::canary::{CanaryCommand, CanaryReport};
@@ -21,15 +22,22 @@ use peer_model::trust::{Admission, JoinToken};
 use peer_model::volume::VolumeBinding;
 use std::collections::BTreeSet;
 
+const FIRST_REVISION: RevisionId = RevisionId {
+    hlc: Hlc(0),
+    author: NodeId::from_u128(0),
+};
+const LAST_REVISION: RevisionId = RevisionId {
+    hlc: Hlc(u64::MAX),
+    author: NodeId::from_u128(u128::MAX),
+};
+
 impl Store {
     /// Iterates over all services in id order.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
-        self.records.values(KeyKind::Service).filter_map(|v| {
-            if let Value::Service(s) = v {
-                Some(s)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Service);
+        values.filter_map(|value| match value {
+            Value::Service(service) => Some(service),
+            _ => None,
         })
     }
 
@@ -58,29 +66,22 @@ impl Store {
 
     /// Iterates over the revisions of `service`, oldest first.
     pub fn revisions(&self, service: ServiceId) -> impl Iterator<Item = &Revision> {
-        let revision_key = |hlc, author| Key::Revision(service, RevisionId { hlc, author });
-        let all = revision_key(Hlc(0), NodeId::from_u128(0))
-            ..=revision_key(Hlc(u64::MAX), NodeId::from_u128(u128::MAX));
-        self.records.values_in(all).filter_map(|v| {
-            if let Value::Revision(r) = v {
-                Some(r)
-            } else {
-                None
-            }
+        let all = Key::Revision(service, FIRST_REVISION)..=Key::Revision(service, LAST_REVISION);
+        let values = self.records.values_in(all);
+        values.filter_map(|value| match value {
+            Value::Revision(revision) => Some(revision),
+            _ => None,
         })
     }
 
     /// Iterates over the revision ids of all services, including removed services. The revisions of
     /// each service are ordered oldest first.
     pub fn all_revisions(&self) -> impl Iterator<Item = (ServiceId, RevisionId)> {
-        let id_of = |key: &Key| {
-            if let Key::Revision(service, id) = key {
-                Some((*service, *id))
-            } else {
-                None
-            }
-        };
-        self.records.keys(KeyKind::Revision).filter_map(id_of)
+        let keys = self.records.keys(KeyKind::Revision);
+        keys.filter_map(|key| match key {
+            Key::Revision(service, id) => Some((*service, *id)),
+            _ => None,
+        })
     }
 
     /// Returns one revision of a service.
@@ -101,95 +102,71 @@ impl Store {
 
     /// Iterates over the latest rollout of each service.
     pub fn rollouts(&self) -> impl Iterator<Item = &Rollout> {
-        self.records.values(KeyKind::Rollout).filter_map(|v| {
-            if let Value::Rollout(r) = v {
-                Some(r)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Rollout);
+        values.filter_map(|value| match value {
+            Value::Rollout(rollout) => Some(rollout),
+            _ => None,
         })
     }
 
     /// Returns the requests of operators for the latest canary release of `service` that had any.
     pub fn canary_command(&self, service: ServiceId) -> Option<&CanaryCommand> {
-        if let Value::CanaryCommand(command) = self.get(&Key::CanaryCommand(service))? {
-            Some(command)
-        } else {
-            None
+        match self.get(&Key::CanaryCommand(service))? {
+            Value::CanaryCommand(command) => Some(command),
+            _ => None,
         }
     }
 
     /// Iterates over the canary commands of all services.
     pub fn canary_commands(&self) -> impl Iterator<Item = &CanaryCommand> {
         let values = self.records.values(KeyKind::CanaryCommand);
-        values.filter_map(|v| {
-            if let Value::CanaryCommand(command) = v {
-                Some(command)
-            } else {
-                None
-            }
+        values.filter_map(|value| match value {
+            Value::CanaryCommand(command) => Some(command),
+            _ => None,
         })
     }
 
     /// Returns the report of one canary release.
     pub fn canary_report(&self, service: ServiceId, id: RevisionId) -> Option<&CanaryReport> {
-        if let Value::CanaryReport(report) = self.get(&Key::CanaryReport(service, id))? {
-            Some(report)
-        } else {
-            None
+        match self.get(&Key::CanaryReport(service, id))? {
+            Value::CanaryReport(report) => Some(report),
+            _ => None,
         }
     }
 
     /// Iterates over the reports of a service's canary releases, oldest first.
     pub fn canary_reports(&self, service: ServiceId) -> impl Iterator<Item = &CanaryReport> {
-        let key = |hlc, author| {
-            Key::CanaryReport(
-                service,
-                RevisionId {
-                    hlc: Hlc(hlc),
-                    author: NodeId::from_u128(author),
-                },
-            )
-        };
-        let values = self.records.values_in(key(0, 0)..=key(u64::MAX, u128::MAX));
-        values.filter_map(|v| {
-            if let Value::CanaryReport(report) = v {
-                Some(&**report)
-            } else {
-                None
-            }
+        let first = Key::CanaryReport(service, FIRST_REVISION);
+        let last = Key::CanaryReport(service, LAST_REVISION);
+        let values = self.records.values_in(first..=last);
+        values.filter_map(|value| match value {
+            Value::CanaryReport(report) => Some(&**report),
+            _ => None,
         })
     }
 
     /// Iterates over the canary reports of all services.
     pub fn all_canary_reports(&self) -> impl Iterator<Item = &CanaryReport> {
         let values = self.records.values(KeyKind::CanaryReport);
-        values.filter_map(|v| {
-            if let Value::CanaryReport(report) = v {
-                Some(&**report)
-            } else {
-                None
-            }
+        values.filter_map(|value| match value {
+            Value::CanaryReport(report) => Some(&**report),
+            _ => None,
         })
     }
 
     /// Iterates over all tasks in id order.
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
-        self.records.values(KeyKind::Task).filter_map(|v| {
-            if let Value::Task(t) = v {
-                Some(t)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Task);
+        values.filter_map(|value| match value {
+            Value::Task(task) => Some(task),
+            _ => None,
         })
     }
 
     /// Iterates over the tasks of a service, ordered by slot and then by id.
     pub fn tasks_of(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
-        self.records.tasks_in(
-            service,
-            Slot::Replica(0)..=Slot::Node(NodeId::from_u128(u128::MAX)),
-        )
+        let all_slots = Slot::Replica(0)..=Slot::Node(NodeId::from_u128(u128::MAX));
+        self.records.tasks_in(service, all_slots)
     }
 
     /// Iterates over the tasks of one slot in id order.
@@ -227,12 +204,10 @@ impl Store {
 
     /// Iterates over all task statuses in task id order.
     pub fn statuses(&self) -> impl Iterator<Item = &TaskStatus> {
-        self.records.values(KeyKind::Status).filter_map(|v| {
-            if let Value::TaskStatus(s) = v {
-                Some(s)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Status);
+        values.filter_map(|value| match value {
+            Value::TaskStatus(status) => Some(status),
+            _ => None,
         })
     }
 
@@ -240,23 +215,19 @@ impl Store {
     pub fn objects(&self, kind: ObjectKind) -> impl Iterator<Item = &Object> {
         let all = Key::Object(kind, ObjectId::from_u128(0))
             ..=Key::Object(kind, ObjectId::from_u128(u128::MAX));
-        self.records.values_in(all).filter_map(|v| {
-            if let Value::Object(o) = v {
-                Some(o)
-            } else {
-                None
-            }
+        let values = self.records.values_in(all);
+        values.filter_map(|value| match value {
+            Value::Object(object) => Some(object),
+            _ => None,
         })
     }
 
     /// Iterates over the subnets of all networks.
     pub fn subnets(&self) -> impl Iterator<Item = &Subnet> {
-        self.records.values(KeyKind::Subnet).filter_map(|v| {
-            if let Value::Subnet(s) = v {
-                Some(s)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Subnet);
+        values.filter_map(|value| match value {
+            Value::Subnet(subnet) => Some(subnet),
+            _ => None,
         })
     }
 
@@ -269,126 +240,104 @@ impl Store {
     pub fn all_node_blocks(&self) -> impl Iterator<Item = &NodeBlocks> {
         let all =
             Key::NodeBlocks(NodeId::from_u128(0))..=Key::NodeBlocks(NodeId::from_u128(u128::MAX));
-        self.records.values_in(all).filter_map(|v| {
-            if let Value::NodeBlocks(b) = v {
-                Some(b)
-            } else {
-                None
-            }
+        let values = self.records.values_in(all);
+        values.filter_map(|value| match value {
+            Value::NodeBlocks(blocks) => Some(blocks),
+            _ => None,
         })
     }
 
     /// Iterates over the bindings of all volumes, sorted by name.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeBinding> {
-        self.records.values(KeyKind::Remaining).filter_map(|v| {
-            if let Value::Volume(b) = v {
-                Some(b)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Remaining);
+        values.filter_map(|value| match value {
+            Value::Volume(binding) => Some(binding),
+            _ => None,
         })
     }
 
     /// Returns the binding of the volume with this name.
     pub fn volume(&self, name: &str) -> Option<&VolumeBinding> {
-        if let Value::Volume(binding) = self.get(&Key::Volume(name.to_owned()))? {
-            Some(binding)
-        } else {
-            None
+        match self.get(&Key::Volume(name.to_owned()))? {
+            Value::Volume(binding) => Some(binding),
+            _ => None,
         }
     }
 
     /// Iterates over the clients of the TCP API, sorted by name.
-    pub fn api_clients(&self) -> impl Iterator<Item = &peer_model::access::ApiClient> {
-        self.records.values(KeyKind::Remaining).filter_map(|v| {
-            if let Value::ApiClient(c) = v {
-                Some(c)
-            } else {
-                None
-            }
+    pub fn api_clients(&self) -> impl Iterator<Item = &ApiClient> {
+        let values = self.records.values(KeyKind::Remaining);
+        values.filter_map(|value| match value {
+            Value::ApiClient(client) => Some(client),
+            _ => None,
         })
     }
 
     /// Returns the client of the TCP API with this name.
-    pub fn api_client(&self, name: &str) -> Option<&peer_model::access::ApiClient> {
-        if let Value::ApiClient(client) = self.get(&Key::ApiClient(name.to_owned()))? {
-            Some(client)
-        } else {
-            None
+    pub fn api_client(&self, name: &str) -> Option<&ApiClient> {
+        match self.get(&Key::ApiClient(name.to_owned()))? {
+            Value::ApiClient(client) => Some(client),
+            _ => None,
         }
     }
 
     /// Iterates over the pushed images, sorted by name.
     pub fn pushed_images(&self) -> impl Iterator<Item = &PushedImage> {
         let values = self.records.values(KeyKind::PushedImage);
-        values.filter_map(|value| {
-            if let Value::PushedImage(image) = value {
-                Some(image)
-            } else {
-                None
-            }
+        values.filter_map(|value| match value {
+            Value::PushedImage(image) => Some(image),
+            _ => None,
         })
     }
 
     /// Returns the pushed image with this name and tag.
     pub fn pushed_image(&self, name: &str) -> Option<&PushedImage> {
-        if let Value::PushedImage(image) = self.get(&Key::PushedImage(name.to_owned()))? {
-            Some(image)
-        } else {
-            None
+        match self.get(&Key::PushedImage(name.to_owned()))? {
+            Value::PushedImage(image) => Some(image),
+            _ => None,
         }
     }
 
     /// Returns the certificate authority of the TCP API.
-    pub fn api_ca(&self) -> Option<&peer_model::access::ApiCa> {
-        if let Value::ApiCa(ca) = self.get(&Key::ApiCa)? {
-            Some(ca)
-        } else {
-            None
+    pub fn api_ca(&self) -> Option<&ApiCa> {
+        match self.get(&Key::ApiCa)? {
+            Value::ApiCa(ca) => Some(ca),
+            _ => None,
         }
     }
 
     /// Iterates over the latest rebalancing of each service.
     pub fn rebalances(&self) -> impl Iterator<Item = &Rebalance> {
-        self.records.values(KeyKind::Remaining).filter_map(|v| {
-            if let Value::Rebalance(r) = v {
-                Some(r)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Remaining);
+        values.filter_map(|value| match value {
+            Value::Rebalance(rebalance) => Some(rebalance),
+            _ => None,
         })
     }
 
     /// Iterates over the records of the cluster keys.
     pub fn cluster_keys(&self) -> impl Iterator<Item = &ClusterKey> {
         let values = self.records.values(KeyKind::ClusterKey);
-        values.filter_map(|v| {
-            if let Value::ClusterKey(key) = v {
-                Some(key)
-            } else {
-                None
-            }
+        values.filter_map(|value| match value {
+            Value::ClusterKey(key) => Some(key),
+            _ => None,
         })
     }
 
     /// Returns the record of one cluster key.
     pub fn cluster_key(&self, id: KeyId) -> Option<&ClusterKey> {
-        if let Value::ClusterKey(key) = self.get(&Key::ClusterKey(id))? {
-            Some(key)
-        } else {
-            None
+        match self.get(&Key::ClusterKey(id))? {
+            Value::ClusterKey(key) => Some(key),
+            _ => None,
         }
     }
 
     /// Iterates over the key and the recipient of each [`Key::KeyGrant`].
     pub fn key_grants(&self) -> impl Iterator<Item = (KeyId, NodeId)> {
         let keys = self.records.keys(KeyKind::KeyGrant);
-        keys.filter_map(|key| {
-            if let Key::KeyGrant(id, node) = key {
-                Some((*id, *node))
-            } else {
-                None
-            }
+        keys.filter_map(|key| match key {
+            Key::KeyGrant(id, node) => Some((*id, *node)),
+            _ => None,
         })
     }
 
@@ -404,34 +353,28 @@ impl Store {
 
     /// Iterates over all admissions in id order, including those of recently removed nodes.
     pub fn admissions(&self) -> impl Iterator<Item = &Admission> {
-        self.records.values(KeyKind::Admission).filter_map(|v| {
-            if let Value::Admission(a) = v {
-                Some(a)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Admission);
+        values.filter_map(|value| match value {
+            Value::Admission(admission) => Some(admission),
+            _ => None,
         })
     }
 
     /// Iterates over the issued join tokens in id order.
     pub fn join_tokens(&self) -> impl Iterator<Item = &JoinToken> {
-        self.records.values(KeyKind::JoinToken).filter_map(|v| {
-            if let Value::JoinToken(t) = v {
-                Some(t)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::JoinToken);
+        values.filter_map(|value| match value {
+            Value::JoinToken(token) => Some(token),
+            _ => None,
         })
     }
 
     /// Iterates over the audit log, oldest entry first.
     pub fn audit_entries(&self) -> impl Iterator<Item = &AuditEntry> {
-        self.records.values(KeyKind::Audit).filter_map(|v| {
-            if let Value::Audit(e) = v {
-                Some(e)
-            } else {
-                None
-            }
+        let values = self.records.values(KeyKind::Audit);
+        values.filter_map(|value| match value {
+            Value::Audit(entry) => Some(entry),
+            _ => None,
         })
     }
 
@@ -460,15 +403,14 @@ impl Store {
 
     /// Returns the sorted ids of all nodes that have an admission, a description or a spec.
     pub fn nodes(&self) -> Vec<NodeId> {
-        let id_of = |key: &Key| {
+        let mut nodes = Vec::new();
+        for key in self.records.keys(KeyKind::Node) {
             if let Key::NodeDescription(id) | Key::NodeSpec(id) = key {
-                Some(*id)
-            } else {
-                None
+                nodes.push(*id);
             }
-        };
-        let mut nodes: Vec<NodeId> = self.records.keys(KeyKind::Node).filter_map(id_of).collect();
+        }
         nodes.extend(self.admissions().map(|admission| admission.node));
+
         nodes.sort_unstable();
         nodes.dedup();
         nodes
