@@ -1,10 +1,10 @@
 //! The end of a task's attempt (exit or failure) and the start of the next attempt.
 
-use super::TaskContext;
 use super::restart::{AttemptOutcome, RestartDecision};
 use super::state_machine::{AttemptState, Step, TaskMachine};
-use peer_model::engine::ContainerState;
+use super::{TaskContext, has_exited};
 use peer_model::limits::MAX_PAST_ATTEMPTS;
+use peer_model::spec::RestartPolicy;
 use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use std::time::Duration;
@@ -13,62 +13,69 @@ use std::time::Duration;
 const MAX_TRIES: u32 = 5;
 
 impl TaskMachine {
+    /// Ends the attempt after its container has exited. `error` is the engine's reason, if any.
     pub(super) fn handle_exit(&mut self, code: i64, error: &str, ctx: &mut TaskContext<'_>) {
         self.attempt.stopped = true;
         self.record_container(ctx);
         self.status.exit_code = Some(code);
-        match code {
-            // An engine or machine that shuts down stops its containers, which may then exit with
-            // 0. Report a failure so that the `on-failure` restart policy restarts the service.
-            // Jobs are excluded, because a completed job would run twice.
-            0 if self.had_outage && !self.spec().is_some_and(|spec| spec.mode.is_job()) => {
-                self.end_attempt(TaskPhase::Failed, ERROR_STOPPED_WHILE_OFFLINE, ctx)
-            }
-            0 => self.end_attempt(TaskPhase::Complete, "", ctx),
-            // If the engine reports a reason, such as out of memory, the container itself failed.
-            _ if self.had_outage && error.is_empty() => self.end_attempt(
-                TaskPhase::Failed,
-                &format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code {code})"),
-                ctx,
-            ),
-            _ if error.is_empty() => self.end_attempt(
-                TaskPhase::Failed,
-                &format!("task: non-zero exit ({code})"),
-                ctx,
-            ),
-            _ => self.end_attempt(
-                TaskPhase::Failed,
-                &format!("task: non-zero exit ({code}): {error}"),
-                ctx,
-            ),
+
+        match self.exit_failure(code, error) {
+            Some(failure) => self.end_attempt(TaskPhase::Failed, &failure, ctx),
+            None => self.end_attempt(TaskPhase::Complete, "", ctx),
         }
     }
 
+    /// Describes why an exit counts as a failure, or returns `None` if it is a success.
+    fn exit_failure(&self, code: i64, error: &str) -> Option<String> {
+        if code == 0 {
+            // An engine or machine that shuts down stops its containers, which may then exit with
+            // 0. Report a failure so that the `on-failure` restart policy restarts the service.
+            // Jobs are excluded, because a completed job would run twice.
+            let is_job = self.spec().is_some_and(|spec| spec.mode.is_job());
+            return (self.had_outage && !is_job).then(|| ERROR_STOPPED_WHILE_OFFLINE.to_owned());
+        }
+
+        // If the engine reports a reason, such as out of memory, the container itself failed.
+        let failure = if !error.is_empty() {
+            format!("task: non-zero exit ({code}): {error}")
+        } else if self.had_outage {
+            format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code {code})")
+        } else {
+            format!("task: non-zero exit ({code})")
+        };
+        Some(failure)
+    }
+
+    /// Ends an attempt whose container could not be started.
     pub(super) fn reject(&mut self, reason: &str, ctx: &mut TaskContext<'_>) {
         self.end_attempt(TaskPhase::Rejected, reason, ctx);
     }
 
     /// Rejects the attempt and returns `true` if it has reached `MAX_TRIES`.
     pub(super) fn reject_if_tries_exhausted(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        let exhausted = self.failed_tries >= MAX_TRIES;
-        if exhausted {
-            let reason = std::mem::take(&mut self.last_error);
-            self.reject(&format!("gave up after {MAX_TRIES} tries: {reason}"), ctx);
+        if self.failed_tries < MAX_TRIES {
+            return false;
         }
-        exhausted
+
+        let reason = std::mem::take(&mut self.last_error);
+        self.reject(&format!("gave up after {MAX_TRIES} tries: {reason}"), ctx);
+        true
     }
 
     /// Ends the attempt. If its container is still running, the next step stops it.
     pub(super) fn end_attempt(&mut self, phase: TaskPhase, error: &str, ctx: &TaskContext<'_>) {
         self.abandon_pull_or_probe();
         self.set_terminal_phase(phase, error, ctx);
-        let run_time = self
-            .attempt
-            .started_at
-            .map_or(Duration::ZERO, |at| ctx.now.mono.since(at));
-        self.restart_history
-            .record_end((!self.attempt.adopted).then_some(run_time));
+
+        // The start of an adopted attempt is unknown.
+        let run_time = match self.attempt.started_at {
+            _ if self.attempt.adopted => None,
+            Some(at) => Some(ctx.now.mono.since(at)),
+            None => Some(Duration::ZERO),
+        };
+        self.restart_history.record_end(run_time);
         self.attempt.ended_during_outage = self.had_outage;
+
         self.restart_at = None;
         self.failed_tries = 0;
         self.backoff_until = None;
@@ -78,51 +85,61 @@ impl TaskMachine {
     /// Applies the restart policy to an ended attempt whose desired state is `Running`. Returns
     /// `true` if a new attempt began.
     pub(super) fn try_restart(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        let Some(spec) = self
-            .spec()
-            .filter(|_| !self.status.will_not_restart && self.status.phase != TaskPhase::Shutdown)
-        else {
+        let Some(spec) = self.spec() else {
             return false;
         };
-        if self.restart_at.is_none() && self.attempt.fenced {
-            // Fencing is not a failure of the container, so restart immediately regardless of the
-            // policy.
-            self.schedule_restart(ctx.now.mono, ctx);
-        } else if self.restart_at.is_none() {
-            let ended = AttemptOutcome {
-                attempt: self.status.attempt,
-                phase: self.status.phase,
-                exempt: self.attempt.ended_during_outage,
-            };
-            match self
-                .restart_history
-                .decide(&spec.task.restart, ended, ctx.now.mono)
-            {
-                RestartDecision::GiveUp => self.status.will_not_restart = true,
-                RestartDecision::RestartAfter(delay) => {
-                    self.schedule_restart(ctx.now.mono + delay, ctx)
-                }
-            }
-        }
-        if !self.can_send_attempt_op(ctx) || self.restart_at.is_none_or(|at| at > ctx.now.mono) {
+        if self.has_ended_permanently() {
             return false;
         }
-        if self.attempt.stopped_at_listing == Some(ctx.listing_count)
-            && matches!(
-                self.current_container(ctx.containers).map(|c| &c.state),
-                Some(ContainerState::Running { .. })
-            )
-        {
-            // The container was just stopped. Wait until a listing shows it as exited, so that it
-            // is kept for its logs.
+
+        if self.restart_at.is_none() {
+            self.apply_restart_policy(&spec.task.restart, ctx);
+        }
+        let is_due = self.restart_at.is_some_and(|at| at <= ctx.now.mono);
+        if !is_due || !self.can_send_attempt_op(ctx) {
+            return false;
+        }
+
+        // If the container was just stopped, wait until a listing shows it as exited, so that it is
+        // kept for its logs.
+        let is_listing_stale = self.attempt.stopped_at_listing == Some(ctx.listing_count);
+        if is_listing_stale && self.is_listed_as_running(ctx) {
             self.await_listing_after = Some(ctx.listing_count);
             return false;
         }
+
         self.begin_attempt(ctx);
         true
     }
 
-    pub(super) fn schedule_restart(&mut self, at: MonoTime, ctx: &TaskContext<'_>) {
+    /// Returns whether the task was shut down or has used up its restarts.
+    pub(super) fn has_ended_permanently(&self) -> bool {
+        self.status.will_not_restart || self.status.phase == TaskPhase::Shutdown
+    }
+
+    /// Schedules the next attempt, or records that there will be none.
+    fn apply_restart_policy(&mut self, policy: &RestartPolicy, ctx: &TaskContext<'_>) {
+        let now = ctx.now.mono;
+
+        // Fencing is not a failure of the container, so restart immediately regardless of the
+        // policy.
+        if self.attempt.fenced {
+            self.schedule_restart(now, ctx);
+            return;
+        }
+
+        let outcome = AttemptOutcome {
+            attempt: self.status.attempt,
+            phase: self.status.phase,
+            exempt: self.attempt.ended_during_outage,
+        };
+        match self.restart_history.decide(policy, outcome, now) {
+            RestartDecision::GiveUp => self.status.will_not_restart = true,
+            RestartDecision::RestartAfter(delay) => self.schedule_restart(now + delay, ctx),
+        }
+    }
+
+    fn schedule_restart(&mut self, at: MonoTime, ctx: &TaskContext<'_>) {
         self.restart_at = Some(at);
         self.status.retry_at = Some(ctx.now.wall_at(at));
     }
@@ -130,19 +147,21 @@ impl TaskMachine {
     fn begin_attempt(&mut self, ctx: &mut TaskContext<'_>) {
         // Publish the failure before the next attempt replaces the status.
         self.publish_status(ctx);
+
         // An exited container is kept for its logs. See `queue_stale_containers`.
-        let has_ended = matches!(
-            self.current_container(ctx.containers).map(|c| &c.state),
-            Some(ContainerState::Exited { .. })
-        );
-        if let Some(name) = self
-            .container_name(ctx)
-            .filter(|_| self.attempt.exists && !has_ended)
+        let is_kept = self
+            .current_container(ctx.containers)
+            .is_some_and(has_exited);
+        if self.attempt.exists
+            && !is_kept
+            && let Some(name) = self.container_name(ctx)
         {
             self.stale_containers.insert(name, ctx.now.mono);
         }
-        self.restart_history
-            .record_restart(self.attempt.ended_during_outage, ctx.now.mono);
+
+        let is_exempt = self.attempt.ended_during_outage;
+        self.restart_history.record_restart(is_exempt, ctx.now.mono);
+
         // If the container was created, the image is already present.
         let must_pull = self.status.phase == TaskPhase::Rejected && !self.attempt.created;
         self.reset_status_for_attempt(self.status.attempt.saturating_add(1), ctx);
@@ -152,17 +171,25 @@ impl TaskMachine {
         };
         self.restart_at = None;
         self.step = Step::Pull;
+
         self.queue_stale_containers(ctx);
     }
 
     /// Moves the current status into the list of past attempts and starts a `Preparing` status for
     /// `attempt`.
     pub(super) fn reset_status_for_attempt(&mut self, attempt: u32, ctx: &TaskContext<'_>) {
-        let old = TaskStatus::new(self.id, self.status.node, ctx.now.wall);
-        let old = std::mem::replace(&mut self.status, old);
-        self.status.past_attempts = old.past_attempts;
+        let new = TaskStatus {
+            attempt,
+            phase: TaskPhase::Preparing,
+            message: "preparing".to_owned(),
+            ..TaskStatus::new(self.id, self.status.node, ctx.now.wall)
+        };
+        let old = std::mem::replace(&mut self.status, new);
+
+        // A status that is still `Assigned` describes no attempt.
+        let mut past_attempts = old.past_attempts;
         if old.phase > TaskPhase::Assigned {
-            self.status.past_attempts.push(PastAttempt {
+            past_attempts.push(PastAttempt {
                 attempt: old.attempt,
                 phase: old.phase,
                 since: old.since,
@@ -171,14 +198,9 @@ impl TaskMachine {
                 container_id: old.container_id,
             });
         }
-        let excess = self
-            .status
-            .past_attempts
-            .len()
-            .saturating_sub(MAX_PAST_ATTEMPTS);
-        self.status.past_attempts.drain(..excess);
-        self.status.attempt = attempt;
-        self.status.phase = TaskPhase::Preparing;
-        self.status.message = "preparing".to_owned();
+
+        let excess = past_attempts.len().saturating_sub(MAX_PAST_ATTEMPTS);
+        past_attempts.drain(..excess);
+        self.status.past_attempts = past_attempts;
     }
 }

@@ -1,4 +1,4 @@
-//! The worker's side of fencing for at-most-once tasks (`stop-after-disconnect`).
+//! The executor's side of fencing for at-most-once tasks (`stop-after-disconnect`).
 //!
 //! Such a task starts only with a permit from the leader. The permit's lifetime counts from the
 //! moment the node *sent the request*, on a local clock that keeps running during suspend. The node
@@ -9,8 +9,7 @@
 //! stored permit never starts a container.
 
 use super::state_machine::{Step, TaskMachine};
-use super::{NO_CONTAINERS, TaskContext, Worker};
-use peer_model::engine::{ContainerState, ObservedContainer};
+use super::{NO_CONTAINERS, TaskContainers, TaskContext, Worker, is_running};
 use peer_model::ids::TaskId;
 use peer_model::task::{DesiredState, ERROR_LOST_LEADER_CONTACT, TaskPhase};
 use peer_model::time::{MonoTime, Now};
@@ -18,7 +17,7 @@ use peer_model::wire::message::PermitRequest;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const WAITING_FOR_PERMIT: &str =
+pub(super) const WAITING_FOR_PERMIT: &str =
     "waiting for a permit from the leader: at most one task may run at a time";
 
 impl Worker {
@@ -40,33 +39,30 @@ impl Worker {
     /// Omitting a task, or reporting that it is not running, releases its permit.
     pub fn permit_requests(&mut self, now: MonoTime) -> Vec<PermitRequest> {
         self.tasks_changed = false;
+
         let mut requests = Vec::new();
         for task in self.index.permit_candidates() {
             let Some(machine) = self.tasks.get_mut(task) else {
                 continue;
             };
-            requests.extend(
-                machine.permit_request(self.containers.get(task).unwrap_or(&NO_CONTAINERS), now),
-            );
+            let containers = self.containers.get(task).unwrap_or(&NO_CONTAINERS);
+            if let Some(request) = machine.next_permit_request(containers, now) {
+                requests.push(request);
+            }
         }
+
         // Include running containers of unknown tasks. Their records may have been lost or may not
         // have arrived yet.
-        let is_running = |c: &ObservedContainer| matches!(c.state, ContainerState::Running { .. });
-        let has_running = |task: &&TaskId| {
-            self.containers
-                .get(*task)
-                .is_some_and(|all| all.values().any(is_running))
-        };
-        requests.extend(
-            self.orphans
-                .iter()
-                .filter(has_running)
-                .map(|task| PermitRequest {
-                    task: *task,
+        for &task in &self.orphans {
+            if self.containers_of(task).values().any(is_running) {
+                requests.push(PermitRequest {
+                    task,
                     may_be_running: true,
                     permit_valid: false,
-                }),
-        );
+                });
+            }
+        }
+
         requests
     }
 
@@ -78,21 +74,26 @@ impl Worker {
         let Some(disconnect_timeout) = machine.disconnect_timeout() else {
             return;
         };
-        machine.permit_expiry = machine
-            .permit_expiry
-            .max(Some(requested_at + disconnect_timeout));
-        self.advance(task, now, |_, _| ());
+
+        // A delayed response to an earlier request must not shorten the permit.
+        let expiry = requested_at + disconnect_timeout;
+        machine.permit_expiry = machine.permit_expiry.max(Some(expiry));
+
+        self.advance_without_input(task, now);
         self.request_list_if_needed(now);
     }
 
     /// Returns the expiry time of each task's permit.
     pub fn permit_expiries(&self) -> BTreeMap<TaskId, MonoTime> {
-        let expiry = |task: &TaskId| Some((*task, self.tasks.get(task)?.permit_expiry?));
-        self.index
-            .permit_candidates()
-            .iter()
-            .filter_map(expiry)
-            .collect()
+        let mut expiries = BTreeMap::new();
+        for task in self.index.permit_candidates() {
+            if let Some(machine) = self.tasks.get(task)
+                && let Some(expiry) = machine.permit_expiry
+            {
+                expiries.insert(*task, expiry);
+            }
+        }
+        expiries
     }
 
     /// Restores a permit from an earlier generation of the agent. The machine must not have
@@ -101,22 +102,20 @@ impl Worker {
         let Some(machine) = self.tasks.get_mut(&task) else {
             return;
         };
-        machine.permit_expiry = machine
+
+        // No permit lasts longer than the task's timeout, so a later expiry time is invalid.
+        let is_plausible = machine
             .disconnect_timeout()
-            .filter(|disconnect_timeout| expires_at <= now.mono + *disconnect_timeout)
-            .map(|_| expires_at);
+            .is_some_and(|timeout| expires_at <= now.mono + timeout);
+        machine.permit_expiry = is_plausible.then_some(expires_at);
     }
 }
 
 impl TaskMachine {
+    /// Returns the lifetime of a permit, if this is an at-most-once task.
     pub(super) fn disconnect_timeout(&self) -> Option<Duration> {
-        self.assignment
-            .as_ref()?
-            .spec
-            .as_ref()?
-            .task
-            .container
-            .stop_after_disconnect
+        let spec = self.assignment.as_ref()?.spec.as_ref()?;
+        spec.task.container.stop_after_disconnect
     }
 
     /// Returns true for an at-most-once task, and for a task that may be one because its spec is
@@ -125,47 +124,57 @@ impl TaskMachine {
         self.spec().is_none() || self.disconnect_timeout().is_some()
     }
 
-    fn permit_request(
+    fn has_valid_permit(&self, now: MonoTime) -> bool {
+        self.permit_expiry.is_some_and(|expiry| expiry > now)
+    }
+
+    /// Returns the task's entry in the next request, if it holds or needs a permit. Discards a
+    /// permit that the request releases, so that the task cannot start under it later.
+    fn next_permit_request(
         &mut self,
-        containers: &BTreeMap<u32, ObservedContainer>,
+        containers: &TaskContainers,
         now: MonoTime,
     ) -> Option<PermitRequest> {
-        let may_run = self.step == Step::AwaitListing || self.may_be_running_in(containers);
-        let should_run = self.desired() == DesiredState::Running
-            && !self.status.will_not_restart
-            && self.status.phase != TaskPhase::Shutdown;
-        let valid = self
-            .permit_expiry
-            .is_some_and(|expires_at| expires_at > now);
-        let holds_permit = may_run || valid && should_run;
-        if !holds_permit {
-            self.permit_expiry = None;
+        // Before the first listing, a container of an earlier generation may be running.
+        let may_be_running = self.step == Step::AwaitListing || self.may_be_running_in(containers);
+        let should_run = self.desired() == DesiredState::Running && !self.has_ended_permanently();
+        let is_valid = self.has_valid_permit(now);
+
+        // A task with a valid permit may start at any moment, so it counts as running.
+        if may_be_running || (is_valid && should_run) {
+            return Some(PermitRequest {
+                task: self.id,
+                may_be_running: true,
+                permit_valid: is_valid,
+            });
         }
+
+        self.permit_expiry = None;
         let needs_permit = should_run && self.step == Step::Start;
-        (holds_permit || needs_permit).then_some(PermitRequest {
+        needs_permit.then_some(PermitRequest {
             task: self.id,
-            may_be_running: holds_permit,
-            permit_valid: valid && holds_permit,
+            may_be_running: false,
+            permit_valid: false,
         })
     }
 
     /// Returns whether the task may be running without a valid permit. Another task may then take
     /// its slot.
     pub(super) fn must_fence(&self, ctx: &TaskContext<'_>) -> bool {
-        let is_running = match self.step {
+        if self.disconnect_timeout().is_none() || self.has_valid_permit(ctx.now.mono) {
+            return false;
+        }
+
+        match self.step {
             Step::Starting { .. }
             | Step::Probe { .. }
             | Step::Serve
             | Step::Deregister { .. }
             | Step::Drain { .. } => true,
             Step::Start => self.attempt.maybe_started,
+            // The container has not been started, or is already being stopped.
             _ => false,
-        };
-        is_running
-            && self.disconnect_timeout().is_some()
-            && self
-                .permit_expiry
-                .is_none_or(|expires_at| expires_at <= ctx.now.mono)
+        }
     }
 
     /// Stops the task because its permit has expired. Skips any remaining deregistration and
@@ -175,27 +184,22 @@ impl TaskMachine {
             self.step = Step::Stop;
             return;
         }
+
         let secs = self.disconnect_timeout().unwrap_or_default().as_secs();
-        self.end_attempt(
-            TaskPhase::Failed,
-            &format!("{ERROR_LOST_LEADER_CONTACT} for {secs} s"),
-            ctx,
-        );
+        let error = format!("{ERROR_LOST_LEADER_CONTACT} for {secs} s");
+        self.end_attempt(TaskPhase::Failed, &error, ctx);
         self.attempt.fenced = true;
     }
 
     /// Returns whether the task may start. At least half of the permit's lifetime must remain, or a
     /// slow engine could start the container after it expires.
-    pub(super) fn has_permit_to_start(&mut self, ctx: &TaskContext<'_>) -> bool {
+    pub(super) fn has_permit_to_start(&self, ctx: &TaskContext<'_>) -> bool {
         let Some(disconnect_timeout) = self.disconnect_timeout() else {
             return true;
         };
-        let permitted = self
-            .permit_expiry
-            .is_some_and(|expires_at| expires_at >= ctx.now.mono + disconnect_timeout / 2);
-        if !permitted {
-            WAITING_FOR_PERMIT.clone_into(&mut self.status.message);
-        }
-        permitted
+
+        let needed_until = ctx.now.mono + disconnect_timeout / 2;
+        self.permit_expiry
+            .is_some_and(|expiry| expiry >= needed_until)
     }
 }

@@ -1,10 +1,11 @@
-//! Indexes of the worker's tasks: by timer, by engine operation and by volume.
+//! Indexes of the executor's tasks: by timer, by engine operation and by volume.
 //!
 //! Each task's [`IndexKeys`] are derived from its state machine after every step, so the state
 //! machine itself maintains no index.
 
+use super::TaskContainers;
 use super::state_machine::TaskMachine;
-use peer_model::engine::{ObservedContainer, OpId};
+use peer_model::engine::OpId;
 use peer_model::ids::TaskId;
 use peer_model::time::MonoTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ pub(super) struct IndexKeys {
 }
 
 impl TaskMachine {
-    pub(super) fn index_keys(&self, containers: &BTreeMap<u32, ObservedContainer>) -> IndexKeys {
+    pub(super) fn index_keys(&self, containers: &TaskContainers) -> IndexKeys {
         IndexKeys {
             address: self
                 .current_container(containers)
@@ -62,44 +63,44 @@ pub(super) struct TaskIndex {
 impl TaskIndex {
     /// Replaces the keys of a task, and returns the previous ones.
     pub fn replace(&mut self, task: TaskId, new: IndexKeys) -> IndexKeys {
-        fn update<T: Ord>(set: &mut BTreeSet<T>, [old, new]: [Option<T>; 2]) {
-            if old != new {
-                if let Some(old) = old {
-                    set.remove(&old);
-                }
-                set.extend(new);
+        let old = self.keys.remove(&task).unwrap_or_default();
+
+        update_key(&mut self.timers, task, old.timer, new.timer);
+        update_key(&mut self.ops, task, old.op, new.op);
+        update_key(
+            &mut self.disconnect_timeouts,
+            task,
+            old.disconnect_timeout,
+            new.disconnect_timeout,
+        );
+        update_flag(
+            &mut self.needs_listing,
+            task,
+            old.needs_listing,
+            new.needs_listing,
+        );
+        update_flag(
+            &mut self.watches_listings,
+            task,
+            old.watches_listings,
+            new.watches_listings,
+        );
+        update_flag(
+            &mut self.may_need_permit,
+            task,
+            old.may_need_permit,
+            new.may_need_permit,
+        );
+
+        if old.volumes != new.volumes {
+            for name in &old.volumes {
+                self.volumes.remove(&(name.clone(), task));
+            }
+            for name in &new.volumes {
+                self.volumes.insert((name.clone(), task));
             }
         }
-        let old = self.keys.remove(&task).unwrap_or_default();
-        let both = [&old, &new];
-        update(
-            &mut self.timers,
-            both.map(|keys| keys.timer.zip(Some(task))),
-        );
-        update(&mut self.ops, both.map(|keys| keys.op.zip(Some(task))));
-        update(
-            &mut self.needs_listing,
-            both.map(|keys| keys.needs_listing.then_some(task)),
-        );
-        update(
-            &mut self.watches_listings,
-            both.map(|keys| keys.watches_listings.then_some(task)),
-        );
-        update(
-            &mut self.may_need_permit,
-            both.map(|keys| keys.may_need_permit.then_some(task)),
-        );
-        update(
-            &mut self.disconnect_timeouts,
-            both.map(|keys| keys.disconnect_timeout.zip(Some(task))),
-        );
-        if old.volumes != new.volumes {
-            old.volumes
-                .iter()
-                .for_each(|name| _ = self.volumes.remove(&(name.clone(), task)));
-            self.volumes
-                .extend(new.volumes.iter().map(|name| (name.clone(), task)));
-        }
+
         if new != IndexKeys::default() {
             self.keys.insert(task, new);
         }
@@ -153,11 +154,40 @@ impl TaskIndex {
     }
 }
 
+/// Moves a task from the key `old` to the key `new` in an index. `None` is not in the index.
+fn update_key<K: Ord>(
+    index: &mut BTreeSet<(K, TaskId)>,
+    task: TaskId,
+    old: Option<K>,
+    new: Option<K>,
+) {
+    if old == new {
+        return;
+    }
+
+    if let Some(old) = old {
+        index.remove(&(old, task));
+    }
+    if let Some(new) = new {
+        index.insert((new, task));
+    }
+}
+
+/// Updates the set of the tasks that have a flag.
+fn update_flag(tasks: &mut BTreeSet<TaskId>, task: TaskId, was_set: bool, is_set: bool) {
+    if is_set && !was_set {
+        tasks.insert(task);
+    } else if was_set && !is_set {
+        tasks.remove(&task);
+    }
+}
+
+/// Iterates over the tasks that have `key` in an index.
 fn tasks_with<K: Ord + Clone>(
     index: &BTreeSet<(K, TaskId)>,
     key: K,
 ) -> impl Iterator<Item = TaskId> {
-    index
-        .range((key.clone(), TaskId::from_u128(0))..=(key, TaskId::from_u128(u128::MAX)))
-        .map(|(_, task)| *task)
+    let first = (key.clone(), TaskId::from_u128(0));
+    let last = (key, TaskId::from_u128(u128::MAX));
+    index.range(first..=last).map(|(_, task)| *task)
 }

@@ -1,5 +1,5 @@
-//! The worker, which reconciles this node's assigned tasks with the containers of its Docker
-//! Engine.
+//! The executor, which reconciles this node's assigned tasks with the containers of its Docker
+//! Engine. Its entry point is [`Worker`], which every node runs, whatever its role.
 //!
 //! Its inputs are assignments and engine events. Its outputs are engine operations and task
 //! statuses. It depends on no other node: it keeps, restarts and adopts containers even if the rest
@@ -15,9 +15,9 @@
 //! - A missing record is not an instruction. Containers of unknown tasks are left alone.
 //! - Every wait has a deadline.
 //!
-//! The worker is level-triggered. It receives authoritative container listings, so a lost response
-//! costs only one extra listing. It must stay independent of the engine driver, status replication
-//! and routing.
+//! The executor is level-triggered. It receives authoritative container listings, so a lost
+//! response costs only one extra listing. It must stay independent of the engine driver, status
+//! replication and routing.
 //!
 //! `state_machine` drives one task, with `attempt`, `restart` and `stop` for the stages of its
 //! lifecycle. `engine_ops` tracks engine operations, and `status` reports the results. `adopt`
@@ -45,7 +45,7 @@ mod tests;
 pub use readiness::{ReadinessPorts, ServedPorts};
 
 use container_config::LocalNode;
-use index::TaskIndex;
+use index::{IndexKeys, TaskIndex};
 use named_resources::NamedResources;
 use peer_model::engine::*;
 use peer_model::generic_resources;
@@ -95,8 +95,8 @@ pub struct Assignment {
     pub networks: Vec<ResolvedNetwork>,
     /// The names of the node-local volumes that belong to the task's slot alone.
     pub volumes: Vec<String>,
-    /// If set, the spec, `auth` and `files` are still sealed. No image is pulled and no container is
-    /// created, and the task's status shows this reason. An existing container is not affected.
+    /// If set, the spec, `auth` and `files` are still sealed. No image is pulled and no container
+    /// is created, and the task's status shows this reason. An existing container is not affected.
     pub create_blocked: Option<String>,
     /// If set, no container is started, and the task's status shows this reason. A container that
     /// is already running continues.
@@ -140,6 +140,9 @@ pub enum Output {
     },
 }
 
+/// The containers of one task, by attempt number.
+type TaskContainers = BTreeMap<u32, ObservedContainer>;
+
 /// Sans-IO state machine that runs this node's tasks.
 pub struct Worker {
     node: LocalNode,
@@ -147,15 +150,18 @@ pub struct Worker {
     info: Option<EngineInfo>,
     /// Whether a container listing has arrived since the engine last became reachable.
     containers_listed: bool,
+    /// The number of listings so far. A task uses it to wait for a listing that is newer than an
+    /// event.
     listing_count: u64,
-    containers: BTreeMap<TaskId, BTreeMap<u32, ObservedContainer>>,
+    /// The containers in the last listing. No task's entry is empty.
+    containers: BTreeMap<TaskId, TaskContainers>,
     tasks: BTreeMap<TaskId, Box<TaskMachine>>,
     index: TaskIndex,
     /// The keys of `containers` that are not in `tasks`.
     orphans: BTreeSet<TaskId>,
     named_resources: NamedResources,
-    /// The listing in flight, and its deadline.
-    pending_list: Option<(OpId, MonoTime)>,
+    pending_list: Option<PendingList>,
+    /// The earliest time at which the next listing may be requested.
     list_not_before: MonoTime,
     /// The time at which a needed but rate-limited listing may be requested.
     next_list_at: Option<MonoTime>,
@@ -167,11 +173,19 @@ pub struct Worker {
     outbox: Outbox,
 }
 
+/// A container listing whose response has not arrived yet.
+#[derive(Debug, Clone, Copy)]
+struct PendingList {
+    op: OpId,
+    deadline: MonoTime,
+}
+
 /// The output queue shared by all tasks.
 #[derive(Debug)]
 struct Outbox {
     next_op: u64,
     queue: VecDeque<Output>,
+    /// True if a task has requested a listing, without waiting for it.
     list_requested: bool,
 }
 
@@ -184,7 +198,7 @@ impl Outbox {
     }
 }
 
-/// The worker state that a task's state machine can access during one step.
+/// The executor's state that a task's state machine can access during one step.
 struct TaskContext<'a> {
     now: Now,
     /// Whether the engine is reachable and its containers have been listed.
@@ -192,18 +206,17 @@ struct TaskContext<'a> {
     listing_count: u64,
     /// See [`Worker::has_running_predecessor`].
     predecessor_stopping: bool,
-    /// This task's containers, by attempt number.
-    containers: &'a BTreeMap<u32, ObservedContainer>,
+    containers: &'a TaskContainers,
     node: &'a LocalNode,
     named_resources: &'a mut NamedResources,
     outbox: &'a mut Outbox,
 }
 
-static NO_CONTAINERS: BTreeMap<u32, ObservedContainer> = BTreeMap::new();
+static NO_CONTAINERS: TaskContainers = BTreeMap::new();
 
 impl Worker {
-    /// Creates a worker with no tasks. Operation ids start at `first_op_id`, which must exceed
-    /// every id whose result may still arrive from an earlier worker.
+    /// Creates an executor with no tasks. Operation ids start at `first_op_id`, which must exceed
+    /// every id whose result may still arrive from an earlier executor.
     pub fn new(owner: ContainerOwner, hostname: String, first_op_id: u64, now: MonoTime) -> Self {
         Self {
             node: LocalNode {
@@ -251,9 +264,12 @@ impl Worker {
 
     /// Returns the container of the task's current attempt, as last observed.
     pub fn current_container(&self, task: TaskId) -> Option<&ObservedContainer> {
-        self.tasks
-            .get(&task)?
-            .current_container(self.containers.get(&task)?)
+        let machine = self.tasks.get(&task)?;
+        machine.current_container(self.containers_of(task))
+    }
+
+    fn containers_of(&self, task: TaskId) -> &TaskContainers {
+        self.containers.get(&task).unwrap_or(&NO_CONTAINERS)
     }
 
     /// Returns the locally reachable IP address of the task's current container, as last observed.
@@ -275,17 +291,18 @@ impl Worker {
         if assignment.task.node != Some(self.node.owner.node) || self.left_cluster {
             return;
         }
+
         match self.tasks.get_mut(&task) {
             Some(machine) => machine.reassign(assignment),
-            None => {
-                self.tasks.insert(
-                    task,
-                    Box::new(TaskMachine::new(assignment, self.node.owner.node, now)),
-                );
-            }
+            None => self.add_task(assignment, now),
         }
-        self.advance(task, now, |_, _| ());
+        self.advance_without_input(task, now);
         self.request_list_if_needed(now);
+    }
+
+    fn add_task(&mut self, assignment: Assignment, now: Now) {
+        let machine = TaskMachine::new(assignment, self.node.owner.node, now);
+        self.tasks.insert(machine.id, Box::new(machine));
     }
 
     /// Returns whether no task is assigned or being stopped.
@@ -306,6 +323,7 @@ impl Worker {
     /// node leaves the cluster.
     pub fn remove_all_tasks(&mut self, now: Now) {
         self.left_cluster = true;
+
         let all: BTreeSet<TaskId> = self
             .tasks
             .keys()
@@ -321,12 +339,13 @@ impl Worker {
     /// published for it.
     pub fn remove_task(&mut self, task: TaskId, now: Now) {
         let node = self.node.owner.node;
-        let unassigned = || Box::new(TaskMachine::without_assignment(task, node, now));
-        self.tasks
+        let machine = self
+            .tasks
             .entry(task)
-            .or_insert_with(unassigned)
-            .mark_for_removal();
-        self.advance(task, now, |_, _| ());
+            .or_insert_with(|| Box::new(TaskMachine::without_assignment(task, node, now)));
+        machine.mark_for_removal();
+
+        self.advance_without_input(task, now);
         self.request_list_if_needed(now);
     }
 
@@ -340,19 +359,22 @@ impl Worker {
                 }
             }
             EngineEvent::Observed(containers) => {
+                // The listing is complete, so a task that it omits has no containers any more.
                 let mut all = group_by_task(containers);
-                self.containers
-                    .keys()
-                    .for_each(|task| _ = all.entry(*task).or_default());
+                for task in self.containers.keys() {
+                    all.entry(*task).or_default();
+                }
                 self.engine_observed(all, now);
             }
             EngineEvent::Changed(changes) if self.containers_listed => {
                 self.engine_observed(changes, now)
             }
+            // Changes are relative to a complete listing.
             EngineEvent::Changed(_) => {}
             EngineEvent::Reachable(info) => self.engine_reachable(info, now),
             EngineEvent::Unreachable(reason) => self.engine_unreachable(reason, now),
         }
+
         self.request_list_if_needed(now);
     }
 
@@ -375,23 +397,22 @@ impl Worker {
     pub fn handle_deadline(&mut self, now: Now) {
         if self
             .pending_list
-            .is_some_and(|(_, deadline)| deadline <= now.mono)
+            .is_some_and(|list| list.deadline <= now.mono)
         {
             self.list_failed(now);
         }
+
         for task in self.index.due(now.mono) {
-            self.advance(task, now, |_, _| ());
+            self.advance_without_input(task, now);
         }
         self.request_list_if_needed(now);
     }
 
     /// Returns the time at which [`Worker::handle_deadline`] must be called next.
     pub fn deadline(&self) -> Option<MonoTime> {
-        let list_deadline = self.pending_list.map(|(_, deadline)| deadline);
-        earlier_deadline(
-            self.index.next_timer(),
-            earlier_deadline(list_deadline, self.next_list_at),
-        )
+        let list_timeout = self.pending_list.map(|list| list.deadline);
+        let list_deadline = earlier_deadline(list_timeout, self.next_list_at);
+        earlier_deadline(self.index.next_timer(), list_deadline)
     }
 
     /// Returns the next queued output. Call it after every input until it returns `None`.
@@ -406,19 +427,24 @@ impl Worker {
         self.index.task_of(op)
     }
 
-    /// Returns whether the worker is still waiting for this operation's result.
+    /// Returns whether the executor is still waiting for this operation's result.
     pub fn is_awaiting(&self, op: OpId) -> bool {
-        self.pending_list.is_some_and(|(list_op, _)| list_op == op) || self.task_of(op).is_some()
+        self.is_pending_list(op) || self.task_of(op).is_some()
+    }
+
+    fn is_pending_list(&self, op: OpId) -> bool {
+        self.pending_list.is_some_and(|list| list.op == op)
     }
 
     fn engine_done(&mut self, op: OpId, result: Result<(), OpError>, now: Now) {
-        if self.pending_list.is_some_and(|(list_op, _)| list_op == op) {
+        if self.is_pending_list(op) {
             match result {
                 Ok(()) => self.pending_list = None,
                 Err(_) => self.list_failed(now),
             }
             return;
         }
+
         // Ignore results of operations that timed out, were abandoned or predate an engine outage.
         let Some(task) = self.task_of(op) else { return };
         self.advance(task, now, |machine, ctx| {
@@ -426,44 +452,56 @@ impl Worker {
         });
     }
 
+    /// Applies a listing, in which `changes` has all containers of each task that it mentions.
     fn engine_observed(&mut self, changes: ContainersByTask, now: Now) {
         if self.engine != EngineState::Ready {
             return;
         }
         self.listing_count += 1;
         self.outbox.list_requested = false;
-        let mut affected: BTreeSet<TaskId> = changes
-            .into_iter()
-            .filter_map(|(task, listed)| self.set_containers(task, listed).then_some(task))
-            .collect();
-        if std::mem::replace(&mut self.containers_listed, true) {
+
+        let mut affected = BTreeSet::new();
+        for (task, listed) in changes {
+            if self.set_containers(task, listed) {
+                affected.insert(task);
+            }
+        }
+
+        // All tasks wait for the first listing.
+        if self.containers_listed {
             affected.extend(self.index.listing_watchers());
         } else {
             affected.extend(self.tasks.keys());
         }
+        self.containers_listed = true;
+
         for task in affected {
             self.advance(task, now, TaskMachine::handle_listing);
         }
+
         if self.left_cluster {
-            self.orphaned_tasks()
-                .into_iter()
-                .for_each(|task| self.remove_task(task, now));
+            for task in self.orphaned_tasks() {
+                self.remove_task(task, now);
+            }
         }
     }
 
     /// Replaces a task's containers. Returns true if they have changed.
     fn set_containers(&mut self, task: TaskId, listed: Vec<ObservedContainer>) -> bool {
-        let old = self.containers.get(&task).unwrap_or(&NO_CONTAINERS);
-        if old.len() == listed.len() && listed.iter().all(|new| old.get(&new.attempt) == Some(new))
-        {
+        let old = self.containers_of(task);
+        let is_unchanged = old.len() == listed.len()
+            && listed.iter().all(|new| old.get(&new.attempt) == Some(new));
+        if is_unchanged {
             return false;
         }
+
         self.restore_named_resources(task, &listed);
         self.containers.remove(&task);
+
+        // If several containers have the same attempt number, a running one is preferred.
         for container in listed {
             let attempts = self.containers.entry(task).or_default();
-            let running = matches!(container.state, ContainerState::Running { .. });
-            if running || !attempts.contains_key(&container.attempt) {
+            if is_running(&container) || !attempts.contains_key(&container.attempt) {
                 attempts.insert(container.attempt, container);
             }
         }
@@ -471,54 +509,66 @@ impl Worker {
     }
 
     fn engine_reachable(&mut self, info: EngineInfo, now: Now) {
-        let reconnected = self.engine != EngineState::Ready;
-        if reconnected {
-            self.engine = EngineState::Ready;
-            self.pending_list = None;
-            self.list_not_before = now.mono + LIST_RETRY_DELAY;
-            self.tasks
-                .values_mut()
-                .for_each(|machine| machine.handle_engine_reconnected(now));
-            self.tasks
-                .keys()
-                .copied()
-                .collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|task| self.reindex(task));
+        let has_reconnected = self.engine != EngineState::Ready;
+        if has_reconnected {
+            self.engine_reconnected(now);
         }
-        if reconnected || self.info.as_ref() != Some(&info) {
-            (self.node.os, self.node.arch) = (info.os.clone(), info.arch.clone());
-            self.named_resources.advertised = info
-                .labels
-                .get(generic_resources::RESOURCE_NAMES_LABEL)
-                .map(|text| generic_resources::parse_names(text))
-                .unwrap_or_default();
-            self.info = Some(info);
+
+        if has_reconnected || self.info.as_ref() != Some(&info) {
+            self.set_engine_info(info);
             self.report_engine();
         }
+    }
+
+    fn engine_reconnected(&mut self, now: Now) {
+        self.engine = EngineState::Ready;
+
+        // The engine driver sends a listing by itself. Request one only if that does not arrive.
+        self.pending_list = None;
+        self.list_not_before = now.mono + LIST_RETRY_DELAY;
+
+        for machine in self.tasks.values_mut() {
+            machine.handle_engine_reconnected(now);
+        }
+        for task in self.task_ids() {
+            self.reindex(task);
+        }
+    }
+
+    fn set_engine_info(&mut self, info: EngineInfo) {
+        self.node.os = info.os.clone();
+        self.node.arch = info.arch.clone();
+
+        let names = info.labels.get(generic_resources::RESOURCE_NAMES_LABEL);
+        self.named_resources.advertised = names
+            .map(|text| generic_resources::parse_names(text))
+            .unwrap_or_default();
+        self.info = Some(info);
     }
 
     fn engine_unreachable(&mut self, reason: String, now: Now) {
         self.containers_listed = false;
         self.pending_list = None;
-        self.tasks
-            .values_mut()
-            .for_each(|machine| machine.handle_engine_disconnected());
+        for machine in self.tasks.values_mut() {
+            machine.handle_engine_disconnected();
+        }
+
         let state = EngineState::Unreachable(reason);
         if self.engine != state {
             self.engine = state;
             self.report_engine();
         }
-        for task in self.tasks.keys().copied().collect::<Vec<_>>() {
-            self.advance(task, now, |_, _| ());
+
+        for task in self.task_ids() {
+            self.advance_without_input(task, now);
         }
     }
 
     fn report_engine(&mut self) {
-        let (state, info) = (self.engine.clone(), self.info.clone());
-        self.outbox
-            .queue
-            .push_back(Output::EngineState { state, info });
+        self.outbox.queue.push_back(Output::EngineState {
+            state: self.engine.clone(),
+            info: self.info.clone(),
+        });
     }
 
     fn list_failed(&mut self, now: Now) {
@@ -530,52 +580,81 @@ impl Worker {
     /// became reachable.
     fn request_list_if_needed(&mut self, now: Now) {
         self.next_list_at = None;
-        let needed =
+        if self.engine != EngineState::Ready || self.pending_list.is_some() {
+            return;
+        }
+
+        let is_needed =
             !self.containers_listed || self.outbox.list_requested || self.index.needs_listing();
-        if self.engine != EngineState::Ready || self.pending_list.is_some() || !needed {
+        if !is_needed {
             return;
         }
         if now.mono < self.list_not_before {
             self.next_list_at = Some(self.list_not_before);
             return;
         }
+
+        let op = self.outbox.push_engine_op(EngineOp::List);
+        self.pending_list = Some(PendingList {
+            op,
+            deadline: now.mono + LIST_TIMEOUT,
+        });
         self.outbox.list_requested = false;
-        self.pending_list = Some((
-            self.outbox.push_engine_op(EngineOp::List),
-            now.mono + LIST_TIMEOUT,
-        ));
         self.list_not_before = now.mono + MIN_LIST_INTERVAL;
     }
 
-    /// Returns whether a container that must end before `task` starts may still be running. It belongs
-    /// to the replaced task, or to an earlier user of the task's volumes. The leader may already
-    /// consider it ended, because a failed task restarts by itself.
+    // ---- Running the state machines
+
+    fn task_ids(&self) -> Vec<TaskId> {
+        self.tasks.keys().copied().collect()
+    }
+
+    /// Returns whether a container that must end before `task` starts may still be running. It
+    /// belongs to the replaced task, or to an earlier user of the task's volumes. The leader may
+    /// already consider it ended, because a failed task restarts by itself.
     fn has_running_predecessor(&self, task: TaskId) -> bool {
         let Some(machine) = self.tasks.get(&task) else {
             return false;
         };
-        let containers = |old: &TaskMachine| self.containers.get(&old.id).unwrap_or(&NO_CONTAINERS);
-        let replaced = machine.replaces().and_then(|old| self.tasks.get(&old));
-        let Some(new) = machine.assignment.as_ref() else {
+        let Some(assignment) = &machine.assignment else {
             return false;
         };
-        let is_earlier_user = |other: TaskId| {
-            let Some(other) = self.tasks.get(&other).filter(|_| other != task) else {
-                return false;
-            };
-            let Some(old) = &other.assignment else {
-                return false;
-            };
-            // Two services may share a volume on purpose, for example for backups.
-            (old.task.service == new.task.service || other.should_stop())
-                && other.may_be_running_in(containers(other))
-        };
-        let mut users = new
+
+        if let Some(replaced) = assignment.task.replaces.and_then(|id| self.tasks.get(&id))
+            && replaced.is_being_stopped(self.containers_of(replaced.id))
+        {
+            return true;
+        }
+
+        if is_injected(Bug::SharesVolumeWithStoppingTask) {
+            return false;
+        }
+        assignment
             .volumes
             .iter()
-            .flat_map(|name| self.index.users_of(name));
-        replaced.is_some_and(|old| old.is_being_stopped(containers(old)))
-            || users.any(is_earlier_user) && !is_injected(Bug::SharesVolumeWithStoppingTask)
+            .flat_map(|name| self.index.users_of(name))
+            .any(|user| user != task && self.blocks_volume(user, &assignment.task))
+    }
+
+    /// Returns whether `user`, which has one of the volumes of `task`, must end before that starts.
+    fn blocks_volume(&self, user: TaskId, task: &Task) -> bool {
+        let Some(machine) = self.tasks.get(&user) else {
+            return false;
+        };
+        let Some(assignment) = &machine.assignment else {
+            return false;
+        };
+
+        // Two services may share a volume on purpose, for example for backups.
+        if assignment.task.service != task.service && !machine.should_stop() {
+            return false;
+        }
+
+        machine.may_be_running_in(self.containers_of(user))
+    }
+
+    fn advance_without_input(&mut self, task: TaskId, now: Now) {
+        self.advance(task, now, |_, _| ());
     }
 
     /// Applies `input` to a task's state machine, advances it, and drops it once it is fully
@@ -588,8 +667,11 @@ impl Worker {
     ) {
         let predecessor_stopping = self.has_running_predecessor(task);
         let Some(machine) = self.tasks.get_mut(&task) else {
-            return self.reindex(task);
+            // The task is unknown, but its containers may have changed.
+            self.reindex(task);
+            return;
         };
+
         let mut ctx = TaskContext {
             now,
             engine_ready: self.engine == EngineState::Ready && self.containers_listed,
@@ -602,42 +684,59 @@ impl Worker {
         };
         input(machine, &mut ctx);
         machine.advance(&mut ctx);
+
         if machine.can_release_named_resources(ctx.containers) {
             self.named_resources.release(task);
         }
-        if !machine.is_removed() {
-            return self.reindex(task);
+
+        if machine.is_removed() {
+            self.drop_removed_task(task, now);
+        } else {
+            self.reindex(task);
         }
-        let Some(assignment) = self
-            .tasks
-            .remove(&task)
-            .and_then(|mut removed| removed.next_assignment.take())
-        else {
-            return self.reindex(task);
-        };
-        self.tasks.insert(
-            task,
-            Box::new(TaskMachine::new(assignment, self.node.owner.node, now)),
-        );
-        let no_input: fn(&mut TaskMachine, &mut TaskContext<'_>) = |_, _| ();
-        self.advance(task, now, no_input);
+    }
+
+    /// Drops the state machine of a task whose cleanup has finished. Starts a new one if the task
+    /// was assigned again in the meantime.
+    fn drop_removed_task(&mut self, task: TaskId, now: Now) {
+        let removed = self.tasks.remove(&task);
+
+        match removed.and_then(|machine| machine.next_assignment) {
+            Some(assignment) => {
+                self.add_task(assignment, now);
+                self.advance_without_input(task, now);
+            }
+            None => self.reindex(task),
+        }
     }
 
     /// Updates the indexes after a task's state machine or containers have changed.
     fn reindex(&mut self, task: TaskId) {
         self.tasks_changed = true;
-        let (machine, containers) = (self.tasks.get(&task), self.containers.get(&task));
-        if machine.is_none() && containers.is_some() {
+        let machine = self.tasks.get(&task);
+
+        if machine.is_none() && self.containers.contains_key(&task) {
             self.orphans.insert(task);
         } else {
             self.orphans.remove(&task);
         }
-        let keys = machine
-            .map(|machine| machine.index_keys(containers.unwrap_or(&NO_CONTAINERS)))
-            .unwrap_or_default();
+
+        let keys = match machine {
+            Some(machine) => machine.index_keys(self.containers_of(task)),
+            None => IndexKeys::default(),
+        };
         let address = keys.address;
-        if self.index.replace(task, keys).address != address {
+        let old_keys = self.index.replace(task, keys);
+        if old_keys.address != address {
             self.outbox.queue.push_back(Output::AddressChanged(task));
         }
     }
+}
+
+fn is_running(container: &ObservedContainer) -> bool {
+    matches!(container.state, ContainerState::Running { .. })
+}
+
+fn has_exited(container: &ObservedContainer) -> bool {
+    matches!(container.state, ContainerState::Exited { .. })
 }

@@ -3,11 +3,15 @@
 //! Each call to [`TaskMachine::advance`] compares the desired state with the observed state and
 //! takes as many steps as possible. Related code is in `engine_ops.rs` (operation results),
 //! `stop.rs` (shutdown) and `adopt.rs` (agent restart).
+//!
+//! Each [`Step`] has a method `step_*`. It returns true if it has changed the state, so that
+//! another step may be possible at once. It returns false if the task must wait for an event.
 
 use super::container_config::{build_container_config, container_name};
 use super::engine_ops::{OpKind, PendingOp};
+use super::fencing::WAITING_FOR_PERMIT;
 use super::restart::RestartHistory;
-use super::{Assignment, TaskContext};
+use super::{Assignment, TaskContainers, TaskContext, is_running};
 use peer_model::engine::*;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -119,7 +123,7 @@ pub(super) struct AttemptState {
 #[derive(Debug)]
 pub(super) struct TaskMachine {
     pub(super) id: TaskId,
-    /// `None` for a task that was removed before this worker received its assignment.
+    /// `None` for a task that was removed before this executor received its assignment.
     pub(super) assignment: Option<Assignment>,
     pub(super) marked_for_removal: bool,
     /// An assignment received after the task was removed. It is applied once the cleanup has
@@ -142,11 +146,13 @@ pub(super) struct TaskMachine {
     pub(super) had_outage: bool,
     pub(super) last_op_finished_at: Option<MonoTime>,
     pub(super) restart_history: RestartHistory,
+    /// When the next attempt begins, once the restart policy has allowed it.
     pub(super) restart_at: Option<MonoTime>,
     /// Names of containers to remove, each with the earliest time to try.
     pub(super) stale_containers: BTreeMap<String, MonoTime>,
     /// Containers that have been removed but still appear in the last listing.
     pub(super) removed_containers: BTreeSet<String>,
+    /// When a starting task next requests a listing. See [`POLL_INTERVAL`].
     pub(super) next_poll_at: MonoTime,
     /// The deadline for waiting until the replaced task has stopped.
     pub(super) predecessor_deadline: Option<MonoTime>,
@@ -167,6 +173,7 @@ impl TaskMachine {
         let status = published_status
             .clone()
             .unwrap_or_else(|| TaskStatus::new(id, node, now.wall));
+
         Self {
             status,
             published_status,
@@ -219,19 +226,18 @@ impl TaskMachine {
         let Some(assignment) = self.assignment.as_mut() else {
             return;
         };
+
         // The desired state only advances. A delayed older record must not move it backward.
-        let desired = assignment.task.desired.max(new.task.desired);
-        let task = peer_model::task::Task {
-            desired,
-            ..new.task
-        };
+        new.task.desired = assignment.task.desired.max(new.task.desired);
         new.readiness.keep_all_closed(&assignment.readiness);
+
         if new.spec.is_some() {
-            *assignment = Assignment { task, ..new };
+            *assignment = new;
         } else {
             // Keep the spec together with the files and networks that it refers to.
-            (assignment.task, assignment.ingress, assignment.readiness) =
-                (task, new.ingress, new.readiness);
+            assignment.task = new.task;
+            assignment.ingress = new.ingress;
+            assignment.readiness = new.readiness;
         }
     }
 
@@ -243,9 +249,10 @@ impl TaskMachine {
 
     /// Returns the last published status, unless the task is marked for removal.
     pub fn published_status(&self) -> Option<&TaskStatus> {
-        self.published_status
-            .as_ref()
-            .filter(|_| !self.marked_for_removal)
+        if self.marked_for_removal {
+            return None;
+        }
+        self.published_status.as_ref()
     }
 
     /// Returns whether the cleanup has finished, so that the state machine can be dropped.
@@ -259,25 +266,27 @@ impl TaskMachine {
     }
 
     /// Returns whether a listing can advance the task even if its own containers are unchanged.
-    pub fn watches_listings(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
-        self.needs_listing()
-            || self.step == Step::Start && self.predecessor_deadline.is_some()
-            || !self.removed_containers.is_empty()
+    pub fn watches_listings(&self, containers: &TaskContainers) -> bool {
+        // The listing may show that another task's container has ended.
+        let waits_for_predecessor = self.step == Step::Start && self.predecessor_deadline.is_some();
+        if self.needs_listing() || waits_for_predecessor {
+            return true;
+        }
+
+        // The listing must confirm that a container is gone.
+        !self.removed_containers.is_empty()
             || self.attempt.missing_from_listing
             || self.is_container_missing(containers)
     }
 
     /// Returns whether the container should be running but is not in the last listing.
-    fn is_container_missing(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
-        self.attempt.maybe_started
-            && !self.attempt.stopped
-            && !matches!(self.step, Step::AwaitListing | Step::Start)
-            && self.current_container(containers).is_none()
-    }
+    fn is_container_missing(&self, containers: &TaskContainers) -> bool {
+        if matches!(self.step, Step::AwaitListing | Step::Start) {
+            return false;
+        }
 
-    /// Returns the task that this one replaces, if any.
-    pub fn replaces(&self) -> Option<TaskId> {
-        self.assignment.as_ref()?.task.replaces
+        let should_be_running = self.attempt.maybe_started && !self.attempt.stopped;
+        should_be_running && self.current_container(containers).is_none()
     }
 
     /// Returns the time at which [`Self::advance`] must be called next.
@@ -288,17 +297,42 @@ impl TaskMachine {
     /// Returns the container of the current attempt.
     pub fn current_container<'c>(
         &self,
-        containers: &'c BTreeMap<u32, ObservedContainer>,
+        containers: &'c TaskContainers,
     ) -> Option<&'c ObservedContainer> {
-        containers
-            .get(&self.status.attempt)
-            .filter(|_| !self.attempt.removed)
+        if self.attempt.removed {
+            return None;
+        }
+        containers.get(&self.status.attempt)
+    }
+
+    /// Returns the observed state of the current attempt's container.
+    pub(super) fn container_state<'c>(
+        &self,
+        containers: &'c TaskContainers,
+    ) -> Option<&'c ContainerState> {
+        self.current_container(containers)
+            .map(|container| &container.state)
+    }
+
+    /// Returns whether the last listing shows the current attempt's container as running.
+    pub(super) fn is_listed_as_running(&self, ctx: &TaskContext<'_>) -> bool {
+        self.current_container(ctx.containers)
+            .is_some_and(is_running)
+    }
+
+    /// Returns whether the last listing shows that the current attempt's container was started.
+    pub(super) fn is_listed_as_started(&self, ctx: &TaskContext<'_>) -> bool {
+        matches!(
+            self.container_state(ctx.containers),
+            Some(ContainerState::Running { .. } | ContainerState::Exited { .. })
+        )
     }
 
     pub(super) fn spec(&self) -> Option<Arc<ServiceSpec>> {
         self.assignment.as_ref()?.spec.clone()
     }
 
+    /// Returns the desired state. It is `Remove` if the task has no assignment or was removed.
     pub(super) fn desired(&self) -> DesiredState {
         match &self.assignment {
             Some(assignment) if !self.marked_for_removal => assignment.task.desired,
@@ -310,18 +344,18 @@ impl TaskMachine {
         !self.desired().is_live()
     }
 
+    /// Returns the name of the current attempt's container, which need not exist yet.
     pub(super) fn container_name(&self, ctx: &TaskContext<'_>) -> Option<String> {
-        let observed_name = self
-            .current_container(ctx.containers)
-            .map(|c| c.name.clone());
-        let derived = |assignment: &Assignment| {
-            container_name(
-                &assignment.service_name,
-                &assignment.task,
-                self.status.attempt,
-            )
-        };
-        observed_name.or_else(|| self.assignment.as_ref().map(derived))
+        if let Some(container) = self.current_container(ctx.containers) {
+            return Some(container.name.clone());
+        }
+
+        let assignment = self.assignment.as_ref()?;
+        Some(container_name(
+            &assignment.service_name,
+            &assignment.task,
+            self.status.attempt,
+        ))
     }
 
     /// Returns whether an engine operation may be sent.
@@ -349,6 +383,8 @@ impl TaskMachine {
         self.await_listing_after = None;
         self.backoff_until = None;
         self.failed_tries = 0;
+
+        // The outage must not use up the time that the container has to become ready.
         match &mut self.step {
             Step::Starting { deadline, .. } => {
                 *deadline = (*deadline).max(now.mono + START_TIMEOUT)
@@ -366,6 +402,7 @@ impl TaskMachine {
         {
             self.await_listing_after = None;
         }
+
         self.removed_containers.clear();
         self.queue_stale_containers(ctx);
         self.check_missing_container(ctx);
@@ -378,6 +415,7 @@ impl TaskMachine {
             self.attempt.missing_from_listing = false;
             return;
         }
+
         let listing_is_fresh = self
             .last_op_finished_at
             .is_none_or(|at| ctx.now.mono.since(at) > STALE_LISTING_WINDOW);
@@ -386,6 +424,7 @@ impl TaskMachine {
             self.await_listing_after = Some(ctx.listing_count);
             return;
         }
+
         self.attempt.stopped = true;
         self.attempt.exists = false;
         if self.step.is_before_stopping() && !self.should_stop() {
@@ -404,27 +443,29 @@ impl TaskMachine {
                 break;
             }
         }
+
         self.publish_status(ctx);
+
         // Once the engine is ready, any changes during the outage have been handled.
-        self.had_outage &= !ctx.engine_ready;
+        if ctx.engine_ready {
+            self.had_outage = false;
+        }
         self.next_timer = self.compute_next_timer(ctx);
     }
 
     fn expire_timers(&mut self, ctx: &mut TaskContext<'_>) {
+        let now = ctx.now.mono;
+
         if self
             .pending_op
             .as_ref()
-            .is_some_and(|pending| pending.deadline <= ctx.now.mono)
+            .is_some_and(|op| op.deadline <= now)
         {
-            self.handle_op_result(
-                Err(OpError::TimedOut("no response from the engine".to_owned())),
-                ctx,
-            );
+            let error = OpError::TimedOut("no response from the engine".to_owned());
+            self.handle_op_result(Err(error), ctx);
         }
-        if self
-            .backoff_until
-            .is_some_and(|deadline| deadline <= ctx.now.mono)
-        {
+
+        if self.backoff_until.is_some_and(|until| until <= now) {
             self.backoff_until = None;
         }
     }
@@ -439,6 +480,7 @@ impl TaskMachine {
             }
             _ => (None, None),
         };
+
         let op_deadline = self.pending_op.as_ref().map(|pending| pending.deadline);
         let times = [
             op_deadline,
@@ -450,6 +492,7 @@ impl TaskMachine {
             self.predecessor_deadline,
             self.attempt.next_probe_at,
         ];
+
         times
             .into_iter()
             .flatten()
@@ -467,6 +510,7 @@ impl TaskMachine {
         if self.step.is_before_stopping() && self.should_stop() {
             return self.begin_stop(ctx);
         }
+
         match self.step {
             Step::AwaitListing => self.step_await_listing(ctx),
             Step::Pull => self.step_pull(ctx),
@@ -492,6 +536,7 @@ impl TaskMachine {
             self.adopt(ctx);
             return true;
         }
+
         if self.spec().is_some() {
             self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
         }
@@ -503,15 +548,18 @@ impl TaskMachine {
             return false;
         };
         self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
-        if !self.can_send_attempt_op(ctx)
-            || self.is_blocked(|assignment| &assignment.create_blocked)
-        {
+
+        if !self.can_send_attempt_op(ctx) {
+            return false;
+        }
+        if self.show_blocker(|assignment| &assignment.create_blocked) {
             return false;
         }
         if let Some(reason) = &spec.task.container.rejection {
             self.reject(reason, ctx);
             return true;
         }
+
         if !self.attempt.must_pull {
             self.step = Step::Create;
             return true;
@@ -519,18 +567,13 @@ impl TaskMachine {
         if self.reject_if_tries_exhausted(ctx) {
             return true;
         }
+
+        let pull = EngineOp::Pull {
+            image: spec.task.container.image.clone(),
+            auth: self.assignment.as_ref().and_then(|a| a.auth.clone()),
+        };
         self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
-        let auth = self
-            .assignment
-            .as_ref()
-            .and_then(|assignment| assignment.auth.clone());
-        let image = spec.task.container.image.clone();
-        self.send_op(
-            OpKind::Pull,
-            EngineOp::Pull { image, auth },
-            PULL_TIMEOUT,
-            ctx,
-        );
+        self.send_op(OpKind::Pull, pull, PULL_TIMEOUT, ctx);
         false
     }
 
@@ -538,49 +581,54 @@ impl TaskMachine {
         if !self.can_send_attempt_op(ctx) {
             return false;
         }
-        match self.current_container(ctx.containers).map(|c| &c.state) {
-            Some(ContainerState::Created) if self.attempt.created => {
-                self.failed_tries = 0;
-                self.step = Step::Prepared;
-            }
-            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => {
-                self.enter_starting(ctx)
-            }
-            _ if self.is_blocked(|assignment| &assignment.create_blocked) => return false,
-            _ if self.reject_if_tries_exhausted(ctx) => {}
-            _ => {
-                let (Some(spec), Some(assignment)) = (self.spec(), self.assignment.as_ref()) else {
-                    return false;
-                };
-                let named_resources = match ctx
-                    .named_resources
-                    .allocate(&assignment.task, &spec.task.resources.reserve_generic)
-                {
-                    Ok(named_resources) => named_resources,
-                    Err(error) => {
-                        self.reject(&error.to_string(), ctx);
-                        return true;
-                    }
-                };
-                let config = build_container_config(
-                    assignment,
-                    &spec,
-                    self.status.attempt,
-                    ctx.node,
-                    &named_resources,
-                );
-                self.attempt.exists = true;
-                self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
-                self.send_op(
-                    OpKind::Create,
-                    EngineOp::Create(Box::new(config)),
-                    CREATE_OP_TIMEOUT,
-                    ctx,
-                );
-                return false;
-            }
+
+        // A container that is only listed may lack its networks, so the operation must have
+        // completed too. Otherwise it is repeated.
+        let state = self.container_state(ctx.containers);
+        if matches!(state, Some(ContainerState::Created)) && self.attempt.created {
+            self.failed_tries = 0;
+            self.step = Step::Prepared;
+            return true;
         }
-        true
+        if self.is_listed_as_started(ctx) {
+            self.enter_starting(ctx);
+            return true;
+        }
+
+        if self.show_blocker(|assignment| &assignment.create_blocked) {
+            return false;
+        }
+        if self.reject_if_tries_exhausted(ctx) {
+            return true;
+        }
+
+        self.create_container(ctx)
+    }
+
+    /// Allocates the task's named resources and sends the create operation. Returns true if the
+    /// attempt was rejected instead.
+    fn create_container(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        let (Some(spec), Some(assignment)) = (self.spec(), &self.assignment) else {
+            return false;
+        };
+
+        let requested = &spec.task.resources.reserve_generic;
+        let named_resources = match ctx.named_resources.allocate(&assignment.task, requested) {
+            Ok(named_resources) => named_resources,
+            Err(error) => {
+                self.reject(&error.to_string(), ctx);
+                return true;
+            }
+        };
+
+        let attempt = self.status.attempt;
+        let config = build_container_config(assignment, &spec, attempt, ctx.node, &named_resources);
+        let create = EngineOp::Create(Box::new(config));
+
+        self.attempt.exists = true;
+        self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
+        self.send_op(OpKind::Create, create, CREATE_OP_TIMEOUT, ctx);
+        false
     }
 
     fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> bool {
@@ -589,54 +637,60 @@ impl TaskMachine {
             self.step = Step::Start;
             return true;
         }
+
         self.remove_stale_container(ctx);
         false
     }
 
     fn step_start(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         // Remove earlier attempts first, so that two containers of one task never run together.
-        if self.remove_stale_container(ctx) || !self.can_send_attempt_op(ctx) {
+        let is_removing = self.remove_stale_container(ctx);
+        if is_removing || !self.can_send_attempt_op(ctx) {
             return false;
         }
-        match self.current_container(ctx.containers).map(|c| &c.state) {
-            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => {
-                self.enter_starting(ctx)
-            }
-            _ if self.is_blocked(|assignment| &assignment.start_blocked)
-                || self.waits_for_predecessor(ctx)
-                || !self.has_permit_to_start(ctx) =>
-            {
-                return false;
-            }
-            _ if self.reject_if_tries_exhausted(ctx) => {}
-            _ => {
-                let Some(name) = self.container_name(ctx) else {
-                    return false;
-                };
-                self.advance_phase(TaskPhase::Starting, "starting", ctx);
-                self.attempt.maybe_started = true;
-                self.attempt.started_at = Some(ctx.now.mono);
-                self.send_op(
-                    OpKind::Start,
-                    EngineOp::Start { name },
-                    START_OP_TIMEOUT,
-                    ctx,
-                );
-                return false;
-            }
+
+        // An earlier start operation may have succeeded although its response was lost.
+        if self.is_listed_as_started(ctx) {
+            self.enter_starting(ctx);
+            return true;
         }
-        true
+
+        if self.show_blocker(|assignment| &assignment.start_blocked) {
+            return false;
+        }
+        if self.waits_for_predecessor(ctx) {
+            return false;
+        }
+        if !self.has_permit_to_start(ctx) {
+            WAITING_FOR_PERMIT.clone_into(&mut self.status.message);
+            return false;
+        }
+        if self.reject_if_tries_exhausted(ctx) {
+            return true;
+        }
+
+        let Some(name) = self.container_name(ctx) else {
+            return false;
+        };
+        let start = EngineOp::Start { name };
+        self.advance_phase(TaskPhase::Starting, "starting", ctx);
+        self.attempt.maybe_started = true;
+        self.attempt.started_at = Some(ctx.now.mono);
+        self.send_op(OpKind::Start, start, START_OP_TIMEOUT, ctx);
+        false
     }
 
-    /// Returns true, and shows the reason in the status, if the assignment has a `blocker`.
-    fn is_blocked(&mut self, blocker: fn(&Assignment) -> &Option<String>) -> bool {
-        let reason = self
-            .assignment
-            .as_ref()
-            .and_then(|assignment| blocker(assignment).as_ref());
-        reason
-            .map(|reason| self.status.message.clone_from(reason))
-            .is_some()
+    /// Shows the reason in the status, and returns true, if the assignment has this `blocker`.
+    fn show_blocker(&mut self, blocker: fn(&Assignment) -> &Option<String>) -> bool {
+        let Some(assignment) = &self.assignment else {
+            return false;
+        };
+        let Some(reason) = blocker(assignment) else {
+            return false;
+        };
+
+        self.status.message.clone_from(reason);
+        true
     }
 
     pub(super) fn enter_starting(&mut self, ctx: &TaskContext<'_>) {
@@ -659,59 +713,52 @@ impl TaskMachine {
         if !ctx.engine_ready || self.await_listing_after.is_some() {
             return false;
         }
-        match self
-            .current_container(ctx.containers)
-            .map(|c| c.state.clone())
-        {
-            Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(code, &error, ctx),
-            Some(ContainerState::Running { .. }) if is_injected(Bug::ReadyBeforeHealthy) => {
-                self.enter_serve(ctx)
-            }
-            Some(ContainerState::Running {
-                health: Health::Unhealthy,
-            }) => {
-                self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
-            }
-            Some(ContainerState::Running {
-                health: Health::Healthy,
-            }) => self.enter_serve(ctx),
-            Some(ContainerState::Running {
-                health: Health::None,
-            }) if self.spec().is_some() => self.enter_probe(ctx),
-            Some(ContainerState::Running {
-                health: Health::Starting,
-            }) if !awaiting_health => {
-                self.record_container(ctx);
-                self.status.message = "waiting for the health check".to_owned();
-                let since = self.attempt.started_at.unwrap_or(ctx.now.mono);
-                self.step = Step::Starting {
-                    deadline: since + self.health_wait(),
-                    awaiting_health: true,
-                };
-            }
-            _ if ctx.now.mono >= deadline => {
-                let expected_state = if awaiting_health {
-                    "healthy"
-                } else {
-                    "running"
-                };
-                let timeout = if awaiting_health {
-                    self.health_wait()
-                } else {
-                    START_TIMEOUT
-                };
-                self.end_attempt(
-                    TaskPhase::Failed,
-                    &format!("not {expected_state} within {} s", timeout.as_secs()),
-                    ctx,
-                );
-            }
+
+        if self.is_listed_as_running(ctx) && is_injected(Bug::ReadyBeforeHealthy) {
+            self.enter_serve(ctx);
+            return true;
+        }
+        if self.end_attempt_if_container_failed(ctx) {
+            return true;
+        }
+
+        let health = match self.container_state(ctx.containers) {
+            Some(ContainerState::Running { health }) => Some(health),
+            _ => None,
+        };
+        match health {
+            Some(Health::Healthy) => self.enter_serve(ctx),
+            // Without a health check, the ports show whether the container is ready.
+            Some(Health::None) if self.spec().is_some() => self.enter_probe(ctx),
+            Some(Health::Starting) if !awaiting_health => self.await_health(ctx),
+            _ if ctx.now.mono >= deadline => self.time_out_start(awaiting_health, ctx),
             _ => {
                 self.poll_if_due(ctx);
                 return false;
             }
         }
         true
+    }
+
+    /// Extends the deadline of a running container to the time that its health check may take.
+    fn await_health(&mut self, ctx: &TaskContext<'_>) {
+        self.record_container(ctx);
+        self.status.message = "waiting for the health check".to_owned();
+
+        let since = self.attempt.started_at.unwrap_or(ctx.now.mono);
+        self.step = Step::Starting {
+            deadline: since + self.health_wait(),
+            awaiting_health: true,
+        };
+    }
+
+    fn time_out_start(&mut self, awaiting_health: bool, ctx: &TaskContext<'_>) {
+        let error = if awaiting_health {
+            format!("not healthy within {} s", self.health_wait().as_secs())
+        } else {
+            format!("not running within {} s", START_TIMEOUT.as_secs())
+        };
+        self.end_attempt(TaskPhase::Failed, &error, ctx);
     }
 
     fn poll_if_due(&mut self, ctx: &mut TaskContext<'_>) {
@@ -721,6 +768,7 @@ impl TaskMachine {
         }
     }
 
+    /// Returns how long after its start a container may take to become healthy.
     fn health_wait(&self) -> Duration {
         self.spec().map_or(START_TIMEOUT, |spec| {
             spec.health_timeout().max(START_TIMEOUT)
@@ -729,6 +777,7 @@ impl TaskMachine {
 
     pub(super) fn enter_serve(&mut self, ctx: &mut TaskContext<'_>) {
         self.step = Step::Serve;
+
         let named_resources = self
             .current_container(ctx.containers)
             .map_or("", |container| &container.named_resources);
@@ -737,6 +786,7 @@ impl TaskMachine {
         } else {
             format!("started with {named_resources}")
         };
+
         self.advance_phase(TaskPhase::Running, &message, ctx);
         self.record_container(ctx);
     }
@@ -745,6 +795,7 @@ impl TaskMachine {
         if self.end_attempt_if_container_failed(ctx) {
             return true;
         }
+
         self.record_container(ctx);
         self.remove_stale_container(ctx);
         self.probe_closed_ports(ctx);
@@ -753,11 +804,8 @@ impl TaskMachine {
 
     /// Ends the attempt and returns `true` if its container has exited or is unhealthy.
     pub(super) fn end_attempt_if_container_failed(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        match self
-            .current_container(ctx.containers)
-            .map(|c| c.state.clone())
-        {
-            Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(code, &error, ctx),
+        match self.container_state(ctx.containers) {
+            Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(*code, error, ctx),
             Some(ContainerState::Running {
                 health: Health::Unhealthy,
             }) => {
