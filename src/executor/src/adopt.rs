@@ -7,65 +7,74 @@
 
 use super::TaskContext;
 use super::state_machine::{Step, TaskMachine};
-use peer_model::engine::*;
 use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
+use std::time::Duration;
 
 impl TaskMachine {
     /// Chooses the task's first step, once the engine's containers have been listed.
     pub(super) fn adopt(&mut self, ctx: &mut TaskContext<'_>) {
-        self.restart_history.add_exempt_restarts(
-            self.status
-                .past_attempts
-                .iter()
-                .filter(|past| past.error.starts_with(ERROR_STOPPED_WHILE_OFFLINE))
-                .count(),
-        );
+        let past_attempts = self.status.past_attempts.iter();
+        let outages =
+            past_attempts.filter(|past| past.error.starts_with(ERROR_STOPPED_WHILE_OFFLINE));
+        self.restart_history.add_exempt_restarts(outages.count());
+
         self.catch_up_with_containers(ctx);
+        self.restore_attempt_state(ctx);
         self.choose_initial_step(ctx);
         self.queue_stale_containers(ctx);
     }
 
-    fn choose_initial_step(&mut self, ctx: &mut TaskContext<'_>) {
-        let current = self
-            .current_container(ctx.containers)
-            .map(|c| c.state.clone());
-        self.attempt.exists = current.is_some();
-        let was_started = matches!(
-            current,
-            Some(ContainerState::Running { .. } | ContainerState::Exited { .. })
-        );
+    /// Derives the state of the current attempt from its container.
+    fn restore_attempt_state(&mut self, ctx: &TaskContext<'_>) {
+        let was_started = self.is_listed_as_started(ctx);
+        self.attempt.exists = self.current_container(ctx.containers).is_some();
         self.attempt.adopted = was_started || self.status.phase >= TaskPhase::Starting;
         self.attempt.maybe_started = was_started;
-        if !matches!(current, Some(ContainerState::Running { .. })) {
-            // A permit from an earlier generation covers a container that is already running, but
-            // not a new start.
+
+        // A permit from an earlier generation covers a container that is already running, but not
+        // a new start.
+        if !self.is_listed_as_running(ctx) {
             self.permit_expiry = None;
         }
-        self.step = match (self.status.phase, current) {
-            (phase, _) if phase >= TaskPhase::Complete => self.adopt_ended_attempt(ctx),
-            (
-                TaskPhase::Running,
-                Some(ContainerState::Running { .. } | ContainerState::Exited { .. }),
-            ) => Step::Serve,
-            // Without an assignment, readiness cannot be checked. Assume that the container is
-            // serving.
-            (_, Some(ContainerState::Running { .. })) if self.assignment.is_none() => Step::Serve,
-            (_, _) if self.assignment.is_none() => Step::Ended,
-            (_, Some(ContainerState::Running { .. } | ContainerState::Exited { .. })) => {
-                self.enter_starting(ctx);
-                return;
-            }
-            (TaskPhase::Running, _) | (TaskPhase::Starting, None) => {
-                if !self.should_stop() {
-                    self.end_attempt(TaskPhase::Failed, "container is gone", ctx);
-                    return;
-                }
-                Step::Stop
-            }
+    }
+
+    fn choose_initial_step(&mut self, ctx: &TaskContext<'_>) {
+        let phase = self.status.phase;
+        let exists = self.attempt.exists;
+        let was_started = self.is_listed_as_started(ctx);
+
+        if self.status.has_ended() {
+            self.adopt_ended_attempt(ctx);
+        } else if phase == TaskPhase::Running && was_started {
+            // If the container has exited, this step detects it.
+            self.step = Step::Serve;
+        } else if self.assignment.is_none() {
+            // Without an assignment, readiness cannot be checked. Assume that a running container
+            // is serving.
+            self.step = if self.is_listed_as_running(ctx) {
+                Step::Serve
+            } else {
+                Step::Ended
+            };
+        } else if was_started {
+            self.enter_starting(ctx);
+        } else if phase == TaskPhase::Running || (phase == TaskPhase::Starting && !exists) {
+            self.adopt_lost_container(ctx);
+        } else if exists {
             // The previous agent may have died before it finished setting up the container.
-            (_, Some(ContainerState::Created)) => Step::Create,
-            (_, None) => Step::Pull,
-        };
+            self.step = Step::Create;
+        } else {
+            self.step = Step::Pull;
+        }
+    }
+
+    /// Handles a task whose container was started according to its status, but is gone.
+    fn adopt_lost_container(&mut self, ctx: &TaskContext<'_>) {
+        if self.should_stop() {
+            self.step = Step::Stop;
+        } else {
+            self.end_attempt(TaskPhase::Failed, "container is gone", ctx);
+        }
     }
 
     /// Advances the status if a container of a later attempt exists. That attempt's status was
@@ -77,15 +86,16 @@ impl TaskMachine {
         }
     }
 
-    fn adopt_ended_attempt(&mut self, ctx: &TaskContext<'_>) -> Step {
+    fn adopt_ended_attempt(&mut self, ctx: &TaskContext<'_>) {
         // Continue the pending restart delay by the wall clock, capped at the policy's delay.
         if let Some(at) = self.status.retry_at {
             let delay = self
                 .spec()
-                .map_or(std::time::Duration::ZERO, |spec| spec.task.restart.delay);
+                .map_or(Duration::ZERO, |spec| spec.task.restart.delay);
             let remaining = at.since(ctx.now.wall).min(delay);
             self.restart_at = Some(ctx.now.mono + remaining);
         }
-        Step::Ended
+
+        self.step = Step::Ended;
     }
 }

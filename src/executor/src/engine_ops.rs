@@ -3,8 +3,9 @@
 //! A lost response never decides the outcome. The task waits for the next container listing and
 //! repeats the operation if it had no effect.
 
-use super::TaskContext;
 use super::state_machine::{Step, TaskMachine};
+use super::status::truncate;
+use super::{TaskContext, has_exited};
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::task::{DesiredState, TaskPhase};
@@ -38,7 +39,24 @@ pub(super) struct PendingOp {
     pub deadline: MonoTime,
 }
 
+/// Returns the delay before an operation is repeated after `failed_tries` inconclusive results.
+fn retry_delay(failed_tries: u32, error: &OpError) -> Option<Duration> {
+    // These delays add up to 40 s, which is enough for another task to drain and stop.
+    if matches!(error, OpError::Busy(_)) {
+        return Some(Duration::from_secs(3_u64.pow((failed_tries - 1).min(3))));
+    }
+
+    // The first retry waits only for the next listing.
+    if failed_tries == 1 {
+        return None;
+    }
+
+    let doublings = (failed_tries - 2).min(5);
+    Some(Duration::from_secs(1 << doublings).min(MAX_BACKOFF))
+}
+
 impl TaskMachine {
+    /// Sends an operation to the engine. The task must have no other operation in flight.
     pub(super) fn send_op(
         &mut self,
         kind: OpKind,
@@ -50,6 +68,7 @@ impl TaskMachine {
             self.pending_op.is_none(),
             "a task has at most one operation in flight"
         );
+
         // Publish the status before the operation that it announces.
         self.publish_status(ctx);
         let op = ctx.outbox.push_engine_op(operation);
@@ -62,10 +81,8 @@ impl TaskMachine {
 
     /// Stops waiting for a pull or probe in flight. It is harmless if these finish later.
     pub(super) fn abandon_pull_or_probe(&mut self) {
-        if self
-            .pending_op
-            .as_ref()
-            .is_some_and(|pending| matches!(pending.kind, OpKind::Pull | OpKind::Probe))
+        if let Some(pending) = &self.pending_op
+            && matches!(pending.kind, OpKind::Pull | OpKind::Probe)
         {
             self.pending_op = None;
         }
@@ -74,10 +91,7 @@ impl TaskMachine {
     /// Shows the progress of the pull in flight in the task's status.
     pub(super) fn handle_progress(&mut self, message: &str) {
         if self.status.phase == TaskPhase::Preparing {
-            self.status.message = message
-                .chars()
-                .take(peer_model::limits::MAX_ERROR_CHARS)
-                .collect();
+            self.status.message = truncate(message);
         }
     }
 
@@ -91,6 +105,7 @@ impl TaskMachine {
             return;
         };
         self.last_op_finished_at = Some(ctx.now.mono);
+
         match result {
             result if pending.kind == OpKind::Probe => self.handle_probe_result(result, ctx),
             Ok(()) => self.handle_op_success(pending.kind, ctx),
@@ -100,9 +115,11 @@ impl TaskMachine {
 
     fn handle_op_success(&mut self, kind: OpKind, ctx: &mut TaskContext<'_>) {
         self.failed_tries = 0;
+
         match (kind, self.step) {
             (OpKind::Pull, Step::Pull) => {
-                (self.attempt.must_pull, self.attempt.pulled) = (false, true);
+                self.attempt.must_pull = false;
+                self.attempt.pulled = true;
                 self.step = Step::Create;
             }
             (OpKind::Create, Step::Create) => {
@@ -111,23 +128,25 @@ impl TaskMachine {
             }
             (OpKind::Start, Step::Start) => self.enter_starting(ctx),
             (OpKind::Stop, _) => {
-                (self.attempt.stopped, self.attempt.stopped_at_listing) =
-                    (true, Some(ctx.listing_count))
+                self.attempt.stopped = true;
+                self.attempt.stopped_at_listing = Some(ctx.listing_count);
             }
-            (OpKind::Remove(name), _) => {
-                if self
-                    .container_name(ctx)
-                    .is_some_and(|current_name| current_name == name)
-                {
-                    self.attempt.removed = true;
-                    self.attempt.stopped = true;
-                    self.attempt.exists = false;
-                }
-                self.stale_containers.remove(&name);
-                self.removed_containers.insert(name);
-            }
+            (OpKind::Remove(name), _) => self.record_removal(name, ctx),
+            // The task has left the step that sent the operation.
             _ => {}
         }
+    }
+
+    fn record_removal(&mut self, name: String, ctx: &TaskContext<'_>) {
+        let is_current_container = self.container_name(ctx).as_ref() == Some(&name);
+        if is_current_container {
+            self.attempt.removed = true;
+            self.attempt.stopped = true;
+            self.attempt.exists = false;
+        }
+
+        self.stale_containers.remove(&name);
+        self.removed_containers.insert(name);
     }
 
     fn handle_op_failure(&mut self, kind: OpKind, error: OpError, ctx: &mut TaskContext<'_>) {
@@ -135,6 +154,8 @@ impl TaskMachine {
             (OpKind::Remove(name), error) => {
                 self.stale_containers
                     .insert(name, ctx.now.mono + REMOVE_RETRY_DELAY);
+
+                // Unless the engine has refused, the container may have been removed after all.
                 if !matches!(error, OpError::Refused(_)) {
                     self.await_listing_after = Some(ctx.listing_count);
                 }
@@ -167,58 +188,56 @@ impl TaskMachine {
             self.step = Step::Create;
             return;
         }
+
         self.failed_tries = self.failed_tries.saturating_add(1);
         self.last_error = error.to_string();
         self.await_listing_after = Some(ctx.listing_count);
-        self.backoff_until = match self.failed_tries {
-            // These delays add up to 40 s, which is enough for another task to drain and stop.
-            tries if matches!(error, OpError::Busy(_)) => {
-                Some(ctx.now.mono + Duration::from_secs(3_u64.pow((tries - 1).min(3))))
-            }
-            1 => None,
-            tries => {
-                Some(ctx.now.mono + Duration::from_secs(1 << (tries - 2).min(5)).min(MAX_BACKOFF))
-            }
-        };
-        let text = match kind {
-            _ if matches!(error, OpError::Unreachable(_)) => return,
+        self.backoff_until =
+            retry_delay(self.failed_tries, error).map(|delay| ctx.now.mono + delay);
+
+        // The node's description reports an unreachable engine.
+        if matches!(error, OpError::Unreachable(_)) {
+            return;
+        }
+        let message = match kind {
             OpKind::Stop => format!("the container can't be stopped yet: {error}"),
             OpKind::Create => format!("the container can't be created yet: {error}"),
             _ => return,
         };
-        self.status.message = text
-            .chars()
-            .take(peer_model::limits::MAX_ERROR_CHARS)
-            .collect();
+        self.status.message = truncate(&message);
     }
 
     // ---- Removal of stale containers
 
     /// Queues the containers of other attempts for removal.
-    ///
-    /// The most recent exited container is kept for its logs, until a later one exits or the task
-    /// is removed.
     pub(super) fn queue_stale_containers(&mut self, ctx: &TaskContext<'_>) {
         if self.step == Step::AwaitListing || is_injected(Bug::DuplicateAfterLostReply) {
             return;
         }
-        let has_ended = |c: &ObservedContainer| matches!(c.state, ContainerState::Exited { .. });
-        let earlier_attempts = ctx.containers.range(..self.status.attempt).rev();
-        let kept = earlier_attempts
-            .filter(|(_, c)| has_ended(c))
-            .map(|(attempt, _)| *attempt)
-            .next();
-        let kept = kept.filter(|_| self.desired() != DesiredState::Remove);
-        for (attempt, container) in ctx.containers {
-            if *attempt != self.status.attempt
-                && Some(*attempt) != kept
-                && !self.removed_containers.contains(&container.name)
-            {
-                self.stale_containers
-                    .entry(container.name.clone())
-                    .or_insert(ctx.now.mono);
+
+        let kept = self.attempt_kept_for_logs(ctx);
+        for (&attempt, container) in ctx.containers {
+            let is_needed = attempt == self.status.attempt || Some(attempt) == kept;
+            if is_needed || self.removed_containers.contains(&container.name) {
+                continue;
             }
+
+            // A container that is already queued keeps its time.
+            let name = container.name.clone();
+            self.stale_containers.entry(name).or_insert(ctx.now.mono);
         }
+    }
+
+    /// Returns the most recent earlier attempt whose container has exited. That container is kept
+    /// for its logs, until a later one exits or the task is removed.
+    fn attempt_kept_for_logs(&self, ctx: &TaskContext<'_>) -> Option<u32> {
+        if self.desired() == DesiredState::Remove {
+            return None;
+        }
+
+        let mut earlier = ctx.containers.range(..self.status.attempt);
+        let (attempt, _) = earlier.rfind(|(_, container)| has_exited(container))?;
+        Some(*attempt)
     }
 
     /// Starts removing one queued container, if one is due and no operation is blocked. Returns
@@ -227,18 +246,16 @@ impl TaskMachine {
         if !self.can_send_op(ctx) {
             return false;
         }
+
         let due = self
             .stale_containers
             .iter()
             .find(|(_, at)| **at <= ctx.now.mono)
             .map(|(name, _)| name.clone());
         let Some(name) = due else { return false };
-        self.send_op(
-            OpKind::Remove(name.clone()),
-            EngineOp::Remove { name },
-            REMOVE_TIMEOUT,
-            ctx,
-        );
+
+        let kind = OpKind::Remove(name.clone());
+        self.send_op(kind, EngineOp::Remove { name }, REMOVE_TIMEOUT, ctx);
         true
     }
 }

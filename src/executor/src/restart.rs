@@ -48,6 +48,7 @@ pub(super) struct AttemptOutcome {
 /// A task's restart history in the current generation of the agent.
 #[derive(Debug, Default)]
 pub(super) struct RestartHistory {
+    /// The times of the restarts that count toward `max_attempts`, oldest first.
     restarts: VecDeque<MonoTime>,
     /// Number of restarts caused by outages. They do not count toward `max_attempts`.
     exempt_restarts: u32,
@@ -69,9 +70,8 @@ impl RestartHistory {
     /// Records restarts from earlier generations of the agent that were caused by an engine or
     /// machine outage.
     pub fn add_exempt_restarts(&mut self, restarts: usize) {
-        self.exempt_restarts = self
-            .exempt_restarts
-            .saturating_add(u32::try_from(restarts).unwrap_or(u32::MAX));
+        let restarts = u32::try_from(restarts).unwrap_or(u32::MAX);
+        self.exempt_restarts = self.exempt_restarts.saturating_add(restarts);
     }
 
     /// Records a restart. An `exempt` restart does not count toward `max_attempts`.
@@ -80,6 +80,7 @@ impl RestartHistory {
             self.exempt_restarts = self.exempt_restarts.saturating_add(1);
             return;
         }
+
         self.restarts.push_back(now);
         if self.restarts.len() > MAX_RECORDED_RESTARTS {
             self.restarts.pop_front();
@@ -98,9 +99,13 @@ impl RestartHistory {
             RestartCondition::OnFailure => outcome.phase != TaskPhase::Complete,
             RestartCondition::Any => true,
         };
-        if !allowed || !outcome.exempt && self.attempts_exhausted(policy, outcome.attempt, now) {
+        if !allowed {
             return RestartDecision::GiveUp;
         }
+        if !outcome.exempt && self.attempts_exhausted(policy, outcome.attempt, now) {
+            return RestartDecision::GiveUp;
+        }
+
         RestartDecision::RestartAfter(self.delay(policy.delay, outcome.exempt))
     }
 
@@ -108,6 +113,7 @@ impl RestartHistory {
         if policy.max_attempts == 0 {
             return false;
         }
+
         let used = if policy.window.is_zero() {
             u64::from(attempt.saturating_sub(self.exempt_restarts))
         } else {
@@ -123,6 +129,7 @@ impl RestartHistory {
         if self.consecutive_short_runs <= BACKOFF_THRESHOLD {
             return if exempt { Duration::ZERO } else { policy_delay };
         }
+
         // The base is at least half a second, so that a policy without a delay also backs off.
         let base = policy_delay.max(Duration::from_millis(500));
         let doublings = (self.consecutive_short_runs - BACKOFF_THRESHOLD).min(16);

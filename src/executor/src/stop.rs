@@ -5,14 +5,13 @@
 
 use super::engine_ops::OpKind;
 use super::state_machine::{Step, TaskMachine};
-use super::{Output, TaskContext};
+use super::{Output, TaskContainers, TaskContext};
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{DEREGISTER_TIMEOUT, DRAIN_GRACE};
 use peer_model::spec::{DEFAULT_STOP_GRACE, PublishMode};
 use peer_model::task::{DesiredState, TaskPhase};
 use peer_model::time::MonoTime;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Extra time, beyond the stop grace period, for the engine to kill a container and respond.
@@ -20,32 +19,32 @@ const STOP_SLACK: Duration = Duration::from_secs(30);
 
 impl TaskMachine {
     /// Begins stopping a starting or running task whose desired state is `Shutdown` or `Remove`.
+    /// Returns false if that is not possible yet.
     pub(super) fn begin_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         match self.step {
+            // The listing shows whether there is a container to stop.
             Step::AwaitListing if ctx.engine_ready => self.adopt(ctx),
             Step::AwaitListing => return false,
             Step::Pull | Step::Create | Step::Prepared | Step::Start => {
+                // A create or start operation in flight must finish first.
                 self.abandon_pull_or_probe();
                 if self.pending_op.is_some() {
                     return false;
                 }
+
                 if self.may_be_running(ctx) {
                     self.step = Step::Stop;
                 } else {
                     self.finish_stop(ctx);
                 }
             }
-            _ if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) => {
-                self.abandon_pull_or_probe();
-                ctx.outbox.queue.push_back(Output::Deregister(self.id));
-                self.step = Step::Deregister {
-                    deadline: ctx.now.mono + DEREGISTER_TIMEOUT,
-                };
-            }
             _ => {
-                // The task is not serving yet, or has no published port and no network, so no node routes to it.
                 self.abandon_pull_or_probe();
-                self.step = Step::Stop;
+                if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) {
+                    self.enter_deregister(ctx);
+                } else {
+                    self.step = Step::Stop;
+                }
             }
         }
         true
@@ -56,20 +55,35 @@ impl TaskMachine {
         if self.step != Step::Serve && !self.is_routed_while_starting() {
             return false;
         }
-        let in_spec = self
-            .spec()
-            .is_some_and(|s| s.ports.iter().any(|p| p.mode == PublishMode::Ingress));
+
         // Without an assignment the ports are unknown, so assume that the task is published.
-        in_spec
-            || self
-                .assignment
-                .as_ref()
-                .is_none_or(|a| a.ingress || !a.task.addresses.is_empty())
+        let Some(assignment) = &self.assignment else {
+            return true;
+        };
+        if assignment.ingress || !assignment.task.addresses.is_empty() {
+            return true;
+        }
+
+        // The task's own revision may publish ports that the service no longer has.
+        let Some(spec) = &assignment.spec else {
+            return false;
+        };
+        spec.ports
+            .iter()
+            .any(|port| port.mode == PublishMode::Ingress)
+    }
+
+    fn enter_deregister(&mut self, ctx: &mut TaskContext<'_>) {
+        ctx.outbox.queue.push_back(Output::Deregister(self.id));
+        self.step = Step::Deregister {
+            deadline: ctx.now.mono + DEREGISTER_TIMEOUT,
+        };
     }
 
     pub(super) fn handle_deregistered(&mut self, grace: Duration, ctx: &mut TaskContext<'_>) {
         if matches!(self.step, Step::Deregister { .. }) {
-            self.enter_drain(true, grace, ctx);
+            let deregistered_everywhere = true;
+            self.enter_drain(deregistered_everywhere, grace, ctx);
         }
     }
 
@@ -86,11 +100,14 @@ impl TaskMachine {
     ) -> bool {
         if !self.may_be_running(ctx) {
             self.step = Step::Stop;
-        } else if ctx.now.mono >= deadline {
-            self.enter_drain(false, DRAIN_GRACE, ctx);
-        } else {
+            return true;
+        }
+        if ctx.now.mono < deadline {
             return false;
         }
+
+        let deregistered_everywhere = false;
+        self.enter_drain(deregistered_everywhere, DRAIN_GRACE, ctx);
         true
     }
 
@@ -122,31 +139,30 @@ impl TaskMachine {
             self.finish_stop(ctx);
             return true;
         }
+
         self.stop_container(ctx);
         false
     }
 
+    /// Sends the stop operation, if an operation may be sent now.
     fn stop_container(&mut self, ctx: &mut TaskContext<'_>) {
-        let Some(name) = self
-            .container_name(ctx)
-            .filter(|_| self.can_send_attempt_op(ctx))
-        else {
+        if !self.can_send_attempt_op(ctx) {
+            return;
+        }
+        let Some(name) = self.container_name(ctx) else {
             return;
         };
+
         let grace = self.stop_grace();
         let signal = self
             .spec()
             .and_then(|spec| spec.task.container.stop_signal.clone());
-        self.send_op(
-            OpKind::Stop,
-            EngineOp::Stop {
-                name,
-                signal,
-                grace,
-            },
-            grace.saturating_add(STOP_SLACK),
-            ctx,
-        );
+        let stop = EngineOp::Stop {
+            name,
+            signal,
+            grace,
+        };
+        self.send_op(OpKind::Stop, stop, grace.saturating_add(STOP_SLACK), ctx);
     }
 
     fn stop_grace(&self) -> Duration {
@@ -166,7 +182,7 @@ impl TaskMachine {
 
     /// Returns whether the attempt is stopping or has ended while its container may still be
     /// running.
-    pub(super) fn is_being_stopped(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
+    pub(super) fn is_being_stopped(&self, containers: &TaskContainers) -> bool {
         let is_ending = matches!(
             self.step,
             Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended
@@ -184,14 +200,16 @@ impl TaskMachine {
             self.predecessor_deadline = None;
             return false;
         }
+
+        // The first call starts the timeout.
         let timeout = self
             .stop_grace()
             .saturating_mul(2)
             .saturating_add(STOP_SLACK * 2);
-        *self
-            .predecessor_deadline
-            .get_or_insert(ctx.now.mono + timeout)
-            > ctx.now.mono
+        let deadline = self.predecessor_deadline.unwrap_or(ctx.now.mono + timeout);
+        self.predecessor_deadline = Some(deadline);
+
+        deadline > ctx.now.mono
     }
 
     /// Returns whether the container may be running: it was started and has not been observed to
@@ -200,41 +218,46 @@ impl TaskMachine {
         self.may_be_running_in(ctx.containers)
     }
 
-    pub(super) fn may_be_running_in(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
-        !self.attempt.stopped
-            && match self.current_container(containers).map(|c| &c.state) {
-                Some(ContainerState::Running { .. }) => true,
-                Some(ContainerState::Exited { .. }) => false,
-                Some(ContainerState::Created) | None => self.attempt.maybe_started,
-            }
+    pub(super) fn may_be_running_in(&self, containers: &TaskContainers) -> bool {
+        if self.attempt.stopped {
+            return false;
+        }
+
+        match self.container_state(containers) {
+            Some(ContainerState::Running { .. }) => true,
+            Some(ContainerState::Exited { .. }) => false,
+            // The listing may predate the start.
+            Some(ContainerState::Created) | None => self.attempt.maybe_started,
+        }
     }
 
     /// Handles an ended attempt: stops its container if necessary, then restarts the task or cleans
     /// up.
     pub(super) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        self.cancel_restart_if_stopping();
         if self.may_be_running(ctx) {
-            self.cancel_restart_if_stopping();
             self.stop_container(ctx);
             return false;
         }
         self.record_exit_code(ctx);
-        self.cancel_restart_if_stopping();
+
         if self.should_remove_container() {
             self.queue_container_removal(ctx);
         }
-        if self.desired() == DesiredState::Remove {
-            self.queue_stale_containers(ctx);
+        match self.desired() {
+            DesiredState::Running => {
+                let has_restarted = self.try_restart(ctx);
+                if has_restarted {
+                    return true;
+                }
+            }
+            DesiredState::Remove => self.queue_stale_containers(ctx),
+            DesiredState::Ready | DesiredState::Shutdown => {}
         }
-        if self.desired() == DesiredState::Running && self.try_restart(ctx) {
-            return true;
-        }
+
         self.remove_stale_container(ctx);
-        if self.marked_for_removal
-            && ctx.engine_ready
-            && self.pending_op.is_none()
-            && self.await_listing_after.is_none()
-            && self.stale_containers.is_empty()
-        {
+        let is_cleaned_up = self.stale_containers.is_empty() && self.can_send_op(ctx);
+        if self.marked_for_removal && is_cleaned_up {
             self.step = Step::Removed;
         }
         false
@@ -263,6 +286,7 @@ impl TaskMachine {
         if !self.attempt.exists && self.current_container(ctx.containers).is_none() {
             return;
         }
+
         if let Some(name) = self.container_name(ctx) {
             self.stale_containers.entry(name).or_insert(ctx.now.mono);
         }
