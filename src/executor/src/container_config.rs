@@ -59,6 +59,7 @@ pub(super) fn build_container_config(
         task_name: task.name(&assignment.service_name),
         slot: task.slot,
     };
+
     let container = &spec.task.container;
     let mut plan = ContainerPlan {
         name: container_name(&assignment.service_name, task, attempt),
@@ -83,6 +84,7 @@ pub(super) fn build_container_config(
         networks: assignment.networks.clone(),
         context,
     };
+
     expand_file_templates(&mut plan);
     plan
 }
@@ -96,46 +98,37 @@ fn env(
     context: &TemplateContext,
     named_resources: &ResourceNames,
 ) -> Vec<String> {
-    let env_value = |kind: &String, count: &u64| {
-        named_resources
-            .get(kind)
-            .map_or_else(|| count.to_string(), |names| names.join(","))
-    };
-    let resource_vars: Vec<(String, String)> = spec
-        .task
-        .resources
-        .reserve_generic
-        .iter()
-        .map(|(kind, count)| {
-            (
-                format!(
-                    "{}{}",
-                    generic_resources::RESOURCE_ENV_PREFIX,
-                    kind.to_uppercase()
-                ),
-                env_value(kind, count),
-            )
-        })
-        .collect();
-    let is_resource_var = |text: &str| {
-        resource_vars
-            .iter()
-            .any(|(name, _)| text.split('=').next() == Some(name))
-    };
-    let spec_vars = spec
-        .task
-        .container
-        .env
-        .iter()
-        .map(|text| expand_template(text, context))
-        .filter(|text| !is_resource_var(text));
-    spec_vars
-        .chain(
-            resource_vars
-                .iter()
-                .map(|(name, value)| format!("{name}={value}")),
-        )
-        .collect()
+    let resource_vars = resource_vars(spec, named_resources);
+
+    let mut env = Vec::new();
+    for text in &spec.task.container.env {
+        let variable = expand_template(text, context);
+        let name = variable.split('=').next().unwrap_or_default();
+        let is_overridden = resource_vars.iter().any(|(other, _)| other == name);
+        if !is_overridden {
+            env.push(variable);
+        }
+    }
+
+    for (name, value) in resource_vars {
+        env.push(format!("{name}={value}"));
+    }
+    env
+}
+
+/// Returns the name and the value of the variable for each reserved generic resource.
+fn resource_vars(spec: &ServiceSpec, named_resources: &ResourceNames) -> Vec<(String, String)> {
+    let prefix = generic_resources::RESOURCE_ENV_PREFIX;
+
+    let mut variables = Vec::new();
+    for (kind, count) in &spec.task.resources.reserve_generic {
+        let value = match named_resources.get(kind) {
+            Some(names) => names.join(","),
+            None => count.to_string(),
+        };
+        variables.push((format!("{prefix}{}", kind.to_uppercase()), value));
+    }
+    variables
 }
 
 /// Returns a copy of `spec` with the templates in its mounts expanded.
@@ -146,24 +139,26 @@ fn expand_mount_templates(spec: &TaskSpec, context: &TemplateContext) -> TaskSpe
         if let Some(source) = &mut mount.source {
             *source = expand_template(source, context);
         }
-        // Swarm expands templates in these two volume options.
-        for pointer in ["/Labels", "/DriverConfig/Options"] {
-            let options = mount
-                .options
-                .get_mut("VolumeOptions")
-                .and_then(|options| options.pointer_mut(pointer));
-            let texts = options
-                .and_then(Value::as_object_mut)
-                .into_iter()
-                .flat_map(|map| map.values_mut());
-            for text in texts {
-                if let Value::String(text) = text {
-                    *text = expand_template(text, context);
-                }
-            }
+        if let Some(options) = mount.options.get_mut("VolumeOptions") {
+            expand_volume_options(options, context);
         }
     }
     spec
+}
+
+/// Expands the templates in a volume's labels and driver options, as Swarm does.
+fn expand_volume_options(options: &mut Value, context: &TemplateContext) {
+    for pointer in ["/Labels", "/DriverConfig/Options"] {
+        let Some(Value::Object(entries)) = options.pointer_mut(pointer) else {
+            continue;
+        };
+
+        for value in entries.values_mut() {
+            if let Value::String(text) = value {
+                *text = expand_template(text, context);
+            }
+        }
+    }
 }
 
 /// Returns the container's labels. System labels override the spec's, so a spec cannot forge the
@@ -195,7 +190,10 @@ fn labels(
         (LABEL_ATTEMPT, attempt.to_string()),
         (LABEL_SERVICE, context.service_id.to_string()),
     ];
+
     labels.extend(system_labels.map(|(key, value)| (key.to_owned(), value)));
+
+    // The allocation is restored from this label, so a spec must not be able to set it.
     labels.remove(generic_resources::RESOURCE_NAMES_LABEL);
     if !named_resources.is_empty() {
         labels.insert(

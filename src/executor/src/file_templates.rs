@@ -1,7 +1,7 @@
 //! Expansion of the secrets and configs whose content is a template.
 
 use peer_model::engine::ContainerPlan;
-use peer_model::object::{FileContent, ObjectKind};
+use peer_model::object::{FileContent, ObjectKind, ResolvedFile};
 use peer_model::spec::{target_path, template};
 
 /// Expands the plan's file templates in the task's context. A template may include the task's other
@@ -10,50 +10,55 @@ pub(super) fn expand_file_templates(plan: &mut ContainerPlan) {
     if !plan.files.iter().any(|resolved| resolved.is_template) {
         return;
     }
-    let raw = plan.files.clone();
-    let file = |kind: ObjectKind, name: &str| {
-        let target = target_path(kind, name);
-        let found = raw
-            .iter()
-            .find(|resolved| resolved.file.kind == kind && resolved.file.target == target);
-        match found.map(|resolved| &resolved.content) {
-            Some(FileContent::Plain(bytes)) => as_utf8(bytes).map(str::to_owned),
-            Some(_) => Err(format!("{} {name} is not available", kind.as_str()).into()),
-            None => Err(format!(
-                "the service has no {} with the target {name}",
-                kind.as_str()
-            )
-            .into()),
-        }
+
+    let unexpanded = plan.files.clone();
+    let lookup = |function: &str, name: &str| match function {
+        "secret" => file_content(&unexpanded, ObjectKind::Secret, name),
+        "config" => file_content(&unexpanded, ObjectKind::Config, name),
+        _ => Ok(variable_value(&plan.env, name)),
     };
-    let variable = |name: &str| {
-        let mut pairs = plan.env.iter().filter_map(|env| env.split_once('='));
-        pairs
-            .find(|(key, _)| *key == name)
-            .map(|(_, value)| value.to_owned())
-            .unwrap_or_default()
-    };
-    let lookup = |kind: &str, name: &str| match kind {
-        "secret" => file(ObjectKind::Secret, name),
-        "config" => file(ObjectKind::Config, name),
-        _ => Ok(variable(name)),
-    };
-    for resolved in plan
-        .files
-        .iter_mut()
-        .filter(|resolved| resolved.is_template)
-    {
-        let FileContent::Plain(bytes) = &resolved.content else {
+
+    for file in plan.files.iter_mut().filter(|file| file.is_template) {
+        let FileContent::Plain(bytes) = &file.content else {
             continue;
         };
+
         let expanded = as_utf8(bytes)
             .and_then(|text| Ok(template::expand_content(text, &plan.context, &lookup)?));
-        resolved.content = match expanded {
+        file.content = match expanded {
             Ok(text) => FileContent::Plain(text.into_bytes()),
             Err(reason) => FileContent::TemplateError(reason.to_string()),
         };
-        resolved.is_template = false;
+        file.is_template = false;
     }
+}
+
+/// Returns the content of the task's secret or config whose target is `name`.
+fn file_content(
+    files: &[ResolvedFile],
+    kind: ObjectKind,
+    name: &str,
+) -> Result<String, template::CustomError> {
+    let target = target_path(kind, name);
+    let found = files
+        .iter()
+        .find(|resolved| resolved.file.kind == kind && resolved.file.target == target);
+
+    let kind = kind.as_str();
+    match found.map(|resolved| &resolved.content) {
+        Some(FileContent::Plain(bytes)) => as_utf8(bytes).map(str::to_owned),
+        Some(_) => Err(format!("{kind} {name} is not available").into()),
+        None => Err(format!("the service has no {kind} with the target {name}").into()),
+    }
+}
+
+/// Returns the value of an environment variable, or an empty string if it is not set.
+fn variable_value(env: &[String], name: &str) -> String {
+    env.iter()
+        .filter_map(|variable| variable.split_once('='))
+        .find(|(key, _)| *key == name)
+        .map(|(_, value)| value.to_owned())
+        .unwrap_or_default()
 }
 
 fn as_utf8(bytes: &[u8]) -> Result<&str, template::CustomError> {

@@ -1,14 +1,14 @@
 //! Allocation of named generic resources, such as `gpu=UUID1`, to this node's tasks.
 //!
-//! The scheduler only counts these resources. The worker chooses the names.
+//! The scheduler only counts these resources. The executor chooses the names.
 //!
 //! Invariant: two tasks that may be running never share a name. A stop-first successor is created
 //! with its predecessor's names if no others are free. The names are stored in a container label,
 //! so that they survive an agent restart.
 
-use super::Worker;
 use super::state_machine::{Step, TaskMachine};
-use peer_model::engine::{ContainerState, ObservedContainer};
+use super::{TaskContainers, Worker, has_exited};
+use peer_model::engine::ObservedContainer;
 use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::ids::TaskId;
 use peer_model::task::{DesiredState, Task};
@@ -45,47 +45,63 @@ impl NamedResources {
         if let Some(allocated) = self.allocated.get(&task.id) {
             return Ok(allocated.clone());
         }
-        let predecessor = task
-            .replaces
-            .filter(|_| task.desired == DesiredState::Ready);
+
+        // A stop-first successor starts only after its predecessor has stopped.
+        let predecessor = match task.desired {
+            DesiredState::Ready => task.replaces,
+            _ => None,
+        };
+
         let mut allocation = ResourceNames::new();
-        for (kind, count) in requested {
-            let Some(advertised_names) = self.advertised.get(kind) else {
+        for (kind, &count) in requested {
+            let Some(advertised) = self.advertised.get(kind) else {
                 continue;
             };
-            let names_of_kind =
-                |task_names: &ResourceNames| task_names.get(kind).cloned().unwrap_or_default();
-            let taken: BTreeSet<String> = self.allocated.values().flat_map(names_of_kind).collect();
-            let used_by_others = self
-                .allocated
-                .iter()
-                .filter(|(other, _)| Some(**other) != predecessor);
-            let used_by_others: BTreeSet<String> = used_by_others
-                .flat_map(|(_, task_names)| names_of_kind(task_names))
-                .collect();
-            let (free, in_use) = (
-                advertised_names.iter().filter(|n| !taken.contains(*n)),
-                advertised_names.iter().filter(|n| taken.contains(*n)),
-            );
-            let names = free.chain(in_use.filter(|n| !used_by_others.contains(*n)));
-            let names: Vec<String> = names
-                .take(usize::try_from(*count).unwrap_or(usize::MAX))
-                .cloned()
-                .collect();
-            if (names.len() as u64) < *count {
+
+            let mut names = self.available_names(kind, advertised, predecessor);
+            if (names.len() as u64) < count {
                 return Err(AllocationError {
                     kind: kind.clone(),
-                    requested: *count,
+                    requested: count,
                     free: names.len(),
-                    total: advertised_names.len(),
+                    total: advertised.len(),
                 });
             }
+            names.truncate(count as usize);
             allocation.insert(kind.clone(), names);
         }
+
         if !allocation.is_empty() {
             self.allocated.insert(task.id, allocation.clone());
         }
         Ok(allocation)
+    }
+
+    /// Returns the names of `kind` that a task may get: first the free ones, and then those that
+    /// only its `predecessor` has.
+    fn available_names(
+        &self,
+        kind: &str,
+        advertised: &[String],
+        predecessor: Option<TaskId>,
+    ) -> Vec<String> {
+        let mut taken: BTreeSet<&String> = BTreeSet::new();
+        let mut taken_by_others: BTreeSet<&String> = BTreeSet::new();
+        for (task, allocation) in &self.allocated {
+            let Some(names) = allocation.get(kind) else {
+                continue;
+            };
+            taken.extend(names);
+            if Some(*task) != predecessor {
+                taken_by_others.extend(names);
+            }
+        }
+
+        let free = advertised.iter().filter(|name| !taken.contains(name));
+        let reusable = advertised
+            .iter()
+            .filter(|name| taken.contains(name) && !taken_by_others.contains(name));
+        free.chain(reusable).cloned().collect()
     }
 
     /// Releases the task's names.
@@ -102,13 +118,15 @@ impl Worker {
         task: TaskId,
         containers: &[ObservedContainer],
     ) {
+        // An unknown task has no state machine that would release its names.
         if !self.tasks.contains_key(&task) {
             self.named_resources.release(task);
         }
-        let live = |c: &&ObservedContainer| {
-            !matches!(c.state, ContainerState::Exited { .. }) && !c.named_resources.is_empty()
-        };
-        for container in containers.iter().filter(live) {
+
+        for container in containers {
+            if has_exited(container) || container.named_resources.is_empty() {
+                continue;
+            }
             self.named_resources
                 .allocated
                 .entry(task)
@@ -120,16 +138,13 @@ impl Worker {
 impl TaskMachine {
     /// Returns whether the task's names can be released: no container uses them or is about to. A
     /// task that will restart keeps them.
-    pub(super) fn can_release_named_resources(
-        &self,
-        containers: &BTreeMap<u32, ObservedContainer>,
-    ) -> bool {
-        let restarts = self.step == Step::Ended
-            && self.desired() == DesiredState::Running
-            && !self.status.will_not_restart;
-        matches!(self.step, Step::Pull | Step::Ended | Step::Removed)
-            && !restarts
-            && !self.may_be_running_in(containers)
+    pub(super) fn can_release_named_resources(&self, containers: &TaskContainers) -> bool {
+        let needs_names = match self.step {
+            Step::Pull | Step::Removed => false,
+            Step::Ended => self.desired() == DesiredState::Running && !self.status.will_not_restart,
+            _ => true,
+        };
+        !needs_names && !self.may_be_running_in(containers)
     }
 }
 

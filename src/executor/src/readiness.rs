@@ -1,6 +1,6 @@
 //! Readiness of a container that has no health check.
 //!
-//! The worker probes the container's published TCP ports and lists the open ones in the task's
+//! The executor probes the container's published TCP ports and lists the open ones in the task's
 //! status. Every node routes a port as soon as it is listed. A closed port never fails the task. It
 //! is probed until it opens, and an open port is not probed again.
 //!
@@ -74,50 +74,60 @@ impl ReadinessPorts {
         if tcp.is_empty() {
             return Self::default();
         }
-        let probed = probed_ports(ports);
-        let start_of_run = tcp
-            .into_iter()
-            .take(if probed.is_empty() {
-                MAX_PROBED_PORTS
-            } else {
-                0
-            })
-            .collect();
-        let mut this = Self {
-            start_of_run,
-            probed,
-            served: None,
+
+        let mut readiness = Self {
+            probed: probed_ports(ports),
+            ..Self::default()
         };
-        let all = this.at_start();
-        for other in others {
-            this.served.get_or_insert_default().extend(match other {
-                ServedPorts::All => &all,
-                ServedPorts::Open(open) => open,
-            });
+        if readiness.probed.is_empty() {
+            readiness.start_of_run = tcp.into_iter().take(MAX_PROBED_PORTS).collect();
         }
-        this
+
+        let all_ports = readiness.at_start();
+        for other in others {
+            let open = match other {
+                ServedPorts::All => &all_ports,
+                ServedPorts::Open(open) => open,
+            };
+            readiness.served.get_or_insert_default().extend(open);
+        }
+
+        readiness
     }
 
     /// Remembers from an earlier assignment that the service runs with all its ports closed. The
     /// tasks that showed this may have stopped since.
     pub(super) fn keep_all_closed(&mut self, earlier: &Self) {
-        if earlier.served.as_ref().is_some_and(BTreeSet::is_empty) {
-            self.served.get_or_insert_default();
+        if self.served.is_none() && earlier.runs_with_all_ports_closed() {
+            self.served = Some(BTreeSet::new());
         }
     }
 
+    fn runs_with_all_ports_closed(&self) -> bool {
+        self.served.as_ref().is_some_and(BTreeSet::is_empty)
+    }
+
+    /// Returns the ports that are probed while the task starts.
     fn at_start(&self) -> BTreeSet<u16> {
         &self.probed | &self.start_of_run
     }
 
     /// Returns the ports that a starting task with these open ports still waits for.
     fn awaited(&self, open: &BTreeSet<u16>) -> BTreeSet<u16> {
+        if self.runs_with_all_ports_closed() {
+            return BTreeSet::new();
+        }
+
+        // The task must first open any one port.
         let closed = &self.at_start() - open;
+        if open.is_empty() {
+            return closed;
+        }
+
+        // It must then open the ports that the service's other tasks serve.
         match &self.served {
-            // If the service runs with all its ports closed, there is nothing to wait for.
-            Some(served) if served.is_empty() || !open.is_empty() => &closed & served,
-            None if !open.is_empty() => BTreeSet::new(),
-            _ => closed,
+            Some(served) => &closed & served,
+            None => BTreeSet::new(),
         }
     }
 }
@@ -135,85 +145,83 @@ impl TaskMachine {
         if self.end_attempt_if_container_failed(ctx) {
             return true;
         }
-        let Some((assignment, open)) = self
-            .assignment
-            .as_ref()
-            .zip(self.status.open_ports.as_ref())
-        else {
+        let (Some(assignment), Some(open)) = (&self.assignment, &self.status.open_ports) else {
             return false;
         };
         if !self.can_send_op(ctx) {
             return false;
         }
-        let (awaited, closed) = (
-            assignment.readiness.awaited(open),
-            &assignment.readiness.at_start() - open,
-        );
+
+        let awaited = assignment.readiness.awaited(open);
+        let closed = &assignment.readiness.at_start() - open;
         if awaited.is_empty() || ctx.now.mono >= deadline {
             self.attempt.next_probe_at = None;
             self.enter_serve(ctx);
             return true;
         }
+
         let remaining = deadline.since(ctx.now.mono);
         let is_first_probe = remaining >= PORT_WAIT;
-        if !is_first_probe {
-            self.record_container(ctx);
-            let list: Vec<String> = awaited.iter().map(u16::to_string).collect();
-            self.status.message = format!("waiting for port {}", list.join(", "));
-        }
-        let timeout = remaining.min(if is_first_probe {
+        let max_duration = if is_first_probe {
             FIRST_PROBE_DURATION
         } else {
+            self.show_awaited_ports(&awaited, ctx);
             MAX_PROBE_DURATION
-        });
-        self.send_probe(closed, timeout, ctx);
+        };
+        self.send_probe(closed, remaining.min(max_duration), ctx);
         false
+    }
+
+    fn show_awaited_ports(&mut self, awaited: &BTreeSet<u16>, ctx: &TaskContext<'_>) {
+        self.record_container(ctx);
+
+        let ports: Vec<String> = awaited.iter().map(u16::to_string).collect();
+        self.status.message = format!("waiting for port {}", ports.join(", "));
     }
 
     /// Probes the ports of a running task that have not opened yet, including newly published ones.
     pub(super) fn probe_closed_ports(&mut self, ctx: &mut TaskContext<'_>) {
-        let Some((assignment, open)) = self
-            .assignment
-            .as_ref()
-            .zip(self.status.open_ports.as_ref())
-        else {
+        let (Some(assignment), Some(open)) = (&self.assignment, &self.status.open_ports) else {
             return;
         };
+
         let closed = &assignment.readiness.probed - open;
         self.status
             .closed_ports
             .retain(|port| closed.contains(port));
-        // Without a timeout, the probe does not delay the task's other operations.
+
+        // With a timeout of zero, the probe does not delay the task's other operations.
         self.send_probe(closed, Duration::ZERO, ctx);
     }
 
+    /// Probes `ports` for up to `timeout`, if a probe is due and an operation may be sent.
     fn send_probe(&mut self, ports: BTreeSet<u16>, timeout: Duration, ctx: &mut TaskContext<'_>) {
-        // The interval does not apply to a running task's port that was never tried.
-        let has_new_port = self.step == Step::Serve && !ports.is_subset(&self.attempt.tried_ports);
-        let is_due = has_new_port
-            || self
-                .attempt
-                .next_probe_at
-                .is_none_or(|at| at <= ctx.now.mono);
-        if ports.is_empty() || !is_due || !self.can_send_op(ctx) {
+        if ports.is_empty() || !self.is_probe_due(&ports, ctx.now.mono) || !self.can_send_op(ctx) {
             return;
         }
         let Some(name) = self.container_name(ctx) else {
             return;
         };
+
         self.attempt.tried_ports.clone_from(&ports);
-        self.send_op(
-            OpKind::Probe,
-            EngineOp::Probe {
-                name,
-                ports,
-                timeout,
-            },
-            timeout + PROBE_SLACK,
-            ctx,
-        );
+        let probe = EngineOp::Probe {
+            name,
+            ports,
+            timeout,
+        };
+        self.send_op(OpKind::Probe, probe, timeout + PROBE_SLACK, ctx);
     }
 
+    fn is_probe_due(&self, ports: &BTreeSet<u16>, now: MonoTime) -> bool {
+        // The interval does not apply to a running task's port that was never tried.
+        if self.step == Step::Serve && !ports.is_subset(&self.attempt.tried_ports) {
+            return true;
+        }
+
+        self.attempt.next_probe_at.is_none_or(|at| at <= now)
+    }
+
+    /// Records the ports that a probe has found open and closed, and schedules the next probe.
     pub(super) fn handle_probe_result(
         &mut self,
         result: Result<(), OpError>,
@@ -225,38 +233,40 @@ impl TaskMachine {
             Err(OpError::PortsClosed(closed)) => closed,
             Err(_) => {
                 // The container may have exited. Wait for a listing before reporting it as running.
-                self.await_listing_after = self
-                    .await_listing_after
-                    .or(is_starting.then_some(ctx.listing_count));
+                if is_starting && self.await_listing_after.is_none() {
+                    self.await_listing_after = Some(ctx.listing_count);
+                }
                 self.attempt.tried_ports.clone()
             }
         };
         let opened = &self.attempt.tried_ports - &closed;
+
         let interval = if is_starting {
-            Duration::ZERO
+            MIN_PROBE_INTERVAL
         } else {
-            self.attempt.probe_interval * 2
+            (self.attempt.probe_interval * 2).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
         };
-        self.attempt.probe_interval = interval.clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
-        self.attempt.next_probe_at = opened
-            .is_empty()
-            .then(|| ctx.now.mono + self.attempt.probe_interval);
-        self.status
-            .open_ports
-            .get_or_insert_default()
-            .extend(opened);
+        self.attempt.probe_interval = interval;
+
+        // After a port has opened, the others are probed again at once.
+        self.attempt.next_probe_at = opened.is_empty().then(|| ctx.now.mono + interval);
+
+        let open_ports = self.status.open_ports.get_or_insert_default();
+        open_ports.extend(opened);
         self.status.closed_ports = closed;
     }
 
     /// Returns whether the status lists an open port, or lets DNS list the task while it starts.
     pub(super) fn is_routed_while_starting(&self) -> bool {
+        let Some(open_ports) = &self.status.open_ports else {
+            return false;
+        };
+
+        // Without an assignment the addresses are unknown, so assume that the task has one.
         let has_address = self
             .assignment
             .as_ref()
-            .is_none_or(|a| !a.task.addresses.is_empty());
-        self.status
-            .open_ports
-            .as_ref()
-            .is_some_and(|open| has_address || !open.is_empty())
+            .is_none_or(|assignment| !assignment.task.addresses.is_empty());
+        has_address || !open_ports.is_empty()
     }
 }

@@ -4,7 +4,7 @@
 //! again. Several changes within one call are published as one status.
 
 use super::state_machine::TaskMachine;
-use super::{Output, TaskContext};
+use super::{Output, TaskContext, is_running};
 use peer_model::engine::{BoundPort, ContainerState};
 use peer_model::invariants;
 use peer_model::limits::MAX_ERROR_CHARS;
@@ -18,10 +18,11 @@ impl TaskMachine {
         if self.status.phase < phase {
             self.status.phase = phase;
             self.status.since = ctx.now.wall;
-            self.status.message = message.chars().take(MAX_ERROR_CHARS).collect();
+            self.status.message = truncate(message);
         }
     }
 
+    /// Like [`Self::advance_phase`], for a phase that ends the attempt.
     pub(super) fn set_terminal_phase(
         &mut self,
         phase: TaskPhase,
@@ -34,9 +35,10 @@ impl TaskMachine {
             TaskPhase::Rejected => "could not be started",
             _ => "failed",
         };
+
         if self.status.phase < phase {
             self.advance_phase(phase, message, ctx);
-            self.status.error = error.chars().take(MAX_ERROR_CHARS).collect();
+            self.status.error = truncate(error);
         }
     }
 
@@ -45,30 +47,27 @@ impl TaskMachine {
         let Some(container) = self.current_container(ctx.containers) else {
             return;
         };
-        let (id, pid) = (container.id.clone(), container.pid);
-        if let Some(ports) = self
-            .spec()
-            .and_then(|spec| chosen_ports(spec.host_ports(), &container.bound_ports))
+
+        self.status.container_id = Some(container.id.clone());
+        if container.pid.is_some() && is_running(container) {
+            self.status.pid = container.pid;
+        }
+        if let Some(spec) = self.spec()
+            && let Some(ports) = chosen_ports(spec.host_ports(), &container.bound_ports)
         {
             self.status.chosen_ports = ports;
         }
-        self.status.container_id = Some(id);
-        if let (Some(_), ContainerState::Running { .. }) = (pid, &container.state) {
-            self.status.pid = pid;
-        }
     }
 
-    /// Copies the exit code into the status for a container that the worker stopped. It is observed
-    /// only after the stop.
+    /// Copies the exit code into the status for a container that the executor stopped. It is
+    /// observed only after the stop.
     pub(super) fn record_exit_code(&mut self, ctx: &TaskContext<'_>) {
-        let stopped_by_worker =
-            matches!(self.status.phase, TaskPhase::Shutdown | TaskPhase::Failed);
-        if !stopped_by_worker || self.status.exit_code.is_some() {
+        let was_stopped = matches!(self.status.phase, TaskPhase::Shutdown | TaskPhase::Failed);
+        if !was_stopped || self.status.exit_code.is_some() {
             return;
         }
-        if let Some(ContainerState::Exited { code, .. }) =
-            self.current_container(ctx.containers).map(|c| &c.state)
-        {
+
+        if let Some(ContainerState::Exited { code, .. }) = self.container_state(ctx.containers) {
             self.status.exit_code = Some(*code);
             self.record_container(ctx);
         }
@@ -76,11 +75,14 @@ impl TaskMachine {
 
     /// Publishes the status if it has changed.
     pub(super) fn publish_status(&mut self, ctx: &mut TaskContext<'_>) {
-        let changed = self.status.phase > TaskPhase::Assigned
-            && self.published_status.as_ref() != Some(&self.status);
-        if !changed || self.marked_for_removal {
+        // A removed task has no record, and the task's own record shows that it is assigned.
+        if self.marked_for_removal || self.status.phase <= TaskPhase::Assigned {
             return;
         }
+        if self.published_status.as_ref() == Some(&self.status) {
+            return;
+        }
+
         debug_assert!(
             self.published_status
                 .as_ref()
@@ -96,6 +98,11 @@ impl TaskMachine {
     }
 }
 
+/// Shortens a text to the length that a status allows.
+pub(super) fn truncate(text: &str) -> String {
+    text.chars().take(MAX_ERROR_CHARS).collect()
+}
+
 /// Returns the bound number of each requested port that has no published port, or `None` if one is
 /// not known. A container's port can be published several times, with and without a number.
 fn chosen_ports<'a>(
@@ -107,19 +114,24 @@ fn chosen_ports<'a>(
     if unnumbered.is_empty() {
         return None;
     }
+
     let mut taken: BTreeSet<_> = numbered
         .iter()
         .map(|port| (port.protocol, port.published))
         .collect();
-    let choose = |port: &PublishedPort| {
-        let candidates = bound
+
+    let mut chosen = Vec::with_capacity(unnumbered.len());
+    for port in unnumbered {
+        let number = bound
             .iter()
-            .filter(|bound| (bound.protocol, bound.target) == (port.protocol, port.target));
-        candidates
+            .filter(|bound| bound.protocol == port.protocol && bound.target == port.target)
             .map(|bound| bound.published)
-            .find(|number| taken.insert((port.protocol, *number)))
-    };
-    unnumbered.into_iter().map(choose).collect()
+            .find(|number| !taken.contains(&(port.protocol, *number)))?;
+
+        taken.insert((port.protocol, number));
+        chosen.push(number);
+    }
+    Some(chosen)
 }
 
 #[cfg(test)]

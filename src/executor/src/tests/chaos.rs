@@ -188,7 +188,7 @@ fn run_scenario(seed: u64) {
     assert_eq!(
         (harness.ops.len(), harness.statuses.len()),
         (op_count, status_count),
-        "seed {seed}: a converged worker must be idle"
+        "seed {seed}: a converged executor must be idle"
     );
 }
 

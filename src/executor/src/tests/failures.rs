@@ -1,6 +1,6 @@
 //! Tests of lost responses, engine outages and agent crashes.
 //!
-//! In every step, the worker must recover without duplicating or leaking a container.
+//! In every step, the executor must recover without duplicating or leaking a container.
 
 use super::*;
 use TaskPhase::*;

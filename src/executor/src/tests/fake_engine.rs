@@ -55,7 +55,7 @@ pub(super) struct FakeEngine {
     events: VecDeque<(MonoTime, EngineEvent)>,
     /// The age of a container listing when it is delivered.
     pub observation_delay: Duration,
-    /// If set, operations do not trigger a listing. The worker must request one.
+    /// If set, operations do not trigger a listing. The executor must request one.
     pub suppress_listings: bool,
     /// Whether creating a container fails until the next pull.
     pub image_removed: bool,
@@ -292,7 +292,7 @@ impl FakeEngine {
         Ok(())
     }
 
-    // ---- Container changes that the worker did not request
+    // ---- Container changes that the executor did not request
 
     pub fn exit(&mut self, name: &str, code: i64, now: MonoTime) {
         if let Some(container) = self.containers.get_mut(name) {

@@ -1,4 +1,4 @@
-//! Test harness for the worker, with a fake engine on virtual time.
+//! Test harness for the executor, with a fake engine on virtual time.
 
 mod chaos;
 mod failures;
@@ -108,7 +108,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
     }
 }
 
-/// A worker with a fake engine and a virtual clock. Checks every output against the invariants.
+/// An executor with a fake engine and a virtual clock. Checks every output against the invariants.
 struct Harness {
     pub worker: Worker,
     pub engine: FakeEngine,
@@ -270,8 +270,8 @@ impl Harness {
         self.mono = end;
     }
 
-    /// Passes an event to the worker, with every other listing as a difference. After a listing,
-    /// asserts that the tasks that the worker skipped have nothing to do.
+    /// Passes an event to the executor, with every other listing as a difference. After a listing,
+    /// asserts that the tasks that the executor skipped have nothing to do.
     fn handle_engine(&mut self, event: EngineEvent) {
         let is_later_listing =
             matches!(event, EngineEvent::Observed(_)) && self.worker.containers_listed;
