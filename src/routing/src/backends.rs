@@ -39,30 +39,34 @@ impl Backends {
     /// Iterates over all backends once. It starts after `previous`, which need not be a backend,
     /// and wraps around.
     pub fn iter_after(&self, previous: Option<TaskId>) -> impl Iterator<Item = &Backend> {
-        let after = move |task: Option<TaskId>| {
-            let first_id = TaskId::from_u128(task.map_or(0, |task| task.as_u128().wrapping_add(1)));
-            let next = self.0.get_next(&first_id).map(|(_, backend)| backend);
-            next.or_else(|| self.0.get_min().map(|(_, backend)| backend))
-                .map(Arc::as_ref)
-        };
-        std::iter::successors(after(previous), move |backend| after(Some(backend.task)))
-            .take(self.len())
+        let first = self.next_after(previous);
+        std::iter::successors(first, |backend| self.next_after(Some(backend.task))).take(self.len())
+    }
+
+    /// Returns the backend that follows `previous`, or the first one if none does.
+    fn next_after(&self, previous: Option<TaskId>) -> Option<&Backend> {
+        let lowest_id = previous.map_or(0, |task| task.as_u128().wrapping_add(1));
+        if let Some((_, backend)) = self.0.get_next(&TaskId::from_u128(lowest_id)) {
+            return Some(backend);
+        }
+
+        let (_, backend) = self.0.get_min()?;
+        Some(backend)
     }
 
     /// Returns the backends of both sets. The time depends on the size of the smaller one.
     pub fn union(&self, other: &Self) -> Self {
-        let (mut larger, smaller) = if self.len() < other.len() {
-            (other.clone(), self)
+        let (larger, smaller) = if self.len() < other.len() {
+            (other, self)
         } else {
-            (self.clone(), other)
+            (self, other)
         };
-        larger.0.extend(
-            smaller
-                .0
-                .iter()
-                .map(|(task, backend)| (*task, backend.clone())),
-        );
-        larger
+
+        let mut union = larger.clone();
+        for (task, backend) in &smaller.0 {
+            union.0.insert(*task, backend.clone());
+        }
+        union
     }
 
     pub(crate) fn insert(&mut self, backend: Backend) {
@@ -76,12 +80,10 @@ impl Backends {
 
 impl FromIterator<Backend> for Backends {
     fn from_iter<I: IntoIterator<Item = Backend>>(backends: I) -> Self {
-        Self(
-            backends
-                .into_iter()
-                .map(|backend| (backend.task, Arc::new(backend)))
-                .collect(),
-        )
+        let entries = backends
+            .into_iter()
+            .map(|backend| (backend.task, Arc::new(backend)));
+        Self(entries.collect())
     }
 }
 

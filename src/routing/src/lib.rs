@@ -3,8 +3,8 @@
 //! Invariants (see ARCHITECTURE.md):
 //!
 //! - A task receives new connections only while it should run and is ready. Without a health check,
-//!   each probed port is ready once it has accepted a connection. Every other port is ready when the
-//!   task is observed running.
+//!   each probed port is ready once it has accepted a connection. Every other port is ready when
+//!   the task is observed running.
 //! - A task that must stop leaves the table before it is stopped.
 //! - A replica on a suspected node is used only if no replica on a healthier node exists. Suspicion
 //!   alone never leaves a port without backends.
@@ -36,6 +36,7 @@ use peer_model::traffic::TrafficCounts;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// A transport protocol and a port number.
@@ -63,20 +64,21 @@ pub struct RouteTable {
     /// Local targets that are no longer published but whose containers still run. Existing
     /// connections to them may continue.
     pub draining_targets: OrdMap<(TaskId, Port), SocketAddr>,
-    /// Ports that have to use backends on nodes that are restarting their agent ([`Liveness::Away`]).
-    /// Connections to those backends are closed after each request.
+    /// Ports that have to use backends on nodes that are restarting their agent
+    /// ([`Liveness::Away`]). Connections to those backends are closed after each request.
     pub no_keep_alive: OrdSet<Port>,
     /// Options of the ports that do not use the defaults.
     pub options: OrdMap<Port, PortOptions>,
-    /// The ingress addresses and target ports of the local replicas. Each forwards to one address in
-    /// `local_targets`.
+    /// The ingress addresses and target ports of the local replicas. Each forwards to one address
+    /// in `local_targets`.
     pub ingress_targets: OrdMap<(Protocol, SocketAddrV4), SocketAddr>,
     /// The last port of each key of `ingress_targets` that starts a range.
     pub ingress_ranges: OrdMap<(Protocol, SocketAddrV4), u16>,
     /// The other members that are considered down.
     pub down_nodes: Arc<BTreeSet<NodeId>>,
-    /// The addresses of the other nodes with which this node exchanges connections to published ports
-    /// directly, and not over the ingress network. Empty unless the cluster uses direct ports.
+    /// The addresses of the other nodes with which this node exchanges connections to published
+    /// ports directly, and not over the ingress network. Empty unless the cluster uses direct
+    /// ports.
     pub direct_peers: Arc<BTreeSet<Ipv4Addr>>,
     /// The cluster networks on this node that need rules of their own.
     pub subnets: Subnets,
@@ -123,12 +125,12 @@ impl RouteTable {
 
     /// Returns true if a connection to this backend of `port` may stay open between requests.
     pub fn allows_keep_alive(&self, port: Port, task: TaskId, target: u16) -> bool {
-        let has_backend = |backends: &Backends| {
-            backends
-                .get(task)
-                .is_some_and(|backend| backend.target == target)
-        };
-        self.ports.get(&port).is_some_and(has_backend) && !self.no_keep_alive.contains(&port)
+        if self.no_keep_alive.contains(&port) {
+            return false;
+        }
+
+        let backend = self.ports.get(&port).and_then(|all| all.get(task));
+        backend.is_some_and(|backend| backend.target == target)
     }
 }
 
@@ -185,10 +187,7 @@ pub struct Endpoint {
 /// Returns true if the task may receive new connections. Tasks on `Suspect` and `Away` nodes count
 /// as routable, but the [`Router`] uses them only if there is no better replica.
 pub fn is_routable(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> bool {
-    let is_running = |s: &TaskStatus| {
-        s.task == task.id && task.node == Some(s.node) && s.phase == TaskPhase::Running
-    };
-    task.desired.is_live() && status.is_some_and(is_running) && node != Liveness::Down
+    status_if_eligible(task, status, node).is_some_and(|status| status.phase == TaskPhase::Running)
 }
 
 /// Returns the probed ports on which the task may receive new connections, which it can do while it
@@ -198,12 +197,23 @@ pub fn open_ports(
     status: Option<&TaskStatus>,
     node: Liveness,
 ) -> Option<BTreeSet<u16>> {
-    let status =
-        status.filter(|s| s.task == task.id && task.node == Some(s.node) && !s.has_ended())?;
-    status
-        .open_ports
-        .clone()
-        .filter(|_| task.desired.is_live() && node != Liveness::Down)
+    let status = status_if_eligible(task, status, node)?;
+    if status.has_ended() {
+        return None;
+    }
+    status.open_ports.clone()
+}
+
+/// Returns `status` if the task should run, its node is not down, and that node wrote the status.
+fn status_if_eligible<'s>(
+    task: &Task,
+    status: Option<&'s TaskStatus>,
+    node: Liveness,
+) -> Option<&'s TaskStatus> {
+    if !task.desired.is_live() || node == Liveness::Down {
+        return None;
+    }
+    status.filter(|status| status.task == task.id && task.node == Some(status.node))
 }
 
 /// Maintains a node's [`RouteTable`] incrementally.
@@ -216,14 +226,19 @@ pub struct Router {
     service_routes: BTreeMap<ServiceId, ServiceRoutes>,
     /// The services that publish each port, oldest first. Two nodes can concurrently assign one
     /// port to two services. The service that was created first gets the port.
-    publishers: BTreeMap<Port, BTreeSet<(WallTime, ServiceId)>>,
+    publishers: BTreeMap<Port, BTreeSet<Publisher>>,
     /// The last port of each range in `publishers`.
-    ranges: BTreeMap<(Port, (WallTime, ServiceId)), u16>,
+    ranges: BTreeMap<(Port, Publisher), u16>,
     conflicts: PortConflicts,
-    /// The local address behind each ingress target, and the end of its range, by task and
-    /// published port. A stopping task can have the same ingress address as another task.
-    ingress_claims: BTreeMap<(IngressTarget, TaskId, u16), (SocketAddr, Option<u16>)>,
+    ingress_claims: IngressClaims,
     table: Arc<RouteTable>,
+}
+
+/// A service that publishes a port. The lowest value, which is the oldest service, gets the port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Publisher {
+    created: WallTime,
+    service: ServiceId,
 }
 
 /// Maps a port and a service that lost it to the service that has the port.
@@ -242,7 +257,70 @@ pub struct ServicePorts<'a> {
     pub canary: Option<CanaryTraffic>,
 }
 
+impl ServicePorts<'_> {
+    fn options_of(&self, port: &PublishedPort) -> PortOptions {
+        let options = self.options.get(&(port.protocol, port.published));
+        options.copied().unwrap_or_default()
+    }
+}
+
+/// A local replica's address on the ingress network, with its target port.
 type IngressTarget = (Protocol, SocketAddrV4);
+
+/// The local containers behind each ingress target. There can be several, because a stopping task
+/// can have the same ingress address as another task.
+#[derive(Debug, Default)]
+struct IngressClaims {
+    claims: BTreeMap<ClaimKey, Claim>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ClaimKey {
+    target: IngressTarget,
+    task: TaskId,
+    published_port: u16,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Claim {
+    /// The container's local address.
+    address: SocketAddr,
+    /// The last port, if the claim is for a range.
+    last: Option<u16>,
+}
+
+impl IngressClaims {
+    /// Adds a claim, and updates its target in `table`.
+    fn insert(&mut self, key: ClaimKey, claim: Claim, table: &mut RouteTable) {
+        self.claims.insert(key, claim);
+        self.route(key.target, table);
+    }
+
+    /// Removes a claim, and updates its target in `table`.
+    fn remove(&mut self, key: ClaimKey, table: &mut RouteTable) {
+        self.claims.remove(&key);
+        self.route(key.target, table);
+    }
+
+    /// Routes `target` to the address of its last claim, or removes it if it has none.
+    fn route(&self, target: IngressTarget, table: &mut RouteTable) {
+        table.ingress_targets.remove(&target);
+        table.ingress_ranges.remove(&target);
+
+        let first = ClaimKey {
+            target,
+            task: TaskId::from_u128(0),
+            published_port: 0,
+        };
+        let following = self.claims.range(first..);
+        for (_, claim) in following.take_while(|(key, _)| key.target == target) {
+            table.ingress_targets.insert(target, claim.address);
+            if let Some(last) = claim.last {
+                table.ingress_ranges.insert(target, last);
+            }
+        }
+    }
+}
 
 /// The part of the route table that one service contributes.
 #[derive(Debug, Default)]
@@ -252,8 +330,38 @@ struct ServiceRoutes {
     endpoints: BTreeMap<TaskId, Box<Endpoint>>,
     /// The ready backends of each port, by group and by the liveness of their nodes. No entry is
     /// empty.
-    backends: BTreeMap<(Port, Group, Liveness), Backends>,
+    backends: BTreeMap<PoolKey, Backends>,
     canary: Option<CanaryTraffic>,
+}
+
+/// Identifies a pool: the backends of one port that are in the same group, and whose nodes have the
+/// same liveness.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey {
+    port: Port,
+    group: Group,
+    liveness: Liveness,
+}
+
+/// The backends of one pool, and the liveness of their nodes.
+#[derive(Clone, Copy)]
+struct Pool<'a> {
+    liveness: Liveness,
+    backends: &'a Backends,
+}
+
+/// The pools that receive a port's traffic.
+struct UsedPools<'a> {
+    stable: Option<Pool<'a>>,
+    canary: Option<Pool<'a>>,
+}
+
+/// The addresses of one port of a local container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct LocalTarget {
+    address: SocketAddr,
+    /// The ingress address that leads to `address`.
+    ingress: Option<SocketAddrV4>,
 }
 
 /// The side of a [`Split`] that a task is on. Without a release, all tasks are stable.
@@ -273,46 +381,43 @@ struct PortLayout {
 /// A single published port, or a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RoutedPort {
+    /// The container's port.
     target: u16,
     /// The last port, if this is a range.
     last: Option<u16>,
+    /// True if a probe of the target port decides whether a task without a health check is ready.
     is_probed: bool,
     options: PortOptions,
 }
 
 impl PortLayout {
     fn new(published: &ServicePorts<'_>) -> Self {
-        let options = |port: &PublishedPort| {
-            published
-                .options
-                .get(&(port.protocol, port.published))
-                .copied()
-                .unwrap_or_default()
-        };
         let probed = probed_ports(published.ports);
+        let has_options =
+            |port: &PublishedPort| published.options_of(port) != PortOptions::default();
+
         let mut ports = BTreeMap::new();
-        for group in group_ports(published.ports, |port| {
-            options(port) != PortOptions::default()
-        }) {
-            let (port, last) = (group.first, group.last);
-            if is_routed(port) {
-                let is_probed = port.protocol == Protocol::Tcp && probed.contains(&port.target);
-                let routed = RoutedPort {
-                    target: port.target,
-                    last,
-                    is_probed,
-                    options: options(port),
-                };
-                ports.insert((port.protocol, port.published), routed);
+        for group in group_ports(published.ports, has_options) {
+            let port = group.first;
+            if !is_routed(port) {
+                continue;
             }
+
+            let routed = RoutedPort {
+                target: port.target,
+                last: group.last,
+                is_probed: port.protocol == Protocol::Tcp && probed.contains(&port.target),
+                options: published.options_of(port),
+            };
+            ports.insert((port.protocol, port.published), routed);
         }
+
         if ports.is_empty() {
-            Self::default()
-        } else {
-            Self {
-                created: published.created,
-                ports,
-            }
+            return Self::default();
+        }
+        Self {
+            created: published.created,
+            ports,
         }
     }
 
@@ -322,113 +427,205 @@ impl PortLayout {
             .iter()
             .filter_map(|(port, routed)| Some((*port, routed.last?)))
     }
+
+    fn publisher(&self, service: ServiceId) -> Publisher {
+        Publisher {
+            created: self.created,
+            service,
+        }
+    }
 }
 
 impl ServiceRoutes {
-    /// Returns the backends of `group` on the nodes with the best liveness.
-    fn best_backends(&self, port: Port, group: Group) -> Option<(Liveness, &Backends)> {
-        let mut by_liveness = self
+    /// Returns the pool of `group` whose nodes have the best liveness.
+    fn best_pool(&self, port: Port, group: Group) -> Option<Pool<'_>> {
+        let key = |liveness| PoolKey {
+            port,
+            group,
+            liveness,
+        };
+
+        let mut pools = self
             .backends
-            .range((port, group, Liveness::Alive)..=(port, group, Liveness::Down));
-        by_liveness
-            .next()
-            .map(|((.., liveness), backends)| (*liveness, backends))
+            .range(key(Liveness::Alive)..=key(Liveness::Down));
+        let (key, backends) = pools.next()?;
+        Some(Pool {
+            liveness: key.liveness,
+            backends,
+        })
+    }
+
+    /// Selects the pools that receive the traffic of `port`.
+    fn used_pools(&self, port: Port, is_preview: bool) -> UsedPools<'_> {
+        let stable = self.best_pool(port, Group::Stable);
+        let canary = self.best_pool(port, Group::Canary);
+        let only_stable = UsedPools {
+            stable,
+            canary: None,
+        };
+
+        let Some(traffic) = self.canary else {
+            return only_stable;
+        };
+        if traffic.is_aborted {
+            return only_stable;
+        }
+        if is_preview {
+            return UsedPools {
+                stable: None,
+                canary,
+            };
+        }
+        if traffic.percent == 0 {
+            return only_stable;
+        }
+
+        // The canary group is not used while its nodes are less healthy than the stable group's.
+        if let (Some(stable), Some(canary)) = (stable, canary)
+            && canary.liveness > stable.liveness
+        {
+            return only_stable;
+        }
+
+        UsedPools { stable, canary }
     }
 
     /// Writes the backends and the split of `port` to `table`.
     fn route_port(&self, port: Port, table: &mut RouteTable) {
-        let is_preview = self
-            .layout
-            .ports
-            .get(&port)
-            .is_some_and(|routed| routed.options.preview);
-        let [stable, canary] =
-            [Group::Stable, Group::Canary].map(|group| self.best_backends(port, group));
-        let used = match self.canary {
-            Some(CanaryTraffic {
-                is_aborted: false, ..
-            }) if is_preview => [None, canary],
-            Some(CanaryTraffic {
-                is_aborted: false,
-                percent: 1..,
-            }) => [
-                stable,
-                canary.filter(|(liveness, _)| stable.is_none_or(|(other, _)| *liveness <= other)),
-            ],
-            _ => [stable, None],
-        };
-        let [stable, canary] = used.map(|group| {
-            group
-                .map(|(_, backends)| backends.clone())
-                .unwrap_or_default()
-        });
+        let routed = self.layout.ports.get(&port);
+        let is_preview = routed.is_some_and(|routed| routed.options.preview);
+        let used = self.used_pools(port, is_preview);
+
+        let stable = used
+            .stable
+            .map(|pool| pool.backends.clone())
+            .unwrap_or_default();
+        let canary = used
+            .canary
+            .map(|pool| pool.backends.clone())
+            .unwrap_or_default();
         table.ports.insert(port, stable.union(&canary));
-        match self.canary.filter(|_| !is_preview) {
-            Some(CanaryTraffic { percent, .. }) => table.splits.insert(
-                port,
-                Split {
-                    percent,
-                    stable,
-                    canary,
-                },
-            ),
-            None => table.splits.remove(&port),
-        };
-        if used
+
+        if let Some(traffic) = self.canary
+            && !is_preview
+        {
+            let split = Split {
+                percent: traffic.percent,
+                stable,
+                canary,
+            };
+            table.splits.insert(port, split);
+        } else {
+            table.splits.remove(&port);
+        }
+
+        let uses_away_node = [used.stable, used.canary]
             .iter()
             .flatten()
-            .any(|(liveness, _)| *liveness == Liveness::Away)
-        {
+            .any(|pool| pool.liveness == Liveness::Away);
+        if uses_away_node {
             table.no_keep_alive.insert(port);
         } else {
             table.no_keep_alive.remove(&port);
         }
     }
+
+    /// Replaces the backends of an endpoint that has changed from `old` to `new`. Returns the ports
+    /// whose backends have changed.
+    fn update_backends(
+        &mut self,
+        old: Option<&Endpoint>,
+        new: Option<&Endpoint>,
+        me: NodeId,
+    ) -> Vec<Port> {
+        let mut changed_ports = Vec::new();
+        for (&port, routed) in &self.layout.ports {
+            let before = old.and_then(|endpoint| endpoint.backend(port, routed, me));
+            let after = new.and_then(|endpoint| endpoint.backend(port, routed, me));
+            if before == after {
+                continue;
+            }
+
+            if let Some((key, backend)) = before
+                && let Entry::Occupied(mut pool) = self.backends.entry(key)
+            {
+                pool.get_mut().remove(backend.task);
+                if pool.get().is_empty() {
+                    pool.remove();
+                }
+            }
+            if let Some((key, backend)) = after {
+                self.backends.entry(key).or_default().insert(backend);
+            }
+            changed_ports.push(port);
+        }
+        changed_ports
+    }
 }
 
 impl Endpoint {
+    /// Returns true if the endpoint can be neither a backend nor a local target.
     fn is_unused(&self) -> bool {
-        !self.routable
-            && self.local_ip.is_none()
-            && self.open_ports.as_ref().is_none_or(BTreeSet::is_empty)
+        let has_open_port = self
+            .open_ports
+            .as_ref()
+            .is_some_and(|open| !open.is_empty());
+        !self.routable && !has_open_port && self.local_ip.is_none()
     }
 
-    fn backend(&self, port: &RoutedPort, me: NodeId) -> Option<(Group, Liveness, Backend)> {
-        let open_ports = self.open_ports.as_ref().filter(|_| port.is_probed);
-        let is_ready = open_ports.map_or(self.routable, |open| open.contains(&port.target));
-        let address = match self.node == me {
+    /// Returns true if the task may receive new connections on `port`.
+    fn is_ready(&self, port: &RoutedPort) -> bool {
+        match &self.open_ports {
+            Some(open) if port.is_probed => open.contains(&port.target),
+            _ => self.routable,
+        }
+    }
+
+    /// Returns the task as a backend of `port`, with its pool, if it is ready.
+    fn backend(&self, port: Port, routed: &RoutedPort, me: NodeId) -> Option<(PoolKey, Backend)> {
+        if !self.is_ready(routed) {
+            return None;
+        }
+
+        let address = if self.node == me {
             // A local container without an address has just stopped and is unreachable.
-            true => BackendAddress::Local(self.local_ip?),
-            false => BackendAddress::Remote {
+            BackendAddress::Local(self.local_ip?)
+        } else {
+            BackendAddress::Remote {
                 agent: self.node_addr,
                 ingress_ip: self.ingress_ip,
-            },
+            }
         };
+        let backend = Backend {
+            task: self.task,
+            node: self.node,
+            target: routed.target,
+            address,
+        };
+
         let group = if self.is_canary {
             Group::Canary
         } else {
             Group::Stable
         };
-        let backend = Backend {
-            task: self.task,
-            node: self.node,
-            target: port.target,
-            address,
+        let key = PoolKey {
+            port,
+            group,
+            liveness: self.liveness,
         };
-        is_ready.then_some((group, self.liveness, backend))
+        Some((key, backend))
     }
 
-    /// Returns a local container's address, and the ingress address that leads to it.
-    fn local_target(
-        &self,
-        port: &RoutedPort,
-        me: NodeId,
-    ) -> Option<(SocketAddr, Option<SocketAddrV4>)> {
-        let ip = self.local_ip.filter(|_| self.node == me)?;
-        Some((
-            SocketAddr::new(ip, port.target),
-            self.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target)),
-        ))
+    /// Returns the addresses of `port`, if the task's container runs on this node.
+    fn local_target(&self, port: &RoutedPort, me: NodeId) -> Option<LocalTarget> {
+        if self.node != me {
+            return None;
+        }
+
+        Some(LocalTarget {
+            address: SocketAddr::new(self.local_ip?, port.target),
+            ingress: self.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target)),
+        })
     }
 }
 
@@ -441,7 +638,7 @@ impl Router {
             publishers: BTreeMap::new(),
             ranges: BTreeMap::new(),
             conflicts: BTreeMap::new(),
-            ingress_claims: BTreeMap::new(),
+            ingress_claims: IngressClaims::default(),
             table: Arc::default(),
         }
     }
@@ -475,48 +672,54 @@ impl Router {
         published: &ServicePorts<'_>,
         endpoints: impl Iterator<Item = Endpoint>,
     ) -> bool {
-        let (layout, old) = (
-            PortLayout::new(published),
-            self.service_routes.get(&service),
-        );
-        let layout_changed = old.map_or(!layout.ports.is_empty(), |old| old.layout != layout);
-        let mut removed: BTreeSet<TaskId> = old
-            .iter()
-            .flat_map(|old| old.endpoints.keys())
-            .copied()
-            .collect();
+        let layout = PortLayout::new(published);
+        let old = self.service_routes.get(&service);
+        let layout_changed = match old {
+            Some(old) => old.layout != layout,
+            None => !layout.ports.is_empty(),
+        };
+        let mut obsolete: BTreeSet<TaskId> = match old {
+            Some(old) => old.endpoints.keys().copied().collect(),
+            None => BTreeSet::new(),
+        };
+
+        // The routes of an endpoint depend on the layout, so remove them under the old one.
         if layout_changed {
-            for task in std::mem::take(&mut removed) {
+            for task in std::mem::take(&mut obsolete) {
                 self.update_task(service, task, None);
             }
             self.replace_layout(service, layout);
         }
-        let mut changed = layout_changed | self.set_canary(service, published.canary);
+
+        let canary_changed = self.set_canary(service, published.canary);
+        let mut changed = layout_changed || canary_changed;
+
         for endpoint in endpoints {
-            removed.remove(&endpoint.task);
+            obsolete.remove(&endpoint.task);
             changed |= self.update_task(service, endpoint.task, Some(endpoint));
         }
-        for task in removed {
+        for task in obsolete {
             changed |= self.update_task(service, task, None);
         }
         changed
     }
 
-    /// Sets the traffic for the canary slots of `service`. Returns true if the table may have changed.
+    /// Sets the traffic for the canary slots of `service`. Returns true if the table may have
+    /// changed.
     fn set_canary(&mut self, service: ServiceId, canary: Option<CanaryTraffic>) -> bool {
-        let routes = self
-            .service_routes
-            .get_mut(&service)
-            .filter(|routes| routes.canary != canary);
-        let Some(routes) = routes else { return false };
+        let Some(routes) = self.service_routes.get_mut(&service) else {
+            return false;
+        };
+        if routes.canary == canary {
+            return false;
+        }
         routes.canary = canary;
-        for port in routes
-            .layout
-            .ports
-            .keys()
-            .filter(|port| !self.conflicts.contains_key(&(**port, service)))
-        {
-            routes.route_port(*port, Arc::make_mut(&mut self.table));
+
+        for &port in routes.layout.ports.keys() {
+            let has_lost_port = self.conflicts.contains_key(&(port, service));
+            if !has_lost_port {
+                routes.route_port(port, Arc::make_mut(&mut self.table));
+            }
         }
         true
     }
@@ -531,71 +734,73 @@ impl Router {
         let Some(routes) = self.service_routes.get_mut(&service) else {
             return false;
         };
+
         let new = endpoint.filter(|endpoint| !endpoint.is_unused());
         let old = match &new {
             Some(new) => routes.endpoints.insert(task, Box::new(new.clone())),
             None => routes.endpoints.remove(&task),
         };
-        let (both, mut changed) = ([old.as_deref(), new.as_ref()], false);
-        for (port, routed) in &routes.layout.ports {
-            let [before, after] = both.map(|endpoint| endpoint?.backend(routed, self.me));
-            if before != after {
-                if let Some((group, liveness, _)) = before
-                    && let Entry::Occupied(mut backends) =
-                        routes.backends.entry((*port, group, liveness))
-                {
-                    backends.get_mut().remove(task);
-                    if backends.get().is_empty() {
-                        backends.remove();
-                    }
-                }
-                if let Some((group, liveness, backend)) = after {
-                    routes
-                        .backends
-                        .entry((*port, group, liveness))
-                        .or_default()
-                        .insert(backend);
-                }
-                if !self.conflicts.contains_key(&(*port, service)) {
-                    routes.route_port(*port, Arc::make_mut(&mut self.table));
-                    changed = true;
-                }
+
+        let mut backends_changed = false;
+        for port in routes.update_backends(old.as_deref(), new.as_ref(), self.me) {
+            let has_lost_port = self.conflicts.contains_key(&(port, service));
+            if !has_lost_port {
+                routes.route_port(port, Arc::make_mut(&mut self.table));
+                backends_changed = true;
             }
-            let [before, after] = both.map(|endpoint| endpoint?.local_target(routed, self.me));
+        }
+
+        let targets_changed =
+            self.update_local_targets(service, task, old.as_deref(), new.as_ref());
+        backends_changed || targets_changed
+    }
+
+    /// Replaces the local targets of an endpoint that has changed from `old` to `new`. Returns true
+    /// if any has changed.
+    fn update_local_targets(
+        &mut self,
+        service: ServiceId,
+        task: TaskId,
+        old: Option<&Endpoint>,
+        new: Option<&Endpoint>,
+    ) -> bool {
+        let Some(routes) = self.service_routes.get(&service) else {
+            return false;
+        };
+
+        let mut changed = false;
+        for (&(protocol, published_port), routed) in &routes.layout.ports {
+            let before = old.and_then(|endpoint| endpoint.local_target(routed, self.me));
+            let after = new.and_then(|endpoint| endpoint.local_target(routed, self.me));
             if before == after {
                 continue;
             }
             changed = true;
-            let (table, key) = (
-                Arc::make_mut(&mut self.table),
-                (task, (port.0, routed.target)),
-            );
-            if let Some((addr, ingress)) = before {
+
+            let table = Arc::make_mut(&mut self.table);
+            let key = (task, (protocol, routed.target));
+            let claim_key = |ingress| ClaimKey {
+                target: (protocol, ingress),
+                task,
+                published_port,
+            };
+
+            // The old target drains until `prune_draining_targets` removes it.
+            if let Some(LocalTarget { address, ingress }) = before {
                 table.local_targets.remove(&key);
-                table.draining_targets.insert(key, addr);
-                ingress.into_iter().for_each(|from| {
-                    _ = self.ingress_claims.remove(&((port.0, from), task, port.1))
-                });
+                table.draining_targets.insert(key, address);
+                if let Some(ingress) = ingress {
+                    self.ingress_claims.remove(claim_key(ingress), table);
+                }
             }
-            if let Some((addr, ingress)) = after {
+
+            if let Some(LocalTarget { address, ingress }) = after {
                 table.draining_targets.remove(&key);
-                table.local_targets.insert(key, addr);
-                self.ingress_claims.extend(
-                    ingress.map(|from| (((port.0, from), task, port.1), (addr, routed.last))),
-                );
-            }
-            for target in [before, after]
-                .into_iter()
-                .filter_map(|local| Some((port.0, local?.1?)))
-            {
-                table.ingress_targets.remove(&target);
-                table.ingress_ranges.remove(&target);
-                let claims = self
-                    .ingress_claims
-                    .range((target, TaskId::from_u128(0), 0)..);
-                for (_, (addr, last)) in claims.take_while(|((other, ..), _)| *other == target) {
-                    table.ingress_targets.insert(target, *addr);
-                    table.ingress_ranges.extend(last.map(|last| (target, last)));
+                table.local_targets.insert(key, address);
+                if let Some(ingress) = ingress {
+                    let last = routed.last;
+                    let claim = Claim { address, last };
+                    self.ingress_claims.insert(claim_key(ingress), claim, table);
                 }
             }
         }
@@ -604,119 +809,138 @@ impl Router {
 
     /// Replaces the ports of a service that has no endpoints.
     fn replace_layout(&mut self, service: ServiceId, new: PortLayout) {
-        let old = self
-            .service_routes
-            .remove(&service)
-            .unwrap_or_default()
-            .layout;
-        for port in old.ports.keys() {
-            self.ranges.remove(&(*port, (old.created, service)));
-            if let Some(publishers) = self.publishers.get_mut(port) {
-                publishers.remove(&(old.created, service));
+        let old_routes = self.service_routes.remove(&service).unwrap_or_default();
+        let old = old_routes.layout;
+
+        let old_publisher = old.publisher(service);
+        for &port in old.ports.keys() {
+            self.ranges.remove(&(port, old_publisher));
+            if let Some(publishers) = self.publishers.get_mut(&port) {
+                publishers.remove(&old_publisher);
             }
         }
-        self.ranges.extend(
-            new.ranges()
-                .map(|(port, last)| ((port, (new.created, service)), last)),
-        );
-        for port in new.ports.keys() {
+
+        let new_publisher = new.publisher(service);
+        for &port in new.ports.keys() {
             self.publishers
-                .entry(*port)
+                .entry(port)
                 .or_default()
-                .insert((new.created, service));
+                .insert(new_publisher);
         }
-        let mut ports: BTreeSet<Port> = old.ports.keys().chain(new.ports.keys()).copied().collect();
-        // Conflicts with ranges involve other keys than this service's own.
-        ports.extend(self.ranges.keys().map(|(port, _)| *port));
-        for (first, last) in old.ranges().chain(new.ranges()) {
-            ports.extend(
-                self.publishers
-                    .range(first..=(first.0, last))
-                    .map(|(port, _)| *port),
-            );
+        for (port, last) in new.ranges() {
+            self.ranges.insert((port, new_publisher), last);
         }
+
+        let affected_ports = self.affected_ports(&old, &new);
         if !new.ports.is_empty() {
-            self.service_routes.insert(
-                service,
-                ServiceRoutes {
-                    layout: new,
-                    ..ServiceRoutes::default()
-                },
-            );
+            let routes = ServiceRoutes {
+                layout: new,
+                ..ServiceRoutes::default()
+            };
+            self.service_routes.insert(service, routes);
         }
-        ports.into_iter().for_each(|port| self.assign_port(port));
+        for port in affected_ports {
+            self.assign_port(port);
+        }
+    }
+
+    /// Returns the ports whose owner may change when a service's layout changes.
+    fn affected_ports(&self, old: &PortLayout, new: &PortLayout) -> BTreeSet<Port> {
+        let mut ports: BTreeSet<Port> = old.ports.keys().chain(new.ports.keys()).copied().collect();
+
+        // The range of any other service may contain one of these ports.
+        ports.extend(self.ranges.keys().map(|(first, _)| *first));
+
+        // This service's ranges may contain the ports of others.
+        for (first, last) in old.ranges().chain(new.ranges()) {
+            let inside = self.publishers.range(port_range(first, last));
+            ports.extend(inside.map(|(port, _)| *port));
+        }
+
+        ports
     }
 
     /// Routes `port` to the oldest service that publishes it, and records conflicts with the
     /// others. A range is not routed at all if an older service publishes one of its ports.
     fn assign_port(&mut self, port: Port) {
+        self.unassign_port(port);
+
+        let mut publishers = self.publishers.get(&port).into_iter().flatten();
+        let Some(owner) = publishers.next().map(|oldest| oldest.service) else {
+            self.publishers.remove(&port);
+            return;
+        };
+        for younger in publishers {
+            self.conflicts.insert((port, younger.service), owner);
+        }
+
+        let Some(routes) = self.service_routes.get(&owner) else {
+            return;
+        };
+        let Some(routed) = routes.layout.ports.get(&port) else {
+            return;
+        };
+
+        // A range can overlap with ports that have a different key.
+        let (_, number) = port;
+        if let Some(oldest) = self.oldest_publisher(port, routed.last.unwrap_or(number))
+            && oldest != owner
+        {
+            self.conflicts.insert((port, owner), oldest);
+            return;
+        }
+
+        let table = Arc::make_mut(&mut self.table);
+        if let Some(last) = routed.last {
+            table.ranges.insert(port, last);
+        }
+        if routed.options != PortOptions::default() {
+            table.options.insert(port, routed.options);
+        }
+        routes.route_port(port, table);
+    }
+
+    /// Removes the routes and the conflicts of `port`.
+    fn unassign_port(&mut self, port: Port) {
         let table = Arc::make_mut(&mut self.table);
         table.ports.remove(&port);
         table.splits.remove(&port);
         table.ranges.remove(&port);
         table.options.remove(&port);
         table.no_keep_alive.remove(&port);
-        self.conflicts
-            .retain(|(conflict_port, _), _| *conflict_port != port);
-        let mut publishers = self
-            .publishers
-            .get(&port)
-            .into_iter()
-            .flatten()
-            .map(|(_, service)| *service);
-        let Some(owner) = publishers.next() else {
-            self.publishers.remove(&port);
-            return;
-        };
-        self.conflicts
-            .extend(publishers.map(|other| ((port, other), owner)));
-        let Some(routes) = self.service_routes.get(&owner) else {
-            return;
-        };
-        let Some(&RoutedPort { last, options, .. }) = routes.layout.ports.get(&port) else {
-            return;
-        };
-        let oldest = self.oldest_publisher(port, last.unwrap_or(port.1));
-        if let Some(oldest) = oldest.filter(|oldest| *oldest != owner) {
-            self.conflicts.insert((port, owner), oldest);
-            return;
-        }
-        let table = Arc::make_mut(&mut self.table);
-        table.ranges.extend(last.map(|last| (port, last)));
-        table
-            .options
-            .extend((options != PortOptions::default()).then_some((port, options)));
-        routes.route_port(port, table);
+
+        self.conflicts.retain(|(other, _), _| *other != port);
     }
 
     /// Returns the oldest service that publishes any port from `first` to `last`.
     fn oldest_publisher(&self, first: Port, last: u16) -> Option<ServiceId> {
-        let inside = self
+        let starting_inside = self
             .publishers
-            .range(first..=(first.0, last))
-            .filter_map(|(_, services)| services.first());
-        let covering = self
+            .range(port_range(first, last))
+            .filter_map(|(_, publishers)| publishers.first());
+        let covering_first = self
             .ranges
             .iter()
-            .filter(|((start, _), end)| (*start..=(start.0, **end)).contains(&first));
-        inside
-            .chain(covering.map(|((_, publisher), _)| publisher))
-            .min()
-            .map(|(_, service)| *service)
+            .filter(|((start, _), end)| port_range(*start, **end).contains(&first))
+            .map(|((_, publisher), _)| publisher);
+
+        let oldest = starting_inside.chain(covering_first).min()?;
+        Some(oldest.service)
     }
 
     /// Removes a task's draining targets, except for those at `address`, where its container now
     /// runs. Returns true if the table changed.
     pub fn prune_draining_targets(&mut self, task: TaskId, address: Option<IpAddr>) -> bool {
-        let targets = self
+        let first_key = (task, (Protocol::Tcp, 0));
+        let stale: Vec<_> = self
             .table
             .draining_targets
-            .range((task, (Protocol::Tcp, 0))..);
-        let targets = targets.take_while(|((other, _), _)| *other == task);
-        let stale: Vec<_> = targets
-            .filter(|(_, addr)| Some(addr.ip()) != address)
+            .range(first_key..)
+            .take_while(|((other, _), _)| *other == task)
+            .filter(|(_, target)| Some(target.ip()) != address)
             .map(|(key, _)| *key)
             .collect();
+
         for key in &stale {
             Arc::make_mut(&mut self.table).draining_targets.remove(key);
         }
@@ -743,6 +967,12 @@ impl Router {
         Arc::make_mut(&mut self.table).direct_peers = Arc::new(peers);
         changed
     }
+}
+
+/// Returns the ports from `first` to the number `last`, with the protocol of `first`.
+fn port_range(first: Port, last: u16) -> RangeInclusive<Port> {
+    let (protocol, _) = first;
+    first..=(protocol, last)
 }
 
 /// Returns true if the mesh routes this port. Host-mode ports belong to the container, the data
