@@ -6,6 +6,8 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `rolling_update` | Fills the slots of long-running services and replaces their tasks |
+//! | `replacement_rules` | Why a task is replaced, and in which update order |
+//! | `disruption_budget` | How many tasks are replaced at the same time |
 //! | `job` | Services that run to completion |
 //! | `slots` | Selects the slots that a service should have, and groups their tasks by role |
 //! | `placement` | Assigns tasks to nodes |
@@ -56,6 +58,7 @@
 
 pub mod analysis;
 mod canary;
+mod disruption_budget;
 mod fencing;
 mod input;
 mod job;
@@ -63,6 +66,7 @@ mod orchestrator;
 mod placement;
 mod provisional;
 mod rebalance;
+mod replacement_rules;
 mod reservations;
 mod rolling_update;
 mod rollout_status;

@@ -3,8 +3,8 @@
 //! If no node is suitable, the reason is stored in the task's message.
 
 use super::ServiceReconciler;
+use super::replacement_rules::MOVE_AFTER_FAILURES;
 use super::reservations::Reservation;
-use super::rolling_update::MOVE_AFTER_FAILURES;
 use super::slot_index::{Failure, Mark};
 use peer_model::ids::NodeId;
 use peer_model::record::RevisionId;
