@@ -415,7 +415,7 @@ fn removed_service_loses_its_ports_and_targets() {
     assert!(router.update(WEB, &ServicePorts::default(), tasks.into_iter()));
     assert!(router.prune_draining_targets(TaskId::from_u128(1), None));
     assert_eq!(**router.table(), RouteTable::default());
-    assert!(router.service_routes.is_empty() && router.publishers.is_empty());
+    assert!(router.has_no_services());
 }
 
 /// The target receives no new connections, but requests in progress must complete.

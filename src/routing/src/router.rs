@@ -1,0 +1,764 @@
+//! The router, which keeps the route table up to date as services and tasks change.
+
+use crate::{
+    Backend, BackendAddress, Backends, CanaryTraffic, Endpoint, Port, PortConflicts, RouteTable,
+    ServicePorts, Split, Subnets, is_routed,
+};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::node::Liveness;
+use peer_model::spec::{PortOptions, Protocol, PublishedPort, group_ports, probed_ports};
+use peer_model::time::WallTime;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+/// Maintains a node's [`RouteTable`] incrementally.
+///
+/// An update recomputes only the routes of one task or one service. The resulting table does not
+/// depend on the order of the updates.
+#[derive(Debug)]
+pub struct Router {
+    me: NodeId,
+    service_routes: BTreeMap<ServiceId, ServiceRoutes>,
+    /// The services that publish each port, oldest first. Two nodes can concurrently assign one
+    /// port to two services. The service that was created first gets the port.
+    publishers: BTreeMap<Port, BTreeSet<Publisher>>,
+    /// The last port of each range in `publishers`.
+    ranges: BTreeMap<(Port, Publisher), u16>,
+    conflicts: PortConflicts,
+    ingress_claims: IngressClaims,
+    table: Arc<RouteTable>,
+}
+
+/// A service that publishes a port. The lowest value, which is the oldest service, gets the port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Publisher {
+    created: WallTime,
+    service: ServiceId,
+}
+
+impl ServicePorts<'_> {
+    fn options_of(&self, port: &PublishedPort) -> PortOptions {
+        let options = self.options.get(&(port.protocol, port.published));
+        options.copied().unwrap_or_default()
+    }
+}
+
+/// A local replica's address on the ingress network, with its target port.
+type IngressTarget = (Protocol, SocketAddrV4);
+
+/// The local containers behind each ingress target. There can be several, because a stopping task
+/// can have the same ingress address as another task.
+#[derive(Debug, Default)]
+struct IngressClaims {
+    claims: BTreeMap<ClaimKey, Claim>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ClaimKey {
+    target: IngressTarget,
+    task: TaskId,
+    published_port: u16,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Claim {
+    /// The container's local address.
+    address: SocketAddr,
+    /// The last port, if the claim is for a range.
+    last: Option<u16>,
+}
+
+impl IngressClaims {
+    /// Adds a claim, and updates its target in `table`.
+    fn insert(&mut self, key: ClaimKey, claim: Claim, table: &mut RouteTable) {
+        self.claims.insert(key, claim);
+        self.route(key.target, table);
+    }
+
+    /// Removes a claim, and updates its target in `table`.
+    fn remove(&mut self, key: ClaimKey, table: &mut RouteTable) {
+        self.claims.remove(&key);
+        self.route(key.target, table);
+    }
+
+    /// Routes `target` to the address of its last claim, or removes it if it has none.
+    fn route(&self, target: IngressTarget, table: &mut RouteTable) {
+        table.ingress_targets.remove(&target);
+        table.ingress_ranges.remove(&target);
+
+        let first = ClaimKey {
+            target,
+            task: TaskId::from_u128(0),
+            published_port: 0,
+        };
+        let following = self.claims.range(first..);
+        for (_, claim) in following.take_while(|(key, _)| key.target == target) {
+            table.ingress_targets.insert(target, claim.address);
+            if let Some(last) = claim.last {
+                table.ingress_ranges.insert(target, last);
+            }
+        }
+    }
+}
+
+/// The part of the route table that one service contributes.
+#[derive(Debug, Default)]
+struct ServiceRoutes {
+    layout: PortLayout,
+    /// The endpoints that can be a backend or a local target.
+    endpoints: BTreeMap<TaskId, Box<Endpoint>>,
+    /// The ready backends of each port, by group and by the liveness of their nodes. No entry is
+    /// empty.
+    backends: BTreeMap<PoolKey, Backends>,
+    canary: Option<CanaryTraffic>,
+}
+
+/// Identifies a pool: the backends of one port that are in the same group, and whose nodes have the
+/// same liveness.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey {
+    port: Port,
+    group: Group,
+    liveness: Liveness,
+}
+
+/// The backends of one pool, and the liveness of their nodes.
+#[derive(Clone, Copy)]
+struct Pool<'a> {
+    liveness: Liveness,
+    backends: &'a Backends,
+}
+
+/// The pools that receive a port's traffic.
+struct UsedPools<'a> {
+    stable: Option<Pool<'a>>,
+    canary: Option<Pool<'a>>,
+}
+
+/// The addresses of one port of a local container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct LocalTarget {
+    address: SocketAddr,
+    /// The ingress address that leads to `address`.
+    ingress: Option<SocketAddrV4>,
+}
+
+/// The side of a [`Split`] that a task is on. Without a release, all tasks are stable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Group {
+    Stable,
+    Canary,
+}
+
+/// The routed ports of one service.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PortLayout {
+    created: WallTime,
+    ports: BTreeMap<Port, RoutedPort>,
+}
+
+/// A single published port, or a range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct RoutedPort {
+    /// The container's port.
+    target: u16,
+    /// The last port, if this is a range.
+    last: Option<u16>,
+    /// True if a probe of the target port decides whether a task without a health check is ready.
+    is_probed: bool,
+    options: PortOptions,
+}
+
+impl PortLayout {
+    fn new(published: &ServicePorts<'_>) -> Self {
+        let probed = probed_ports(published.ports);
+        let has_options =
+            |port: &PublishedPort| published.options_of(port) != PortOptions::default();
+
+        let mut ports = BTreeMap::new();
+        for group in group_ports(published.ports, has_options) {
+            let port = group.first;
+            if !is_routed(port) {
+                continue;
+            }
+
+            let routed = RoutedPort {
+                target: port.target,
+                last: group.last,
+                is_probed: port.protocol == Protocol::Tcp && probed.contains(&port.target),
+                options: published.options_of(port),
+            };
+            ports.insert((port.protocol, port.published), routed);
+        }
+
+        if ports.is_empty() {
+            return Self::default();
+        }
+        Self {
+            created: published.created,
+            ports,
+        }
+    }
+
+    /// Iterates over the first and the last port of each range.
+    fn ranges(&self) -> impl Iterator<Item = (Port, u16)> {
+        self.ports
+            .iter()
+            .filter_map(|(port, routed)| Some((*port, routed.last?)))
+    }
+
+    fn publisher(&self, service: ServiceId) -> Publisher {
+        Publisher {
+            created: self.created,
+            service,
+        }
+    }
+}
+
+impl ServiceRoutes {
+    /// Returns the pool of `group` whose nodes have the best liveness.
+    fn best_pool(&self, port: Port, group: Group) -> Option<Pool<'_>> {
+        let key = |liveness| PoolKey {
+            port,
+            group,
+            liveness,
+        };
+
+        let mut pools = self
+            .backends
+            .range(key(Liveness::Alive)..=key(Liveness::Down));
+        let (key, backends) = pools.next()?;
+        Some(Pool {
+            liveness: key.liveness,
+            backends,
+        })
+    }
+
+    /// Selects the pools that receive the traffic of `port`.
+    fn used_pools(&self, port: Port, is_preview: bool) -> UsedPools<'_> {
+        let stable = self.best_pool(port, Group::Stable);
+        let canary = self.best_pool(port, Group::Canary);
+        let only_stable = UsedPools {
+            stable,
+            canary: None,
+        };
+
+        let Some(traffic) = self.canary else {
+            return only_stable;
+        };
+        if traffic.is_aborted {
+            return only_stable;
+        }
+        if is_preview {
+            return UsedPools {
+                stable: None,
+                canary,
+            };
+        }
+        if traffic.percent == 0 {
+            return only_stable;
+        }
+
+        // The canary group is not used while its nodes are less healthy than the stable group's.
+        if let (Some(stable), Some(canary)) = (stable, canary)
+            && canary.liveness > stable.liveness
+        {
+            return only_stable;
+        }
+
+        UsedPools { stable, canary }
+    }
+
+    /// Writes the backends and the split of `port` to `table`.
+    fn route_port(&self, port: Port, table: &mut RouteTable) {
+        let routed = self.layout.ports.get(&port);
+        let is_preview = routed.is_some_and(|routed| routed.options.preview);
+        let used = self.used_pools(port, is_preview);
+
+        let stable = used
+            .stable
+            .map(|pool| pool.backends.clone())
+            .unwrap_or_default();
+        let canary = used
+            .canary
+            .map(|pool| pool.backends.clone())
+            .unwrap_or_default();
+        table.ports.insert(port, stable.union(&canary));
+
+        if let Some(traffic) = self.canary
+            && !is_preview
+        {
+            let split = Split {
+                percent: traffic.percent,
+                stable,
+                canary,
+            };
+            table.splits.insert(port, split);
+        } else {
+            table.splits.remove(&port);
+        }
+
+        let uses_away_node = [used.stable, used.canary]
+            .iter()
+            .flatten()
+            .any(|pool| pool.liveness == Liveness::Away);
+        if uses_away_node {
+            table.no_keep_alive.insert(port);
+        } else {
+            table.no_keep_alive.remove(&port);
+        }
+    }
+
+    /// Replaces the backends of an endpoint that has changed from `old` to `new`. Returns the ports
+    /// whose backends have changed.
+    fn update_backends(
+        &mut self,
+        old: Option<&Endpoint>,
+        new: Option<&Endpoint>,
+        me: NodeId,
+    ) -> Vec<Port> {
+        let mut changed_ports = Vec::new();
+        for (&port, routed) in &self.layout.ports {
+            let before = old.and_then(|endpoint| endpoint.backend(port, routed, me));
+            let after = new.and_then(|endpoint| endpoint.backend(port, routed, me));
+            if before == after {
+                continue;
+            }
+
+            if let Some((key, backend)) = before
+                && let Entry::Occupied(mut pool) = self.backends.entry(key)
+            {
+                pool.get_mut().remove(backend.task);
+                if pool.get().is_empty() {
+                    pool.remove();
+                }
+            }
+            if let Some((key, backend)) = after {
+                self.backends.entry(key).or_default().insert(backend);
+            }
+            changed_ports.push(port);
+        }
+        changed_ports
+    }
+}
+
+impl Endpoint {
+    /// Returns true if the endpoint can be neither a backend nor a local target.
+    fn is_unused(&self) -> bool {
+        let has_open_port = self
+            .open_ports
+            .as_ref()
+            .is_some_and(|open| !open.is_empty());
+        !self.routable && !has_open_port && self.local_ip.is_none()
+    }
+
+    /// Returns true if the task may receive new connections on `port`.
+    fn is_ready(&self, port: &RoutedPort) -> bool {
+        match &self.open_ports {
+            Some(open) if port.is_probed => open.contains(&port.target),
+            _ => self.routable,
+        }
+    }
+
+    /// Returns the task as a backend of `port`, with its pool, if it is ready.
+    fn backend(&self, port: Port, routed: &RoutedPort, me: NodeId) -> Option<(PoolKey, Backend)> {
+        if !self.is_ready(routed) {
+            return None;
+        }
+
+        let address = if self.node == me {
+            // A local container without an address has just stopped and is unreachable.
+            BackendAddress::Local(self.local_ip?)
+        } else {
+            BackendAddress::Remote {
+                agent: self.node_addr,
+                ingress_ip: self.ingress_ip,
+            }
+        };
+        let backend = Backend {
+            task: self.task,
+            node: self.node,
+            target: routed.target,
+            address,
+        };
+
+        let group = if self.is_canary {
+            Group::Canary
+        } else {
+            Group::Stable
+        };
+        let key = PoolKey {
+            port,
+            group,
+            liveness: self.liveness,
+        };
+        Some((key, backend))
+    }
+
+    /// Returns the addresses of `port`, if the task's container runs on this node.
+    fn local_target(&self, port: &RoutedPort, me: NodeId) -> Option<LocalTarget> {
+        if self.node != me {
+            return None;
+        }
+
+        Some(LocalTarget {
+            address: SocketAddr::new(self.local_ip?, port.target),
+            ingress: self.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target)),
+        })
+    }
+}
+
+impl Router {
+    /// Creates a router with an empty table for the local node `me`.
+    pub fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            service_routes: BTreeMap::new(),
+            publishers: BTreeMap::new(),
+            ranges: BTreeMap::new(),
+            conflicts: BTreeMap::new(),
+            ingress_claims: IngressClaims::default(),
+            table: Arc::default(),
+        }
+    }
+
+    /// Returns the current table.
+    pub fn table(&self) -> &Arc<RouteTable> {
+        &self.table
+    }
+
+    /// Returns the current port conflicts.
+    pub fn conflicts(&self) -> &PortConflicts {
+        &self.conflicts
+    }
+
+    /// Returns true if `service` has a routed port. The tasks of other services need no updates.
+    pub fn has_ports(&self, service: ServiceId) -> bool {
+        self.service_routes.contains_key(&service)
+    }
+
+    /// Returns true if no state of any service remains.
+    #[cfg(test)]
+    pub(crate) fn has_no_services(&self) -> bool {
+        self.service_routes.is_empty() && self.publishers.is_empty()
+    }
+
+    /// Returns true if the routes of `service` were computed with canary slots.
+    pub fn has_canary(&self, service: ServiceId) -> bool {
+        self.service_routes
+            .get(&service)
+            .is_some_and(|routes| routes.canary.is_some())
+    }
+
+    /// Replaces the ports and endpoints of `service`. Returns true if the table may have changed.
+    pub fn update(
+        &mut self,
+        service: ServiceId,
+        published: &ServicePorts<'_>,
+        endpoints: impl Iterator<Item = Endpoint>,
+    ) -> bool {
+        let layout = PortLayout::new(published);
+        let old = self.service_routes.get(&service);
+        let layout_changed = match old {
+            Some(old) => old.layout != layout,
+            None => !layout.ports.is_empty(),
+        };
+        let mut obsolete: BTreeSet<TaskId> = match old {
+            Some(old) => old.endpoints.keys().copied().collect(),
+            None => BTreeSet::new(),
+        };
+
+        // The routes of an endpoint depend on the layout, so remove them under the old one.
+        if layout_changed {
+            for task in std::mem::take(&mut obsolete) {
+                self.update_task(service, task, None);
+            }
+            self.replace_layout(service, layout);
+        }
+
+        let canary_changed = self.set_canary(service, published.canary);
+        let mut changed = layout_changed || canary_changed;
+
+        for endpoint in endpoints {
+            obsolete.remove(&endpoint.task);
+            changed |= self.update_task(service, endpoint.task, Some(endpoint));
+        }
+        for task in obsolete {
+            changed |= self.update_task(service, task, None);
+        }
+        changed
+    }
+
+    /// Sets the traffic for the canary slots of `service`. Returns true if the table may have
+    /// changed.
+    fn set_canary(&mut self, service: ServiceId, canary: Option<CanaryTraffic>) -> bool {
+        let Some(routes) = self.service_routes.get_mut(&service) else {
+            return false;
+        };
+        if routes.canary == canary {
+            return false;
+        }
+        routes.canary = canary;
+
+        for &port in routes.layout.ports.keys() {
+            let has_lost_port = self.conflicts.contains_key(&(port, service));
+            if !has_lost_port {
+                routes.route_port(port, Arc::make_mut(&mut self.table));
+            }
+        }
+        true
+    }
+
+    /// Replaces or removes one endpoint of `service`. Returns true if the table may have changed.
+    pub fn update_task(
+        &mut self,
+        service: ServiceId,
+        task: TaskId,
+        endpoint: Option<Endpoint>,
+    ) -> bool {
+        let Some(routes) = self.service_routes.get_mut(&service) else {
+            return false;
+        };
+
+        let new = endpoint.filter(|endpoint| !endpoint.is_unused());
+        let old = match &new {
+            Some(new) => routes.endpoints.insert(task, Box::new(new.clone())),
+            None => routes.endpoints.remove(&task),
+        };
+
+        let mut backends_changed = false;
+        for port in routes.update_backends(old.as_deref(), new.as_ref(), self.me) {
+            let has_lost_port = self.conflicts.contains_key(&(port, service));
+            if !has_lost_port {
+                routes.route_port(port, Arc::make_mut(&mut self.table));
+                backends_changed = true;
+            }
+        }
+
+        let targets_changed =
+            self.update_local_targets(service, task, old.as_deref(), new.as_ref());
+        backends_changed || targets_changed
+    }
+
+    /// Replaces the local targets of an endpoint that has changed from `old` to `new`. Returns true
+    /// if any has changed.
+    fn update_local_targets(
+        &mut self,
+        service: ServiceId,
+        task: TaskId,
+        old: Option<&Endpoint>,
+        new: Option<&Endpoint>,
+    ) -> bool {
+        let Some(routes) = self.service_routes.get(&service) else {
+            return false;
+        };
+
+        let mut changed = false;
+        for (&(protocol, published_port), routed) in &routes.layout.ports {
+            let before = old.and_then(|endpoint| endpoint.local_target(routed, self.me));
+            let after = new.and_then(|endpoint| endpoint.local_target(routed, self.me));
+            if before == after {
+                continue;
+            }
+            changed = true;
+
+            let table = Arc::make_mut(&mut self.table);
+            let key = (task, (protocol, routed.target));
+            let claim_key = |ingress| ClaimKey {
+                target: (protocol, ingress),
+                task,
+                published_port,
+            };
+
+            // The old target drains until `prune_draining_targets` removes it.
+            if let Some(LocalTarget { address, ingress }) = before {
+                table.local_targets.remove(&key);
+                table.draining_targets.insert(key, address);
+                if let Some(ingress) = ingress {
+                    self.ingress_claims.remove(claim_key(ingress), table);
+                }
+            }
+
+            if let Some(LocalTarget { address, ingress }) = after {
+                table.draining_targets.remove(&key);
+                table.local_targets.insert(key, address);
+                if let Some(ingress) = ingress {
+                    let last = routed.last;
+                    let claim = Claim { address, last };
+                    self.ingress_claims.insert(claim_key(ingress), claim, table);
+                }
+            }
+        }
+        changed
+    }
+
+    /// Replaces the ports of a service that has no endpoints.
+    fn replace_layout(&mut self, service: ServiceId, new: PortLayout) {
+        let old_routes = self.service_routes.remove(&service).unwrap_or_default();
+        let old = old_routes.layout;
+
+        let old_publisher = old.publisher(service);
+        for &port in old.ports.keys() {
+            self.ranges.remove(&(port, old_publisher));
+            if let Some(publishers) = self.publishers.get_mut(&port) {
+                publishers.remove(&old_publisher);
+            }
+        }
+
+        let new_publisher = new.publisher(service);
+        for &port in new.ports.keys() {
+            self.publishers
+                .entry(port)
+                .or_default()
+                .insert(new_publisher);
+        }
+        for (port, last) in new.ranges() {
+            self.ranges.insert((port, new_publisher), last);
+        }
+
+        let affected_ports = self.affected_ports(&old, &new);
+        if !new.ports.is_empty() {
+            let routes = ServiceRoutes {
+                layout: new,
+                ..ServiceRoutes::default()
+            };
+            self.service_routes.insert(service, routes);
+        }
+        for port in affected_ports {
+            self.assign_port(port);
+        }
+    }
+
+    /// Returns the ports whose owner may change when a service's layout changes.
+    fn affected_ports(&self, old: &PortLayout, new: &PortLayout) -> BTreeSet<Port> {
+        let mut ports: BTreeSet<Port> = old.ports.keys().chain(new.ports.keys()).copied().collect();
+
+        // The range of any other service may contain one of these ports.
+        ports.extend(self.ranges.keys().map(|(first, _)| *first));
+
+        // This service's ranges may contain the ports of others.
+        for (first, last) in old.ranges().chain(new.ranges()) {
+            let inside = self.publishers.range(port_range(first, last));
+            ports.extend(inside.map(|(port, _)| *port));
+        }
+
+        ports
+    }
+
+    /// Routes `port` to the oldest service that publishes it, and records conflicts with the
+    /// others. A range is not routed at all if an older service publishes one of its ports.
+    fn assign_port(&mut self, port: Port) {
+        self.unassign_port(port);
+
+        let mut publishers = self.publishers.get(&port).into_iter().flatten();
+        let Some(owner) = publishers.next().map(|oldest| oldest.service) else {
+            self.publishers.remove(&port);
+            return;
+        };
+        for younger in publishers {
+            self.conflicts.insert((port, younger.service), owner);
+        }
+
+        let Some(routes) = self.service_routes.get(&owner) else {
+            return;
+        };
+        let Some(routed) = routes.layout.ports.get(&port) else {
+            return;
+        };
+
+        // A range can overlap with ports that have a different key.
+        let (_, number) = port;
+        if let Some(oldest) = self.oldest_publisher(port, routed.last.unwrap_or(number))
+            && oldest != owner
+        {
+            self.conflicts.insert((port, owner), oldest);
+            return;
+        }
+
+        let table = Arc::make_mut(&mut self.table);
+        if let Some(last) = routed.last {
+            table.ranges.insert(port, last);
+        }
+        if routed.options != PortOptions::default() {
+            table.options.insert(port, routed.options);
+        }
+        routes.route_port(port, table);
+    }
+
+    /// Removes the routes and the conflicts of `port`.
+    fn unassign_port(&mut self, port: Port) {
+        let table = Arc::make_mut(&mut self.table);
+        table.ports.remove(&port);
+        table.splits.remove(&port);
+        table.ranges.remove(&port);
+        table.options.remove(&port);
+        table.no_keep_alive.remove(&port);
+
+        self.conflicts.retain(|(other, _), _| *other != port);
+    }
+
+    /// Returns the oldest service that publishes any port from `first` to `last`.
+    fn oldest_publisher(&self, first: Port, last: u16) -> Option<ServiceId> {
+        let starting_inside = self
+            .publishers
+            .range(port_range(first, last))
+            .filter_map(|(_, publishers)| publishers.first());
+        let covering_first = self
+            .ranges
+            .iter()
+            .filter(|((start, _), end)| port_range(*start, **end).contains(&first))
+            .map(|((_, publisher), _)| publisher);
+
+        let oldest = starting_inside.chain(covering_first).min()?;
+        Some(oldest.service)
+    }
+
+    /// Removes a task's draining targets, except for those at `address`, where its container now
+    /// runs. Returns true if the table changed.
+    pub fn prune_draining_targets(&mut self, task: TaskId, address: Option<IpAddr>) -> bool {
+        let first_key = (task, (Protocol::Tcp, 0));
+        let stale: Vec<_> = self
+            .table
+            .draining_targets
+            .range(first_key..)
+            .take_while(|((other, _), _)| *other == task)
+            .filter(|(_, target)| Some(target.ip()) != address)
+            .map(|(key, _)| *key)
+            .collect();
+
+        for key in &stale {
+            Arc::make_mut(&mut self.table).draining_targets.remove(key);
+        }
+        !stale.is_empty()
+    }
+
+    /// Sets [`RouteTable::subnets`]. Returns true if the table changed.
+    pub fn set_subnets(&mut self, subnets: Subnets) -> bool {
+        let changed = self.table.subnets != subnets;
+        Arc::make_mut(&mut self.table).subnets = subnets;
+        changed
+    }
+
+    /// Sets [`RouteTable::down_nodes`]. Returns true if the table changed.
+    pub fn set_down_nodes(&mut self, nodes: BTreeSet<NodeId>) -> bool {
+        let changed = *self.table.down_nodes != nodes;
+        Arc::make_mut(&mut self.table).down_nodes = Arc::new(nodes);
+        changed
+    }
+
+    /// Sets [`RouteTable::direct_peers`]. Returns true if the table changed.
+    pub fn set_direct_peers(&mut self, peers: BTreeSet<Ipv4Addr>) -> bool {
+        let changed = *self.table.direct_peers != peers;
+        Arc::make_mut(&mut self.table).direct_peers = Arc::new(peers);
+        changed
+    }
+}
+
+/// Returns the ports from `first` to the number `last`, with the protocol of `first`.
+fn port_range(first: Port, last: u16) -> RangeInclusive<Port> {
+    let (protocol, _) = first;
+    first..=(protocol, last)
+}
