@@ -89,9 +89,9 @@ impl Commits {
         });
         if std::mem::take(&mut self.is_overdue) && self.next_repair <= now.mono {
             self.next_repair = now.mono + REPAIR_INTERVAL;
-            lagging
-                .into_iter()
-                .for_each(|voter| cluster.store.start_anti_entropy(voter));
+            for voter in lagging {
+                cluster.store.start_anti_entropy(voter);
+            }
         }
         cluster.store.confirm(inherited, term, now)
     }
