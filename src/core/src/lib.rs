@@ -481,8 +481,7 @@ impl Core {
 
     /// Brings this node's disk pressure record and its audit entries up to date.
     fn write_periodic_records(&mut self, now: Now) {
-        // The stored record may predate a restore of the disk, or an earlier write may have been
-        // skipped because another node did not support it.
+        // The stored record may predate a restore of the disk.
         self.disk_monitor.write(&mut self.cluster, now);
 
         for (leader, request) in self.audit.store_outcomes(&mut self.cluster, now) {

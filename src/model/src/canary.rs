@@ -13,15 +13,8 @@ use crate::record::RevisionId;
 use crate::task::Slot;
 use crate::time::WallTime;
 use crate::traffic::TrafficCounts;
-use crate::wire::version::Feature;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-
-/// The feature that all members must support before a service can have a canary policy.
-pub const FEATURE: Feature = Feature {
-    name: "a canary release",
-    since: 2,
-};
 
 /// The maximum number of [`CanaryReport::samples`].
 pub const MAX_SAMPLES: usize = 120;

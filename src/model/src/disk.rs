@@ -4,17 +4,9 @@
 //! disk. The limit keeps a large disk in use while it has room for several images.
 
 use crate::units::format_size;
-use crate::wire::version::Feature;
 use serde::{Deserialize, Serialize};
 
 const GIB: u64 = 1 << 30;
-
-/// The record with which a node reports disk pressure. No operator writes it, so it never raises
-/// the cluster's minimum protocol version.
-pub const DISK_PRESSURE: Feature = Feature {
-    name: "disk pressure",
-    since: 2,
-};
 
 /// One measurement of the file system that holds the engine's images and containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,15 +5,8 @@
 use crate::ids::NodeId;
 use crate::image::ImageRef;
 use crate::time::WallTime;
-use crate::wire::version::Feature;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-
-/// The feature that a push needs.
-pub const FEATURE: Feature = Feature {
-    name: "pushing an image",
-    since: 2,
-};
 
 /// An image name that the cluster resolves without a registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

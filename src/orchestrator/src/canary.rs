@@ -210,7 +210,7 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether the update from the revision `from` to `spec` begins with a canary release.
     fn canary_policy_applies(&self, spec: &ServiceSpec, from: Option<RevisionId>) -> bool {
-        if spec.canary.is_none() || self.service.rolled_back || !self.input.supports_canaries {
+        if spec.canary.is_none() || self.service.rolled_back {
             return false;
         }
 

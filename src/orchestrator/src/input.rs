@@ -75,9 +75,6 @@ pub struct ReconcileInput<'a> {
     pub address_shortage: AddressShortage<'a>,
     /// Returns the result of the traffic analysis for a service's active canary release.
     pub assessment: Assessor<'a>,
-    /// True if the cluster's minimum protocol version includes canary releases. An earlier agent
-    /// can have stored the label of a policy without raising it.
-    pub supports_canaries: bool,
     /// When to rebalance services without a request.
     pub rebalance_policy: RebalancePolicy,
     /// How long a node must have been ready before tasks are moved to it without a request.

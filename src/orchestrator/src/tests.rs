@@ -309,7 +309,6 @@ impl Harness {
             is_binding_committed: Box::new(|name| self.placement.volumes[name].1),
             address_shortage: Box::new(|_| None),
             assessment: Box::new(|_, _| self.assessment.clone()),
-            supports_canaries: true,
             rebalance_policy: self.placement.policy,
             rebalance_delay: peer_model::limits::REBALANCE_DELAY,
         }

@@ -545,7 +545,7 @@ fn every_record_kind_matches_golden_bytes() {
             ..rollout()
         });
         golden.value(
-            "Rollout-2",
+            "Rollout-with-canary",
             &record(Key::Rollout(SERVICE), Some(with_canary)),
         );
     });

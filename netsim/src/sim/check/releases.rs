@@ -148,8 +148,7 @@ fn write_of(record: &Record) -> (Key, WriteId) {
     (record.key.clone(), record.write_id())
 }
 
-/// Checks that a node requires an upgrade only for the new feature, and names a node to upgrade. The
-/// first use of an older feature may also be refused, because a joining node's version is unknown.
+/// Checks that a node requires an upgrade only for the new feature, and names a node to upgrade.
 pub fn check_refusal(ctx: &mut Context, node: &Node, error: &RequestError) {
     let RequestError::UpgradeRequired { feature, nodes } = error else {
         return;
@@ -158,11 +157,7 @@ pub fn check_refusal(ctx: &mut Context, node: &Node, error: &RequestError) {
     if is_new {
         ctx.coverage.hit("a new feature was refused");
     }
-    let is_first_use = node
-        .core
-        .as_ref()
-        .is_some_and(|core| core.inspect().store().min_protocol() < feature.since);
-    if nodes.is_empty() || !(is_new || is_first_use) {
+    if nodes.is_empty() || !is_new {
         ctx.report_violation("F1", || {
             format!("n{n} refused a request without a valid reason: {error}")
         });

@@ -12,8 +12,6 @@ use peer_model::node::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The first protocol version whose agents serve the doctor stream.
-const FIRST_PROTOCOL: u16 = 2;
 /// Smaller differences between clocks are not reported. Synchronized clocks stay far below it.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(5);
 /// Maximum number of names in the text of a finding.
@@ -26,13 +24,6 @@ const UPGRADE: &str = "upgrade all nodes with `peer cluster upgrade FILE`";
 /// The nodes' reports. A node that did not respond has `None`, and one that was not reached within
 /// the time limit has no entry.
 pub type Reports = BTreeMap<NodeId, Option<NodeReport>>;
-
-/// Returns whether a node's agent is recent enough to run checks for other nodes.
-pub fn supports_checks(node: &NodeView) -> bool {
-    node.description
-        .as_ref()
-        .is_none_or(|description| description.protocol.max >= FIRST_PROTOCOL)
-}
 
 /// Returns the warnings of `peer status` that only the local node can see.
 pub fn agent_findings(snapshot: &Snapshot) -> Vec<Finding> {
@@ -234,20 +225,14 @@ fn blocked_ports(node: &NodeView, hostname: &str) -> Vec<Finding> {
 /// Explains why a node has not run its checks.
 fn unchecked(node: &NodeView) -> Finding {
     if node.liveness >= Liveness::Away {
-        unresponsive(node)
-    } else if supports_checks(node) {
-        Finding::warning(
-            Check::Agent,
-            "the node was not checked within the time limit",
-            "run `peer doctor` on the node",
-        )
-    } else {
-        Finding::warning(
-            Check::Versions,
-            "the agent is too old to check its machine",
-            UPGRADE,
-        )
+        return unresponsive(node);
     }
+
+    Finding::warning(
+        Check::Agent,
+        "the node was not checked within the time limit",
+        "run `peer doctor` on the node",
+    )
 }
 
 /// Reports blocked paths and reduced MTUs. Paths to a node that is down add nothing to its finding.

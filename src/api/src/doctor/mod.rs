@@ -61,15 +61,11 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
     })
 }
 
-/// Runs the checks on this node if `machine_only` is set, and else on all nodes that support them.
+/// Runs the checks on this node if `machine_only` is set, and else on all nodes.
 async fn check_nodes(api: &Api, snapshot: &Snapshot, machine_only: bool) -> cluster::Reports {
     let mut targets = Vec::new();
     for node in &snapshot.nodes {
-        let is_target = if machine_only {
-            node.is_self
-        } else {
-            cluster::supports_checks(node)
-        };
+        let is_target = node.is_self || !machine_only;
         if is_target && let Some(description) = &node.description {
             targets.push((node.id, description.addr));
         }

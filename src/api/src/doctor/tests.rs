@@ -150,14 +150,17 @@ fn down_voter_is_reported_without_its_paths() {
 }
 
 #[test]
-fn old_agent_is_reported_as_unchecked() {
+fn node_without_report_is_reported_as_unchecked() {
+    let mut scenario = Scenario::new(3);
+    scenario.reports.remove(&node_id(2));
+    assert_eq!(scenario.summary(), ["warning agent node2"]);
+}
+
+#[test]
+fn agent_of_another_version_is_reported() {
     let mut scenario = Scenario::new(3);
     let description = scenario.snapshot.nodes[1].description.as_mut().unwrap();
-    (description.protocol.max, description.agent_version) = (1, "0.0.1".to_owned());
-    scenario.reports.remove(&node_id(2));
-    assert_eq!(
-        scenario.summary(),
-        ["warning versions node2", "warning versions "]
-    );
-    assert!(scenario.findings()[1].problem.contains("0.0.1 (node2)"));
+    description.agent_version = "0.0.1".to_owned();
+    assert_eq!(scenario.summary(), ["warning versions "]);
+    assert!(scenario.findings()[0].problem.contains("0.0.1 (node2)"));
 }

@@ -103,7 +103,7 @@ pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
         ));
     }
 
-    let engine = service(api)?.engine_for_push().await?;
+    let engine = service(api)?.engine_for_push()?;
     let found = engine.find_image(&pinned).await.map_err(ImageError::from)?;
     let Some((engine_id, details)) = found else {
         return Err(ApiError::not_found(format!("No such image: {id}")));
@@ -112,15 +112,17 @@ pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
     start_push(api, name, PushSource::Engine(engine_id, details))
 }
 
+/// Checks that this node can accept an upload, and returns the image's name.
+fn check_upload(api: &Api, uri: &axum::http::Uri) -> Result<String, ApiError> {
+    service(api)?.engine_for_push()?;
+    let query = Query::from_uri(uri)?;
+    parse_name(query.text("name").unwrap_or_default())
+}
+
 /// Handles `POST /peer/images/upload`. The body is an archive of `docker save` of any size.
 pub async fn upload(api: &Api, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
-    let checking = async {
-        service(api)?.engine_for_push().await?;
-        let query = Query::from_uri(&parts.uri)?;
-        parse_name(query.text("name").unwrap_or_default())
-    };
-    let name = match checking.await {
+    let name = match check_upload(api, &parts.uri) {
         Ok(name) => name,
         Err(error) => {
             tokio::spawn(discard_upload(body.into_data_stream()));

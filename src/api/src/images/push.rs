@@ -124,17 +124,14 @@ impl Destination {
 }
 
 impl ImageService {
-    /// Returns this node's engine, after checking that the cluster can accept a push.
-    pub(crate) async fn engine_for_push(&self) -> Result<&DockerEngine, ApiError> {
+    /// Returns this node's engine. Fails if that is the built-in one, which has no images.
+    pub(crate) fn engine_for_push(&self) -> Result<&DockerEngine, ApiError> {
         let Some(engine) = &self.engine else {
             return Err(ApiError::unsupported(
                 "cannot push an image: this node has no Docker Engine",
             ));
         };
 
-        self.agent
-            .query(|core| core.query().check_image_push())
-            .await??;
         Ok(engine)
     }
 
@@ -145,7 +142,7 @@ impl ImageService {
         source: PushSource,
         progress: &watch::Sender<PushProgress>,
     ) -> Result<PushResult, ApiError> {
-        let engine = self.engine_for_push().await?;
+        let engine = self.engine_for_push()?;
 
         let node = self.node;
         let host = self

@@ -11,7 +11,6 @@
 //! - This node considers itself the leader only while it holds the lease.
 
 mod conflicts;
-mod disk_pressure;
 pub mod keys;
 mod members;
 mod ports;
@@ -31,6 +30,7 @@ pub use specs::SpecCache;
 use crate::outbox::Outbox;
 use peer_lease::Lease;
 use peer_membership::HeartbeatPeers;
+use peer_model::disk::DiskSpace;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::network::{NetworkSpec, is_node_local};
@@ -94,6 +94,14 @@ impl ClusterState {
     /// Returns true if the node has the worker role.
     pub fn is_worker(&self, node: NodeId) -> bool {
         self.role(node) == Role::Worker
+    }
+
+    /// Returns the measurement with which a node's disk pressure started, if it is in effect.
+    pub fn disk_pressure(&self, node: NodeId) -> Option<DiskSpace> {
+        match self.store.get(&Key::DiskPressure(node))? {
+            Value::DiskPressure(space) => Some(*space),
+            _ => None,
+        }
     }
 
     /// Returns true if at least one member is a worker.

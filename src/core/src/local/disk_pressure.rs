@@ -58,7 +58,7 @@ impl DiskMonitor {
         self.write(cluster, now);
     }
 
-    /// Writes or deletes the record if it differs, and if all nodes accept that write.
+    /// Writes or deletes the record if it differs.
     pub fn write(&self, cluster: &mut ClusterState, now: Now) {
         if !self.has_measured {
             return;
@@ -67,7 +67,7 @@ impl DiskMonitor {
         let key = Key::DiskPressure(cluster.me());
         let value = self.pressure.map(Value::DiskPressure);
         let is_current = cluster.store.get(&key) == value.as_ref();
-        if !is_current && cluster.can_report_disk_pressure(cluster.me()) {
+        if !is_current {
             cluster.store.write(vec![(key, value)], Term::ZERO, now);
         }
     }

@@ -8,7 +8,7 @@ pub use provisional::ProvisionalReplicas;
 
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
-use peer_model::canary::{self, CanaryCommand};
+use peer_model::canary::CanaryCommand;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::REBALANCE_DELAY;
 use peer_model::object::FileRef;
@@ -54,7 +54,6 @@ pub fn reconcile_input<'a>(
         is_binding_committed: Box::new(|_| false),
         address_shortage: Box::new(|_| None),
         assessment: Box::new(|_, _| Assessment::default()),
-        supports_canaries: cluster.store.min_protocol() >= canary::FEATURE.since,
         rebalance_policy: cluster.store.rebalance_policy(),
         rebalance_delay: REBALANCE_DELAY,
     }

@@ -1,7 +1,6 @@
 //! Queries for pushed images, and for the nodes that exchange images.
 
 use super::Query;
-use crate::io::RequestError;
 use crate::requests::images;
 use peer_model::ids::NodeId;
 use peer_model::image::ImageRef;
@@ -28,11 +27,6 @@ impl Query<'_> {
     /// Returns the sorted names of the services that should run a version of `image`.
     pub fn services_using_image(&self, image: &PushedImage) -> Vec<String> {
         images::services_using(image, self.cluster)
-    }
-
-    /// Checks that every member supports pushed images.
-    pub fn check_image_push(&self) -> Result<(), RequestError> {
-        images::check_supported(self.cluster)
     }
 
     /// Returns whether a live task on `node` needs `image`, which is a reference with a digest.

@@ -152,9 +152,8 @@ impl Resync {
         }
 
         // The order matters: which statuses are permitted depends on the tasks that remain.
-        let refuses_disk_pressure = !cluster.can_report_disk_pressure(cluster.me());
         let mut count = self.revert_lost(&snapshot, cluster, now.mono);
-        count += withdraw_blocked(&snapshot, refuses_disk_pressure, cluster);
+        count += withdraw_blocked(&snapshot, cluster);
 
         if count > 0 {
             outbox.warn(format!("discarded records that no full node has: {count}"));
@@ -193,20 +192,10 @@ impl Resync {
 
 /// Withdraws this worker's own records that the full nodes refuse, because they block the rest of
 /// its log. Returns their number.
-fn withdraw_blocked(
-    snapshot: &Snapshot,
-    refuses_disk_pressure: bool,
-    cluster: &mut ClusterState,
-) -> usize {
+fn withdraw_blocked(snapshot: &Snapshot, cluster: &mut ClusterState) -> usize {
     let me = cluster.me();
     let blocked = differing_keys(&cluster.store, snapshot, |record| {
-        if record.stamp.author != me {
-            return false;
-        }
-
-        // An older full node refuses the disk pressure record, although this release permits it.
-        let is_unsupported = refuses_disk_pressure && record.key == Key::DiskPressure(me);
-        is_unsupported || permission(record, &cluster.store) != Permission::Granted
+        record.stamp.author == me && permission(record, &cluster.store) != Permission::Granted
     });
 
     let count = blocked.len();

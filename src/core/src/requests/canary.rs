@@ -15,23 +15,13 @@ use super::write::ValidatedWrite;
 use crate::cluster::{SpecCache, StoreExt};
 use crate::cluster_events::change_id;
 use crate::io::{CanaryError, RequestError, ResourceKind};
-use peer_model::canary::{self, Canary, CanaryCommand, CanaryPhase};
+use peer_model::canary::{Canary, CanaryCommand, CanaryPhase};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::service::Service;
 use peer_model::spec::{CANARY_LABEL, PublishedPort, ServiceSpec};
-use peer_model::wire::version::Feature;
 use peer_store::Store;
 use std::collections::BTreeSet;
-
-/// Returns the feature that every member must support before `spec` is stored.
-pub fn required_feature(spec: &ServiceSpec) -> Feature {
-    if spec.uses_canary_feature() {
-        canary::FEATURE
-    } else {
-        Feature::BASE
-    }
-}
 
 /// Refuses an update with a canary policy if the tasks that it replaces cannot keep running beside
 /// the new ones. The spec parser has checked the new tasks.

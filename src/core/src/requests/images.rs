@@ -1,20 +1,14 @@
 //! Validation of the requests that change pushed images. Such an image is stored on the cluster's
 //! nodes instead of in a registry, and its record maps its name to its versions.
 
-use super::versions;
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, ResourceKind};
 use peer_model::image::ImageRef;
-use peer_model::pushed_image::{FEATURE, ImageVersion, PushedImage};
+use peer_model::pushed_image::{ImageVersion, PushedImage};
 use peer_model::record::{Key, Value};
 use peer_model::service::Service;
 use std::collections::BTreeSet;
-
-/// Checks that every member supports pushed images.
-pub fn check_supported(cluster: &ClusterState) -> Result<(), RequestError> {
-    versions::require(FEATURE, cluster)
-}
 
 /// Makes `current` the latest version of a name. Keeps the earlier versions that a rollback may
 /// need.

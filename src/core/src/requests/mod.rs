@@ -56,7 +56,7 @@ pub fn validate(
 
     let mut write = to_write(request, cluster, now)?;
     write.check_size()?;
-    versions::require_features(&mut write.changes, write.feature, cluster)?;
+    versions::require_features(&mut write.changes, cluster)?;
 
     // Only a limited number of unconfirmed proposals can follow each other on one key.
     let store = &cluster.store;

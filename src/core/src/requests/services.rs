@@ -14,7 +14,7 @@
 //! - The spec of a revision never changes. Only its registry credentials can be replaced.
 //! - A service is newer than all revisions of its predecessor.
 
-use super::canary::{check_running_tasks, check_stable_ports, required_feature};
+use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
 use super::write::{Changes, ValidatedWrite};
 use crate::cluster::references::Resolver;
@@ -90,7 +90,6 @@ impl<'a> ServiceValidator<'a> {
         if let Some(warning) = self.warn_of_missing_workers(&spec) {
             warnings.push(warning);
         }
-        let feature = required_feature(&spec);
 
         let id = ServiceId::from_name(self.cluster, &spec.name);
         if self.store.service(id).is_some() {
@@ -122,9 +121,7 @@ impl<'a> ServiceValidator<'a> {
             ports,
         };
         let revision = current_revision(&service, new);
-        Ok(write_service(service, Some(revision))
-            .warn(warnings)
-            .requiring(feature))
+        Ok(write_service(service, Some(revision)).warn(warnings))
     }
 
     /// Returns the creation time of a new service. The last tasks of its predecessor may still need
@@ -264,9 +261,8 @@ impl<'a> ServiceValidator<'a> {
         service.current = self.new_revision(service.id, now);
         service.rolled_back = false;
 
-        let feature = required_feature(&new.parsed);
         let revision = current_revision(&service, new);
-        write_service(service, Some(revision)).requiring(feature)
+        write_service(service, Some(revision))
     }
 
     /// Returns the rollout of the service's current revision, if it has started.

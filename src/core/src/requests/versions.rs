@@ -15,13 +15,9 @@ use peer_model::record::{Key, Value};
 use peer_model::wire::version::Feature;
 use std::collections::BTreeSet;
 
-/// Checks that every member supports the features that `changes` use, and `extra`. Adds the record
-/// that raises the minimum protocol version.
-pub fn require_features(
-    changes: &mut Changes,
-    extra: Feature,
-    cluster: &ClusterState,
-) -> Result<(), RequestError> {
+/// Checks that every member supports the features that `changes` use. Adds the record that raises
+/// the minimum protocol version.
+pub fn require_features(changes: &mut Changes, cluster: &ClusterState) -> Result<(), RequestError> {
     // Removing a node needs no feature, because it is the remedy for a node that cannot be
     // upgraded.
     let features = changes
@@ -29,7 +25,7 @@ pub fn require_features(
         .filter(|(key, value)| !key.is_final(value.as_ref()))
         .filter_map(|(_, value)| value.as_ref())
         .map(Value::feature);
-    let Some(newest) = features.chain([extra]).max_by_key(|feature| feature.since) else {
+    let Some(newest) = features.max_by_key(|feature| feature.since) else {
         return Ok(());
     };
     require(newest, cluster)?;
@@ -44,7 +40,7 @@ pub fn require_features(
 
 /// Checks that every member supports `feature`. This includes members that are down, because they
 /// may return.
-pub fn require(feature: Feature, cluster: &ClusterState) -> Result<(), RequestError> {
+fn require(feature: Feature, cluster: &ClusterState) -> Result<(), RequestError> {
     if feature.since <= Feature::BASE.since || is_injected(Bug::IgnoresOutdatedMember) {
         return Ok(());
     }

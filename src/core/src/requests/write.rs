@@ -7,7 +7,6 @@ use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::time::Now;
-use peer_model::wire::version::Feature;
 use peer_store::Store;
 use std::collections::BTreeSet;
 
@@ -28,8 +27,6 @@ pub struct ValidatedWrite {
     pub action: Option<Action>,
     /// The entry of the audit log, which is written atomically with the records.
     pub audit_entry: Option<AuditEntry>,
-    /// A feature that the write needs although the kinds of its records do not show it.
-    pub feature: Feature,
 }
 
 /// An operation that a request starts on this node without writing a record.
@@ -64,7 +61,6 @@ impl ValidatedWrite {
             warnings: Vec::new(),
             action: None,
             audit_entry: None,
-            feature: Feature::BASE,
         }
     }
 
@@ -84,11 +80,6 @@ impl ValidatedWrite {
             action: Some(action),
             ..Self::new(object, key, Vec::new())
         }
-    }
-
-    /// Makes the write require `feature`.
-    pub fn requiring(self, feature: Feature) -> Self {
-        Self { feature, ..self }
     }
 
     /// Adds warnings for the client.

@@ -15,9 +15,8 @@ fn has_pressure(node: &SingleNode) -> bool {
     node.core.query().node(ME).unwrap().disk_pressure.is_some()
 }
 
-fn restart(node: &mut SingleNode, protocol: VersionRange) {
+fn restart(node: &mut SingleNode) {
     let boot = Boot {
-        protocol,
         durable: node.disk.clone(),
         first_boot: None,
         ..SingleNode::boot_config()
@@ -50,19 +49,11 @@ fn record_is_written_only_when_pressure_starts_and_ends() {
 fn pressure_survives_a_restart_and_ends_if_the_disk_cannot_be_measured() {
     let mut node = SingleNode::new_leader();
     node.handle(free(99));
-    restart(&mut node, VersionRange::CURRENT);
+    restart(&mut node);
     assert!(has_pressure(&node));
     node.handle(free(120));
     assert!(has_pressure(&node));
     node.handle(Event::DiskSpace(None));
-    assert!(!has_pressure(&node));
-}
-
-#[test]
-fn node_under_pressure_can_be_downgraded_and_its_record_is_then_ignored() {
-    let mut node = SingleNode::new_leader();
-    node.handle(free(99));
-    restart(&mut node, VersionRange { min: 1, max: 1 });
     assert!(!has_pressure(&node));
 }
 

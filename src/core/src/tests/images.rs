@@ -50,7 +50,6 @@ fn push_keeps_only_the_earlier_versions_that_revisions_use() {
         [true, false, true]
     );
     assert_eq!(query.images_in_use(), [pinned('a'), pinned('c')].into());
-    assert_eq!(node.core.cluster.store.min_protocol(), 2);
 }
 
 #[test]
@@ -87,24 +86,4 @@ fn node_needs_only_the_images_of_its_tasks() {
         );
         assert!(!needs(NodeId::from_u128(2), &pinned('a')));
     }
-}
-
-#[test]
-fn push_is_refused_while_a_member_has_protocol_version_1() {
-    let mut node = SingleNode::new_leader();
-    let protocol = VersionRange { min: 1, max: 1 };
-    let boot = Boot {
-        protocol,
-        durable: node.disk.clone(),
-        first_boot: None,
-        ..SingleNode::boot_config()
-    };
-    node.core = Core::boot(boot, node.now()).unwrap();
-    node.drain();
-    (0..100).for_each(|_| node.advance(Duration::from_millis(100)));
-    assert!(node.core.query().check_image_push().is_err());
-    assert!(matches!(
-        push(&mut node, 'a'),
-        Err(RequestError::UpgradeRequired { .. })
-    ));
 }

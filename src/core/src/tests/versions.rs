@@ -83,35 +83,6 @@ fn older_agent_can_neither_start_nor_join_after_a_feature_was_used() {
 }
 
 #[test]
-fn canary_policy_and_preview_port_need_the_feature() {
-    for labels in [
-        r#"{"peer.canary": "10"}"#,
-        r#"{"peer.port.80": "preview=true"}"#,
-    ] {
-        let mut node = SingleNode::new_leader();
-        let spec_json = SPEC.replacen('{', &format!(r#"{{"Labels": {labels}, "#), 1);
-        let create = Request::CreateService {
-            spec_json,
-            auth: None,
-        };
-        restart(&mut node, VersionRange { min: 1, max: 1 }).unwrap();
-        assert!(
-            matches!(
-                node.request(create.clone()),
-                Err(RequestError::UpgradeRequired { .. })
-            ),
-            "{labels}"
-        );
-        restart(&mut node, VersionRange::CURRENT).unwrap();
-        node.request(create).unwrap();
-        assert_eq!(
-            node.core.cluster.store.min_protocol(),
-            peer_model::canary::FEATURE.since
-        );
-    }
-}
-
-#[test]
 fn running_agent_stops_when_the_minimum_exceeds_its_version() {
     let mut node = SingleNode::new_leader();
     let (record, now) = (

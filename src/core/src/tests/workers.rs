@@ -793,28 +793,12 @@ fn records_reach_all_nodes_of_large_cluster_at_once() {
 }
 
 #[test]
-fn worker_reports_disk_pressure_only_after_all_full_nodes_are_upgraded() {
+fn disk_pressure_of_worker_reaches_full_nodes() {
     let mut cluster = Cluster::new(&[Full, Full, Worker]);
-    let install = |cluster: &mut Cluster, max| {
-        let boot = Boot {
-            protocol: VersionRange { min: 1, max },
-            ..cluster.boot(1)
-        };
-        cluster.cores[1] = Core::boot(boot, cluster.now()).unwrap();
-        cluster.handle(
-            1,
-            Event::Engine(EngineEvent::Reachable(EngineInfo::default())),
-        );
-        cluster.run(15 * SEC);
-    };
-    install(&mut cluster, 1);
+    cluster.run(15 * SEC);
+
     cluster.handle(2, super::disk_pressure::free(0));
-    assert!(cluster.store(2).record(&Key::DiskPressure(id(2))).is_none());
-    install(&mut cluster, 2);
+    cluster.run(15 * SEC);
+
     assert!(cluster.cores[0].cluster.disk_pressure(id(2)).is_some());
-    install(&mut cluster, 1);
-    assert!(
-        cluster.cores[0].cluster.disk_pressure(id(2)).is_none(),
-        "the worker could not delete this record"
-    );
 }

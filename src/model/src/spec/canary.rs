@@ -296,15 +296,6 @@ impl ServiceSpec {
 
         None
     }
-
-    /// Returns true if the spec needs [`crate::canary::FEATURE`].
-    pub fn uses_canary_feature(&self) -> bool {
-        let is_preview = |(key, value): (&String, &String)| {
-            key.starts_with(super::port_options::LABEL_PREFIX) && value.contains("preview")
-        };
-
-        self.canary.is_some() || self.labels.iter().any(is_preview)
-    }
 }
 
 /// Returns the policy of a spec, and adds warnings about it. Fails if the labels are invalid, or if

@@ -21,7 +21,6 @@ use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::lineage::Lineage;
 use crate::record::{Key, Record, Stamp, Value};
-use crate::rollout::Rollout;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -143,7 +142,7 @@ macro_rules! record_kinds {
             }
 
             /// Encodes the value with all the fields that this build knows.
-            fn to_latest_version(&self) -> RawValue {
+            pub fn to_raw(&self) -> RawValue {
                 match self {
                     $(Value::$name(value) => RawValue {
                         version: $version,
@@ -153,7 +152,7 @@ macro_rules! record_kinds {
                 }
             }
 
-            /// Returns the number of bytes in the encoded fields of the latest version.
+            /// Returns the number of bytes in the encoded fields.
             pub fn encoded_len(&self) -> usize {
                 match self {
                     $(Value::$name(value) => codec::nested_len(value),)+
@@ -162,14 +161,12 @@ macro_rules! record_kinds {
             }
 
             /// Decodes a value, and returns it with the fields that a later version has appended.
-            #[allow(unreachable_patterns, reason = "a kind with several versions has its own arm")]
             fn from_raw(key: &Key, mut raw: RawValue) -> (Self, Option<Box<RawValue>>) {
                 if is_injected(Bug::TruncatesUnknownRecord) && matches!(key, Key::Unknown(_)) {
                     raw.bytes.pop();
                 }
 
                 let decoded = match key {
-                    Key::Rollout(_) => read_rollout(&raw),
                     $(Key::$name { .. } => read_known_fields(&raw, $version, Value::$name),)+
                     Key::Unknown(_) => None,
                 };
@@ -201,20 +198,20 @@ record_kinds! {
     21 => ApiCa, version 1, Feature::BASE;
     25 => UnlockKey, version 1, Feature::BASE;
     30 => FormerNode(node), version 1, Feature::BASE;
-    35 => PushedImage(name), version 2, crate::pushed_image::FEATURE;
-    36 => CanaryCommand(service), version 2, crate::canary::FEATURE;
+    35 => PushedImage(name), version 1, Feature::BASE;
+    36 => CanaryCommand(service), version 1, Feature::BASE;
     100 => VoterSet, version 1, Feature::BASE;
-    101 => Rollout(service), version 2, Feature::BASE;
+    101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;
     104 => VirtualIps(service), version 1, Feature::BASE;
     105 => NodeBlocks(node), version 1, Feature::BASE;
     106 => CurrentKey, version 1, Feature::BASE;
-    107 => CanaryReport(service, canary), version 2, crate::canary::FEATURE;
+    107 => CanaryReport(service, canary), version 1, Feature::BASE;
     150 => NodeDescription(node), version 1, Feature::BASE;
     151 => TaskStatus(task), version 1, Feature::BASE;
     152 => Attachments(node), version 1, Feature::BASE;
-    153 => DiskPressure(node), version 2, crate::disk::DISK_PRESSURE;
+    153 => DiskPressure(node), version 1, Feature::BASE;
     200 => Revision(service, revision), version 1, Feature::BASE;
     201 => RemovedNodes(id), version 1, Feature::BASE;
     202 => ClusterKey(id), version 1, Feature::BASE;
@@ -248,49 +245,6 @@ impl Key {
             _ => None,
         }
     }
-}
-
-impl Value {
-    /// Encodes the value in the earliest version that can represent it.
-    pub fn to_raw(&self) -> RawValue {
-        let mut raw = self.to_latest_version();
-
-        // Version 1 of a rollout lacks the last field, whose `None` is encoded as one byte.
-        if matches!(self, Value::Rollout(rollout) if rollout.canary.is_none()) {
-            raw.version = 1;
-            raw.bytes.pop();
-        }
-
-        raw
-    }
-}
-
-/// Reads any version of a rollout. Version 2 appends `canary`, and `None` is encoded as a zero
-/// byte.
-fn read_rollout(raw: &RawValue) -> Option<(Value, Option<Box<RawValue>>)> {
-    if raw.version == 1 {
-        let mut as_version_2 = raw.bytes.clone();
-        as_version_2.push(0);
-
-        let rollout: Rollout = codec::decode_nested(&as_version_2).ok()?;
-        if rollout.canary.is_some() {
-            return None;
-        }
-        return Some((Value::Rollout(rollout), None));
-    }
-
-    let (value, mut extension) = read_known_fields(raw, 2, Value::Rollout)?;
-
-    // An empty extension keeps the author's version, which `Value::to_raw` would not choose.
-    let fits_version_1 = matches!(&value, Value::Rollout(rollout) if rollout.canary.is_none());
-    if fits_version_1 && extension.is_none() {
-        extension = Some(Box::new(RawValue {
-            version: raw.version,
-            bytes: Vec::new(),
-        }));
-    }
-
-    Some((value, extension))
 }
 
 /// Decodes the fields of `known_version`, and returns them with the bytes that a later version has
@@ -351,15 +305,14 @@ struct Envelope<L> {
 impl Record {
     /// Returns the value as its author encoded it, or `None` for a tombstone.
     fn raw_value(&self) -> Option<RawValue> {
-        let value = self.value.as_ref()?;
-        let Some(extension) = &self.extension else {
-            return Some(value.to_raw());
-        };
+        let mut raw = self.value.as_ref()?.to_raw();
 
         // The extension follows all the fields that this build can read.
-        let mut raw = value.to_latest_version();
-        raw.version = extension.version;
-        raw.bytes.extend(&extension.bytes);
+        if let Some(extension) = &self.extension {
+            raw.version = extension.version;
+            raw.bytes.extend(&extension.bytes);
+        }
+
         Some(raw)
     }
 }
@@ -404,11 +357,7 @@ impl<'de> Deserialize<'de> for Record {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::canary::{Canary, CanaryPhase};
-    use crate::ids::ServiceId;
-    use crate::record::{Hlc, RevisionId, Term};
-    use crate::rollout::RolloutState;
-    use crate::time::WallTime;
+    use crate::record::{Hlc, Term};
     use proptest::prelude::*;
 
     fn encode(kind: u8, key: &[u8], version: u16, value: &[u8]) -> Vec<u8> {
@@ -441,76 +390,6 @@ mod tests {
         let record = decode(&bytes).unwrap();
         assert_eq!(record.value, Some(Value::TaskHistoryLimit(7)));
         assert_eq!(codec::encode(&record), bytes);
-    }
-
-    #[test]
-    fn rollout_of_any_version_is_read_and_encoded_unchanged() {
-        let (service, id) = (
-            ServiceId::from_u128(1),
-            RevisionId {
-                hlc: Hlc(1),
-                author: NodeId::from_u128(1),
-            },
-        );
-        let plain = Rollout {
-            service,
-            from: None,
-            to: id,
-            state: RolloutState::Updating,
-            started: WallTime(1),
-            completed: None,
-            message: String::new(),
-            total: 1,
-            failed: [].into(),
-            canary: None,
-        };
-        let (phase, since) = (CanaryPhase::Running, WallTime(2));
-        let canary = Canary {
-            id,
-            step: 0,
-            phase,
-            percent: 10,
-            slots: [2].into(),
-            since,
-            outcome: None,
-        };
-        let split = Rollout {
-            canary: Some(canary),
-            ..plain.clone()
-        };
-        let [short, long] =
-            [&plain, &split].map(|rollout| Value::Rollout(rollout.clone()).to_raw());
-        assert_eq!((short.version, long.version), (1, 2));
-        assert!(
-            long.bytes.starts_with(&short.bytes),
-            "an older agent must be able to read the first fields"
-        );
-        let cases: [(u16, &RawValue, &[u8], Option<&Rollout>); 7] = [
-            (1, &short, &[], Some(&plain)),
-            (2, &long, &[], Some(&split)),
-            (2, &short, &[0], Some(&plain)),
-            (3, &short, &[0, 7], Some(&plain)),
-            (3, &long, &[7], Some(&split)),
-            (1, &long, &[], None),
-            (2, &short, &[], None),
-        ];
-        for (version, raw, rest, expected) in cases {
-            let key = Key::Rollout(service).to_raw();
-            let bytes = encode(
-                key.kind,
-                &key.bytes,
-                version,
-                &[&raw.bytes[..], rest].concat(),
-            );
-            let record = decode(&bytes).unwrap();
-            let rollout = if let Some(Value::Rollout(rollout)) = &record.value {
-                Some(rollout)
-            } else {
-                None
-            };
-            assert_eq!(rollout, expected, "version {version}");
-            assert_eq!(codec::encode(&record), bytes, "version {version}");
-        }
     }
 
     #[test]
