@@ -1,9 +1,6 @@
 //! The policy of canary releases, which service labels store.
 //!
 //! The policy is not part of the task template, so changing it replaces no task.
-//!
-//! Earlier releases stored these labels without checking them. A stored spec with an invalid policy
-//! therefore still parses, and has no policy. Only a new spec is refused.
 
 use super::json_cursor::quoted;
 use super::{

@@ -32,22 +32,15 @@ const MIN_NANO_CPUS: i64 = 1_000_000;
 const MIN_MEMORY_BYTES: i64 = 4 * 1024 * 1024;
 
 /// Parses and validates Docker's `ServiceSpec` JSON, and applies the defaults. Returns the first
-/// error. An invalid canary policy is ignored, because an earlier release may have stored it.
+/// error.
 pub fn parse(json: &str) -> Result<ServiceSpec, SpecError> {
-    let (mut spec, mut warnings) = parse_without_canary(json)?;
-    spec.canary = parse_policy(&spec, &mut warnings).unwrap_or_default();
+    let (spec, _warnings) = parse_with_warnings(json)?;
     Ok(spec)
 }
 
-/// Parses a new spec. Unlike [`parse()`], it refuses an invalid canary policy, and also returns a
-/// warning for each setting that has no effect or that prevents the tasks from running.
+/// Like [`parse()`], but also returns a warning for each setting that has no effect or that
+/// prevents the tasks from running.
 pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<Warning>), SpecError> {
-    let (mut spec, mut warnings) = parse_without_canary(json)?;
-    spec.canary = parse_policy(&spec, &mut warnings)?;
-    Ok((spec, warnings))
-}
-
-fn parse_without_canary(json: &str) -> Result<(ServiceSpec, Vec<Warning>), SpecError> {
     let canonical = CanonicalSpec::parse(json)?;
     let root = JsonCursor::root(&canonical.0);
 
@@ -59,6 +52,7 @@ fn parse_without_canary(json: &str) -> Result<(ServiceSpec, Vec<Warning>), SpecE
     size::check_totals(&spec, json.len(), template_steps)?;
 
     spec.task.container.rejection = findings.rejection;
+    spec.canary = parse_policy(&spec, &mut findings.warnings)?;
     Ok((spec, findings.warnings))
 }
 

@@ -80,7 +80,7 @@ fn labels_set_thresholds() {
 }
 
 #[test]
-fn invalid_label_is_refused_in_new_spec_and_ignored_in_stored_spec() {
+fn invalid_label_is_refused() {
     for (key, value, expected) in [
         ("peer.canary", "yes", "is not a step"),
         ("peer.canary.analysis", "false", "expected on or off"),
@@ -101,7 +101,6 @@ fn invalid_label_is_refused_in_new_spec_and_ignored_in_stored_spec() {
             error.starts_with(&format!("Labels.{key}: ")) && error.contains(expected),
             "{error}"
         );
-        assert_eq!(parse(&spec.to_string()).unwrap().canary, None);
     }
 }
 
@@ -130,7 +129,6 @@ fn service_that_cannot_run_twice_is_refused() {
         let mut spec = service(json!({ "peer.canary": "10" }));
         spec[field] = value;
         assert!(refusal(&spec).contains(expected), "{}", refusal(&spec));
-        assert_eq!(parse(&spec.to_string()).unwrap().canary, None);
     }
 }
 
