@@ -53,7 +53,7 @@ pub async fn check_machine(
     let advertise = settings
         .and_then(|settings| settings.advertise)
         .unwrap_or(listen);
-    let mesh = settings.and_then(|settings| settings.mesh);
+    let mesh = settings.map(|settings| settings.mesh);
     let saved_engine = match settings {
         Some(settings) => settings.engine.clone(),
         None => Some(DEFAULT_ENGINE.into()),

@@ -174,13 +174,10 @@ pub(super) struct Settings {
     pub engine: Option<PathBuf>,
     socket: PathBuf,
     hostname: String,
-    // The fields below were added later, so a version 1 file may lack them.
-    dashboard: Option<DashboardChoice>,
-    #[serde(default)]
+    dashboard: DashboardChoice,
     standby: bool,
-    pub mesh: Option<MeshChoice>,
-    publish_on: Option<IpAddr>,
-    #[serde(default)]
+    pub mesh: MeshChoice,
+    publish_on: IpAddr,
     api: Option<SocketAddr>,
 }
 
@@ -194,10 +191,10 @@ impl Settings {
             engine: Some(DEFAULT_ENGINE.into()),
             socket,
             hostname: system_hostname(),
-            dashboard: None,
+            dashboard: DashboardChoice::Default,
             standby: false,
-            mesh: None,
-            publish_on: None,
+            mesh: MeshChoice::default(),
+            publish_on: ALL_INTERFACES,
             api: None,
         }
     }
@@ -211,10 +208,10 @@ impl Settings {
             engine: config.engine.docker_socket(),
             socket: config.socket.clone(),
             hostname: config.hostname.clone(),
-            dashboard: Some(config.dashboard),
+            dashboard: config.dashboard,
             standby: config.standby,
-            mesh: Some(config.mesh),
-            publish_on: Some(config.publish_on),
+            mesh: config.mesh,
+            publish_on: config.publish_on,
             api: config.api,
         }
     }
@@ -263,15 +260,9 @@ impl StartOptions {
             labels: self.labels,
             availability: self.availability,
             network: self.network,
-            publish_on: self
-                .publish_on
-                .or(saved.publish_on)
-                .unwrap_or(ALL_INTERFACES),
-            mesh: self.mesh.or(saved.mesh).unwrap_or_default(),
-            dashboard: self
-                .dashboard
-                .or(saved.dashboard)
-                .unwrap_or(DashboardChoice::Default),
+            publish_on: self.publish_on.unwrap_or(saved.publish_on),
+            mesh: self.mesh.unwrap_or(saved.mesh),
+            dashboard: self.dashboard.unwrap_or(saved.dashboard),
             api: self.api.unwrap_or(saved.api),
             autolock: crate::AutolockOptions::default(),
             restore: None,
