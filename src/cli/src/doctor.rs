@@ -160,15 +160,6 @@ fn agent_state(error: ApiError, socket: &Path, is_expected: bool) -> AgentState 
         };
     }
 
-    if error.is_not_found() {
-        let problem = "the running agent is too old to check the cluster";
-        let fix = "run `systemctl restart peer` to start the installed version";
-        return AgentState {
-            finding: Some(Finding::warning(Check::Versions, problem, fix)),
-            is_port_unused: false,
-        };
-    }
-
     if matches!(error, ApiError::Unreachable { sent: false, .. }) && has_no_listener(socket) {
         let problem = format!("no agent is listening on {}", socket.display());
         let fix = "run `systemctl start peer`; if the agent exits, `journalctl -u peer` shows why";

@@ -254,13 +254,6 @@ async fn upload(
     client: &Client,
     console: &mut Console,
 ) -> Result<PushResult, CliError> {
-    // An older agent has neither route. This fails before docker starts to save the image.
-    let listed = client.get_text("/peer/images").await;
-    if listed.is_err_and(|error| error.is_not_found()) {
-        return Err(CliError::new("the agent is too old to accept images")
-            .hint("upgrade peer on all nodes"));
-    }
-
     let mut save = Command::new("docker");
     // If it fails, docker prints the reason, and the agent rejects the incomplete archive.
     save.args(["image", "save", &local.id])

@@ -66,7 +66,7 @@ fn operator_firewall_rules_come_before_mesh_rule() {
         cluster.run(node, RELOAD);
         assert_blocked(node);
 
-        // The agent removes its rule from any wrong place. Older agents used the first one.
+        // The agent removes its rule from any wrong place.
         for chain in ["DOCKER-USER", "FORWARD"] {
             cluster.run(node, &format!("iptables -w -I {chain} {MESH_RULE}"));
             wait_rule_in_place(&cluster, node);

@@ -294,8 +294,10 @@ async fn connect(
     let connected = api.deps.containers.connect(node, description.addr).await;
     let connection = connected.map_err(|error| match error {
         // `docker inspect` matches on "not supported" and then tries services and tasks.
-        ConnectError::NoEngine | ConnectError::Closed => ApiError::unsupported(message(&error)),
-        ConnectError::Busy | ConnectError::Unreachable(_) => ApiError::unavailable(message(&error)),
+        ConnectError::NoEngine => ApiError::unsupported(message(&error)),
+        ConnectError::Busy | ConnectError::Closed | ConnectError::Unreachable(_) => {
+            ApiError::unavailable(message(&error))
+        }
     })?;
 
     if let Some(name) = &destination.task_name {

@@ -79,10 +79,8 @@ pub enum ConnectError {
     /// The stream could not be opened.
     #[error("is unreachable: {0}")]
     Unreachable(io::Error),
-    /// The node closed the stream without a response, as an older agent does.
-    #[error(
-        "has an agent in which access from other nodes is not supported: upgrade peer on that node"
-    )]
+    /// The node closed the stream without a response.
+    #[error("closed the connection without a response: try again, or use that node's API")]
     Closed,
     /// The node serves too many streams.
     #[error(

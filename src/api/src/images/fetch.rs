@@ -224,7 +224,6 @@ impl Fetch<'_> {
 
         let mut result = SearchResult::default();
         for (peer, response) in candidates.into_iter().zip(responses) {
-            // This includes an older agent, which closes the stream.
             let Ok((response, _)) = response else {
                 continue;
             };

@@ -27,7 +27,7 @@ const PAST: &str = "76ef44724c03bb";
 const STANDALONE: &str = "aaaaaaaaaaaa";
 const FOREIGN: &str = "bbbbbbbbbbbb";
 
-/// Node 2 has an engine in this directory. The agents of the other nodes are too old.
+/// Node 2 has an engine in this directory. The other nodes close every stream.
 pub struct FakeNodes(pub PathBuf);
 
 impl ContainerNodes for FakeNodes {
@@ -253,7 +253,7 @@ async fn unavailable_node_is_named_in_the_error() {
     let server = start(None).await;
     let message = server.get("/containers/db.1/logs").await.message();
     assert!(
-        message.contains("db.1 is on node node3") && message.contains("upgrade peer"),
+        message.contains("db.1 is on node node3") && message.contains("without a response"),
         "{message}"
     );
     server.agent.state.lock().unwrap().nodes[1].liveness = Liveness::Down;
