@@ -36,6 +36,7 @@ impl AgentProcess {
     pub fn command(dir: &Path, number: usize, extra_args: &str) -> Command {
         let ip = address(number);
         let listen = SocketAddr::new(ip, free_udp_port(ip).unwrap());
+
         let mut command = peer(dir);
         command.words(&format!(
             "start --engine demo --mesh userspace --hostname node{number}"
@@ -46,6 +47,7 @@ impl AgentProcess {
             .arg("--data-dir")
             .arg(dir.join(format!("data{number}")))
             .words(extra_args);
+
         command.stdout(Stdio::null()).stderr(Stdio::null());
         command
     }
@@ -58,12 +60,15 @@ impl AgentProcess {
             child: command.as_std_mut().spawn().unwrap(),
             socket: socket_path(dir, number),
         };
-        drop((agent.child.stdout.take(), agent.child.stderr.take()));
+        drop(agent.child.stdout.take());
+        drop(agent.child.stderr.take());
+
         wait_until("the agent's socket accepts connections", async || {
             assert_eq!(agent.child.try_wait().unwrap(), None, "the agent exited");
             UnixStream::connect(&agent.socket).await
         })
         .await;
+
         agent
     }
 
@@ -81,10 +86,8 @@ impl AgentProcess {
 
     /// Returns the address at which other nodes join this one.
     pub async fn join_addr(&self) -> String {
-        self.get("/peer/status").await["Node"]["Addr"]
-            .as_str()
-            .unwrap()
-            .to_owned()
+        let status = self.get("/peer/status").await;
+        status["Node"]["Addr"].as_str().unwrap().to_owned()
     }
 
     /// Issues a join token for full nodes.
@@ -98,24 +101,16 @@ impl AgentProcess {
     }
 
     async fn issue_token(&self, role: &str) -> String {
-        let response = http::post("/peer/tokens", &serde_json::json!({ "Role": role }))
-            .send(&self.socket)
-            .await;
-        response.expect_json(200)["Token"]
-            .as_str()
-            .unwrap()
-            .to_owned()
+        let request = http::post("/peer/tokens", &serde_json::json!({ "Role": role }));
+        let issued = request.send(&self.socket).await.expect_json(200);
+        issued["Token"].as_str().unwrap().to_owned()
     }
 
     /// Returns the token in the dashboard's link.
     pub async fn dashboard_token(&self) -> String {
-        self.get("/peer/dashboard").await["Link"]
-            .as_str()
-            .unwrap()
-            .split("token=")
-            .nth(1)
-            .unwrap()
-            .to_owned()
+        let dashboard = self.get("/peer/dashboard").await;
+        let link = dashboard["Link"].as_str().unwrap();
+        link.split("token=").nth(1).unwrap().to_owned()
     }
 
     /// Waits until the agent reports exactly `count` ready nodes.
@@ -149,10 +144,12 @@ impl AgentProcess {
 
 /// Reads a node's keys from its data directory, which may be in use.
 pub fn identity_on_disk(data_dir: &Path) -> Identity {
+    // A running agent locks its data directory, so open a copy.
     let copy = tempfile::tempdir().unwrap();
     for name in ["identity.json", NODE_KEYS] {
         std::fs::copy(data_dir.join(name), copy.path().join(name)).unwrap();
     }
+
     DataDir::open(copy.path())
         .unwrap()
         .load()
@@ -160,7 +157,8 @@ pub fn identity_on_disk(data_dir: &Path) -> Identity {
         .expect("the directory has an identity")
 }
 
-/// Returns a node's private keys as they could appear in output: in hexadecimal, and as `Debug` lists.
+/// Returns a node's private keys as they could appear in output: in hexadecimal, and as `Debug`
+/// lists.
 pub fn private_key_texts(data_dir: &Path) -> Vec<String> {
     let identity = identity_on_disk(data_dir);
     let signing = *identity
@@ -168,16 +166,14 @@ pub fn private_key_texts(data_dir: &Path) -> Vec<String> {
         .to_pkcs8()
         .last_chunk::<32>()
         .unwrap();
-    let texts = |key: [u8; 32]| {
-        [
-            key.map(|byte| format!("{byte:02x}")).concat(),
-            format!("{key:?}"),
-        ]
-    };
-    [signing, identity.secrets().unwrap().encryption_key]
-        .into_iter()
-        .flat_map(texts)
-        .collect()
+    let encryption = identity.secrets().unwrap().encryption_key;
+
+    let mut texts = Vec::new();
+    for key in [signing, encryption] {
+        texts.push(key.map(|byte| format!("{byte:02x}")).concat());
+        texts.push(format!("{key:?}"));
+    }
+    texts
 }
 
 fn socket_path(dir: &Path, number: usize) -> PathBuf {

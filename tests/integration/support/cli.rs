@@ -24,6 +24,7 @@ pub fn command(program: impl AsRef<OsStr>, dir: &Path) -> Command {
     for variable in ["DOCKER_CONTEXT", "DOCKER_HOST", "PEER_HOST", "PEER_TOKEN"] {
         command.env_remove(variable);
     }
+
     command
         .env("DOCKER_CONFIG", dir)
         .current_dir(dir)
@@ -70,16 +71,18 @@ impl CliCommand for Command {
             .map(OsStr::to_string_lossy)
             .collect::<Vec<_>>()
             .join(" ");
+
         let output = timeout(TIMEOUT, self.output())
             .await
             .unwrap_or_else(|_| panic!("{line} timed out"));
         let output = output.unwrap_or_else(|error| panic!("{line}: {error}"));
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+
         let output = Output {
             code: output.status.code(),
-            stdout: text(&output.stdout),
-            stderr: text(&output.stderr),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         };
+
         println!("$ {line}\n{}", output.text());
         output
     }
@@ -182,6 +185,7 @@ impl RunningCommand {
             }
             None
         };
+
         let problem = match timeout(self.timeout, find_line).await {
             Ok(Some(line)) => return line,
             Ok(None) => "the output ended before",
@@ -256,25 +260,16 @@ impl CliHarness {
         node: usize,
         query_fn: impl FnOnce(&Core) -> T + Send + 'static,
     ) -> T {
-        self.demo
-            .agent(node)
-            .unwrap()
-            .handle
-            .query(query_fn)
-            .await
-            .unwrap()
+        let agent = self.demo.agent(node).unwrap();
+        agent.handle.query(query_fn).await.unwrap()
     }
 
     /// Waits until the service has exactly `count` live tasks, all running, and returns them.
     pub async fn wait_for_running(&self, service: &'static str, count: usize) -> Vec<TaskView> {
         wait_until(&format!("{count} running tasks of {service}"), async || {
             let mut tasks = self.query(0, |core| core.query().tasks()).await;
-            tasks.retain(|t| t.service_name == service && t.task.desired.is_live());
-            let is_running = |t: &TaskView| {
-                t.status
-                    .as_ref()
-                    .is_some_and(|s| s.phase == TaskPhase::Running)
-            };
+            tasks.retain(|view| view.service_name == service && view.task.desired.is_live());
+
             if tasks.len() == count && tasks.iter().all(is_running) {
                 Ok(tasks)
             } else {
@@ -289,7 +284,13 @@ impl CliHarness {
         let tasks = self.wait_for_running(service, count).await;
         tasks
             .iter()
-            .map(|t| t.spec.as_ref().unwrap().task.container.image.clone())
+            .map(|view| view.spec.as_ref().unwrap().task.container.image.clone())
             .collect()
     }
+}
+
+fn is_running(view: &TaskView) -> bool {
+    view.status
+        .as_ref()
+        .is_some_and(|status| status.phase == TaskPhase::Running)
 }

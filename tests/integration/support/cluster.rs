@@ -40,13 +40,9 @@ pub async fn deploy_with_monitor(demo: &DemoCluster, replicas: u32, monitor: Dur
         spec_json: spec.to_string(),
         auth: None,
     };
-    demo.agent(0)
-        .unwrap()
-        .handle
-        .request(create)
-        .await
-        .unwrap()
-        .id
+
+    let agent = demo.agent(0).unwrap();
+    agent.handle.request(create).await.unwrap().id
 }
 
 /// Waits until the agent's core satisfies `condition`. A timeout shows the nodes and tasks.
@@ -71,32 +67,37 @@ pub async fn wait_for_core(
 
 /// Formats the core's view of all nodes and tasks, for failure messages.
 pub fn describe(core: &Core) -> String {
-    let names: BTreeMap<_, _> = core
+    let hostnames: BTreeMap<_, _> = core
         .query()
         .nodes()
         .into_iter()
-        .filter_map(|n| Some((n.id, n.description?.hostname)))
+        .filter_map(|node| Some((node.id, node.description?.hostname)))
         .collect();
-    let nodes = core.query().nodes().into_iter().map(|n| {
-        format!(
+
+    let mut lines = Vec::new();
+    for node in core.query().nodes() {
+        lines.push(format!(
             "{:?} {:?} leader {} voter {}",
-            names.get(&n.id),
-            n.liveness,
-            n.is_leader,
-            n.is_voter
-        )
-    });
-    let tasks = core.query().tasks().into_iter().map(|t| {
-        let status = t
-            .status
-            .map(|s| format!("{} attempt {} {}", s.phase.as_str(), s.attempt, s.error));
-        format!(
+            hostnames.get(&node.id),
+            node.liveness,
+            node.is_leader,
+            node.is_voter
+        ));
+    }
+
+    for view in core.query().tasks() {
+        let status = view.status.map(|status| {
+            let phase = status.phase.as_str();
+            format!("{phase} attempt {} {}", status.attempt, status.error)
+        });
+        lines.push(format!(
             "{:?} on {:?}: desired {} actual {status:?} {}",
-            t.task.slot,
-            t.task.node.and_then(|node| names.get(&node)),
-            t.task.desired.as_str(),
-            t.task.message
-        )
-    });
-    nodes.chain(tasks).collect::<Vec<_>>().join("\n")
+            view.task.slot,
+            view.task.node.and_then(|node| hostnames.get(&node)),
+            view.task.desired.as_str(),
+            view.task.message
+        ));
+    }
+
+    lines.join("\n")
 }

@@ -71,12 +71,8 @@ impl Request {
 
     /// Sends the request on a new connection, as the Docker CLI does, and reads the response.
     pub async fn send(self, server: impl Into<Server>) -> Response {
-        Connection::open(server)
-            .await
-            .unwrap()
-            .send(self)
-            .await
-            .unwrap()
+        let mut connection = Connection::open(server).await.unwrap();
+        connection.send(self).await.unwrap()
     }
 
     /// Sends the request on a new connection and returns as soon as the headers have arrived.
@@ -146,6 +142,7 @@ impl ResponseStream {
                 let line = self.buffer.drain(..=end).take(end).collect();
                 return Some(String::from_utf8(line).unwrap());
             }
+
             let chunk = self.next_chunk().await?;
             self.buffer.extend_from_slice(&chunk);
         }
@@ -157,6 +154,7 @@ impl ResponseStream {
 pub struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
     host: String,
+    /// Drives the connection, and ends when the server closes it.
     task: AbortOnDropHandle<anyhow::Result<()>>,
 }
 
@@ -180,11 +178,15 @@ impl Connection {
             .title_case_headers(true)
             .handshake(TokioIo::new(stream))
             .await?;
+
+        // Do not shut down this side after the last response, so that `closed` waits for the
+        // server.
         let task = tokio::spawn(async move {
             let mut stream = connection.without_shutdown().await?.io.into_inner();
             stream.read_to_end(&mut Vec::new()).await?;
             Ok(())
         });
+
         Ok(Self {
             sender,
             host: host.to_owned(),
@@ -208,12 +210,15 @@ impl Connection {
         timeout(TIMEOUT, self.task).await??
     }
 
+    /// Sends a request and returns the response as soon as its headers have arrived.
     async fn read_head(&mut self, request: Request) -> anyhow::Result<hyper::Response<Incoming>> {
         let Request(request) = request.header("host", &self.host);
         let description = format!("{} {}", request.method(), request.uri());
+
         let response = async {
             self.sender.ready().await?;
-            Ok::<_, anyhow::Error>(timeout(TIMEOUT, self.sender.send_request(request)).await??)
+            let response = timeout(TIMEOUT, self.sender.send_request(request)).await??;
+            anyhow::Ok(response)
         };
         response.await.context(description)
     }

@@ -37,9 +37,6 @@ pub fn env_var(name: &str) -> Option<String> {
 
 /// Returns a TCP port that is currently free on all local addresses.
 pub fn free_port() -> u16 {
-    std::net::TcpListener::bind("0.0.0.0:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
+    let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
+    listener.local_addr().unwrap().port()
 }

@@ -6,6 +6,7 @@ use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
+use peer_model::wire::version::VersionRange;
 use peer_transport::{JoinRejection, JoinService, Net, NetConfig, NetEvent, Timing};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint};
@@ -22,15 +23,15 @@ use tokio::time::timeout;
 /// Returns timeouts far above [`TIMEOUT`]. A lost link or a failed handshake in a test is then
 /// never caused by a timeout, even on a slow machine.
 pub fn long_timeouts() -> Timing {
-    let (idle, handshake) = (TIMEOUT * 4, TIMEOUT * 2);
     Timing {
-        idle,
-        handshake,
+        idle: TIMEOUT * 4,
+        handshake: TIMEOUT * 2,
         linger: Duration::from_millis(500),
         ..Timing::default()
     }
 }
 
+/// Returns a loopback address whose port the kernel chooses.
 pub fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
@@ -50,22 +51,18 @@ pub fn member_of(sponsor: &Identity) -> Arc<Identity> {
 pub fn endorsed_by(sponsor: &Identity, node: Option<NodeId>, role: Role) -> Identity {
     let keys = PrivateKeys::generate().unwrap();
     let key = keys.public().signing;
-    let credential = sponsor.endorse(node.unwrap_or_else(|| node_id_from_key(&key)), key, role);
-    let full_nodes = BTreeMap::from([(sponsor.node(), sponsor.credential().key())]);
-    Identity::new(
-        keys,
-        Enrollment {
-            credential,
-            full_nodes,
-            key_generation: 0,
-        },
-        wall(),
-    )
-    .unwrap()
+    let node = node.unwrap_or_else(|| node_id_from_key(&key));
+
+    let enrollment = Enrollment {
+        credential: sponsor.endorse(node, key, role),
+        full_nodes: BTreeMap::from([(sponsor.node(), sponsor.credential().key())]),
+        key_generation: 0,
+    };
+    Identity::new(keys, enrollment, wall()).unwrap()
 }
 
-/// Returns the configuration of a node that has received its own admission. It therefore accepts the
-/// full nodes that its sponsor has endorsed.
+/// Returns the configuration of a node that has received its own admission. It therefore accepts
+/// the full nodes that its sponsor has endorsed.
 fn net_config(listen: SocketAddr, identity: &Arc<Identity>) -> NetConfig {
     let members = BTreeMap::from([(identity.node(), identity.roster_entry())]);
     NetConfig {
@@ -75,6 +72,7 @@ fn net_config(listen: SocketAddr, identity: &Arc<Identity>) -> NetConfig {
     }
 }
 
+/// Returns a join service that admits no node.
 pub fn reject_all_joins() -> JoinService {
     Arc::new(|_| {
         Box::pin(async {
@@ -93,10 +91,12 @@ pub struct Node {
     pub addr: SocketAddr,
 }
 
+/// Starts a node on a free loopback port. It rejects all joins.
 pub fn start(identity: &Arc<Identity>) -> Node {
     start_with(identity, |_| {}, reject_all_joins())
 }
 
+/// Like [`start`], with changes to the configuration and with a join service.
 pub fn start_with(
     identity: &Arc<Identity>,
     configure: impl FnOnce(&mut NetConfig),
@@ -104,6 +104,7 @@ pub fn start_with(
 ) -> Node {
     let mut config = net_config(loopback(), identity);
     configure(&mut config);
+
     let (net, events) = Net::start(config, join).unwrap();
     let addr = net.local_addr().unwrap();
     Node {
@@ -119,11 +120,13 @@ impl Node {
         self.identity.node()
     }
 
+    /// Sends `text` as a datagram, or else on a stream.
     pub fn send(&self, to: &Node, text: &str, datagram: bool) {
         self.net
             .send(to.id(), to.addr, text.as_bytes().to_vec(), datagram);
     }
 
+    /// Returns the next event. `description` names the expected event if the wait times out.
     pub async fn next(&mut self, description: &str) -> NetEvent {
         timeout(TIMEOUT, self.events.recv())
             .await
@@ -145,11 +148,13 @@ impl Node {
                 }
             }
         };
+
         timeout(TIMEOUT, matching)
             .await
             .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
     }
 
+    /// Waits for a message, and returns its sender and its bytes.
     pub async fn message(&mut self) -> (NodeId, Vec<u8>) {
         self.wait("a message", |event| match event {
             NetEvent::Message { from, bytes } => Some((from, bytes)),
@@ -158,12 +163,14 @@ impl Node {
         .await
     }
 
+    /// Waits for a message, asserts that `from` sent it, and returns its text.
     pub async fn text_from(&mut self, from: &Node) -> String {
         let (node, bytes) = self.message().await;
         assert_eq!(node, from.id());
         String::from_utf8(bytes).unwrap()
     }
 
+    /// Waits until the link to `peer_id` is lost.
     pub async fn link_lost(&mut self, peer_id: NodeId) {
         let lost =
             |event| matches!(event, NetEvent::LinkLost { node } if node == peer_id).then_some(());
@@ -192,6 +199,7 @@ impl Node {
     /// arrives before it.
     pub async fn assert_receives_only_from(&mut self, sender: &Node) {
         sender.send(self, "still there", false);
+
         loop {
             match self.next("the expected sender's message").await {
                 NetEvent::Message { from, bytes } => {
@@ -236,21 +244,21 @@ pub fn start_killable(identity: &Arc<Identity>, listen: SocketAddr) -> (NodeRunt
         .enable_all()
         .build()
         .unwrap();
+
     // The previous runtime may take a moment to release the socket.
     let (net, events) = wait_until_blocking("the port is free", || {
         let _guard = runtime.enter();
         Net::start(net_config(listen, identity), reject_all_joins())
     });
+
     let addr = net.local_addr().unwrap();
-    (
-        NodeRuntime(Some(runtime)),
-        Node {
-            net,
-            events,
-            identity: identity.clone(),
-            addr,
-        },
-    )
+    let node = Node {
+        net,
+        events,
+        identity: identity.clone(),
+        addr,
+    };
+    (NodeRuntime(Some(runtime)), node)
 }
 
 /// The removal record in [`ban_of`].
@@ -261,15 +269,12 @@ pub fn ban_of(node: NodeId) -> BTreeMap<NodeId, Vec<u8>> {
     BTreeMap::from([(node, REMOVAL_RECORD.to_vec())])
 }
 
-/// Returns an encoded member's hello: the variant's index, an instance id and an uptime that
-/// exceeds that of every real node.
+/// Returns an encoded member's hello, with an uptime that exceeds that of every real node.
 pub fn hello() -> Vec<u8> {
-    codec::encode(&(
-        0u32,
-        7u64,
-        u64::MAX,
-        peer_model::wire::version::VersionRange::CURRENT,
-    ))
+    let variant_index = 0u32;
+    let instance_id = 7u64;
+    let uptime = u64::MAX;
+    codec::encode(&(variant_index, instance_id, uptime, VersionRange::CURRENT))
 }
 
 /// Returns a certificate with `credential` for the signing key of `owner`, and that key.
@@ -278,10 +283,8 @@ pub fn certificate(
     owner: &Identity,
 ) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
     let key = owner.signing_key();
-    (
-        vec![credential.to_certificate(key).unwrap()],
-        PrivateKeyDer::Pkcs8(key.to_pkcs8().into()),
-    )
+    let chain = vec![credential.to_certificate(key).unwrap()];
+    (chain, PrivateKeyDer::Pkcs8(key.to_pkcs8().into()))
 }
 
 /// A client that accepts any server certificate and presents any given certificate and ALPN
@@ -293,6 +296,7 @@ pub struct RogueClient {
 }
 
 impl RogueClient {
+    /// Creates a client that presents the certificate of an identity, or no certificate.
     pub fn new(credentials: Option<&Identity>, alpn: &[u8]) -> Self {
         Self::with_certificate(
             credentials.map(|identity| certificate(identity.credential(), identity)),
@@ -300,6 +304,7 @@ impl RogueClient {
         )
     }
 
+    /// Creates a client that presents the result of [`certificate`], or no certificate.
     pub fn with_certificate(
         credentials: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
         alpn: &[u8],
@@ -310,11 +315,13 @@ impl RogueClient {
             .unwrap()
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
+
         let mut tls = match credentials {
             Some((chain, key)) => tls.with_client_auth_cert(chain, key).unwrap(),
             None => tls.with_no_client_auth(),
         };
         tls.alpn_protocols = vec![alpn.to_vec()];
+
         let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
         Self {
             endpoint: Endpoint::client(loopback()).unwrap(),
@@ -322,10 +329,12 @@ impl RogueClient {
         }
     }
 
+    /// Like [`Self::dial`], for a test node.
     pub async fn connect(&self, to: &Node) -> Result<Connection, ConnectionError> {
         self.dial(to.id(), to.addr).await
     }
 
+    /// Completes the QUIC handshake, but sends no hello.
     pub async fn dial(
         &self,
         node: NodeId,
@@ -348,10 +357,12 @@ impl RogueClient {
         addr: SocketAddr,
     ) -> Result<Connection, ConnectionError> {
         let conn = self.dial(node, addr).await?;
+
         // A write fails only if the connection is closed, which the next step reports.
         let mut stream = conn.open_uni().await?;
         let _ = stream.write_all(&hello()).await;
         let _ = stream.finish();
+
         timeout(TIMEOUT, conn.accept_uni())
             .await
             .expect("the server did not respond")?;
@@ -363,15 +374,13 @@ impl RogueClient {
         self.dial_as_member(to.id(), to.addr).await
     }
 
+    /// Like [`Self::connect_as_member`], for any node and address.
     pub async fn dial_as_member(&self, node: NodeId, addr: SocketAddr) -> Connection {
         let conn = self.dial(node, addr).await.unwrap();
         send_uni(&conn, &hello()).await;
-        conn.accept_uni()
-            .await
-            .expect("a hello")
-            .read_to_end(100)
-            .await
-            .unwrap();
+
+        let mut server_hello = conn.accept_uni().await.expect("a hello");
+        server_hello.read_to_end(100).await.unwrap();
         conn
     }
 }
@@ -380,24 +389,20 @@ impl RogueClient {
 /// of the server's first stream.
 pub async fn connect_as_removed(client: &RogueClient, node: NodeId, addr: SocketAddr) -> Vec<u8> {
     let conn = client.dial(node, addr).await.unwrap();
+
     send_uni(&conn, &hello()).await;
     conn.send_datagram("a message".into()).unwrap();
     let (mut tunnel, _) = conn.open_bi().await.unwrap();
     tunnel.write_all(b"a tunnel").await.unwrap();
-    conn.accept_uni()
-        .await
-        .unwrap()
-        .read_to_end(10_000)
-        .await
-        .unwrap()
+
+    let mut first_stream = conn.accept_uni().await.unwrap();
+    first_stream.read_to_end(10_000).await.unwrap()
 }
 
 /// Asserts that a node refuses a link because the key of `identity` belongs to no member.
 pub async fn assert_not_a_member(identity: &Identity, node: NodeId, addr: SocketAddr) {
-    match RogueClient::new(Some(identity), b"peer/1")
-        .request_link(node, addr)
-        .await
-    {
+    let client = RogueClient::new(Some(identity), b"peer/1");
+    match client.request_link(node, addr).await {
         Err(ConnectionError::ApplicationClosed(close)) => {
             assert!(
                 String::from_utf8_lossy(&close.reason).contains("list of members"),
@@ -408,6 +413,7 @@ pub async fn assert_not_a_member(identity: &Identity, node: NodeId, addr: Socket
     }
 }
 
+/// Sends `bytes` as the whole content of a new unidirectional stream.
 pub async fn send_uni(conn: &Connection, bytes: &[u8]) {
     let mut stream = conn.open_uni().await.unwrap();
     stream.write_all(bytes).await.unwrap();

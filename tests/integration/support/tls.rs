@@ -25,6 +25,7 @@ impl Credentials {
             .send(socket)
             .await;
         let issued = issued.expect_json(200);
+
         let field = |name: &str| issued[name].as_str().unwrap().to_owned();
         Self {
             ca: field("CA"),
@@ -52,24 +53,24 @@ impl Credentials {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca.as_bytes())?)?;
         let chain = vec![CertificateDer::from_pem_slice(self.cert.as_bytes())?];
-        let config = rustls::ClientConfig::builder_with_provider(Arc::new(
-            rustls::crypto::ring::default_provider(),
-        ))
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots)
-        .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(self.key.as_bytes())?)?;
-        let (name, tcp) = (
-            ServerName::try_from(name.to_owned())?,
-            TcpStream::connect(addr).await?,
-        );
-        Ok(tokio_rustls::TlsConnector::from(Arc::new(config))
-            .connect(name, tcp)
-            .await?)
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes())?;
+
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config = rustls::ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, key)?;
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+
+        let name = ServerName::try_from(name.to_owned())?;
+        let tcp = TcpStream::connect(addr).await?;
+        Ok(connector.connect(name, tcp).await?)
     }
 
     /// Opens an HTTP connection, as the Docker CLI does.
     pub async fn open(&self, addr: SocketAddr) -> anyhow::Result<Connection> {
-        Connection::over(self.connect(addr, &addr.ip().to_string()).await?, "peer").await
+        let stream = self.connect(addr, &addr.ip().to_string()).await?;
+        Connection::over(stream, "peer").await
     }
 
     /// Sends a request on a new connection.

@@ -62,6 +62,7 @@ pub fn wait_until_blocking<R: CheckResult>(
     }
 }
 
+/// Returns the value of a successful check, or `None` to try again. Panics after [`TIMEOUT`].
 fn evaluate<R: CheckResult>(result: R, start: Instant, description: &str) -> Option<R::Value> {
     match result.into_result() {
         Ok(value) => Some(value),
