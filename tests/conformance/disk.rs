@@ -45,12 +45,14 @@ fn batch(n: u64) -> Writes {
     ]
 }
 
+/// Returns the number of the latest stored [`batch`], or 0 if there is none.
 fn last_batch(contents: &Contents) -> u64 {
     contents.get(b"last".as_slice()).map_or(0, |bytes| {
         u64::from_be_bytes(bytes.as_slice().try_into().unwrap())
     })
 }
 
+/// Asserts that the next results report these batches as done, in order.
 fn await_done(disk: &mut impl DiskDriver, ids: std::ops::RangeInclusive<u64>) {
     for id in ids {
         assert_eq!(disk.next(), WriteResult::Done(PersistId(id)));
@@ -71,15 +73,17 @@ pub fn crash_keeps_reported_writes_and_prefix_of_others(disk: &mut impl DiskDriv
         disk.persist(PersistId(n), batch(n));
     }
     await_done(disk, 1..=40);
+
     let contents = disk.crash();
     let stored = last_batch(&contents);
     assert!(
         (40..=300).contains(&stored),
         "40 batches were reported as done, but {stored} are on disk"
     );
+
     let keys: Vec<Vec<u8>> = contents
         .keys()
-        .filter(|k| k.starts_with(b"key"))
+        .filter(|key| key.starts_with(b"key"))
         .cloned()
         .collect();
     assert!(
@@ -100,6 +104,7 @@ pub fn overwrites_and_deletions_survive_crash(disk: &mut impl DiskDriver) {
     );
     disk.persist(PersistId(3), vec![(key(2), None), (key(3), None)]);
     await_done(disk, 1..=3);
+
     let contents = disk.crash();
     assert_eq!(
         contents.get(&key(1)).map(Vec::as_slice),
@@ -113,9 +118,11 @@ pub fn restart_continues_from_stored_contents(disk: &mut impl DiskDriver) {
     disk.persist(PersistId(1), batch(1));
     await_done(disk, 1..=1);
     assert_eq!(last_batch(&disk.crash()), 1);
+
     // Ids start again in each generation.
     disk.persist(PersistId(1), batch(2));
     await_done(disk, 1..=1);
+
     let contents = disk.crash();
     assert_eq!((last_batch(&contents), contents.len()), (2, 3));
 }
@@ -124,6 +131,7 @@ pub fn restart_continues_from_stored_contents(disk: &mut impl DiskDriver) {
 pub fn full_disk_fails_writes_until_space_is_freed(disk: &mut impl DiskDriver) {
     disk.persist(PersistId(1), batch(1));
     await_done(disk, 1..=1);
+
     disk.set_full(true);
     let large = vec![
         (key(2), Some(vec![7; 4 << 20])),
@@ -131,16 +139,17 @@ pub fn full_disk_fails_writes_until_space_is_freed(disk: &mut impl DiskDriver) {
     ];
     disk.persist(PersistId(2), large);
     assert_eq!(disk.next(), WriteResult::Failed(PersistId(2)));
+
     disk.set_full(false);
     disk.persist_again(PersistId(3), batch(3));
     await_done(disk, 3..=3);
+
     let contents = disk.crash();
     assert_eq!(last_batch(&contents), 3);
     assert!(contents.contains_key(&key(1)), "earlier data is kept");
-    let (has_first_key, has_second_key) = (
-        contents.contains_key(&key(2)),
-        contents.contains_key(b"with it".as_slice()),
-    );
+
+    let has_first_key = contents.contains_key(&key(2));
+    let has_second_key = contents.contains_key(b"with it".as_slice());
     assert_eq!(
         has_first_key, has_second_key,
         "a failed batch is stored completely or not at all"
@@ -152,9 +161,11 @@ pub fn full_disk_fails_writes_until_space_is_freed(disk: &mut impl DiskDriver) {
 pub fn writes_after_failure_fail_until_retry(disk: &mut impl DiskDriver) {
     disk.persist(PersistId(1), batch(1));
     await_done(disk, 1..=1);
+
     disk.set_full(true);
     disk.persist(PersistId(2), vec![(key(2), Some(vec![7; 4 << 20]))]);
     assert_eq!(disk.next(), WriteResult::Failed(PersistId(2)));
+
     disk.set_full(false);
     disk.persist(PersistId(3), batch(3));
     assert_eq!(disk.next(), WriteResult::Failed(PersistId(3)));

@@ -24,12 +24,21 @@ pub struct Images {
     pub ok: String,
     /// Exits soon after it starts.
     pub crashing: String,
-    /// An image that no registry has, and a fragment of the expected error message.
-    pub missing: (String, String),
-    /// An image and a health check that passes on it.
-    pub healthy: (String, Healthcheck),
-    /// An image and a health check that fails on it.
-    pub unhealthy: (String, Healthcheck),
+    /// No registry has this image.
+    pub missing: String,
+    /// A fragment of the error message for [`Self::missing`].
+    pub missing_error: String,
+    /// Passes its health check.
+    pub healthy: CheckedImage,
+    /// Fails its health check.
+    pub unhealthy: CheckedImage,
+}
+
+/// An image and a health check to run in its containers.
+#[derive(Debug, Clone)]
+pub struct CheckedImage {
+    pub image: String,
+    pub check: Healthcheck,
 }
 
 /// The engine driver under test.
@@ -60,6 +69,7 @@ pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
         log_driver: None,
         force_update: 0,
     };
+
     ContainerPlan {
         name: format!("web.1.{task}"),
         service: ServiceId::from_u128(7),
@@ -150,6 +160,7 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
             }
             other => panic!("expected Reachable, got {other:?}"),
         }
+
         match self.driver.next() {
             EngineEvent::Observed(containers) => self.observed = containers,
             other => panic!("expected a container list directly after Reachable, got {other:?}"),
@@ -181,6 +192,7 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
         None
     }
 
+    /// Runs an operation to completion. No other operation may be in progress.
     fn run(&mut self, operation: EngineOp) -> Result<(), OpError> {
         let op = self.submit(operation);
         loop {
@@ -195,9 +207,9 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
         plan(self.driver.new_task(), image)
     }
 
-    fn plan_with_healthcheck(&mut self, image: &str, check: &Healthcheck) -> ContainerPlan {
-        let mut plan = self.plan(image);
-        Arc::make_mut(&mut plan.spec).container.healthcheck = Some(check.clone());
+    fn plan_with_healthcheck(&mut self, checked: &CheckedImage) -> ContainerPlan {
+        let mut plan = self.plan(&checked.image);
+        Arc::make_mut(&mut plan.spec).container.healthcheck = Some(checked.check.clone());
         plan
     }
 
@@ -278,14 +290,13 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
         predicate: impl Fn(&ContainerState) -> bool,
     ) -> ContainerState {
         loop {
-            let state = self
-                .observed
-                .iter()
-                .find(|c| c.name == plan.name)
-                .map(|c| &c.state);
-            if let Some(state) = state.filter(|state| predicate(state)) {
-                return state.clone();
+            let container = self.observed.iter().find(|c| c.name == plan.name);
+            if let Some(container) = container
+                && predicate(&container.state)
+            {
+                return container.state.clone();
             }
+
             assert_eq!(self.step(), None, "result of an unexpected operation");
         }
     }
@@ -299,6 +310,7 @@ pub fn container_lifecycle_operations_are_idempotent(driver: &mut impl EngineDri
     harness.create(&plan).unwrap();
     harness.create(&plan).expect("create should be idempotent");
     let containers = harness.list();
+
     assert_eq!(containers.len(), 1, "{containers:?}");
     assert_eq!(
         (
@@ -343,7 +355,9 @@ pub fn container_lifecycle_operations_are_idempotent(driver: &mut impl EngineDri
 /// Pulling or creating a missing image fails with the engine's message.
 pub fn missing_image_fails_with_engine_message(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
-    let (image, expected) = harness.images.missing.clone();
+    let image = harness.images.missing.clone();
+    let expected = harness.images.missing_error.clone();
+
     let error = harness
         .run(EngineOp::Pull {
             image: image.clone(),
@@ -354,6 +368,7 @@ pub fn missing_image_fails_with_engine_message(driver: &mut impl EngineDriver) {
         matches!(&error, OpError::Refused(message) if message.contains(&expected)),
         "{error:?}"
     );
+
     let plan = harness.plan(&image);
     let error = harness.create(&plan).unwrap_err();
     assert!(
@@ -368,6 +383,7 @@ pub fn crash_is_reported_with_exit_code(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let plan = harness.plan(&harness.images.crashing.clone());
     harness.pull_and_start(&plan);
+
     let error = harness.probe(&plan, PORT, LONG_TIMEOUT).unwrap_err();
     let state = harness.await_state(&plan, |state| exit_code(state).is_some());
     let expected = format!("exited with {}", exit_code(&state).unwrap());
@@ -375,6 +391,7 @@ pub fn crash_is_reported_with_exit_code(driver: &mut impl EngineDriver) {
         matches!(&error, OpError::Refused(message) if message.contains(&expected)),
         "{error:?}, not {expected}"
     );
+
     harness
         .start(&plan)
         .expect("an exited container should start again");
@@ -385,9 +402,11 @@ pub fn crash_is_reported_with_exit_code(driver: &mut impl EngineDriver) {
 pub fn sigkill_and_removal_end_a_running_container(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let image = harness.images.ok.clone();
-    let (killed, removed) = (harness.plan(&image), harness.plan(&image));
+    let killed = harness.plan(&image);
+    let removed = harness.plan(&image);
     harness.pull_and_start(&killed);
     harness.pull_and_start(&removed);
+
     harness
         .stop(&killed, Some("SIGKILL"), LONG_TIMEOUT)
         .unwrap();
@@ -395,6 +414,7 @@ pub fn sigkill_and_removal_end_a_running_container(driver: &mut impl EngineDrive
         harness.state(&killed).as_ref().and_then(exit_code),
         Some(137)
     );
+
     harness.remove(&removed).unwrap();
     let remaining: Vec<String> = harness.list().into_iter().map(|c| c.name).collect();
     assert_eq!(remaining, std::slice::from_ref(&killed.name));
@@ -404,9 +424,12 @@ pub fn sigkill_and_removal_end_a_running_container(driver: &mut impl EngineDrive
 /// A slow operation on one container does not delay operations on another.
 pub fn operations_on_different_containers_run_concurrently(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
-    let (image, closed_port) = (harness.images.ok.clone(), 1);
-    let (slow, other) = (harness.plan(&image), harness.plan(&image));
+    let image = harness.images.ok.clone();
+    let closed_port = 1;
+    let slow = harness.plan(&image);
+    let other = harness.plan(&image);
     harness.pull_and_start(&slow);
+
     let probe = harness.submit(EngineOp::Probe {
         name: slow.name.clone(),
         ports: [closed_port].into(),
@@ -420,6 +443,7 @@ pub fn operations_on_different_containers_run_concurrently(driver: &mut impl Eng
         }
     };
     assert_eq!(first, create, "the probe ({probe:?}) delayed the create");
+
     let removal = harness.submit(EngineOp::Remove {
         name: slow.name.clone(),
     });
@@ -429,6 +453,7 @@ pub fn operations_on_different_containers_run_concurrently(driver: &mut impl Eng
             results.insert(op, result);
         }
     }
+
     assert_eq!(results.remove(&removal), Some(Ok(())));
     assert!(
         matches!(results.remove(&probe), Some(Err(OpError::Refused(_)))),
@@ -442,10 +467,12 @@ pub fn probe_of_closed_port_times_out(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let plan = harness.plan(&harness.images.ok.clone());
     harness.pull_and_start(&plan);
+
     let error = harness
         .probe(&plan, 1, Duration::from_millis(300))
         .unwrap_err();
     assert_eq!(error, OpError::PortsClosed([1].into()));
+
     for timeout in [LONG_TIMEOUT * 4, Duration::ZERO] {
         let result = harness.run(EngineOp::Probe {
             name: plan.name.clone(),
@@ -454,6 +481,7 @@ pub fn probe_of_closed_port_times_out(driver: &mut impl EngineDriver) {
         });
         assert_eq!(result, Err(OpError::PortsClosed([1].into())));
     }
+
     harness.remove(&plan).unwrap();
     assert!(matches!(
         harness.probe(&plan, PORT, LONG_TIMEOUT),
@@ -465,16 +493,19 @@ pub fn probe_of_closed_port_times_out(driver: &mut impl EngineDriver) {
 pub fn health_checks_are_reported(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let images = harness.images.clone();
-    let healthy = harness.plan_with_healthcheck(&images.healthy.0, &images.healthy.1);
-    let unhealthy = harness.plan_with_healthcheck(&images.unhealthy.0, &images.unhealthy.1);
+    let healthy = harness.plan_with_healthcheck(&images.healthy);
+    let unhealthy = harness.plan_with_healthcheck(&images.unhealthy);
+
     harness.pull_and_start(&healthy);
     assert_eq!(
         harness.state(&healthy).as_ref().and_then(health),
         Some(Health::Starting)
     );
+
     harness.pull_and_start(&unhealthy);
     harness.await_state(&healthy, |state| health(state) == Some(Health::Healthy));
     harness.await_state(&unhealthy, |state| health(state) == Some(Health::Unhealthy));
+
     harness.remove(&healthy).unwrap();
     harness.remove(&unhealthy).unwrap();
 }
@@ -489,6 +520,7 @@ pub fn new_attempt_with_same_name_conflicts(driver: &mut impl EngineDriver) {
     };
     harness.pull(&first.spec.container.image);
     harness.create(&first).unwrap();
+
     let error = harness.create(&second).unwrap_err();
     assert!(
         matches!(&error, OpError::Refused(message) if message.contains("already in use")),
@@ -512,6 +544,7 @@ pub fn outage_is_reported_once_and_driver_recovers(driver: &mut impl EngineDrive
             other => panic!("{other:?}"),
         }
     }
+
     let op = harness.submit(EngineOp::Start {
         name: plan.name.clone(),
     });
@@ -533,6 +566,7 @@ pub fn outage_is_reported_once_and_driver_recovers(driver: &mut impl EngineDrive
         "{:?}",
         harness.observed
     );
+
     harness.remove(&plan).unwrap();
     harness.list_count = 0;
     assert_eq!(harness.list(), []);

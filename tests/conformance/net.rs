@@ -33,6 +33,7 @@ pub trait NetDriver {
     fn ban(&mut self, by: usize, node: usize);
 }
 
+/// Waits for the next message at node `at`, asserts that `from` sent it, and returns its bytes.
 fn receive_from(net: &mut impl NetDriver, at: usize, from: usize) -> Vec<u8> {
     loop {
         match net.next(at) {
@@ -49,6 +50,7 @@ fn receive_from(net: &mut impl NetDriver, at: usize, from: usize) -> Vec<u8> {
     }
 }
 
+/// Discards the events of node `at` until it loses its link to `peer`.
 fn await_link_lost(net: &mut impl NetDriver, at: usize, peer: usize) {
     while net.next(at) != LinkEvent::Lost(peer) {}
 }
@@ -57,11 +59,14 @@ fn await_link_lost(net: &mut impl NetDriver, at: usize, peer: usize) {
 pub fn messages_arrive_intact_with_sender(net: &mut impl NetDriver) {
     net.send(0, 1, false, b"the first needs a link");
     assert_eq!(receive_from(net, 1, 0), b"the first needs a link");
+
     net.send(1, 0, false, b"back");
     assert_eq!(receive_from(net, 0, 1), b"back");
+
     let large: Vec<u8> = (0..700_000u32).map(|n| n as u8).collect();
     net.send(0, 1, false, &large);
     assert!(receive_from(net, 1, 0) == large);
+
     net.send(2, 1, false, b"and from another");
     assert_eq!(receive_from(net, 1, 2), b"and from another");
 }
@@ -74,12 +79,11 @@ pub fn burst_arrives_completely_without_duplicates(net: &mut impl NetDriver) {
     for bytes in &expected {
         net.send(0, 1, false, bytes);
     }
+
     let mut received = BTreeSet::new();
     while received.len() < expected.len() {
-        assert!(
-            received.insert(receive_from(net, 1, 0)),
-            "duplicate message"
-        );
+        let is_new = received.insert(receive_from(net, 1, 0));
+        assert!(is_new, "duplicate message");
     }
     assert_eq!(received, expected);
 }
@@ -90,20 +94,22 @@ pub fn datagrams_arrive_unmodified(net: &mut impl NetDriver) {
         net.send(0, 1, true, &[n; 900]);
     }
     net.send(0, 1, false, b"the end");
+
     let mut received = BTreeSet::new();
     let mut ended = false;
     // Datagrams and stream messages may arrive in any order.
     while !ended || received.is_empty() {
-        match receive_from(net, 1, 0) {
-            end if end == b"the end" => ended = true,
-            packet => {
-                assert!(
-                    packet.len() == 900 && packet.iter().all(|b| *b == packet[0]),
-                    "a datagram was modified"
-                );
-                received.insert(packet[0]);
-            }
+        let packet = receive_from(net, 1, 0);
+        if packet == b"the end" {
+            ended = true;
+            continue;
         }
+
+        assert!(
+            packet.len() == 900 && packet.iter().all(|byte| *byte == packet[0]),
+            "a datagram was modified"
+        );
+        received.insert(packet[0]);
     }
 }
 
@@ -113,9 +119,11 @@ pub fn graceful_close_is_reported_to_peers(net: &mut impl NetDriver) {
     net.send(0, 2, false, b"hello");
     assert_eq!(receive_from(net, 1, 0), b"hello");
     assert_eq!(receive_from(net, 2, 0), b"hello");
+
     net.close(0);
     await_link_lost(net, 1, 0);
     await_link_lost(net, 2, 0);
+
     net.send(1, 2, false, b"we go on");
     assert_eq!(receive_from(net, 2, 1), b"we go on");
 }
@@ -124,12 +132,14 @@ pub fn graceful_close_is_reported_to_peers(net: &mut impl NetDriver) {
 pub fn restarted_node_receives_no_messages_for_old_generation(net: &mut impl NetDriver) {
     net.send(0, 1, false, b"before");
     assert_eq!(receive_from(net, 1, 0), b"before");
+
     net.kill(1);
     // Send before the restart, while the sender cannot yet detect that the link is dead. A later
     // message would go to the new generation.
     net.send(0, 1, false, b"to the old link");
     net.start(1);
     await_link_lost(net, 0, 1);
+
     net.send(0, 1, false, b"after");
     assert_eq!(receive_from(net, 1, 0), b"after");
     net.send(1, 0, false, b"here I am");
@@ -140,11 +150,13 @@ pub fn restarted_node_receives_no_messages_for_old_generation(net: &mut impl Net
 pub fn ban_blocks_messages(net: &mut impl NetDriver) {
     net.send(1, 0, false, b"before");
     assert_eq!(receive_from(net, 0, 1), b"before");
+
     net.ban(0, 1);
     net.send(1, 0, false, b"let me in");
     net.send(0, 1, false, b"to a banned node");
     net.send(2, 0, false, b"from a friend");
     assert_eq!(receive_from(net, 0, 2), b"from a friend");
+
     net.send(1, 0, false, b"please");
     net.send(2, 0, false, b"another");
     assert_eq!(receive_from(net, 0, 2), b"another");

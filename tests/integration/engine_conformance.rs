@@ -14,7 +14,7 @@
 //! - `PEER_TEST_IMAGE_BAD`: an image that exits with 1 soon after it starts.
 
 use crate::conformance;
-use crate::conformance::engine::{Images, PORT, exit_code, health, healthcheck};
+use crate::conformance::engine::{CheckedImage, Images, PORT, exit_code, health, healthcheck};
 use crate::support::{TIMEOUT, http, require_env_var, wait_until};
 use futures_util::StreamExt;
 use peer_engine::{DemoEngine, DockerEngine, Engine, EngineHandle, spawn};
@@ -24,8 +24,8 @@ use peer_model::engine::{
 };
 use peer_model::ids::{ClusterId, NodeId, TaskId};
 use peer_model::spec::{
-    ContainerSpec, DnsConfig, Healthcheck, LogDriver, Mount, MountKind, Protocol, PublishMode,
-    PublishedPort, Resources, Ulimit,
+    ContainerSpec, DnsConfig, LogDriver, Mount, MountKind, Protocol, PublishMode, PublishedPort,
+    Resources, Ulimit,
 };
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -47,8 +47,8 @@ struct EngineFixture<E> {
     engine: E,
     ok_image: String,
     bad_image: String,
-    healthy: (String, Healthcheck),
-    unhealthy: (String, Healthcheck),
+    healthy: CheckedImage,
+    unhealthy: CheckedImage,
     /// Makes the engine unavailable (`true`) or available again (`false`).
     outage: OutageSwitch,
     owner: ContainerOwner,
@@ -72,14 +72,21 @@ fn owner() -> ContainerOwner {
     }
 }
 
+fn with_check(image: &str, test: &[&str]) -> CheckedImage {
+    CheckedImage {
+        image: image.to_owned(),
+        check: healthcheck(test),
+    }
+}
+
 fn demo() -> EngineFixture<DemoEngine> {
     let engine = DemoEngine::new().on_host("node-1");
     let switch = engine.clone();
     EngineFixture {
         ok_image: "demo/greeter:1".into(),
         bad_image: "demo/greeter:bad".into(),
-        healthy: ("demo/greeter:2".into(), healthcheck(&["CMD", "true"])),
-        unhealthy: ("demo/greeter:sick".into(), healthcheck(&[])),
+        healthy: with_check("demo/greeter:2", &["CMD", "true"]),
+        unhealthy: with_check("demo/greeter:sick", &[]),
         outage: Box::new(move |down| {
             switch.set_down(down);
             Box::pin(async {})
@@ -98,8 +105,8 @@ fn docker() -> EngineFixture<DockerEngine> {
     let path = proxy.path.clone();
     EngineFixture {
         engine: DockerEngine::new(path),
-        healthy: (ok.clone(), healthcheck(&["CMD", "/greeter", "--check"])),
-        unhealthy: (ok.clone(), healthcheck(&["CMD", "/no-such-program"])),
+        healthy: with_check(&ok, &["CMD", "/greeter", "--check"]),
+        unhealthy: with_check(&ok, &["CMD", "/no-such-program"]),
         outage: Box::new(move |down| Box::pin(proxy.clone().set_down(down))),
         owner: owner(),
         ok_image: ok,
@@ -133,7 +140,9 @@ impl SocketProxy {
 
     fn serve(&self) {
         let listener = UnixListener::bind(&self.path).unwrap();
-        let (engine, mut open) = (self.engine.clone(), self.open.subscribe());
+        let engine = self.engine.clone();
+        let mut open = self.open.subscribe();
+
         tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             loop {
@@ -179,6 +188,7 @@ impl RunnerFixture {
         let runtime_guard = runtime.enter();
         let fixture = make();
         let (sender, events) = mpsc::channel(100);
+
         // The spawned tasks end when the runtime is dropped, so the token is never cancelled.
         let handle = spawn(
             fixture.engine.clone(),
@@ -186,32 +196,23 @@ impl RunnerFixture {
             sender,
             CancellationToken::new(),
         );
-        // An address that refuses connections acts as the registry. The error text comes from the
-        // engine, so only the address is expected in it.
-        let missing = (
-            "127.0.0.1:9/no/such-image:1".to_owned(),
-            "127.0.0.1:9".to_owned(),
-        );
-        let EngineFixture {
-            ok_image: ok,
-            bad_image: bad,
-            healthy,
-            unhealthy,
-            outage,
-            ..
-        } = fixture;
         drop(runtime_guard);
+
+        let images = Images {
+            ok: fixture.ok_image,
+            crashing: fixture.bad_image,
+            // An address that refuses connections acts as the registry. The error text comes from
+            // the engine, so only the address is expected in it.
+            missing: "127.0.0.1:9/no/such-image:1".to_owned(),
+            missing_error: "127.0.0.1:9".to_owned(),
+            healthy: fixture.healthy,
+            unhealthy: fixture.unhealthy,
+        };
         Self {
             events,
             handle,
-            images: Images {
-                ok,
-                crashing: bad,
-                missing,
-                healthy,
-                unhealthy,
-            },
-            outage,
+            images,
+            outage: fixture.outage,
             runtime,
         }
     }
@@ -367,12 +368,14 @@ async fn container_responds_at_its_address<E: Engine>(fixture: EngineFixture<E>)
     fixture.create_and_start(&plan).await;
     fixture.probe(&plan, PORT, TIMEOUT).await.unwrap();
     let running = fixture.find(&plan).await.unwrap();
+
     let response = greeting(
         running.address.expect("a running container has an address"),
         PORT,
     )
     .await;
     assert!(response.contains("Hello from greeter"), "{response}");
+
     fixture.stop(&plan, None, TIMEOUT).await.unwrap();
     let Some(ContainerState::Exited { at, .. }) = fixture.state(&plan).await else {
         panic!("the container is still running")
@@ -389,6 +392,7 @@ async fn container_responds_at_its_address<E: Engine>(fixture: EngineFixture<E>)
 async fn containers_of_other_owners_are_hidden_and_protected<E: Engine>(fixture: EngineFixture<E>) {
     let plan = plan(&fixture.ok_image);
     fixture.create_and_start(&plan).await;
+
     for foreign in [
         ContainerOwner {
             node: NodeId::from_u128(1),
@@ -416,6 +420,7 @@ async fn containers_of_other_owners_are_hidden_and_protected<E: Engine>(fixture:
             );
         }
     }
+
     assert_eq!(
         fixture.state(&plan).await.as_ref().and_then(health),
         Some(Health::None)
@@ -472,6 +477,7 @@ async fn docker_stop_kills_after_grace_period_and_supports_custom_signal() {
         .probe(&ignores_sigterm, PORT, TIMEOUT)
         .await
         .unwrap();
+
     let started_at = Instant::now();
     fixture
         .stop(&ignores_sigterm, None, Duration::from_secs(1))
@@ -490,6 +496,7 @@ async fn docker_stop_kills_after_grace_period_and_supports_custom_signal() {
             .and_then(exit_code),
         Some(137)
     );
+
     fixture.start(&ignores_sigterm).await.unwrap();
     fixture
         .probe(&ignores_sigterm, PORT, TIMEOUT)
@@ -528,6 +535,7 @@ async fn docker_accepts_spec_with_many_options() {
         read_only: false,
         options: serde_json::from_str(options).unwrap(),
     };
+
     let free_port = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -543,6 +551,7 @@ async fn docker_accepts_spec_with_many_options() {
         published: free_port,
         mode: PublishMode::Host,
     }];
+
     let spec = Arc::make_mut(&mut plan.spec);
     spec.resources = Resources {
         limit_nano_cpus: 500_000_000,
@@ -590,6 +599,7 @@ async fn docker_accepts_spec_with_many_options() {
         oom_score_adj: 100,
         ..spec.container.clone()
     };
+
     fixture.create_and_start(&plan).await;
     fixture.probe(&plan, PORT, TIMEOUT).await.unwrap();
     assert!(
@@ -609,7 +619,10 @@ async fn docker_accepts_spec_with_many_options() {
     fixture.create(&port_conflict).await.unwrap();
     let error = fixture.start(&port_conflict).await.unwrap_err();
     assert!(
-        matches!(&error, OpError::Refused(message) if message.contains("port is already allocated")),
+        matches!(
+            &error,
+            OpError::Refused(message) if message.contains("port is already allocated")
+        ),
         "{error:?}"
     );
     assert_eq!(
@@ -646,6 +659,7 @@ async fn docker_repeated_pull_of_local_image_skips_registry() {
         })
         .await
         .unwrap();
+
     let started_at = Instant::now();
     fixture
         .run(EngineOp::Pull {
@@ -665,7 +679,8 @@ async fn docker_repeated_pull_of_local_image_skips_registry() {
 #[tokio::test]
 async fn demo_kill_crashes_only_the_given_task() {
     let fixture = demo();
-    let (victim, other) = (plan(&fixture.ok_image), plan(&fixture.ok_image));
+    let victim = plan(&fixture.ok_image);
+    let other = plan(&fixture.ok_image);
     fixture.create_and_start(&victim).await;
     fixture.create_and_start(&other).await;
     let addresses: Vec<_> = fixture
@@ -678,6 +693,7 @@ async fn demo_kill_crashes_only_the_given_task() {
         addresses[0], addresses[1],
         "each container must have its own address"
     );
+
     assert!(fixture.engine.kill(victim.task));
     let state = fixture
         .await_state(&victim, |state| exit_code(state).is_some())

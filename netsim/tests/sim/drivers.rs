@@ -31,12 +31,13 @@ impl engine::EngineDriver for SimEngine {
 
     fn next(&mut self) -> EngineEvent {
         loop {
-            // Skip other events. They result from the core's boot, which is not under test.
-            if let Event::Engine(event) = self
+            let event = self
                 .harness
                 .next(0)
-                .expect("the engine should send an event")
-            {
+                .expect("the engine should send an event");
+
+            // Skip other events. They result from the core's boot, which is not under test.
+            if let Event::Engine(event) = event {
                 return event;
             }
         }
@@ -50,12 +51,16 @@ impl engine::EngineDriver for SimEngine {
         engine::Images {
             ok: "app:1".to_owned(),
             crashing: "app:1-bad".to_owned(),
-            missing: ("app:1-missing".to_owned(), "app:1-missing".to_owned()),
-            healthy: ("app:2".to_owned(), engine::healthcheck(&["CMD", "check"])),
-            unhealthy: (
-                "app:2-sick".to_owned(),
-                engine::healthcheck(&["CMD", "check"]),
-            ),
+            missing: "app:1-missing".to_owned(),
+            missing_error: "app:1-missing".to_owned(),
+            healthy: engine::CheckedImage {
+                image: "app:2".to_owned(),
+                check: engine::healthcheck(&["CMD", "check"]),
+            },
+            unhealthy: engine::CheckedImage {
+                image: "app:2-sick".to_owned(),
+                check: engine::healthcheck(&["CMD", "check"]),
+            },
         }
     }
 
@@ -111,9 +116,10 @@ impl disk::DiskDriver for SimDisk {
         self.0.stop(0, false);
         let contents = self.0.disk(0);
         self.0.start(0);
+
         contents
             .into_iter()
-            .filter(|(key, _)| key.len() > 3 && (key.starts_with(b"key ") || is_suite_key(key)))
+            .filter(|(key, _)| is_suite_key(key))
             .collect()
     }
 
@@ -122,9 +128,9 @@ impl disk::DiskDriver for SimDisk {
     }
 }
 
-/// Returns whether this is one of the suite's fixed keys, as opposed to a key that the core wrote.
+/// Returns whether the suite wrote this key, as opposed to the core.
 fn is_suite_key(key: &[u8]) -> bool {
-    [b"last".as_slice(), b"with it"].contains(&key)
+    key.starts_with(b"key ") || [b"last".as_slice(), b"with it"].contains(&key)
 }
 
 mod disk_suite {
@@ -158,11 +164,8 @@ impl net::NetDriver for SimNet {
 
     fn next(&mut self, at: usize) -> net::LinkEvent {
         loop {
-            match self
-                .0
-                .next(at)
-                .unwrap_or_else(|| panic!("node {at} received no event"))
-            {
+            let event = self.0.next(at);
+            match event.unwrap_or_else(|| panic!("node {at} received no event")) {
                 Event::Message { from, bytes } => {
                     if let Some(bytes) = bytes.strip_prefix(PREFIX) {
                         let from = self.0.index_of(from).unwrap();
