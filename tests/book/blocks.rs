@@ -17,28 +17,26 @@ pub struct Block {
 
 /// Returns the shell blocks of a page. Panics if a marker is invalid or precedes no commands.
 pub fn parse(page: &str) -> Vec<Block> {
-    let (mut blocks, mut machines) = (Vec::new(), Vec::new());
+    let mut blocks = Vec::new();
+    // The machines of a marker whose block has not been reached yet.
+    let mut machines = Vec::new();
+
     let mut lines = (1..).zip(page.lines());
     while let Some((line, text)) = lines.next() {
-        if let Some(names) = text
-            .trim()
-            .strip_prefix("<!-- run:")
-            .and_then(|rest| rest.strip_suffix("-->"))
-        {
-            let number = |name: &str| name.strip_prefix("node")?.parse().ok();
-            let numbers: Option<Vec<usize>> = names.split_whitespace().map(number).collect();
-            machines = numbers
+        if let Some(names) = marker_names(text) {
+            machines = machine_numbers(names)
                 .unwrap_or_else(|| panic!("line {line}: expected machine names such as node1"));
             continue;
         }
-        if let Some((indent, language)) = text
-            .split_once("```")
-            .filter(|(indent, _)| indent.trim().is_empty())
+
+        if let Some((indent, language)) = text.split_once("```")
+            && indent.trim().is_empty()
         {
-            let body = lines
+            let body: Vec<&str> = lines
                 .by_ref()
-                .map(|(_, text)| text.strip_prefix(indent).unwrap_or(text));
-            let body: Vec<&str> = body.take_while(|text| *text != "```").collect();
+                .map(|(_, text)| text.strip_prefix(indent).unwrap_or(text))
+                .take_while(|text| *text != "```")
+                .collect();
             let commands = match language {
                 "console" => commands(&body, strip_prompt),
                 "sh" | "bash" => commands(&body, Some),
@@ -52,19 +50,36 @@ pub fn parse(page: &str) -> Vec<Block> {
                 });
             }
         }
+
         assert!(
             machines.is_empty() || text.is_empty(),
             "line {line}: expected commands after the marker"
         );
     }
+
     blocks
 }
 
+/// Returns the list of names if the line is a marker such as `<!-- run: node1 node2 -->`.
+fn marker_names(line: &str) -> Option<&str> {
+    line.trim().strip_prefix("<!-- run:")?.strip_suffix("-->")
+}
+
+/// Parses names such as `node1 node2`.
+fn machine_numbers(names: &str) -> Option<Vec<usize>> {
+    names
+        .split_whitespace()
+        .map(|name| name.strip_prefix("node")?.parse().ok())
+        .collect()
+}
+
+/// Returns the command after a prompt, or `None` for a line of output.
 fn strip_prompt(line: &str) -> Option<&str> {
     let rest = line.trim_start_matches(|c: char| c.is_ascii_alphanumeric());
     rest.strip_prefix("$ ").or_else(|| rest.strip_prefix("# "))
 }
 
+/// Splits a block into commands. `first_line` returns the start of a command if a line has one.
 fn commands<'a>(body: &[&'a str], first_line: impl Fn(&'a str) -> Option<&'a str>) -> Vec<String> {
     let mut commands = Vec::new();
     let mut lines = body.iter().copied();
@@ -72,23 +87,35 @@ fn commands<'a>(body: &[&'a str], first_line: impl Fn(&'a str) -> Option<&'a str
         let Some(mut command) = first_line(line).map(str::to_owned) else {
             continue;
         };
+
         while command.ends_with(['\\', '|'])
             && let Some(next) = lines.next()
         {
             command = format!("{command}\n{next}");
         }
-        let delimiter = command
-            .split_once("<<")
-            .and_then(|(_, rest)| rest.split_whitespace().next());
-        if let Some(delimiter) = delimiter.filter(|word| !word.starts_with('<')) {
-            let delimiter = delimiter.trim_matches(['\'', '"']).to_owned();
+
+        if let Some(delimiter) = here_document_delimiter(&command) {
             let document: Vec<&str> = lines
                 .by_ref()
                 .take_while(|line| *line != delimiter)
                 .collect();
             command = format!("{command}\n{}\n{delimiter}", document.join("\n"));
         }
+
         commands.push(command);
     }
     commands
+}
+
+/// Returns the word that ends the command's here-document, if it has one.
+fn here_document_delimiter(command: &str) -> Option<String> {
+    let (_, rest) = command.split_once("<<")?;
+    let word = rest.split_whitespace().next()?;
+
+    // `<<<` starts a here-string, which has no further lines.
+    if word.starts_with('<') {
+        return None;
+    }
+
+    Some(word.trim_matches(['\'', '"']).to_owned())
 }

@@ -16,8 +16,14 @@ fn split(script: &str) -> Vec<Vec<String>> {
         .replace("\\\n", " ")
         .replace("|\n", "| ")
         .replace("2>&1", "");
-    let (mut commands, mut words) = (Vec::new(), Vec::new());
-    let (mut word, mut is_redirection) = (None::<String>, false);
+
+    let mut commands = Vec::new();
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    // True if the current word is the target of a redirection.
+    let mut is_redirection = false;
+
+    // The final space ends the last word.
     let mut chars = script.chars().take_while(|c| *c != '\n').chain([' ']);
     while let Some(c) = chars.next() {
         match c {
@@ -26,11 +32,13 @@ fn split(script: &str) -> Vec<Vec<String>> {
                 .extend(chars.by_ref().take_while(|next| *next != c)),
             '#' if word.is_none() => break,
             ' ' | '<' | '>' | '|' | ';' | '&' | '(' | ')' => {
-                if let Some(word) = word.take()
-                    && !std::mem::take(&mut is_redirection)
-                {
-                    words.push(word);
+                if let Some(word) = word.take() {
+                    if !is_redirection {
+                        words.push(word);
+                    }
+                    is_redirection = false;
                 }
+
                 match c {
                     ' ' => {}
                     '<' | '>' => is_redirection = true,
@@ -40,6 +48,7 @@ fn split(script: &str) -> Vec<Vec<String>> {
             _ => word.get_or_insert_default().push(c),
         }
     }
+
     commands.push(words);
     commands
 }
@@ -48,6 +57,7 @@ fn split(script: &str) -> Vec<Vec<String>> {
 fn check(definition: &mut clap::Command, script: &str, is_complete: bool) -> Vec<String> {
     let mut errors = Vec::new();
     for words in split(script) {
+        // Skip variable assignments and other words that may precede the program.
         let start = words
             .iter()
             .position(|word| !word.contains('=') && !["sudo", "do"].contains(&word.as_str()));
@@ -55,9 +65,11 @@ fn check(definition: &mut clap::Command, script: &str, is_complete: bool) -> Vec
         if words.first().is_none_or(|program| program != "peer") {
             continue;
         }
+
         let Err(error) = definition.try_get_matches_from_mut(words) else {
             continue;
         };
+
         let has_placeholder = words
             .iter()
             .any(|word| word.contains('$') || word.ends_with("..."));
@@ -81,16 +93,16 @@ fn check(definition: &mut clap::Command, script: &str, is_complete: bool) -> Vec
 fn check_page(definition: &mut clap::Command, page: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for block in blocks::parse(page) {
-        errors.extend(
-            block
-                .commands
-                .iter()
-                .flat_map(|command| check(definition, command, true)),
-        );
+        for command in &block.commands {
+            errors.extend(check(definition, command, true));
+        }
     }
+
+    // Every second part is outside of the fenced blocks. There, every second part is inline code.
     for text in page.split("```").step_by(2) {
-        let spans = text.split('`').skip(1).step_by(2);
-        errors.extend(spans.flat_map(|span| check(definition, &span.replace('\n', " "), false)));
+        for span in text.split('`').skip(1).step_by(2) {
+            errors.extend(check(definition, &span.replace('\n', " "), false));
+        }
     }
     errors
 }
@@ -113,14 +125,13 @@ fn documented_commands_parse() {
         .map(|path| find_pages(root.join(path)))
         .concat();
     assert!(pages.len() > 30, "the book was not found");
+
     let mut errors = Vec::new();
     for page in pages {
-        let found = check_page(&mut definition, &std::fs::read_to_string(&page).unwrap());
-        errors.extend(
-            found
-                .iter()
-                .map(|error| format!("{}: {error}", page.display())),
-        );
+        let text = std::fs::read_to_string(&page).unwrap();
+        for error in check_page(&mut definition, &text) {
+            errors.push(format!("{}: {error}", page.display()));
+        }
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
@@ -148,7 +159,8 @@ fn mistakes_in_commands_are_reported() {
 
 #[test]
 fn marked_block_has_machines_and_whole_commands() {
-    let page = "1. Step\n\n   <!-- run: node1 node3 -->\n   ```console\n   $ cat <<'END'\n   # text\n   END\n   output\n   $ a \\\n    b\n   ```\n";
+    let page = "1. Step\n\n   <!-- run: node1 node3 -->\n   ```console\n   $ cat <<'END'\n   \
+                # text\n   END\n   output\n   $ a \\\n    b\n   ```\n";
     let commands = ["cat <<'END'\n# text\nEND", "a \\\n b"]
         .map(str::to_owned)
         .into();

@@ -18,8 +18,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 const ADD_VARIABLE: &str = "GOLDEN_ADD";
-const ADVICE: &str = "Other releases of peer depend on this format. Extend it as docs/internals/formats.md \
-    describes. If the change is intended, edit the line by hand: GOLDEN_ADD=1 only adds lines.";
+const ADVICE: &str = "Other releases of peer depend on this format. Extend it as \
+    docs/internals/formats.md describes. If the change is intended, edit the line by hand: \
+    GOLDEN_ADD=1 only adds lines.";
 
 /// Returns the path of a file in `tests/golden`.
 pub fn path(file_name: &str) -> PathBuf {
@@ -39,24 +40,32 @@ pub fn check(file_name: &str, compare: impl FnOnce(&mut GoldenFile)) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         result => result.expect("cannot read the golden file"),
     };
+
     let mut file = GoldenFile::parse(file_name, &content);
     compare(&mut file);
-    let GoldenFile {
-        unchecked, missing, ..
-    } = file;
-    let unchecked: Vec<_> = unchecked.into_keys().collect();
+
+    let unchecked: Vec<_> = file.unchecked.into_keys().collect();
     assert!(
         unchecked.is_empty(),
         "tests/golden/{file_name} has lines without a sample: {unchecked:?}\n{ADVICE}"
     );
-    if !missing.is_empty() {
-        assert!(
-            std::env::var(ADD_VARIABLE).is_ok_and(|value| value == "1"),
-            "tests/golden/{file_name} lacks these lines; run the test with {ADD_VARIABLE}=1 to add them:\n{missing}"
-        );
-        let existing: String = content.lines().flat_map(|line| [line, "\n"]).collect();
-        fs::write(path(file_name), existing + &missing).expect("cannot write the golden file");
+
+    if !file.missing.is_empty() {
+        append_missing(file_name, &content, &file.missing);
     }
+}
+
+/// Writes the golden file with the `missing` lines after its `content`. Panics unless `GOLDEN_ADD`
+/// is set.
+fn append_missing(file_name: &str, content: &str, missing: &str) {
+    assert!(
+        std::env::var(ADD_VARIABLE).is_ok_and(|value| value == "1"),
+        "tests/golden/{file_name} lacks these lines; run the test with {ADD_VARIABLE}=1 to add \
+         them:\n{missing}"
+    );
+
+    let existing: String = content.lines().flat_map(|line| [line, "\n"]).collect();
+    fs::write(path(file_name), existing + missing).expect("cannot write the golden file");
 }
 
 /// A golden file that a test is comparing with its samples. A method panics if its line differs.
@@ -74,11 +83,10 @@ impl GoldenFile {
         let mut unchecked = BTreeMap::new();
         for line in content.lines() {
             let (name, text) = line.split_once(' ').unwrap_or((line, ""));
-            assert!(
-                unchecked.insert(name.to_owned(), text.to_owned()).is_none(),
-                "{file_name} has {name} twice"
-            );
+            let previous = unchecked.insert(name.to_owned(), text.to_owned());
+            assert!(previous.is_none(), "{file_name} has {name} twice");
         }
+
         Self {
             file_name: file_name.to_owned(),
             unchecked,
@@ -89,14 +97,14 @@ impl GoldenFile {
 
     /// Compares `text` with the line `name`. A name must be unique and contain no space.
     pub fn text(&mut self, name: &str, text: &str) {
-        assert!(
-            self.checked.insert(name.to_owned()),
-            "two samples have the name {name}"
-        );
+        let is_new = self.checked.insert(name.to_owned());
+        assert!(is_new, "two samples have the name {name}");
+
         match self.unchecked.remove(name) {
             Some(expected) => assert!(
                 text == expected,
-                "{name} differs from tests/golden/{}\n  golden: {expected}\n  actual: {text}\n{ADVICE}",
+                "{name} differs from tests/golden/{}\n  golden: {expected}\n  \
+                 actual: {text}\n{ADVICE}",
                 self.file_name
             ),
             None => self.missing.extend([name, " ", text, "\n"]),
@@ -126,6 +134,7 @@ impl GoldenFile {
     pub fn round_trip<T: Serialize + DeserializeOwned>(&mut self, name: &str, sample: &T) -> T {
         let bytes = codec::encode(sample);
         self.bytes(name, &bytes);
+
         let decoded =
             codec::decode(&bytes, bytes.len()).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert_eq!(
@@ -163,6 +172,9 @@ pub fn assert_all_variants<'a, T: Serialize + DeserializeOwned + 'a>(
         .into_iter()
         .map(|sample| codec::encode_nested(sample)[0])
         .collect();
+
+    // Tags are consecutive. If the decoder rejects the first tag without a sample, no variant is
+    // left out.
     let tag = (0..=u8::MAX)
         .find(|tag| !tags.contains(tag))
         .expect("the enum has too many variants");
