@@ -55,6 +55,7 @@ fn role(number: u64) -> Role {
     }
 }
 
+/// Returns the record that makes a test node a member.
 fn admission(number: u64) -> (Key, Value) {
     let key = [number as u8; 32];
     let admission = Admission {
@@ -119,6 +120,7 @@ impl Node {
         Self::first_boot(2, Some(vec![founder]))
     }
 
+    /// Starts a node with an empty disk. Without `members`, it founds the cluster.
     fn first_boot(number: u64, members: Option<Vec<MemberEntry>>) -> Self {
         let first = FirstBoot {
             members,
@@ -127,14 +129,17 @@ impl Node {
             labels: BTreeMap::new(),
             network_settings: Default::default(),
         };
+
         // The disk is empty, so it cannot be malformed.
         Self::start(boot(number, Disk::new(), Some(first))).expect("the first boot must succeed")
     }
 
     /// Boots a node. Returns `None` if the core rejects the disk contents.
     pub fn start(boot: Boot) -> Option<Self> {
-        let (disk, now) = (boot.durable.clone(), MonoTime(1_000_000));
+        let disk = boot.durable.clone();
+        let now = MonoTime(1_000_000);
         let core = Core::boot(boot, clocks_at(now)).ok()?;
+
         let mut node = Self {
             core,
             disk,
@@ -164,6 +169,7 @@ impl Node {
     /// Advances the clock by `time` and wakes the core at each deadline in between.
     pub fn wait(&mut self, time: Duration) {
         let until = self.now + time;
+
         // Bound the loop so that the run ends even if the deadlines are very close together.
         for _ in 0..1_000 {
             match self.core.deadline() {
@@ -172,37 +178,47 @@ impl Node {
             }
             self.feed(Event::Wake);
         }
+
         self.now = until;
         self.feed(Event::Wake);
     }
 
+    /// Applies effects until the core has none left. Every disk write succeeds at once.
     fn apply_effects(&mut self) {
-        let mut persisted: Vec<PersistId> = Vec::new();
         loop {
-            while let Some(effect) = self.core.poll_effect() {
-                match effect {
-                    Effect::Persist { id, writes, .. } => {
-                        for (key, value) in writes {
-                            match value {
-                                Some(value) => drop(self.disk.insert(key, value)),
-                                None => drop(self.disk.remove(&key)),
-                            }
-                        }
-                        persisted.push(id);
-                    }
-                    Effect::Send { to, bytes, .. } => self.sent.push((to, bytes)),
-                    Effect::Reply { reply, .. } => self.replies.push(reply),
-                    Effect::Publish { table, .. } => check_routes(&table),
-                    _ => {}
-                }
-            }
+            let persisted = self.drain_effects();
             if persisted.is_empty() {
                 return;
             }
-            for id in persisted.drain(..) {
+
+            // The core holds back further effects until these writes are durable.
+            for id in persisted {
                 self.core.handle(Event::Persisted(id), clocks_at(self.now));
             }
         }
+    }
+
+    /// Applies the effects that are ready, and returns the ids of the disk writes among them.
+    fn drain_effects(&mut self) -> Vec<PersistId> {
+        let mut persisted = Vec::new();
+        while let Some(effect) = self.core.poll_effect() {
+            match effect {
+                Effect::Persist { id, writes, .. } => {
+                    for (key, value) in writes {
+                        match value {
+                            Some(value) => self.disk.insert(key, value),
+                            None => self.disk.remove(&key),
+                        };
+                    }
+                    persisted.push(id);
+                }
+                Effect::Send { to, bytes, .. } => self.sent.push((to, bytes)),
+                Effect::Reply { reply, .. } => self.replies.push(reply),
+                Effect::Publish { table, .. } => check_routes(&table),
+                _ => {}
+            }
+        }
+        persisted
     }
 }
 
@@ -215,10 +231,12 @@ pub fn check_routes(table: &RouteTable) {
         table.local_targets.is_empty() && table.ingress_targets.is_empty(),
         "{table:?}"
     );
+
     for backend in table.ports.values().flat_map(|backends| backends.iter()) {
         let BackendAddress::Remote { ingress_ip, .. } = backend.address else {
             panic!("unexpected local backend: {backend:?}")
         };
+
         let is_on_ingress = |ip| {
             table
                 .subnets
@@ -243,6 +261,7 @@ pub fn frames(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
         let [tag, low, high, rest @ ..] = data else {
             return None;
         };
+
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(rest.len());
         let (body, rest) = rest.split_at(length);
         data = rest;

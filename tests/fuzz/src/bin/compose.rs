@@ -13,6 +13,7 @@ static DIR: LazyLock<tempfile::TempDir> =
 fuzz_target!(|data: &[u8]| {
     let file: PathBuf = DIR.path().join("compose.yml");
     std::fs::write(&file, data).expect("failed to write the Compose file");
+
     let options = LoadOptions {
         files: &[file],
         stack: "s",

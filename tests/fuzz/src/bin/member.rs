@@ -14,6 +14,7 @@ const MAX_EVENTS: usize = 200;
 fuzz_target!(|data: &[u8]| {
     let mut node = Node::founder();
     for (tag, body) in frames(data).take(MAX_EVENTS) {
+        // The tag selects the event. For a wait, the length of the body is the duration.
         match tag & 7 {
             0 => node.feed(Event::LinkLost { node: id(2) }),
             1 => node.wait(Duration::from_millis(body.len() as u64)),
@@ -28,5 +29,6 @@ fuzz_target!(|data: &[u8]| {
             }),
         }
     }
+
     Node::start(boot(1, node.disk, None)).expect("the node must boot from the disk that it wrote");
 });

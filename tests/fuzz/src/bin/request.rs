@@ -11,17 +11,21 @@ use std::time::Duration;
 fuzz_target!(|data: &[u8]| {
     let mut node = Node::founder();
     node.wait(Duration::from_secs(5));
+
     for (tag, body) in frames(data).take(8) {
         let Ok(spec_json) = String::from_utf8(body.to_vec()) else {
             continue;
         };
+
         let service = node
             .core
             .query()
             .services()
             .first()
             .map(|view| view.service.id);
-        node.request(match (tag & 7, service) {
+
+        // The tag selects the request. `seeds.rs` depends on these numbers.
+        let request = match (tag & 7, service) {
             (0, Some(id)) => Request::RollbackService {
                 id,
                 version: None,
@@ -48,7 +52,9 @@ fuzz_target!(|data: &[u8]| {
                 spec_json,
                 auth: None,
             },
-        });
+        };
+
+        node.request(request);
         node.wait(Duration::from_secs(2));
     }
 });

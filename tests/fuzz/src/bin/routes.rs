@@ -9,8 +9,14 @@ use peer_core::io::{Event, Request};
 use peer_fuzz::{Node, frames, id};
 use std::time::Duration;
 
-const SPEC: &str = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}, "Mode": {"Global": {}},
-    "EndpointSpec": {"Ports": [{"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 80, "PublishMode": "ingress"}]}}"#;
+const SPEC: &str = r#"{
+    "Name": "web",
+    "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
+    "Mode": {"Global": {}},
+    "EndpointSpec": {"Ports": [
+        {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 80, "PublishMode": "ingress"}
+    ]}
+}"#;
 const MAX_EVENTS: usize = 200;
 
 fuzz_target!(|data: &[u8]| {
@@ -20,7 +26,9 @@ fuzz_target!(|data: &[u8]| {
         spec_json: SPEC.to_owned(),
         auth: None,
     });
+
     for (tag, body) in frames(data).take(MAX_EVENTS) {
+        // The tag selects the event. For a wait, the length of the body is the duration.
         match tag & 3 {
             1 => node.wait(Duration::from_millis(body.len() as u64)),
             _ => node.feed(Event::Message {

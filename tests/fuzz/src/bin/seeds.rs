@@ -3,26 +3,73 @@
 //! The seeds include recorded traffic between two nodes, the disk of one node, and sample specs.
 
 use peer_core::io::{Event, Request};
-use peer_fuzz::{Node, id, push_frame};
+use peer_fuzz::{Disk, Node, id, push_frame};
 use std::io;
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
-const SPECS: [&str; 4] = [
-    r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}, "Mode": {"Replicated": {"Replicas": 3}}}"#,
-    r#"{"Name": "all", "Labels": {"peer.port.80": "protocol=http"}, "TaskTemplate": {"ContainerSpec": {"Image": "nginx:1",
-        "Env": ["A={{.Node.Hostname}}"], "Mounts": [{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 4096}}],
-        "Healthcheck": {"Test": ["CMD", "true"], "Interval": 1000000000}}, "Placement": {"Constraints": ["node.labels.a!=b"],
-        "Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}], "MaxReplicas": 1},
+// The frame tags of the `member` target. The `routes` target reads them in the same way.
+const TAG_WAIT_MS: u8 = 1;
+const TAG_MESSAGE: u8 = 4;
+
+// The frame tags of the `request` target.
+const TAG_ROLLBACK_SERVICE: u8 = 0;
+const TAG_REMOVE_SERVICE: u8 = 1;
+const TAG_UPDATE_SERVICE: u8 = 2;
+const TAG_CREATE_NETWORK: u8 = 5;
+const TAG_CREATE_SERVICE: u8 = 6;
+
+const SPECS: [&str; 4] = [REPLICATED_SPEC, GLOBAL_SPEC, JOB_SPEC, NETWORK_SPEC];
+
+const REPLICATED_SPEC: &str = r#"{
+    "Name": "web",
+    "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
+    "Mode": {"Replicated": {"Replicas": 3}}
+}"#;
+
+const GLOBAL_SPEC: &str = r#"{
+    "Name": "all",
+    "Labels": {"peer.port.80": "protocol=http"},
+    "TaskTemplate": {
+        "ContainerSpec": {
+            "Image": "nginx:1",
+            "Env": ["A={{.Node.Hostname}}"],
+            "Mounts": [{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 4096}}],
+            "Healthcheck": {"Test": ["CMD", "true"], "Interval": 1000000000}
+        },
+        "Placement": {
+            "Constraints": ["node.labels.a!=b"],
+            "Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}],
+            "MaxReplicas": 1
+        },
         "Resources": {"Limits": {"NanoCPUs": 500000000}, "Reservations": {"MemoryBytes": 1048576}},
-        "RestartPolicy": {"Condition": "on-failure", "Delay": 1, "MaxAttempts": 3, "Window": 5}},
-        "Mode": {"Global": {}}, "UpdateConfig": {"Parallelism": 2, "Order": "start-first", "FailureAction": "rollback",
-        "MaxFailureRatio": 0.5, "Monitor": 100000000}, "EndpointSpec": {"Ports": [{"Protocol": "tcp", "TargetPort": 80,
-        "PublishedPort": 80, "PublishMode": "ingress"}]}}"#,
-    r#"{"Name": "job", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}, "Mode": {"ReplicatedJob": {"MaxConcurrent": 2,
-        "TotalCompletions": 5}}}"#,
-    r#"{"Name": "net", "Driver": "overlay", "Labels": {"a": "b"}, "IPAM": {"Config": [{"Subnet": "10.1.0.0/24"}]}}"#,
-];
+        "RestartPolicy": {"Condition": "on-failure", "Delay": 1, "MaxAttempts": 3, "Window": 5}
+    },
+    "Mode": {"Global": {}},
+    "UpdateConfig": {
+        "Parallelism": 2,
+        "Order": "start-first",
+        "FailureAction": "rollback",
+        "MaxFailureRatio": 0.5,
+        "Monitor": 100000000
+    },
+    "EndpointSpec": {"Ports": [
+        {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 80, "PublishMode": "ingress"}
+    ]}
+}"#;
+
+const JOB_SPEC: &str = r#"{
+    "Name": "job",
+    "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
+    "Mode": {"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 5}}
+}"#;
+
+const NETWORK_SPEC: &str = r#"{
+    "Name": "net",
+    "Driver": "overlay",
+    "Labels": {"a": "b"},
+    "IPAM": {"Config": [{"Subnet": "10.1.0.0/24"}]}
+}"#;
 
 const COMPOSE: &str = r"
 x-common: &common {restart: always}
@@ -47,19 +94,57 @@ volumes: {data: {}}
 secrets: {token: {external: true}}
 ";
 
+const PROXY_V1: &[u8] = b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\nGET";
+const PROXY_V2: &[u8] =
+    b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x01\x0a\0\0\x02\xdc\x04\x01\xbbGET";
+
 fn main() -> io::Result<()> {
     let dir = std::env::args_os()
         .nth(1)
         .ok_or_else(|| io::Error::other("usage: seeds DIR"))?;
-    let write = |target: &str, name: &str, bytes: &[u8]| {
-        let dir = Path::new(&dir).join(target);
+    let corpus = Corpus {
+        dir: PathBuf::from(dir),
+    };
+
+    let (received, disk) = record_traffic();
+    write_message_seeds(&corpus, &received)?;
+    write_disk_seed(&corpus, disk)?;
+    write_request_seeds(&corpus)?;
+    corpus.write("compose", "all", COMPOSE.as_bytes())?;
+    write_tunnel_seeds(&corpus)?;
+    corpus.write("proxy", "v1", PROXY_V1)?;
+    corpus.write("proxy", "v2", PROXY_V2)?;
+
+    let token = format!("PEERTKN-2-{0}-{0}-{1}", "0".repeat(25), "a".repeat(25));
+    corpus.write("token", "good", token.as_bytes())
+}
+
+/// The output directory. It has one subdirectory for each fuzz target.
+struct Corpus {
+    dir: PathBuf,
+}
+
+impl Corpus {
+    fn write(&self, target: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let dir = self.dir.join(target);
         std::fs::create_dir_all(&dir)?;
         std::fs::write(dir.join(name), bytes)
-    };
-    let (received, disk) = record_traffic();
-    for (number, (_, bytes)) in received.iter().enumerate() {
-        write("wire", &number.to_string(), bytes)?;
     }
+}
+
+/// A message that the founder received.
+struct RecordedMessage {
+    /// The time since the previous message.
+    delay: Duration,
+    bytes: Vec<u8>,
+}
+
+/// Writes single messages for the `wire` target, and sequences for `member` and `routes`.
+fn write_message_seeds(corpus: &Corpus, received: &[RecordedMessage]) -> io::Result<()> {
+    for (number, message) in received.iter().enumerate() {
+        corpus.write("wire", &number.to_string(), &message.bytes)?;
+    }
+
     // Use the whole recording and two prefixes of it.
     for (name, count) in [
         ("hello", 4),
@@ -67,88 +152,102 @@ fn main() -> io::Result<()> {
         ("all", received.len()),
     ] {
         let mut input = Vec::new();
-        for (waited, bytes) in received
-            .iter()
-            .take(count)
-            .filter(|(_, bytes)| bytes.len() < usize::from(u16::MAX))
-        {
-            push_frame(&mut input, 1, &vec![0; waited.as_millis() as usize]);
-            push_frame(&mut input, 4, bytes);
+        for message in received.iter().take(count) {
+            let fits_in_frame = message.bytes.len() < usize::from(u16::MAX);
+            if fits_in_frame {
+                let delay_ms = message.delay.as_millis() as usize;
+                push_frame(&mut input, TAG_WAIT_MS, &vec![0; delay_ms]);
+                push_frame(&mut input, TAG_MESSAGE, &message.bytes);
+            }
         }
-        write("member", name, &input)?;
-        write("routes", name, &input)?;
+
+        corpus.write("member", name, &input)?;
+        corpus.write("routes", name, &input)?;
     }
+    Ok(())
+}
+
+/// Writes one frame for each key of `disk`. Its tag is the length of the key.
+fn write_disk_seed(corpus: &Corpus, disk: Disk) -> io::Result<()> {
     let mut input = Vec::new();
     for (key, value) in disk {
-        push_frame(
-            &mut input,
-            u8::try_from(key.len()).map_err(io::Error::other)?,
-            &[key, value].concat(),
-        );
+        let key_length = u8::try_from(key.len()).map_err(io::Error::other)?;
+        push_frame(&mut input, key_length, &[key, value].concat());
     }
-    write("disk", "all", &input)?;
-    for (number, spec) in SPECS.iter().enumerate() {
+    corpus.write("disk", "all", &input)
+}
+
+/// Writes a creation, an update, a rollback and a removal for each spec.
+fn write_request_seeds(corpus: &Corpus) -> io::Result<()> {
+    for (number, spec) in SPECS.into_iter().enumerate() {
+        let create_tag = if spec == NETWORK_SPEC {
+            TAG_CREATE_NETWORK
+        } else {
+            TAG_CREATE_SERVICE
+        };
+        let updated_spec = spec.replace("nginx", "caddy");
+
         let mut input = Vec::new();
-        push_frame(&mut input, if number == 3 { 5 } else { 6 }, spec.as_bytes());
-        push_frame(&mut input, 2, spec.replace("nginx", "caddy").as_bytes());
-        push_frame(&mut input, 0, b"");
-        push_frame(&mut input, 1, b"");
-        write("request", &number.to_string(), &input)?;
+        push_frame(&mut input, create_tag, spec.as_bytes());
+        push_frame(&mut input, TAG_UPDATE_SERVICE, updated_spec.as_bytes());
+        push_frame(&mut input, TAG_ROLLBACK_SERVICE, b"");
+        push_frame(&mut input, TAG_REMOVE_SERVICE, b"");
+        corpus.write("request", &number.to_string(), &input)?;
     }
-    write("compose", "all", COMPOSE.as_bytes())?;
-    // Each seed has the tunnel kind, task id, target port and two datagrams. The mesh's fuzz
-    // harness publishes this task and port.
+    Ok(())
+}
+
+/// Writes a header and two datagrams for each kind of tunnel.
+fn write_tunnel_seeds(corpus: &Corpus) -> io::Result<()> {
+    // The mesh's fuzz harness publishes this task and port.
+    let task_id = 0x7065_6572_u128;
+    let target_port = 80_u16;
+
     for kind in [1_u8, 3, 5] {
-        let header = [
-            &[kind][..],
-            &0x7065_6572_u128.to_be_bytes(),
-            &80_u16.to_be_bytes(),
-        ]
-        .concat();
-        write(
-            "tunnel",
-            &kind.to_string(),
-            &[&header[..], &[0, 3], b"one", &[0, 0]].concat(),
-        )?;
+        let mut input = vec![kind];
+        input.extend(task_id.to_be_bytes());
+        input.extend(target_port.to_be_bytes());
+
+        // Each datagram follows its length in two bytes. The second one is empty.
+        input.extend_from_slice(b"\0\x03one");
+        input.extend_from_slice(b"\0\0");
+        corpus.write("tunnel", &kind.to_string(), &input)?;
     }
-    write(
-        "proxy",
-        "v1",
-        b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\nGET",
-    )?;
-    write(
-        "proxy",
-        "v2",
-        b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x01\x0a\0\0\x02\xdc\x04\x01\xbbGET",
-    )?;
-    let token = format!("PEERTKN-2-{0}-{0}-{1}", "0".repeat(25), "a".repeat(25));
-    write("token", "good", token.as_bytes())
+    Ok(())
 }
 
 /// Runs two nodes while the second creates services. Returns the messages that the founder
-/// received, each with the delay since the previous one, and the founder's final disk.
-fn record_traffic() -> (Vec<(Duration, Vec<u8>)>, peer_fuzz::Disk) {
+/// received, and the founder's final disk.
+fn record_traffic() -> (Vec<RecordedMessage>, Disk) {
     let step = Duration::from_millis(50);
-    let (mut founder, mut joiner) = (Node::founder(), Node::joined());
-    let (mut received, mut waited) = (Vec::new(), Duration::ZERO);
-    for round in 0..400 {
+    let mut founder = Node::founder();
+    let mut joiner = Node::joined();
+    let mut received = Vec::new();
+    let mut waited = Duration::ZERO;
+
+    for round in 0..400_usize {
         founder.wait(step);
         joiner.wait(step);
         waited += step;
-        if let Some(spec) = (round % 100 == 50)
-            .then(|| SPECS.get(round / 100))
-            .flatten()
+
+        // Submit one spec in the middle of every hundred rounds.
+        if round % 100 == 50
+            && let Some(spec) = SPECS.get(round / 100)
         {
             joiner.request(Request::CreateService {
                 spec_json: (*spec).to_owned(),
                 auth: None,
             });
         }
+
         // Deliver requests and their responses within the same round.
         for _ in 0..8 {
             for (to, bytes) in std::mem::take(&mut joiner.sent) {
                 if to == id(1) {
-                    received.push((std::mem::take(&mut waited), bytes.clone()));
+                    received.push(RecordedMessage {
+                        delay: std::mem::take(&mut waited),
+                        bytes: bytes.clone(),
+                    });
                     founder.feed(Event::Message { from: id(2), bytes });
                 }
             }
@@ -159,5 +258,6 @@ fn record_traffic() -> (Vec<(Duration, Vec<u8>)>, peer_fuzz::Disk) {
             }
         }
     }
+
     (received, founder.disk)
 }
