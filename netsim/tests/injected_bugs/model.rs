@@ -17,6 +17,7 @@ fn model_checker_detects_every_injected_lease_bug() {
             None => missed.push(bug.name()),
         }
     }
+
     inject(None);
     assert!(missed.is_empty(), "not caught: {missed:?}");
 }

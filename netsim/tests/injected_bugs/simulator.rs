@@ -1,8 +1,8 @@
 //! Tests the simulator itself: each injected bug must violate an invariant within the first 200
 //! seeds.
 //!
-//! The test tries the seeds in `seeds/injected/detections.toml` first. It becomes slow when they are
-//! out of date; `netsim detect --save` updates them. `netsim injected` prints detection rates.
+//! The test tries the seeds in `seeds/injected/detections.toml` first. It becomes slow when they
+//! are out of date; `netsim detect --save` updates them. `netsim injected` prints detection rates.
 
 use netsim::sim::detection::Detection;
 use std::collections::BTreeMap;

@@ -1,8 +1,9 @@
 //! Scripted canary releases. The invariants check each run, and the tests check how it ends.
 
+use crate::planned_op;
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
 use netsim::sim::plan::{
-    Change, Fault, NetworkAttachment, NetworkParams, Op, PlannedFault, PlannedOp, ServiceParams,
+    Change, Fault, NetworkAttachment, NetworkParams, Op, PlannedFault, ServiceParams,
 };
 use netsim::sim::run::{Outcome, TraceLevel, run};
 
@@ -28,15 +29,16 @@ fn run_release(
             secs: 40,
         },
     );
+
     let conditions = &mut plan.conditions;
-    (
-        conditions.engine_latency_us,
-        conditions.disk_latency_us,
-        conditions.router_stall_permille,
-    ) = (10_000, 300, 0);
-    (conditions.rebalance_delay_s, conditions.keep_nodes_down) = (None, false);
+    conditions.engine_latency_us = 10_000;
+    conditions.disk_latency_us = 300;
+    conditions.router_stall_permille = 0;
+    conditions.rebalance_delay_s = None;
+    conditions.keep_nodes_down = false;
     conditions.workers.clear();
     conditions.nodes_without_router.clear();
+
     let networks = vec![NetworkAttachment {
         network: "front".to_owned(),
         aliases: Vec::new(),
@@ -47,35 +49,29 @@ fn run_release(
         networks,
         ..ServiceParams::plain(4, 8_000)
     };
+    let create_network = Op::CreateNetwork {
+        network: "front".to_owned(),
+        spec: NetworkParams::default(),
+    };
+    let create_service = Op::Create {
+        service: web(),
+        spec,
+    };
     let setup = [
-        (
-            2_000,
-            Op::CreateNetwork {
-                network: "front".to_owned(),
-                spec: NetworkParams::default(),
-            },
-        ),
-        (
-            4_000,
-            Op::Create {
-                service: web(),
-                spec,
-            },
-        ),
+        (2_000, create_network),
+        (4_000, create_service),
         (START_MS, release(image, steps)),
     ];
-    let ops = setup.into_iter().chain(
-        ops.into_iter()
-            .map(|(after_ms, op)| (START_MS + after_ms, op)),
-    );
-    plan.ops = ops
-        .map(|(at_ms, op)| PlannedOp {
-            at_ms,
-            node: OPERATOR_NODE,
-            retry_after_ms: None,
-            op,
-        })
-        .collect();
+
+    plan.ops = Vec::new();
+    for (at_ms, op) in setup {
+        plan.ops.push(planned_op(at_ms, OPERATOR_NODE, op));
+    }
+    for (after_ms, op) in ops {
+        plan.ops
+            .push(planned_op(START_MS + after_ms, OPERATOR_NODE, op));
+    }
+
     plan.faults = faults
         .into_iter()
         .map(|(after_ms, fault)| PlannedFault {
@@ -83,6 +79,7 @@ fn run_release(
             fault,
         })
         .collect();
+
     run(&plan, TraceLevel::Events)
 }
 
@@ -185,16 +182,19 @@ fn release_completes_when_any_node_is_drained_or_lost() {
             to: "drain".to_owned(),
         };
         let drained = run_release("app:2", "25:20s", vec![(3_000, drain)], vec![]);
+
         let loss = Fault::Crash {
             node,
             down_ms: 20_000,
             power_loss: true,
         };
         let lost = run_release("app:2", "0:15s,25:2s", vec![], vec![(3_000, loss)]);
+
         for outcome in [&drained, &lost] {
             assert_ends_with(outcome, 4, "app:2", &["a canary release was promoted"]);
         }
         assert_eq!(drained.failed_requests, 0, "n{node}");
+
         for (count, probe) in moves.iter_mut().zip([
             "a canary task was moved",
             "a stable task was moved during a release",

@@ -1,7 +1,7 @@
 //! Checks that the work of the cores is proportional to the number of changes.
 //!
-//! Valgrind counts the instructions of `netsim lifecycle` at two sizes. Unlike a duration, the count
-//! does not depend on the machine's load. Unlike a counter in the code, it misses no loop.
+//! Valgrind counts the instructions of `netsim lifecycle` at two sizes. Unlike a duration, the
+//! count does not depend on the machine's load. Unlike a counter in the code, it misses no loop.
 
 use std::process::Command;
 
@@ -26,12 +26,13 @@ fn instructions_per_task(services: usize, replicas: usize) -> f64 {
         .expect("this test needs valgrind: run it with `scripts/test sim`");
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{log}");
-    let count = log
+
+    let (_, count) = log
         .lines()
         .find_map(|line| line.split_once("refs:"))
-        .expect("valgrind prints the count")
-        .1;
-    count.trim().replace(',', "").parse::<f64>().unwrap() / (services * replicas) as f64
+        .expect("valgrind prints the count");
+    let instructions: f64 = count.trim().replace(',', "").parse().unwrap();
+    instructions / (services * replicas) as f64
 }
 
 fn assert_linear(small: f64, large: f64) {

@@ -18,3 +18,15 @@ mod model;
 mod releases;
 mod simulator;
 mod trust;
+
+use netsim::sim::plan::{Op, PlannedOp};
+
+/// Returns an operation that `node` receives once, without a retry.
+fn planned_op(at_ms: u64, node: usize, op: Op) -> PlannedOp {
+    PlannedOp {
+        at_ms,
+        node,
+        retry_after_ms: None,
+        op,
+    }
+}

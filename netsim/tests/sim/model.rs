@@ -10,6 +10,7 @@ fn check_scenario(name: &str) {
     let scenario = exhaustive().into_iter().find(|s| s.name == name).unwrap();
     let report = search(scenario, SearchLimits::default());
     println!("{report}");
+
     assert_eq!(report.violation, None);
     assert!(report.exhaustive);
     assert!(

@@ -1,7 +1,8 @@
 //! Tests of clusters whose nodes run different releases.
 
+use crate::planned_op;
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::{Fault, Op, PlannedFault, PlannedOp, UnknownKind};
+use netsim::sim::plan::{Fault, Op, PlannedFault, UnknownKind};
 use netsim::sim::run::{TraceLevel, run};
 use peer_model::wire::version::VersionRange;
 
@@ -20,6 +21,7 @@ fn unknown_records_survive_upgrade_and_downgrade_until_they_are_deleted() {
     );
     plan.conditions.tombstone_retention_s = Some(15);
     plan.conditions.workers.clear();
+
     let upgrade = |node| Fault::Upgrade {
         node,
         down_ms: 1_500,
@@ -44,6 +46,7 @@ fn unknown_records_survive_upgrade_and_downgrade_until_they_are_deleted() {
             fault,
         })
         .into();
+
     let write = |kind, version| Op::WriteUnknown {
         kind,
         id: 0,
@@ -58,20 +61,15 @@ fn unknown_records_survive_upgrade_and_downgrade_until_they_are_deleted() {
     )];
     ops.extend(KINDS.map(|kind| (20, write(kind, Some(1)))));
     // All nodes support the feature at 90 s.
-    ops.extend([22, 32, 65, 90].map(|at_s| {
-        (
-            at_s,
-            write(UnknownKind::Operator, Some(VersionRange::CURRENT.max + 1)),
-        )
-    }));
+    for at_s in [22, 32, 65, 90] {
+        let new_version = VersionRange::CURRENT.max + 1;
+        ops.push((at_s, write(UnknownKind::Operator, Some(new_version))));
+    }
     ops.extend(KINDS.map(|kind| (105, write(kind, None))));
-    let planned = |(at_s, op): (u64, Op)| PlannedOp {
-        at_ms: at_s * 1_000,
-        node: 2,
-        retry_after_ms: None,
-        op,
-    };
-    plan.ops = ops.into_iter().map(planned).collect();
+    plan.ops = ops
+        .into_iter()
+        .map(|(at_s, op)| planned_op(at_s * 1_000, 2, op))
+        .collect();
 
     let outcome = run(&plan, TraceLevel::Events);
     let log = &outcome.trace_text;

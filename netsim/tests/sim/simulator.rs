@@ -1,8 +1,9 @@
 //! Simulator tests: a few seeds of each profile, determinism, and the regression plans in `seeds/`.
 
+use crate::planned_op;
 use netsim::sim::exemptions::Exemption;
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::{Change, Fault, Op, Plan, PlannedFault, PlannedOp, ServiceParams};
+use netsim::sim::plan::{Change, Fault, Op, Plan, PlannedFault, ServiceParams};
 use netsim::sim::run::{TraceLevel, run};
 use netsim::sim::scale::churn::{self, Churn, StateSize};
 use netsim::sim::scale::cluster::BenchCluster;
@@ -20,6 +21,7 @@ fn assert_no_violations(profile: Profile, seeds: impl Iterator<Item = u64>) {
             profile.name(),
             SIZE.secs
         );
+
         assert_eq!(outcome.violation, None, "seed {seed}: {replay}");
         assert!(
             outcome.requests > 0 || outcome.events > 1_000,
@@ -57,7 +59,8 @@ fn invariants_hold_with_disk_rollbacks() {
 fn same_plan_produces_same_hash() {
     for profile in Profile::ALL {
         let plan = generate_plan(4, profile, SIZE);
-        let (first, second) = (run(&plan, TraceLevel::Off), run(&plan, TraceLevel::Events));
+        let first = run(&plan, TraceLevel::Off);
+        let second = run(&plan, TraceLevel::Events);
         assert_eq!(
             (first.hash, first.events, first.violation),
             (second.hash, second.events, second.violation)
@@ -110,6 +113,7 @@ fn links_and_traffic_of_idle_node_do_not_grow_with_cluster() {
     let [small, large] = [40, 80].map(|nodes| {
         let (mut cluster, ..) = BenchCluster::join(nodes, 1);
         cluster.run(20_000_000);
+
         let traffic = cluster.measure_idle_traffic(30);
         assert_eq!(cluster.violation(), None);
         assert!(
@@ -132,9 +136,11 @@ fn removed_nodes_and_names_leave_only_node_ids_and_old_keys() {
     } = churn::measure(NODES, NODES / 5, 1);
     println!("before: {before:?}\nafter: {after:?}");
     assert_eq!(violation, None);
+
     // One entry for each request: the global service, two for each node and four for each name.
     let audit_entries = 1 + 2 * NODES + 4 * (NODES / 5);
-    let (records, disk_bytes) = (before.records + 1, after.disk_bytes);
+    let records = before.records + 1;
+    let disk_bytes = after.disk_bytes;
     assert_eq!(
         after,
         StateSize {
@@ -145,14 +151,15 @@ fn removed_nodes_and_names_leave_only_node_ids_and_old_keys() {
             ..before
         }
     );
+
     // Each removal adds at most a node id and a cluster key with its id. The last key's record also
     // names the recent removals.
     assert!(after.disk_bytes <= before.disk_bytes + (16 + 41) * NODES + 16 * NODES.min(300) + 256);
     assert_eq!(banned_by_new_node, NODES);
 }
 
-/// Two nodes create each name again at the same time. The delays cover every step from the tombstone
-/// to the collection of its release.
+/// Two nodes create each name again at the same time. The delays cover every step from the
+/// tombstone to the collection of its release.
 #[test]
 fn invariants_hold_when_names_are_created_again_during_collection() {
     for (seed, profile) in [(1, Profile::Calm), (2, Profile::One), (3, Profile::Swarm)] {
@@ -165,6 +172,7 @@ fn invariants_hold_when_names_are_created_again_during_collection() {
             },
         );
         plan.conditions.tombstone_retention_s = Some(15);
+
         for n in 0..30 {
             let service = format!("again{n}");
             let create = || Op::Create {
@@ -181,13 +189,11 @@ fn invariants_hold_when_names_are_created_again_during_collection() {
                 (again_ms, n, create()),
                 (again_ms, n + 1, create()),
             ];
-            plan.ops.extend(ops.map(|(at_ms, node, op)| PlannedOp {
-                at_ms,
-                node: node % 5,
-                retry_after_ms: None,
-                op,
-            }));
+            for (at_ms, node, op) in ops {
+                plan.ops.push(planned_op(at_ms, node % 5, op));
+            }
         }
+
         assert_eq!(run(&plan, TraceLevel::Off).violation, None, "seed {seed}");
     }
 }
@@ -203,7 +209,8 @@ fn large_cluster_collects_tombstones() {
 #[test]
 fn leader_that_cannot_make_progress_is_replaced() {
     const DAYS_MS: i64 = 3 * 24 * 60 * 60 * 1_000;
-    let (node, duration_ms) = (0, 40_000);
+    let node = 0;
+    let duration_ms = 40_000;
     let jump = |offset_ms| Fault::LargeClockJump {
         node,
         offset_ms,
@@ -215,6 +222,7 @@ fn leader_that_cannot_make_progress_is_replaced() {
         extra_ms: duration_ms,
         duration_ms,
     };
+
     for fault in [
         jump(DAYS_MS),
         jump(-DAYS_MS),
@@ -227,18 +235,15 @@ fn leader_that_cannot_make_progress_is_replaced() {
             target: 4,
             to: "pause".to_owned(),
         };
-        plan.ops = vec![PlannedOp {
-            at_ms: 16_000,
-            node: 1,
-            retry_after_ms: None,
-            op,
-        }];
+        plan.ops = vec![planned_op(16_000, 1, op)];
         plan.faults = vec![PlannedFault {
             at_ms: 15_000,
             fault: fault.clone(),
         }];
+
         let outcome = run(&plan, TraceLevel::Events);
         assert_eq!(outcome.violation, None, "{fault:?}");
+
         let elections = outcome
             .trace
             .marks
@@ -262,6 +267,7 @@ fn either_of_two_nodes_serves_within_ten_seconds_of_losing_the_other() {
     for (seed, survivor) in (1..11).flat_map(|seed| [(seed, 0), (seed, 1)]) {
         let mut plan = generate_plan(seed, Profile::Calm, RunSize { nodes: 2, secs: 90 });
         plan.conditions.workers.clear();
+
         let availability = |to: &str| Op::Availability {
             target: survivor,
             to: to.to_owned(),
@@ -275,14 +281,8 @@ fn either_of_two_nodes_serves_within_ten_seconds_of_losing_the_other() {
             (4_000, create),
             (20_000, availability("active")),
         ];
-        plan.ops = ops
-            .map(|(at_ms, op)| PlannedOp {
-                at_ms,
-                node: 0,
-                retry_after_ms: None,
-                op,
-            })
-            .into();
+        plan.ops = ops.map(|(at_ms, op)| planned_op(at_ms, 0, op)).into();
+
         let fault = Fault::PowerOffOthers {
             survivors: vec![survivor],
             down_ms: 30_000,
@@ -291,14 +291,18 @@ fn either_of_two_nodes_serves_within_ten_seconds_of_losing_the_other() {
             at_ms: FAILS_AT_S * 1_000,
             fault,
         }];
-        (
-            plan.conditions.engine_latency_us,
-            plan.conditions.rebalance_delay_s,
-        ) = (10_000, None);
+        plan.conditions.engine_latency_us = 10_000;
+        plan.conditions.rebalance_delay_s = None;
+
         let outcome = run(&plan, TraceLevel::Events);
         assert_eq!(outcome.violation, None, "seed {seed}, survivor {survivor}");
+
         let started_at_us = outcome.trace.marks.iter().find_map(|(at_us, event)| {
-            matches!(event, TimelineEvent::Container { node, running: true, .. } if *node == survivor).then_some(*at_us)
+            let is_start_on_survivor = matches!(
+                event,
+                TimelineEvent::Container { node, running: true, .. } if *node == survivor
+            );
+            is_start_on_survivor.then_some(*at_us)
         });
         let secs = started_at_us.unwrap() as f64 / 1e6 - FAILS_AT_S as f64;
         println!("seed {seed}: n{survivor} started a replica after {secs:.1} s");
@@ -321,7 +325,9 @@ fn two_port_update(seed: u64, profile: Profile, suffix: &str) -> Plan {
             secs: 150,
         },
     );
-    let (service, image) = ("web".to_owned(), format!("app:1-{suffix}"));
+
+    let service = "web".to_owned();
+    let image = format!("app:1-{suffix}");
     let spec = ServiceParams {
         image,
         second_port: 8_001,
@@ -336,18 +342,10 @@ fn two_port_update(seed: u64, profile: Profile, suffix: &str) -> Plan {
         (4_000, Op::Create { service, spec }),
         (UPDATE_AT_S * 1_000, update),
     ];
-    plan.ops = ops
-        .map(|(at_ms, op)| PlannedOp {
-            at_ms,
-            node: 0,
-            retry_after_ms: None,
-            op,
-        })
-        .into();
-    (
-        plan.conditions.engine_latency_us,
-        plan.conditions.client_interval_ms,
-    ) = (10_000, 100);
+    plan.ops = ops.map(|(at_ms, op)| planned_op(at_ms, 0, op)).into();
+
+    plan.conditions.engine_latency_us = 10_000;
+    plan.conditions.client_interval_ms = 100;
     plan.conditions.rebalance_delay_s = None;
     plan
 }
@@ -361,6 +359,7 @@ fn update_waits_for_late_port_but_not_for_closed_port() {
                 TraceLevel::Events,
             );
             assert_eq!(outcome.violation, None, "{suffix}, seed {seed}");
+
             let starts = outcome.trace.marks.iter().filter_map(|(at_us, event)| {
                 matches!(event, TimelineEvent::Container { running: true, .. })
                     .then_some(at_us / 1_000_000)
@@ -392,7 +391,8 @@ fn invariants_hold_with_late_and_closed_ports_and_faults() {
     }
 }
 
-/// Regression: the majority accepted the minority's old reports about members that were not neighbors.
+/// Regression: the majority accepted the minority's old reports about members that were not
+/// neighbors.
 #[test]
 fn healed_partition_marks_no_node_of_majority_down() {
     let (mut cluster, ..) = BenchCluster::join(60, 1);
@@ -416,6 +416,7 @@ fn overload_of_all_nodes_marks_none_down_and_detection_recovers() {
             0,
             "{nodes} nodes, {cost_ms} ms per event"
         );
+
         let (times, false_positives) = cluster.measure_crash_detection(1);
         assert!(
             times.quantile(0.5) < 3.5 && false_positives == 0,
@@ -437,9 +438,11 @@ fn every_exemption_has_a_plan_that_fails_without_it() {
             documented.contains(&format!("`{name}`")),
             "docs/limitations.md does not list {name}"
         );
-        let plan = Plan::parse(&std::fs::read_to_string(dir.join(format!("{name}.toml"))).unwrap())
-            .unwrap();
+
+        let text = std::fs::read_to_string(dir.join(format!("{name}.toml"))).unwrap();
+        let plan = Plan::parse(&text).unwrap();
         assert_eq!(plan.without_exemption, Some(*exemption));
+
         let violation = |plan: &Plan| {
             run(plan, TraceLevel::Off)
                 .violation
@@ -458,6 +461,7 @@ fn every_exemption_has_a_plan_that_fails_without_it() {
                 failing.seed
             );
         }
+
         assert_eq!(
             violation(&Plan {
                 without_exemption: None,
@@ -479,6 +483,7 @@ fn regression_plans_violate_no_invariant() {
         .map(|entry| entry.unwrap().path())
         .collect();
     files.sort();
+
     for file in files
         .iter()
         .filter(|f| f.extension().is_some_and(|e| e == "toml"))
@@ -489,6 +494,7 @@ fn regression_plans_violate_no_invariant() {
             "{}: the `invariant` key is missing",
             file.display()
         );
+
         let outcome = run(&plan, TraceLevel::Off);
         assert_eq!(
             outcome.violation,

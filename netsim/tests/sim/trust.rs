@@ -1,19 +1,17 @@
 //! Tests of joins, workers and key rotations.
 
+use crate::planned_op;
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::{Change, Fault, Op, Plan, PlannedFault, PlannedOp, ServiceParams};
+use netsim::sim::plan::{Change, Fault, Op, Plan, PlannedFault, ServiceParams};
 use netsim::sim::run::{TraceLevel, run};
 
 /// Returns a plan without faults and workers. Node 0 receives each operation at the given second.
 fn plan(nodes: usize, secs: u64, ops: Vec<(u64, Op)>) -> Plan {
     let mut plan = generate_plan(1, Profile::Calm, RunSize { nodes, secs });
-    let planned = |(at_s, op): (u64, Op)| PlannedOp {
-        at_ms: at_s * 1_000,
-        node: 0,
-        retry_after_ms: None,
-        op,
-    };
-    plan.ops = ops.into_iter().map(planned).collect();
+    plan.ops = ops
+        .into_iter()
+        .map(|(at_s, op)| planned_op(at_s * 1_000, 0, op))
+        .collect();
     plan.conditions.workers.clear();
     plan
 }
@@ -43,6 +41,7 @@ fn tokens_admit_nodes_only_while_they_are_valid() {
     let join = |token: &str| Op::AbandonedJoin {
         token: token.into(),
     };
+
     let mut ops = vec![
         (5, create("limited", 60, Some(2))),
         (5, create("short", 3, None)),
@@ -64,13 +63,15 @@ fn tokens_admit_nodes_only_while_they_are_valid() {
         (12, join("revoked")),
         (15, Op::RotateTokens),
     ];
-    ops.extend(
-        [
-            "limited", "limited", "limited", "short", "rotated", "standing",
-        ]
-        .map(|token| (10, join(token))),
-    );
-    ops.extend(["rotated", "standing"].map(|token| (17, join(token))));
+    for token in [
+        "limited", "limited", "limited", "short", "rotated", "standing",
+    ] {
+        ops.push((10, join(token)));
+    }
+    for token in ["rotated", "standing"] {
+        ops.push((17, join(token)));
+    }
+
     let probes = [
         ("a worker was admitted", 4),
         ("a used-up token was refused", 1),
@@ -166,9 +167,12 @@ fn large_cluster_of_mostly_workers_converges_after_faults() {
         (45, Op::RemoveNode { target: 20 }),
         (55, update(Change::Env("1".into()))),
     ];
+
     let mut plan = plan(NODES, 80, ops);
     plan.conditions.workers = (3..=NODES).collect();
-    let (from, to) = ((30..NODES).collect(), (0..30).collect());
+
+    let from = (30..NODES).collect();
+    let to = (0..30).collect();
     let faults = [
         (
             20_000,
@@ -192,6 +196,7 @@ fn large_cluster_of_mostly_workers_converges_after_faults() {
     plan.faults = faults
         .map(|(at_ms, fault)| PlannedFault { at_ms, fault })
         .into();
+
     let probes = [
         ("a worker was admitted", 1),
         ("the cluster key was replaced", 1),
