@@ -6,6 +6,7 @@ use netsim_lab::{Lab, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+/// The root of the source tree.
 pub const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// Fresh machines without peer. The methods panic on failure.
@@ -36,6 +37,7 @@ impl Fixture {
         self.machines.command(node, script).unwrap()
     }
 
+    /// Runs a script, which may fail.
     pub fn try_run(&self, node: usize, script: &str) -> Output {
         self.command(node, script)
             .stdin(Stdio::null())
@@ -47,10 +49,9 @@ impl Fixture {
     #[track_caller]
     pub fn run(&self, node: usize, script: &str) -> String {
         let output = self.try_run(node, script);
-        let (stdout, stderr) = (
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr),
-        );
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+
         assert!(
             output.status.success(),
             "`{script}` on machine {node}:\n{stdout}{stderr}\n{}",
@@ -69,8 +70,8 @@ impl Fixture {
 
     /// Returns the end of the agent's log.
     pub fn journal(&self, node: usize) -> String {
-        String::from_utf8_lossy(&self.try_run(node, "journalctl -u peer -n 20 -o cat").stdout)
-            .into_owned()
+        let output = self.try_run(node, "journalctl -u peer -n 20 -o cat");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     fn journals(&self) -> String {
@@ -86,12 +87,11 @@ impl Fixture {
 
     /// Copies a file or a directory from the host to the path `destination` of a machine.
     pub fn copy_to(&self, node: usize, source: impl AsRef<Path>, destination: &str) {
-        run_on_host(
-            Command::new("cp")
-                .arg("-RT")
-                .arg(source.as_ref())
-                .arg(self.path(node, destination)),
-        );
+        let mut copy = Command::new("cp");
+        copy.arg("-RT")
+            .arg(source.as_ref())
+            .arg(self.path(node, destination));
+        run_on_host(&mut copy);
     }
 
     /// Copies the files of a release to `/root/release`.
@@ -109,19 +109,18 @@ impl Fixture {
         self.package("release-with-image", &[])
     }
 
+    /// Runs `scripts/release` into the directory `name` of the lab, unless that exists already.
     fn package(&self, name: &str, options: &[&str]) -> PathBuf {
         let release = self.lab().config.dir.join(name);
-        if !release.exists() {
-            let mut script = Command::new(format!("{REPOSITORY}/scripts/release"));
-            run_on_host(
-                script
-                    .args(options)
-                    .arg("--binary")
-                    .arg(&self.peer)
-                    .arg("--out")
-                    .arg(&release),
-            );
+        if release.exists() {
+            return release;
         }
+
+        let mut script = Command::new(format!("{REPOSITORY}/scripts/release"));
+        script.args(options);
+        script.arg("--binary").arg(&self.peer);
+        script.arg("--out").arg(&release);
+        run_on_host(&mut script);
         release
     }
 

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+/// How long a test waits for a condition.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The size of the lab that tests share. See [`Cluster::shared`].
@@ -20,6 +21,7 @@ pub fn peer_binary() -> PathBuf {
     if let Some(path) = std::env::var_os("PEER_BIN") {
         return path.into();
     }
+
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join("peer")
 }
@@ -51,6 +53,7 @@ impl LabSlot {
             panic!("the lab cannot run: {reason}");
         }
         let lock = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+
         // If the runner killed an earlier test, its watchdog may still be tearing down that lab.
         let is_free = wait_until("no other lab is up", TIMEOUT, || {
             Lab::remove_orphaned_labs().unwrap();
@@ -62,6 +65,7 @@ impl LabSlot {
                 host_resources()
             )
         });
+
         let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
         Self {
             dir,
@@ -89,12 +93,11 @@ impl LabSlot {
 
 /// Requests a published port from outside the cluster and returns the body.
 pub fn get(node: usize, port: u16) -> Result<String, http::RequestError> {
-    http::get(
-        SocketAddr::new(address(node).parse().unwrap(), port),
-        Duration::from_secs(5),
-    )
+    let target = SocketAddr::new(address(node).parse().unwrap(), port);
+    http::get(target, Duration::from_secs(5))
 }
 
+/// A lab whose agents form one cluster. Nodes are numbered from 1. The methods panic on failure.
 pub struct Cluster {
     pub lab: Lab,
     /// `None` for the shared lab, which outlives the test. Declared after `lab`, so that it is
@@ -114,6 +117,31 @@ pub struct TaskRow {
     pub error: String,
 }
 
+impl TaskRow {
+    /// The `--format` whose lines [`Self::parse`] reads.
+    const FORMAT: &str =
+        "{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}";
+
+    fn parse(line: &str) -> Self {
+        let fields: Vec<&str> = line.split('\t').collect();
+        let field = |index: usize| fields.get(index).copied().unwrap_or_default();
+
+        // The image may end with a digest, and the state with the time since it was reached.
+        let image = field(1).split('@').next().unwrap_or_default();
+        let tag = image.rsplit(':').next().unwrap_or_default();
+        let state = field(4).split(' ').next().unwrap_or_default();
+
+        Self {
+            name: field(0).to_owned(),
+            tag: tag.to_owned(),
+            node: field(2).to_owned(),
+            desired_state: field(3).to_owned(),
+            state: state.to_owned(),
+            error: field(5).to_owned(),
+        }
+    }
+}
+
 impl Cluster {
     /// Starts a cluster.
     pub fn up(nodes: usize) -> Self {
@@ -128,24 +156,25 @@ impl Cluster {
     /// Like `up`, with a function that starts the lab.
     pub fn bring_up(nodes: usize, up: impl FnOnce(LabConfig) -> anyhow::Result<Lab>) -> Self {
         let (slot, peer) = LabSlot::acquire_with_peer();
-        let lab = up(LabConfig {
+        let config = LabConfig {
             nodes,
             dir: slot.dir.clone(),
             peer: Some(peer),
-        })
-        .unwrap();
+        };
+        let lab = up(config).unwrap();
         let cluster = Self {
             lab,
             slot: Some(slot),
         };
+
         cluster.wait_ready(1, nodes);
         cluster
     }
 
     /// Returns a cluster of three nodes without services, for a test that does no lasting damage.
     ///
-    /// `scripts/test` starts one lab for all such tests, and names its directory in `PEER_TEST_LAB`.
-    /// Without that variable, the test gets a lab of its own.
+    /// `scripts/test` starts one lab for all such tests, and names its directory in
+    /// `PEER_TEST_LAB`. Without that variable, the test gets a lab of its own.
     pub fn shared() -> Self {
         let Some(dir) = std::env::var_os("PEER_TEST_LAB") else {
             return Self::up(SHARED_NODES);
@@ -179,86 +208,53 @@ impl Cluster {
         );
 
         for node in 1..=SHARED_NODES {
-            self.wait_until(
-                1,
-                &format!("node {node} has no container and no bridge of a network"),
-                || {
-                    let containers = self.docker(node, &["ps", "-aq"]);
-                    let bridges = self.docker(
-                        node,
-                        &["network", "ls", "-q", "--filter", "label=peer.network"],
-                    );
-                    containers.is_empty() && bridges.is_empty()
-                },
-            );
+            let description = format!("node {node} has no container and no bridge of a network");
+            self.wait_until(1, &description, || self.is_engine_empty(node));
         }
     }
 
+    /// Returns whether the node's engine has no container and no bridge of a cluster network.
+    fn is_engine_empty(&self, node: usize) -> bool {
+        let containers = self.docker(node, &["ps", "-aq"]);
+        let bridges = self.docker(
+            node,
+            &["network", "ls", "-q", "--filter", "label=peer.network"],
+        );
+        containers.is_empty() && bridges.is_empty()
+    }
+
+    /// Runs `peer` against a node and returns stdout. Panics if the command fails.
     pub fn peer(&self, node: usize, args: &[&str]) -> String {
         self.lab.peer_ok(node, args).unwrap()
     }
 
+    /// Runs `peer` against a node. The command may fail.
     pub fn try_peer(&self, node: usize, args: &[&str]) -> Output {
         self.lab.peer(node, args).unwrap()
     }
 
+    /// Creates a service of the first greeter image that publishes `port`, and waits until it runs.
     pub fn create(&self, node: usize, name: &str, port: u16, extra_args: &[&str]) -> String {
         let publish = format!("{port}:5000");
-        let create = [
-            "service",
-            "create",
-            "-q",
-            "--name",
-            name,
-            "--publish",
-            &publish,
-            "--update-monitor",
-            "500ms",
-        ];
-        self.peer(
-            node,
-            &[
-                &create[..],
-                &["--restart-delay", "500ms"],
-                extra_args,
-                &[&image("1")],
-            ]
-            .concat(),
-        )
+        let image = image("1");
+
+        let mut args = vec!["service", "create", "-q", "--name", name];
+        args.extend(["--publish", publish.as_str()]);
+        args.extend(["--update-monitor", "500ms", "--restart-delay", "500ms"]);
+        args.extend_from_slice(extra_args);
+        args.push(&image);
+        self.peer(node, &args)
     }
 
     /// Returns all tasks of a service as seen by `node`, including finished ones.
     pub fn tasks(&self, node: usize, service: &str) -> Vec<TaskRow> {
-        let format =
-            "{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}";
-        let Ok(table) = self.lab.peer_ok(
-            node,
-            &["service", "ps", "--no-trunc", "--format", format, service],
-        ) else {
+        let format = TaskRow::FORMAT;
+        let args = ["service", "ps", "--no-trunc", "--format", format, service];
+        let Ok(table) = self.lab.peer_ok(node, &args) else {
             return Vec::new();
         };
-        let row = |line: &str| {
-            let mut fields = line.split('\t').map(str::to_owned);
-            let mut next = || fields.next().unwrap_or_default();
-            let (name, image, node, desired_state, state, error) =
-                (next(), next(), next(), next(), next(), next());
-            let tag = image
-                .split('@')
-                .next()
-                .and_then(|i| i.rsplit(':').next())
-                .unwrap_or_default()
-                .to_owned();
-            let state = state.split(' ').next().unwrap_or_default().to_owned();
-            TaskRow {
-                name,
-                tag,
-                node,
-                desired_state,
-                state,
-                error,
-            }
-        };
-        table.lines().map(row).collect()
+
+        table.lines().map(TaskRow::parse).collect()
     }
 
     /// Returns the tasks whose desired and actual states are both running.
@@ -271,28 +267,28 @@ impl Cluster {
     /// Waits until `condition` holds. On timeout, panics with the cluster state as seen by `node`.
     pub fn wait_until(&self, node: usize, description: &str, condition: impl FnMut() -> bool) {
         if let Err(error) = wait_until(description, TIMEOUT, condition) {
-            let tables = [["node", "ls"].as_slice(), &["service", "ls"], &["status"]]
-                .map(|args| self.try_peer(node, args));
-            let services = self.try_peer(node, &["service", "ls", "-q"]);
-            let services = String::from_utf8_lossy(&services.stdout).into_owned();
-            let tasks = services
-                .lines()
-                .map(|s| self.try_peer(node, &["service", "ps", "--no-trunc", s]));
-            let outputs: Vec<String> = tables
-                .into_iter()
-                .chain(tasks)
-                .map(|o| {
-                    format!(
-                        "{}{}",
-                        String::from_utf8_lossy(&o.stdout),
-                        String::from_utf8_lossy(&o.stderr)
-                    )
-                })
-                .collect();
-            panic!("{error}\n{}\n{}", outputs.join("\n"), self.log_tails());
+            panic!("{error}\n{}\n{}", self.describe(node), self.log_tails());
         }
     }
 
+    /// Formats the nodes, services, status and tasks as seen by `node`, for failure messages.
+    fn describe(&self, node: usize) -> String {
+        let mut outputs = vec![
+            self.try_peer(node, &["node", "ls"]),
+            self.try_peer(node, &["service", "ls"]),
+            self.try_peer(node, &["status"]),
+        ];
+
+        let services = self.try_peer(node, &["service", "ls", "-q"]);
+        for service in String::from_utf8_lossy(&services.stdout).lines() {
+            outputs.push(self.try_peer(node, &["service", "ps", "--no-trunc", service]));
+        }
+
+        let texts: Vec<String> = outputs.iter().map(output_text).collect();
+        texts.join("\n")
+    }
+
+    /// Waits until `node` reports exactly `count` ready nodes.
     pub fn wait_ready(&self, node: usize, count: usize) {
         let ready = || {
             self.lab
@@ -304,40 +300,37 @@ impl Cluster {
 
     /// Waits until `node` reports `count` voters. A new node becomes a voter only after a delay.
     pub fn wait_voters(&self, node: usize, count: usize) {
-        let voters = || {
-            let status = self
-                .lab
-                .peer_ok(node, &["status", "--format", "json"])
-                .ok()?;
-            Some(
-                serde_json::from_str::<serde_json::Value>(&status).ok()?["Voters"]
-                    .as_array()?
-                    .len(),
-            )
-        };
         self.wait_until(node, &format!("{count} nodes vote"), || {
-            voters() == Some(count)
+            self.voter_count(node) == Some(count)
         });
+    }
+
+    /// Returns the number of voters that `node` reports, or `None` if it does not respond.
+    fn voter_count(&self, node: usize) -> Option<usize> {
+        let status = self
+            .lab
+            .peer_ok(node, &["status", "--format", "json"])
+            .ok()?;
+        let status: serde_json::Value = serde_json::from_str(&status).ok()?;
+        Some(status["Voters"].as_array()?.len())
     }
 
     /// Waits until exactly `replicas` tasks run, all with this image tag, and no other task is
     /// desired.
     pub fn wait_running(&self, node: usize, service: &str, tag: &str, replicas: usize) {
-        self.wait_until(
-            node,
-            &format!("{replicas} replicas of {service} run greeter:{tag}"),
-            || {
-                let rows = self.running(node, service);
-                let desired = self
-                    .tasks(node, service)
-                    .iter()
-                    .filter(|r| r.desired_state == "Running")
-                    .count();
-                rows.len() == replicas
-                    && desired == replicas
-                    && rows.iter().all(|row| row.tag == tag)
-            },
-        );
+        let description = format!("{replicas} replicas of {service} run greeter:{tag}");
+        self.wait_until(node, &description, || {
+            let running = self.running(node, service);
+            let desired = self
+                .tasks(node, service)
+                .iter()
+                .filter(|row| row.desired_state == "Running")
+                .count();
+
+            running.len() == replicas
+                && desired == replicas
+                && running.iter().all(|row| row.tag == tag)
+        });
     }
 
     /// Returns the number of the leader, as seen by `node`.
@@ -347,6 +340,7 @@ impl Cluster {
             .lab
             .peer_ok(node, &["node", "ls", "--format", format])
             .ok()?;
+
         let line = table.lines().find(|line| line.ends_with(" Leader"))?;
         line.split(' ').next()?.strip_prefix("node")?.parse().ok()
     }
@@ -354,13 +348,13 @@ impl Cluster {
     /// Requests the port from outside the cluster and returns the body. Retries, because a new
     /// service may not have reached the node yet.
     pub fn wait_response(&self, node: usize, port: u16) -> String {
-        let mut response = String::new();
-        self.wait_until(
-            node,
-            &format!("node {node} responds on port {port}"),
-            || get(node, port).map(|body| response = body).is_ok(),
-        );
-        response
+        let description = format!("node {node} responds on port {port}");
+        let mut response = None;
+        self.wait_until(node, &description, || {
+            response = get(node, port).ok();
+            response.is_some()
+        });
+        response.unwrap()
     }
 
     /// Returns the ids of a service's running containers on `node`.
@@ -376,6 +370,7 @@ impl Cluster {
             "--filter",
             &filter,
         ];
+
         let output = self.lab.exec(node, &command.map(str::to_owned)).unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout)
@@ -384,12 +379,11 @@ impl Cluster {
             .collect()
     }
 
+    /// Runs `docker` against a node's engine and returns stdout. Panics if the command fails.
     pub fn docker(&self, node: usize, args: &[&str]) -> String {
-        let command: Vec<String> = ["docker"]
-            .iter()
-            .chain(args)
-            .map(|arg| (*arg).to_owned())
-            .collect();
+        let mut command = vec!["docker".to_owned()];
+        command.extend(args.iter().map(|arg| (*arg).to_owned()));
+
         let output = self.lab.exec(node, &command).unwrap();
         assert!(
             output.status.success(),
@@ -401,10 +395,9 @@ impl Cluster {
     /// Runs a shell script on a node and returns stdout. Panics if the script fails.
     #[track_caller]
     pub fn run(&self, node: usize, script: &str) -> String {
-        let output = self
-            .lab
-            .exec(node, &["bash", "-c", script].map(str::to_owned))
-            .unwrap();
+        let command = ["bash", "-c", script].map(str::to_owned);
+        let output = self.lab.exec(node, &command).unwrap();
+
         assert!(
             output.status.success(),
             "`{script}` on node {node}: {output:?}\n{}",
@@ -415,29 +408,23 @@ impl Cluster {
 
     /// Returns the end of every agent's log.
     pub fn log_tails(&self) -> String {
-        let tail = |node: usize| {
-            let log = std::fs::read_to_string(self.lab.log_file(node)).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
-            format!(
-                "node {node}:\n{}\n",
-                lines[lines.len().saturating_sub(15)..].join("\n")
-            )
-        };
-        (1..=self.lab.config.nodes).map(tail).collect()
+        (1..=self.lab.config.nodes)
+            .map(|node| self.log_tail(node))
+            .collect()
+    }
+
+    fn log_tail(&self, node: usize) -> String {
+        let log = std::fs::read_to_string(self.lab.log_file(node)).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        let tail = &lines[lines.len().saturating_sub(15)..];
+        format!("node {node}:\n{}\n", tail.join("\n"))
     }
 
     /// Drains a node and waits until it runs no container.
     pub fn drain(&self, node: usize) {
-        self.peer(
-            1,
-            &[
-                "node",
-                "update",
-                "--availability",
-                "drain",
-                &format!("node{node}"),
-            ],
-        );
+        let name = format!("node{node}");
+        self.peer(1, &["node", "update", "--availability", "drain", &name]);
+
         self.wait_until(1, &format!("node {node} is empty"), || {
             self.docker(node, &["ps", "-q"]).is_empty()
         });
@@ -452,12 +439,8 @@ impl Cluster {
 
     /// Runs a shell script in a container of the busybox image.
     pub fn try_exec(&self, node: usize, container: &str, script: &str) -> Output {
-        self.lab
-            .exec(
-                node,
-                &["docker", "exec", container, "sh", "-c", script].map(str::to_owned),
-            )
-            .unwrap()
+        let command = ["docker", "exec", container, "sh", "-c", script].map(str::to_owned);
+        self.lab.exec(node, &command).unwrap()
     }
 
     /// Like `try_exec`, but returns stdout and panics if the script fails.
@@ -473,15 +456,12 @@ impl Cluster {
 
     /// Waits until a container of `service` runs on `node`, and returns its id.
     pub fn wait_container(&self, node: usize, service: &str) -> String {
+        let description = format!("a container of {service} runs on node {node}");
         let mut found = None;
-        self.wait_until(
-            node,
-            &format!("a container of {service} runs on node {node}"),
-            || {
-                found = self.containers(node, service).pop_first();
-                found.is_some()
-            },
-        );
+        self.wait_until(node, &description, || {
+            found = self.containers(node, service).pop_first();
+            found.is_some()
+        });
         found.unwrap()
     }
 
@@ -496,11 +476,19 @@ impl Cluster {
     }
 }
 
+/// Returns a command's stdout followed by its stderr.
+pub fn output_text(output: &Output) -> String {
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    format!("{stdout}{stderr}")
+}
+
 /// Lists the host resources that any lab could create: processes, mounts, namespaces, links,
 /// cgroups, firewall rules and directories.
 fn host_resources() -> String {
     let commands = [
-        "pgrep -a 'tini|dockerd|containerd|docker-regist' | cut -d' ' -f2- | grep -v defunct | sort",
+        "pgrep -a 'tini|dockerd|containerd|docker-regist' | cut -d' ' -f2- | grep -v defunct | \
+         sort",
         "grep -E 'peerlab|/tmp/(pl|li)[0-9]' /proc/self/mounts",
         "ip netns list",
         "ip -o link | cut -d: -f2",
@@ -508,6 +496,7 @@ fn host_resources() -> String {
         "iptables -S 2>/dev/null | grep -i peerlab",
         "ls -d /tmp/pl[0-9]* /tmp/li[0-9]* 2>/dev/null",
     ];
+
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
     let output = Command::new("bash")
         .args(["-c", &commands.join("; ")])
@@ -531,20 +520,21 @@ impl Drop for KillOnDrop {
 /// A background loop of requests from outside the cluster. Prints one line per request.
 pub struct Load(Child);
 
+/// Starts to request a published port in a loop.
 pub fn start_load(node: usize, port: u16) -> Load {
-    // The loop also ends if a failed test exits without stopping it.
     let request = format!(
         "curl -s -S -m 5 http://{}:{port}/ 2>&1 || echo FAILED",
         address(node)
     );
+    // The loop also ends if a failed test exits without stopping it.
     let script = format!("while kill -0 $PPID 2>/dev/null; do {request}; done");
-    Load(
-        Command::new("bash")
-            .args(["-c", &script])
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap(),
-    )
+
+    let child = Command::new("bash")
+        .args(["-c", &script])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    Load(child)
 }
 
 impl Load {
@@ -554,13 +544,11 @@ impl Load {
         let output = self.0.wait_with_output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let lines: Vec<&str> = text.lines().collect();
-        let tag = |line: &str| {
-            line.strip_prefix("Hello from greeter ")?
-                .split(' ')
-                .next()
-                .map(str::to_owned)
-        };
-        let failed: Vec<&&str> = lines.iter().filter(|line| tag(line).is_none()).collect();
+
+        let failed: Vec<&&str> = lines
+            .iter()
+            .filter(|line| greeter_tag(line).is_none())
+            .collect();
         assert!(
             failed.is_empty(),
             "{} of {} requests failed: {failed:?}",
@@ -568,6 +556,13 @@ impl Load {
             lines.len()
         );
         assert!(!lines.is_empty(), "no request was made");
-        lines.iter().filter_map(|line| tag(line)).collect()
+
+        lines.into_iter().filter_map(greeter_tag).collect()
     }
+}
+
+/// Returns the image tag in a greeter's response, or `None` for any other line.
+fn greeter_tag(line: &str) -> Option<String> {
+    let rest = line.strip_prefix("Hello from greeter ")?;
+    rest.split(' ').next().map(str::to_owned)
 }
