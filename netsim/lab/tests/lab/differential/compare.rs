@@ -60,10 +60,10 @@ pub struct Comparer {
 }
 
 impl Comparer {
-    /// Creates a comparer for the clusters whose nodes have these hostnames: Swarm's, then peer's.
-    pub fn new((swarm, peer): (&str, &str)) -> Self {
+    /// Creates a comparer for the clusters whose nodes have these hostnames.
+    pub fn new(swarm_hostname: &str, peer_hostname: &str) -> Self {
         Self {
-            ids: BTreeMap::from([(swarm.to_owned(), peer.to_owned())]),
+            ids: BTreeMap::from([(swarm_hostname.to_owned(), peer_hostname.to_owned())]),
             requested: BTreeSet::new(),
         }
     }
@@ -77,9 +77,13 @@ impl Comparer {
     pub fn messages(&self, swarm: &Value, peer: &Value, text: Option<&str>) -> Option<Difference> {
         let [swarm, peer] = [swarm, peer].map(|body| body["message"].as_str().unwrap_or_default());
         let swarm = self.translate(swarm.trim());
+
         let text = text.unwrap_or(&swarm);
-        let is_same = swarm.contains(text) && peer.contains(text);
-        (!is_same).then(|| Difference {
+        if swarm.contains(text) && peer.contains(text) {
+            return None;
+        }
+
+        Some(Difference {
             place: "/message".to_owned(),
             swarm,
             peer: peer.to_owned(),
@@ -92,7 +96,8 @@ impl Comparer {
         match (swarm, peer) {
             // Swarm lists objects in the order of their random ids.
             (Value::Array(swarm), Value::Array(peer)) if place.is_empty() => {
-                let (mut swarm, mut peer) = (swarm.clone(), peer.clone());
+                let mut swarm = swarm.clone();
+                let mut peer = peer.clone();
                 swarm.sort_by_key(|object| self.translate(&sort_key(object)));
                 peer.sort_by_key(sort_key);
                 self.walk(place, Some(&swarm.into()), Some(&peer.into()), &mut found);
@@ -102,6 +107,7 @@ impl Comparer {
         found
     }
 
+    /// Adds the differences at `place` and below it to `found`. `None` is an absent value.
     fn walk(
         &mut self,
         place: &str,
@@ -109,39 +115,42 @@ impl Comparer {
         peer: Option<&Value>,
         found: &mut Vec<Difference>,
     ) {
-        let key = place.rsplit('/').next().unwrap_or_default();
-        let is_same = match (swarm, peer) {
-            _ if matches!(place, "/Warning" | "/Warnings") => true,
-            (None, _) if NEWER.contains(&key) || (key.starts_with("Peer") && key != "Peers") => {
-                true
-            }
+        if matches!(place, "/Warning" | "/Warnings") {
+            return;
+        }
+
+        match (swarm, peer) {
             (Some(Value::Object(swarm)), Some(Value::Object(peer))) => {
-                for key in swarm.keys().chain(peer.keys()).collect::<BTreeSet<_>>() {
-                    self.walk(
-                        &format!("{place}/{key}"),
-                        swarm.get(key),
-                        peer.get(key),
-                        found,
-                    );
+                let keys: BTreeSet<_> = swarm.keys().chain(peer.keys()).collect();
+                for key in keys {
+                    let place = format!("{place}/{key}");
+                    self.walk(&place, swarm.get(key), peer.get(key), found);
                 }
-                true
             }
             (Some(Value::Array(swarm)), Some(Value::Array(peer))) => {
                 for index in 0..swarm.len().max(peer.len()) {
-                    self.walk(
-                        &format!("{place}/{index}"),
-                        swarm.get(index),
-                        peer.get(index),
-                        found,
-                    );
+                    let place = format!("{place}/{index}");
+                    self.walk(&place, swarm.get(index), peer.get(index), found);
                 }
-                true
             }
-            (Some(swarm), Some(peer)) if GENERATED.contains(&key) => {
-                let form =
-                    |value: &Value| (std::mem::discriminant(value), value == "" || value == 0);
-                form(swarm) == form(peer)
+            _ => {
+                let key = place.rsplit('/').next().unwrap_or_default();
+                if !self.leaves_match(key, swarm, peer) {
+                    found.push(Difference {
+                        place: place.to_owned(),
+                        swarm: describe(swarm),
+                        peer: describe(peer),
+                    });
+                }
             }
+        }
+    }
+
+    /// Compares the values of `key`, which are not both objects or both arrays.
+    fn leaves_match(&mut self, key: &str, swarm: Option<&Value>, peer: Option<&Value>) -> bool {
+        match (swarm, peer) {
+            (None, _) if may_be_absent_in_swarm(key) => true,
+            (Some(swarm), Some(peer)) if GENERATED.contains(&key) => have_same_form(swarm, peer),
             (Some(Value::String(swarm)), Some(Value::String(peer))) => {
                 self.strings_match(swarm, peer)
             }
@@ -151,27 +160,21 @@ impl Comparer {
                 swarm.as_f64() == peer.as_f64()
             }
             _ => swarm == peer,
-        };
-        if !is_same {
-            let [swarm, peer] =
-                [swarm, peer].map(|value| value.map_or("absent".to_owned(), Value::to_string));
-            found.push(Difference {
-                place: place.to_owned(),
-                swarm,
-                peer,
-            });
         }
     }
 
+    /// Compares two strings. Ids that appear for the first time correspond from then on.
     fn strings_match(&mut self, swarm: &str, peer: &str) -> bool {
         if self.requested.contains(swarm) {
             return swarm == peer;
         }
+
         if is_id(swarm) && swarm.len() == peer.len() && !self.ids.values().any(|id| id == peer) {
             self.ids
                 .entry(swarm.to_owned())
                 .or_insert_with(|| peer.to_owned());
         }
+
         self.translate(swarm) == peer
             || address_form(swarm).is_some_and(|form| address_form(peer) == Some(form))
     }
@@ -179,16 +182,33 @@ impl Comparer {
     /// Replaces Swarm's ids and hostname in `text` with peer's.
     fn translate(&self, text: &str) -> String {
         let is_separator = |c: char| !c.is_ascii_alphanumeric();
-        let translate = |piece: &str| {
+
+        let mut translated = String::new();
+        for piece in text.split_inclusive(is_separator) {
             let word = piece.trim_end_matches(is_separator);
-            format!(
-                "{}{}",
-                self.ids.get(word).map_or(word, String::as_str),
-                &piece[word.len()..]
-            )
-        };
-        text.split_inclusive(is_separator).map(translate).collect()
+            let separator = &piece[word.len()..];
+            translated += self.ids.get(word).map_or(word, String::as_str);
+            translated += separator;
+        }
+        translated
     }
+}
+
+/// Returns whether `key` is an extension of peer, or newer than the lab's Docker.
+fn may_be_absent_in_swarm(key: &str) -> bool {
+    let is_extension = key.starts_with("Peer") && key != "Peers";
+    is_extension || NEWER.contains(&key)
+}
+
+/// Returns whether two generated values have the same type, and are both empty or both set.
+fn have_same_form(swarm: &Value, peer: &Value) -> bool {
+    let is_empty = |value: &Value| value == "" || value == 0;
+    std::mem::discriminant(swarm) == std::mem::discriminant(peer)
+        && is_empty(swarm) == is_empty(peer)
+}
+
+fn describe(value: Option<&Value>) -> String {
+    value.map_or("absent".to_owned(), Value::to_string)
 }
 
 /// Returns whether `text` is the id of a cluster's object or of an engine's object.
@@ -217,7 +237,7 @@ fn sort_key(object: &Value) -> String {
 fn comparer_ignores_generated_values_but_checks_references() {
     use serde_json::json;
 
-    let mut comparer = Comparer::new(("node1", "node2"));
+    let mut comparer = Comparer::new("node1", "node2");
     comparer.note_request(r#"{"Subnet":"10.9.0.0/24"}"#);
     let mut places = |swarm: Value, peer: Value| -> Vec<String> {
         comparer
@@ -226,11 +246,13 @@ fn comparer_ignores_generated_values_but_checks_references() {
             .map(|difference| difference.place)
             .collect()
     };
+
     let [a, b, x, y] = ["a", "b", "x", "y"].map(|letter| letter.repeat(25));
     let swarm = json!({ "ID": a, "Index": 1, "Addr": "10.0.0.1/24", "Host": "node1" });
     let peer =
         json!({ "ID": x, "Index": 2, "Addr": "10.1.0.1/20", "Host": "node2", "PeerNote": 1 });
     assert_eq!(places(swarm, peer), [""; 0]);
+
     assert_eq!(
         places(
             json!({ "Reference": a, "New": b }),
@@ -238,6 +260,7 @@ fn comparer_ignores_generated_values_but_checks_references() {
         ),
         ["/New", "/Reference"]
     );
+
     assert_eq!(
         places(
             json!({ "Subnet": "10.9.0.0/24" }),
@@ -245,6 +268,7 @@ fn comparer_ignores_generated_values_but_checks_references() {
         ),
         ["/Subnet"]
     );
+
     assert_eq!(
         places(
             json!({ "A": null, "Index": 1 }),

@@ -2,7 +2,8 @@
 //!
 //! A path or a body can refer to a value that differs between the two clusters. `${PATH#POINTER}`
 //! stands for the value at a JSON pointer in the response to `GET PATH`, for example
-//! `${/secrets/a#/Version/Index}`. In a body, a string that is only a placeholder becomes that value.
+//! `${/secrets/a#/Version/Index}`. In a body, a string that is only a placeholder becomes that
+//! value.
 
 use super::compare::{Comparer, Difference};
 use crate::support::{LabSlot, TIMEOUT};
@@ -31,27 +32,16 @@ impl Server {
 
     /// Sends a request. A stream of JSON values becomes a list, and other text becomes a string.
     pub fn send(&self, method: &str, path: &str, body: &str) -> Reply {
-        let path = self.expand(path);
-        let path = match path.split_once("filters=") {
-            Some((start, filters)) => format!(
-                "{start}filters={}",
-                utf8_percent_encode(filters, NON_ALPHANUMERIC)
-            ),
-            None => path,
-        };
+        let path = encode_filters(self.expand(path));
         let prefix = if path.starts_with("/v1.") {
             ""
         } else {
             API_PREFIX
         };
-        let response = http::send(
-            TIMEOUT,
-            &self.socket,
-            method,
-            &format!("{prefix}{path}"),
-            &self.expand(body),
-        );
-        let response = response.unwrap();
+        let target = format!("{prefix}{path}");
+        let response =
+            http::send(TIMEOUT, &self.socket, method, &target, &self.expand(body)).unwrap();
+
         let values: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(&response.body)
             .into_iter()
             .collect();
@@ -61,6 +51,7 @@ impl Server {
             Ok(mut values) => values.pop().unwrap_or(json!({})),
             Err(_) => response.body.as_str().into(),
         };
+
         Reply {
             status: response.status,
             api_version: response.header("api-version").map(str::to_owned),
@@ -73,19 +64,34 @@ impl Server {
         let Some((before, rest)) = text.split_once("${/") else {
             return text.to_owned();
         };
+
         let (placeholder, after) = rest.split_once('}').unwrap();
         let (path, pointer) = placeholder.split_once('#').unwrap();
-        let value = self
-            .read(&format!("/{path}"))
-            .pointer(pointer)
-            .cloned()
-            .unwrap_or_default();
-        match (before.strip_suffix('"'), after.strip_prefix('"'), &value) {
-            (Some(before), Some(after), _) => format!("{before}{value}{}", self.expand(after)),
-            (_, _, Value::String(text)) => format!("{before}{text}{}", self.expand(after)),
+        let response = self.read(&format!("/{path}"));
+        let value = response.pointer(pointer).cloned().unwrap_or_default();
+
+        // A placeholder that fills a whole JSON string replaces the quotes too.
+        if let Some(before) = before.strip_suffix('"')
+            && let Some(after) = after.strip_prefix('"')
+        {
+            return format!("{before}{value}{}", self.expand(after));
+        }
+
+        match &value {
+            Value::String(text) => format!("{before}{text}{}", self.expand(after)),
             _ => format!("{before}{value}{}", self.expand(after)),
         }
     }
+}
+
+/// Percent-encodes the value of the `filters` parameter, which must come last in `path`.
+fn encode_filters(path: String) -> String {
+    let Some((start, filters)) = path.split_once("filters=") else {
+        return path;
+    };
+
+    let filters = utf8_percent_encode(filters, NON_ALPHANUMERIC);
+    format!("{start}filters={filters}")
 }
 
 /// The compared parts of a response.
@@ -94,6 +100,14 @@ pub struct Reply {
     pub status: u16,
     pub api_version: Option<String>,
     pub body: Value,
+}
+
+impl Reply {
+    /// Returns whether an update was refused because the object has a newer version.
+    fn is_out_of_sequence(&self) -> bool {
+        let message = self.body["message"].as_str();
+        message.is_some_and(|message| message.ends_with("out of sequence"))
+    }
 }
 
 /// A Swarm on node 1 and peer on node 2. Both start outside a cluster.
@@ -109,25 +123,34 @@ pub struct Pair {
     problems: usize,
 }
 
+/// How to compare the responses to one request.
 #[derive(Default)]
 struct Expectations {
-    /// Pairs of an id in the list of differences and a place in the response.
-    tolerances: Vec<(String, String)>,
+    tolerances: Vec<Tolerance>,
+    /// See [`Pair::message`].
     message: Option<String>,
+    /// See [`Pair::only`].
     only: Option<String>,
+}
+
+/// A known difference that a response must have. See [`Pair::tolerate`].
+struct Tolerance {
+    id: String,
+    place: String,
 }
 
 impl Pair {
     /// Starts the lab.
     pub fn up() -> Self {
         let (slot, peer) = LabSlot::acquire_with_peer();
-        let lab = Lab::up_without_agents(LabConfig {
+        let config = LabConfig {
             nodes: 2,
             dir: slot.dir.clone(),
             peer: Some(peer),
-        })
-        .unwrap();
+        };
+        let lab = Lab::up_without_agents(config).unwrap();
         lab.start_agent_on_standby(2).unwrap();
+
         let swarm = Server {
             node: 1,
             socket: lab.engine_socket(1),
@@ -136,7 +159,7 @@ impl Pair {
             node: 2,
             socket: lab.socket(2),
         };
-        let comparer = Comparer::new(("node1", "node2"));
+        let comparer = Comparer::new("node1", "node2");
         Self {
             swarm,
             peer,
@@ -159,12 +182,14 @@ impl Pair {
                 .extend(body.as_object().unwrap().clone());
             server.send("POST", "/swarm/init", &request.to_string())
         });
+
         assert_eq!(
             (swarm.status, peer.status),
             (200, 200),
             "{swarm:?} {peer:?}"
         );
         self.compare("POST /swarm/init", &swarm, &peer);
+
         self.wait_for("/nodes", |nodes| nodes[0]["Status"]["State"] == "ready");
         self.wait_for("/networks/ingress", |network| {
             network["IPAM"]["Config"][0].is_object()
@@ -184,7 +209,11 @@ impl Pair {
             .iter()
             .any(|entry| entry["id"].as_str() == Some(id));
         assert!(is_listed, "tests/differences.toml has no entry {id}");
-        self.next.tolerances.push((id.to_owned(), place.to_owned()));
+
+        self.next.tolerances.push(Tolerance {
+            id: id.to_owned(),
+            place: place.to_owned(),
+        });
         self
     }
 
@@ -206,10 +235,12 @@ impl Pair {
         self.send("GET", path, "")
     }
 
+    /// Compares a `POST`.
     pub fn post(&mut self, path: &str, body: Value) -> [Reply; 2] {
         self.send("POST", path, &body.to_string())
     }
 
+    /// Compares a `DELETE`.
     pub fn delete(&mut self, path: &str) -> [Reply; 2] {
         self.send("DELETE", path, "")
     }
@@ -225,31 +256,27 @@ impl Pair {
     /// Sends a request to both clusters and compares the responses. Returns Swarm's, then peer's.
     pub fn send(&mut self, method: &str, path: &str, body: &str) -> [Reply; 2] {
         self.comparer.note_request(body);
-        let (mut swarm, peer) = (
-            self.swarm.send(method, path, body),
-            self.peer.send(method, path, body),
-        );
+        let mut swarm = self.swarm.send(method, path, body);
+        let peer = self.peer.send(method, path, body);
+
         // Swarm's own components also write to an object, which can outdate the version just read.
-        let is_outdated = |reply: &Reply| {
-            reply.body["message"]
-                .as_str()
-                .is_some_and(|m| m.ends_with("out of sequence"))
-        };
+        let uses_current_version = path.contains("/Version/Index}");
         for _ in 0..MAX_RETRIES {
-            if path.contains("/Version/Index}") && is_outdated(&swarm) {
+            if uses_current_version && swarm.is_out_of_sequence() {
                 swarm = self.swarm.send(method, path, body);
             }
         }
+
         self.compare(&format!("{method} {path} {body:.600}"), &swarm, &peer);
         [swarm, peer]
     }
 
     /// Waits until the response to `GET path` satisfies `condition` in both clusters.
     pub fn wait_for(&mut self, path: &str, condition: impl Fn(&Value) -> bool) {
+        let description = format!("{path} is ready");
         for (name, server) in [("Swarm", &self.swarm), ("peer", &self.peer)] {
-            if let Err(error) = wait_until(&format!("{path} is ready"), TIMEOUT, || {
-                condition(&server.read(path))
-            }) {
+            let result = wait_until(&description, TIMEOUT, || condition(&server.read(path)));
+            if let Err(error) = result {
                 eprintln!("{name}: {error}: {}", server.read(path));
                 self.problems += 1;
             }
@@ -258,70 +285,57 @@ impl Pair {
 
     /// Records the differences between two replies. `request` names them in the report.
     pub fn compare(&mut self, request: &str, swarm: &Reply, peer: &Reply) {
-        let Expectations {
-            tolerances,
-            message,
-            only,
-        } = std::mem::take(&mut self.next);
-        let mut found = if swarm.status != peer.status {
-            let describe = |reply: &Reply| format!("{} {}", reply.status, reply.body);
-            vec![Difference {
-                place: "status".to_owned(),
-                swarm: describe(swarm),
-                peer: describe(peer),
-            }]
-        } else if swarm.status >= 400 {
-            self.comparer
-                .messages(&swarm.body, &peer.body, message.as_deref())
-                .into_iter()
-                .collect()
-        } else {
-            let pointer = only.unwrap_or_default();
-            let part = swarm
-                .body
-                .pointer(&pointer)
-                .unwrap_or_else(|| panic!("{request}: no {pointer} in {swarm:?}"));
-            self.comparer.bodies(
-                &pointer,
-                part,
-                peer.body.pointer(&pointer).unwrap_or(&Value::Null),
-            )
-        };
+        let expected = std::mem::take(&mut self.next);
+        let mut found = self.compare_content(request, swarm, peer, &expected);
         if swarm.api_version.is_some() && swarm.api_version != peer.api_version {
-            let [swarm, peer] = [swarm, peer].map(|reply| format!("{:?}", reply.api_version));
             found.push(Difference {
                 place: "Api-Version".to_owned(),
-                swarm,
-                peer,
+                swarm: format!("{:?}", swarm.api_version),
+                peer: format!("{:?}", peer.api_version),
             });
         }
-        let mut lines = Vec::new();
-        for (id, place) in tolerances {
-            if found
-                .extract_if(.., |difference| difference.is_within(&place))
-                .count()
-                == 0
-            {
-                lines.push(format!(
-                    "  {place}: no longer differs; remove the tolerance {id}"
-                ));
-            }
-        }
-        lines.extend(found.iter().map(|d| {
-            format!(
-                "  {}\n    Swarm: {:.400}\n    peer:  {:.400}",
-                d.place, d.swarm, d.peer
-            )
-        }));
+
+        let lines = report_lines(found, &expected.tolerances);
         if !lines.is_empty() {
             eprintln!("{request}\n{}", lines.join("\n"));
             self.problems += 1;
         }
     }
 
+    /// Compares the statuses. If they are equal, compares the error messages or the bodies.
+    fn compare_content(
+        &mut self,
+        request: &str,
+        swarm: &Reply,
+        peer: &Reply,
+        expected: &Expectations,
+    ) -> Vec<Difference> {
+        if swarm.status != peer.status {
+            return vec![Difference {
+                place: "status".to_owned(),
+                swarm: format!("{} {}", swarm.status, swarm.body),
+                peer: format!("{} {}", peer.status, peer.body),
+            }];
+        }
+
+        if swarm.status >= 400 {
+            let text = expected.message.as_deref();
+            let difference = self.comparer.messages(&swarm.body, &peer.body, text);
+            return difference.into_iter().collect();
+        }
+
+        let pointer = expected.only.as_deref().unwrap_or_default();
+        let Some(swarm_part) = swarm.body.pointer(pointer) else {
+            panic!("{request}: no {pointer} in {swarm:?}");
+        };
+        let peer_part = peer.body.pointer(pointer).unwrap_or(&Value::Null);
+        self.comparer.bodies(pointer, swarm_part, peer_part)
+    }
+
     /// Tears down the lab. Fails if there was a difference that was not tolerated.
     pub fn finish(mut self) {
         self.lab.down().unwrap();
+
         assert!(
             self.problems == 0,
             "{} responses differ; see the output above",
@@ -329,4 +343,24 @@ impl Pair {
         );
         self.slot.assert_nothing_left();
     }
+}
+
+/// Describes the tolerances that match no difference, and the differences that no tolerance covers.
+fn report_lines(mut found: Vec<Difference>, tolerances: &[Tolerance]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for Tolerance { id, place } in tolerances {
+        if !found.iter().any(|difference| difference.is_within(place)) {
+            lines.push(format!(
+                "  {place}: no longer differs; remove the tolerance {id}"
+            ));
+        }
+        found.retain(|difference| !difference.is_within(place));
+    }
+
+    for Difference { place, swarm, peer } in found {
+        lines.push(format!(
+            "  {place}\n    Swarm: {swarm:.400}\n    peer:  {peer:.400}"
+        ));
+    }
+    lines
 }
