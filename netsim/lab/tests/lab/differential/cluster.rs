@@ -4,6 +4,7 @@ use super::harness::{Pair, Reply};
 use netsim_lab::image;
 use serde_json::{Value, json};
 
+/// Compares the responses of a node that is in no cluster.
 pub fn standby(pair: &mut Pair) {
     // The first response must already have the engine's API version.
     for path in [
@@ -18,9 +19,11 @@ pub fn standby(pair: &mut Pair) {
     ] {
         pair.get(path);
     }
+
     pair.get("/_ping");
     pair.only("/ApiVersion").get("/version");
     pair.only("/Swarm").get("/info");
+
     pair.post("/swarm/leave?force=1", json!({}));
     pair.post("/swarm/unlock", json!({}));
     pair.post("/swarm/update?version=1", json!({}));
@@ -29,6 +32,7 @@ pub fn standby(pair: &mut Pair) {
         "/networks/create",
         json!({ "Name": "a", "Driver": "overlay" }),
     );
+
     let listen = "0.0.0.0:2377";
     pair.message("").send("POST", "/swarm/init", "{");
     pair.message("").post(
@@ -49,6 +53,7 @@ pub fn standby(pair: &mut Pair) {
     );
 }
 
+/// Compares general information, unknown paths, and requests that a cluster's member refuses.
 pub fn system(pair: &mut Pair) {
     pair.get("/swarm/unlockkey");
     pair.get("/_ping");
@@ -59,11 +64,13 @@ pub fn system(pair: &mut Pair) {
         .only("/Swarm")
         .get("/info");
     pair.tolerate("data-path", "/DataPathPort").get("/swarm");
+
     pair.get("/v1.99/nodes");
     pair.get("/nodes/a/b/c/d");
     pair.get("/swarm/nothing");
     pair.get(&format!("/distribution/{}/json", image("1")));
     pair.get(&format!("/distribution/{}/json", image("missing")));
+
     pair.post("/swarm/init", json!({}));
     pair.post("/swarm/join", json!({}));
     pair.post("/swarm/unlock", json!({ "UnlockKey": "x" }));
@@ -73,6 +80,7 @@ pub fn system(pair: &mut Pair) {
     .post("/swarm/leave", json!({}));
 }
 
+/// Compares updates, filters and removals of the only node.
 pub fn nodes(pair: &mut Pair) {
     const NODE: &str = "/nodes/${/nodes#/0/ID}";
     let update = format!("{NODE}/update?version=${{/nodes#/0/Version/Index}}");
@@ -80,14 +88,27 @@ pub fn nodes(pair: &mut Pair) {
         .get(NODE);
     pair.only("/ID")
         .get("/nodes/${/nodes#/0/Description/Hostname}");
+
     for spec in [
-        json!({ "name": "x", "LABELS": { "Zone": "a", "zone": "" }, "role": "Manager", "availability": "PAUSE" }),
-        json!({ "Name": "y", "Labels": null, "Role": "manager", "Availability": "drain", "Unknown": 1 }),
+        json!({
+            "name": "x",
+            "LABELS": { "Zone": "a", "zone": "" },
+            "role": "Manager",
+            "availability": "PAUSE",
+        }),
+        json!({
+            "Name": "y",
+            "Labels": null,
+            "Role": "manager",
+            "Availability": "drain",
+            "Unknown": 1,
+        }),
         json!({ "Labels": { "zone": "a" }, "Role": "manager", "Availability": "active" }),
     ] {
         pair.post(&update, spec);
         pair.only("/Spec").get(NODE);
     }
+
     for filters in [
         r#"{"role":["manager"]}"#,
         r#"{"role":["worker"]}"#,
@@ -107,6 +128,7 @@ pub fn nodes(pair: &mut Pair) {
         }
         pair.get(&path);
     }
+
     pair.message("nvalid filter 'colour'")
         .get(r#"/nodes?filters={"colour":["red"]}"#);
     pair.tolerate("invalid-input", "status")
@@ -115,6 +137,7 @@ pub fn nodes(pair: &mut Pair) {
         .get(r#"/nodes?filters={"membership":["x"]}"#);
     pair.tolerate("filters", "/0")
         .get(r#"/nodes?filters={"membership":{"accepted":true}}"#);
+
     let spec = json!({ "Role": "manager", "Availability": "active" });
     pair.post(&format!("{NODE}/update?version=1"), spec.clone());
     pair.message("invalid node version")
@@ -134,6 +157,7 @@ pub fn nodes(pair: &mut Pair) {
         json!({ "Role": "manager", "Availability": "active", "Labels": [] }),
     );
     pair.post(&update, spec);
+
     pair.get("/nodes/missing");
     pair.delete("/nodes/missing");
     pair.delete(NODE);
@@ -144,12 +168,17 @@ fn custom_spec() -> Value {
     json!({
         "labels": { "Team": "a" },
         "ORCHESTRATION": { "taskHistoryRetentionLimit": 2 },
-        "raft": { "snapshotinterval": 5000, "KeepOldSnapshots": 2, "LogEntriesForSlowFollowers": 1200 },
+        "raft": {
+            "snapshotinterval": 5000,
+            "KeepOldSnapshots": 2,
+            "LogEntriesForSlowFollowers": 1200,
+        },
         "Dispatcher": { "HeartbeatPeriod": 7_000_000_000u64 },
         "caconfig": { "nodecertexpiry": 7_200_000_000_000u64 },
     })
 }
 
+/// Compares updates of the cluster's spec and rotations of its tokens.
 pub fn settings(pair: &mut Pair) {
     let update = "/swarm/update?version=${/swarm#/Version/Index}";
     let limit = |limit: i64| json!({ "Orchestration": { "TaskHistoryRetentionLimit": limit } });
@@ -164,9 +193,7 @@ pub fn settings(pair: &mut Pair) {
         pair.post(update, spec);
         pair.only("/Spec").get("/swarm");
     }
-    let tokens = |pair: &Pair| {
-        [&pair.swarm, &pair.peer].map(|server| server.read("/swarm")["JoinTokens"].clone())
-    };
+
     let before = tokens(pair);
     pair.post(
         &format!("{update}&rotateWorkerToken=true&rotateManagerToken=true"),
@@ -180,6 +207,7 @@ pub fn settings(pair: &mut Pair) {
     );
     pair.only("/Spec").get("/swarm");
     pair.only("/Swarm/Cluster/Spec").get("/info");
+
     let before = tokens(pair);
     pair.post(&format!("{update}&rotateWorkerToken=true"), custom_spec());
     let after = tokens(pair);
@@ -206,6 +234,7 @@ pub fn settings(pair: &mut Pair) {
     );
     assert_eq!(tokens(pair), before);
     pair.only("/Spec").get("/swarm");
+
     for autolock in [true, false] {
         let mut spec = custom_spec();
         spec["EncryptionConfig"] = json!({ "AutoLockManagers": autolock });
@@ -215,14 +244,26 @@ pub fn settings(pair: &mut Pair) {
     pair.post(update, json!({ "CAConfig": { "ForceRotate": 1 } }));
 }
 
+/// Returns the join tokens of Swarm, then those of peer.
+fn tokens(pair: &Pair) -> [Value; 2] {
+    [&pair.swarm, &pair.peer].map(|server| server.read("/swarm")["JoinTokens"].clone())
+}
+
+/// Compares a new cluster with custom settings. Leaves both nodes outside a cluster.
 pub fn leave_and_init(pair: &mut Pair) {
     pair.post("/swarm/leave?force=true", json!({}));
     pair.get("/swarm");
+
     let pools = json!(["10.20.0.0/16", "10.30.0.0/16"]);
     pair.init(json!({
-        "spec": custom_spec(), "datapathport": 4242, "DataPathAddr": "eth0", "defaultAddrPool": pools,
-        "SUBNETSIZE": 26, "availability": "pause",
+        "spec": custom_spec(),
+        "datapathport": 4242,
+        "DataPathAddr": "eth0",
+        "defaultAddrPool": pools,
+        "SUBNETSIZE": 26,
+        "availability": "pause",
     }));
+
     pair.get("/swarm");
     pair.only("/0/Spec").get("/nodes");
     pair.post("/swarm/leave?force=true", json!({}));

@@ -28,7 +28,12 @@ fn list(pair: &mut Pair, filters: &str) {
 
 fn idle_service(name: &str, networks: Value, ports: Value) -> Value {
     let task = json!({ "ContainerSpec": { "Image": image("1") }, "Networks": networks });
-    json!({ "Name": name, "TaskTemplate": task, "Mode": { "Replicated": { "Replicas": 0 } }, "EndpointSpec": { "Ports": ports } })
+    json!({
+        "Name": name,
+        "TaskTemplate": task,
+        "Mode": { "Replicated": { "Replicas": 0 } },
+        "EndpointSpec": { "Ports": ports },
+    })
 }
 
 pub fn networks(pair: &mut Pair) {
@@ -40,9 +45,15 @@ pub fn networks(pair: &mut Pair) {
     let config =
         json!([{ "subnet": "10.9.0.0/24", "iprange": "10.9.0.0/25", "GATEWAY": "10.9.0.9" }]);
     let rich = json!({
-        "name": "rich", "driver": "overlay", "attachable": true, "INTERNAL": true, "labels": { "Tier": "1" },
-        "options": { "encrypted": "" }, "ipam": { "driver": "default", "config": config },
-        "checkDuplicate": true, "Unknown": 1,
+        "name": "rich",
+        "driver": "overlay",
+        "attachable": true,
+        "INTERNAL": true,
+        "labels": { "Tier": "1" },
+        "options": { "encrypted": "" },
+        "ipam": { "driver": "default", "config": config },
+        "checkDuplicate": true,
+        "Unknown": 1,
     });
     create(pair, "rich", rich);
     create(
@@ -50,6 +61,7 @@ pub fn networks(pair: &mut Pair) {
         "scoped",
         json!({ "Name": "scoped", "Scope": "swarm", "Driver": "overlay", "IPAM": null }),
     );
+
     pair.tolerate("data-path", VXLAN_ID)
         .get("/networks/${/networks/plain#/Id}?verbose=true");
     pair.tolerate("data-path", VXLAN_ID)
@@ -59,6 +71,7 @@ pub fn networks(pair: &mut Pair) {
     pair.get("/networks/missing");
     pair.get("/networks/missing?scope=swarm");
     pair.only("/Scope").get("/networks/host?scope=swarm");
+
     for filters in [
         r#"{"name":["plain","rich"]}"#,
         r#"{"id":["${/networks/plain#/Id}"]}"#,
@@ -83,15 +96,21 @@ pub fn networks(pair: &mut Pair) {
     pair.post(CREATE, json!({ "Name": "plain", "Driver": "bridge" }));
     pair.post(CREATE, json!({ "Name": "ingress", "Driver": "overlay" }));
     pair.post(CREATE, json!({ "Name": "host", "Driver": "overlay" }));
+
     for body in [
         json!({ "Name": "a b", "Driver": "overlay" }),
         json!({ "Name": "bad", "Driver": "overlay", "Attachable": "yes" }),
-        json!({ "Name": "bad", "Driver": "overlay", "IPAM": { "Config": [{ "Subnet": "10.8.0.0/24", "Gateway": "10.7.0.1" }] } }),
+        json!({
+            "Name": "bad",
+            "Driver": "overlay",
+            "IPAM": { "Config": [{ "Subnet": "10.8.0.0/24", "Gateway": "10.7.0.1" }] },
+        }),
     ] {
         pair.message("").post(CREATE, body);
     }
     pair.tolerate("invalid-input", "status")
         .post(CREATE, json!({ "Name": "", "Driver": "overlay" }));
+
     let two_subnets =
         json!({ "Config": [{ "Subnet": "10.8.0.0/24" }, { "Subnet": "10.8.1.0/24" }] });
     pair.post(
@@ -111,6 +130,7 @@ pub fn networks(pair: &mut Pair) {
         idle_service("attached", json!([{ "Target": "plain" }]), json!([])),
     );
     pair.delete("/networks/plain");
+
     pair.post(r#"/networks/prune?filters={"label":["Tier=2"]}"#, json!({}));
     pair.post(r#"/networks/prune?filters={"until":["1h"]}"#, json!({}));
     pair.post(r#"/networks/prune?filters={"label!":["Tier"]}"#, json!({}));
@@ -118,6 +138,7 @@ pub fn networks(pair: &mut Pair) {
     pair.delete("/services/attached");
     pair.delete("/networks/plain");
     pair.delete("/networks/rich");
+
     create(
         pair,
         "plain",
@@ -137,6 +158,7 @@ pub fn node_local(pair: &mut Pair) {
         body
     };
     let from = |name: &str| json!({ "Network": name });
+
     pair.post(
         CREATE,
         json!({ "Name": "conf", "ConfigOnly": true, "IPAM": ipam }),
@@ -166,6 +188,7 @@ pub fn node_local(pair: &mut Pair) {
         pair.get(&format!("/networks/{name}"));
     }
     pair.get(r#"/networks?filters={"driver":["macvlan"]}"#);
+
     for (driver, fields) in [
         ("", json!({})),
         ("bridge", json!({ "Ingress": true })),
@@ -194,12 +217,14 @@ pub fn node_local(pair: &mut Pair) {
         pair.only("/Endpoint").get(&format!("/services/{name}"));
         pair.only("/0/NetworksAttachments").get(&tasks_of(name));
     }
+
     pair.only("/IPAM").get("/networks/copied");
     pair.delete("/networks/copied");
     remove(pair, &["copied", "unconfigured"]);
     for name in ["copied", "unconfigured", "mac", "ip"] {
         pair.delete(&format!("/networks/{name}"));
     }
+
     // Swarm refuses the removal until its engine has removed the network that depends on this one.
     for server in [&pair.swarm, &pair.peer] {
         wait_until("conf is removed", TIMEOUT, || {
@@ -211,18 +236,25 @@ pub fn node_local(pair: &mut Pair) {
 
 pub fn ingress(pair: &mut Pair) {
     let config = json!([{ "Subnet": "10.11.0.0/16" }]);
-    let custom = json!({ "Name": "edge", "Driver": "overlay", "Ingress": true, "IPAM": { "Config": config } });
+    let custom = json!({
+        "Name": "edge",
+        "Driver": "overlay",
+        "Ingress": true,
+        "IPAM": { "Config": config },
+    });
     let published = idle_service(
         "published",
         json!([]),
         json!([{ "TargetPort": 80, "PublishedPort": 8080 }]),
     );
+
     list(pair, r#"{"name":["ingress"]}"#);
     // Subnets appear in the node's routing table, so peer avoids the start of Swarm's default pool.
     assert_eq!(
         pair.peer.read("/networks/ingress")["IPAM"]["Config"][0]["Subnet"],
         "10.192.0.0/16"
     );
+
     pair.post(CREATE, custom.clone());
     pair.post("/services/create", published.clone());
     pair.delete("/networks/ingress");
@@ -231,6 +263,7 @@ pub fn ingress(pair: &mut Pair) {
     pair.wait_for("/networks/ingress", |network| {
         network["message"].is_string()
     });
+
     pair.post("/services/create", published);
     pair.post(CREATE, custom);
     pair.wait_for("/networks/edge", |network| {

@@ -8,7 +8,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 pub fn secrets_and_configs(pair: &mut Pair) {
     for (path, kind) in [("/secrets", "Secret"), ("/configs", "Config")] {
-        let (create, a) = (format!("{path}/create"), format!("{path}/alpha"));
+        let create = format!("{path}/create");
+        let a = format!("{path}/alpha");
+
         pair.get(path);
         pair.post(
             &create,
@@ -26,15 +28,24 @@ pub fn secrets_and_configs(pair: &mut Pair) {
             &create,
             json!({ "Name": "delta", "Data": "ZA==\n", "Templating": {} }),
         );
-        pair.post(&create, json!({ "Name": "epsilon", "Data": "e3suTm9wZQ==", "Templating": { "Name": "golang" } }));
+        pair.post(
+            &create,
+            json!({
+                "Name": "epsilon",
+                "Data": "e3suTm9wZQ==",
+                "Templating": { "Name": "golang" },
+            }),
+        );
         pair.post(
             &create,
             json!({ "Name": "zeta", "Data": "YQ==", "Templating": { "Name": "jinja" } }),
         );
+
         pair.get(path);
         pair.get(&a);
         pair.get(&format!("{path}/${{{a}#/ID}}"));
         pair.get(&format!("{path}/missing"));
+
         for filters in [
             r#"{"name":["al","Be"]}"#,
             r#"{"name":["lpha"]}"#,
@@ -80,7 +91,11 @@ pub fn secrets_and_configs(pair: &mut Pair) {
         pair.get(path);
 
         let file = json!({ "Name": "a", "UID": "0", "GID": "0", "Mode": 256 });
-        let reference = json!({ format!("{kind}ID"): format!("${{{a}#/ID}}"), format!("{kind}Name"): "alpha", "File": file });
+        let reference = json!({
+            format!("{kind}ID"): format!("${{{a}#/ID}}"),
+            format!("{kind}Name"): "alpha",
+            "File": file,
+        });
         let task =
             json!({ "ContainerSpec": { "Image": image("1"), format!("{kind}s"): [reference] } });
         let mode = json!({ "Replicated": { "Replicas": 0 } });
@@ -88,6 +103,7 @@ pub fn secrets_and_configs(pair: &mut Pair) {
             "/services/create",
             json!({ "Name": "user", "TaskTemplate": task, "Mode": mode }),
         );
+
         pair.delete(&a);
         pair.delete("/services/user");
         pair.delete(&a);
@@ -117,6 +133,7 @@ pub fn events(pair: &mut Pair) {
         };
         wait_until(&format!("{kind} has {count} events"), TIMEOUT, has_events).unwrap();
     };
+
     for kind in ["secret", "config"] {
         let path = format!("/{kind}s/watched");
         pair.post(
@@ -129,6 +146,7 @@ pub fn events(pair: &mut Pair) {
         pair.delete(&path);
         wait(pair, kind, 3);
     }
+
     for filters in [
         r#"{"secret":["watched"]}"#,
         r#"{"type":["config"],"event":["update"],"config":["watch"]}"#,
@@ -138,6 +156,7 @@ pub fn events(pair: &mut Pair) {
     ] {
         pair.get(&events(filters));
     }
+
     pair.get("/events?since=2&until=1");
     pair.tolerate("invalid-input", "status")
         .get("/events?since=yesterday");

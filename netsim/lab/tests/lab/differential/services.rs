@@ -53,6 +53,7 @@ pub fn lifecycle(pair: &mut Pair) {
     pair.post("/services/create", web.clone());
     pair.post("/services/create", web.clone());
     wait_for_task(pair, "web", "running", "running");
+
     for path in [
         "/services",
         "/services?status=true",
@@ -71,6 +72,7 @@ pub fn lifecycle(pair: &mut Pair) {
         pair.get(path);
     }
     filters(pair);
+
     for query in [
         "",
         "stdout=1&tail=x",
@@ -98,12 +100,14 @@ pub fn lifecycle(pair: &mut Pair) {
         &format!("{update}&rollback=none"),
         spec("web", json!({ "labels": { "tier": "back" } })),
     );
+
     pair.only("/Spec").get("/services/web");
     pair.only("/PreviousSpec")
         .get("/services/web?insertDefaults=true");
     pair.post(update, json!("${/services/web#/Spec}"));
     // The ids show that the task was not replaced.
     pair.get("/tasks");
+
     remove(pair, &["web"]);
     pair.delete("/services/web");
 }
@@ -134,6 +138,7 @@ fn filters(pair: &mut Pair) {
         r#""desired-state":["other"]"#,
         r#""_up-to-date":["true"]"#,
     ];
+
     for (path, own) in [("/services", &of_services[..]), ("/tasks", &of_tasks)] {
         for filter in shared.iter().chain(own) {
             pair.get(&format!("{path}?filters={{{filter}}}"));
@@ -149,7 +154,11 @@ pub fn endpoints(pair: &mut Pair) {
         json!({ "Name": "front", "Driver": "overlay" }),
     );
     let networks = json!([{ "Target": "front", "DriverOpts": { "a": "b" } }]);
-    let ports = |mode: &str, number: u16| json!([{ "TargetPort": 80, "PublishedPort": number, "PublishMode": mode, "Protocol": "udp" }]);
+    let ports = |mode: &str, number: u16| {
+        json!([
+            { "TargetPort": 80, "PublishedPort": number, "PublishMode": mode, "Protocol": "udp" },
+        ])
+    };
     let cases = [
         ("plain", json!({ "EndpointSpec.Mode": "vip" })),
         ("outer", json!({ "Networks": networks })),
@@ -170,6 +179,7 @@ pub fn endpoints(pair: &mut Pair) {
             json!({ "EndpointSpec.Ports": ports("host", 0) }),
         ),
     ];
+
     for (name, changes) in &cases {
         pair.post("/services/create", spec(name, changes.clone()));
     }
@@ -177,10 +187,12 @@ pub fn endpoints(pair: &mut Pair) {
         wait_for_task(pair, name, "running", "running");
         pair.get(&format!("/services/{name}"));
     }
+
     // Each engine chooses its own number.
     pair.wait_for(&tasks_of("chosen-port"), |tasks| {
         tasks[0]["Status"]["PortStatus"]["Ports"][0]["PublishedPort"].is_u64()
     });
+
     let published = |name| {
         spec(
             name,
@@ -194,6 +206,7 @@ pub fn endpoints(pair: &mut Pair) {
     pair.get("/services/ingress-port");
     pair.message("port '8080' is already in use by service 'ingress-port'")
         .post("/services/create", published("second"));
+
     pair.update(
         "/services/outer",
         spec(
@@ -216,6 +229,7 @@ pub fn endpoints(pair: &mut Pair) {
         pair.tolerate("predefined-networks", "/Endpoint/VirtualIPs")
             .get(&format!("/services/{name}"));
     }
+
     remove(
         pair,
         &[
@@ -292,6 +306,7 @@ pub fn task_states(pair: &mut Pair) {
             "pending",
         ),
     ];
+
     for (name, changes, ..) in &cases {
         pair.post("/services/create", spec(name, changes.clone()));
     }
@@ -304,6 +319,7 @@ pub fn task_states(pair: &mut Pair) {
                 .get(&format!("/services?status=true&{filter}"));
         }
     }
+
     for name in ["complete", "failed", "global"] {
         pair.get(&tasks_of(name));
     }
@@ -320,6 +336,7 @@ pub fn task_states(pair: &mut Pair) {
     pair.tolerate("task-errors", "/0/Status/Err")
         .tolerate("container-status", "/0/Status/ContainerStatus");
     pair.get(&tasks_of("constraint"));
+
     remove(pair, &cases.each_ref().map(|(name, ..)| *name));
 }
 
@@ -343,6 +360,7 @@ pub fn additional_specs(pair: &mut Pair) {
             200
         );
     }
+
     pair.tolerate("missing-network", "status");
     pair.post(
         "/services/create",
