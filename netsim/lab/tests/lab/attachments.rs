@@ -22,6 +22,7 @@ impl OutsideDns {
         socket
             .set_read_timeout(Some(Duration::from_millis(100)))
             .unwrap();
+
         let weak = Arc::downgrade(&socket);
         std::thread::spawn(move || {
             let mut query = [0; 512];
@@ -40,6 +41,7 @@ impl OutsideDns {
         let name_len = query[12..].iter().position(|byte| *byte == 0).unwrap() + 1;
         let question = &query[12..12 + name_len + 4];
         let is_a = question[name_len..][..2] == [0, 1];
+
         let header = [
             query[0],
             query[1],
@@ -179,6 +181,7 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
     // The name resolves on node 1 once the node has announced the container.
     docker(&cluster, 2, "network connect front user");
     reach("user");
+
     let remove_tools = || try_docker(&cluster, 2, "network rm tools");
     let refused = remove_tools();
     assert!(
@@ -201,6 +204,7 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
         String::from_utf8_lossy(&refused.stderr).contains("is in use by web.1."),
         "{refused:?}"
     );
+
     let virtual_ip = cluster.exec(1, &web, "nslookup -type=a web");
     let is_free = |ip: &&str| !web_address.contains(ip) && !virtual_ip.contains(ip);
     let free = ["10.201.0.20", "10.201.0.30", "10.201.0.40"]
@@ -213,6 +217,7 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
     run_container(&cluster, "late", "");
     docker(&cluster, 2, "network connect --alias joined front late");
     reach("joined");
+
     cluster.docker(
         2,
         &[
@@ -235,6 +240,7 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
         &web,
         "! nslookup -type=a tool | grep 10.201.0.",
     );
+
     cluster.lab.stop_agent(2).unwrap();
     cluster.lab.start_agent(2, None).unwrap();
     cluster.wait_ready(2, 2);
@@ -259,6 +265,7 @@ fn containers_keep_their_dns_settings_and_outside_access() {
     let dns = OutsideDns::start();
     let outside = dns.0.local_addr().unwrap().ip();
     docker(&cluster, 1, "network create -d overlay --internal back");
+
     let settings = [
         ("dns", format!("--dns {outside}")),
         ("ndots", format!("--dns {outside} --dns-option ndots:1")),
@@ -276,6 +283,7 @@ fn containers_keep_their_dns_settings_and_outside_access() {
             &format!("--network front {options}"),
         );
     }
+
     create_service(&cluster, 1, "db", "--network back");
 
     let reach_outside = format!("ping -c 1 -W 1 {outside}");
@@ -294,6 +302,7 @@ fn containers_keep_their_dns_settings_and_outside_access() {
             );
         }
     }
+
     let db = cluster.wait_container(1, "db");
     wait_success(
         &cluster,
@@ -318,6 +327,7 @@ fn tasks_use_node_local_networks_and_report_chosen_ports() {
             &format!("network create --config-only --subnet 10.202.{node}.0/24 conf"),
         );
     }
+
     docker(
         &cluster,
         1,
@@ -330,6 +340,7 @@ fn tasks_use_node_local_networks_and_report_chosen_ports() {
         "both",
         "--network lan --network front -p 8082:5000 -p mode=host,target=5000",
     );
+
     docker(&cluster, 1, "secret create --driver vault external");
     create_service(
         &cluster,
@@ -343,6 +354,7 @@ fn tasks_use_node_local_networks_and_report_chosen_ports() {
     wait_success(&cluster, 1, &local, "ip addr | grep -F 10.202.1.");
     wait_success(&cluster, 2, &both, "ip addr | grep -F 10.202.2.");
     wait_success(&cluster, 2, &both, REACH_WEB);
+
     let get = |host: &str, port: &str| format!("timeout 5 wget -q -O - http://{host}:{port}/");
     docker(
         &cluster,
@@ -359,6 +371,7 @@ fn tasks_use_node_local_networks_and_report_chosen_ports() {
         query("network inspect front").contains(&web)
             && query("network inspect lan").contains(&local)
     );
+
     let mut chosen = String::new();
     cluster.wait_until(1, "the task reports its port", || {
         let ports = query("service ps --format {{.Ports}} both");
@@ -373,6 +386,7 @@ fn tasks_use_node_local_networks_and_report_chosen_ports() {
     for (node, port) in [(2, "8081"), (1, "8082"), (2, &chosen)] {
         wait_success(&cluster, 1, &web, &get(&address(node).to_string(), port));
     }
+
     cluster.wait_until(1, "the task with the driver's secret is rejected", || {
         query("service ps --no-trunc --format {{.Error}} rejected")
             .contains("secret external needs the driver vault")
@@ -405,6 +419,7 @@ fn overlapping_subnet_replaces_a_leftover_bridge_but_not_a_route() {
         let command = ["ip", "route", verb, "10.201.0.128/25", "dev", "lo"].map(str::to_owned);
         assert!(cluster.lab.exec(1, &command).unwrap().status.success());
     };
+
     change_route("add");
     let refused = try_docker(&cluster, 1, &run);
     let expected = "network front overlaps this node's route to 10.201.0.128/25";

@@ -39,6 +39,7 @@ fn bad_releases_are_rolled_back_and_good_release_fails_no_request() {
             image("1")
         )),
     );
+
     cluster.wait_voters(1, NODES);
     for kills_leader in [false, true] {
         assert_rolled_back(&cluster, "FAIL_PERCENT=20", "more_errors", kills_leader);
@@ -51,17 +52,21 @@ fn bad_releases_are_rolled_back_and_good_release_fails_no_request() {
 /// Releases a greeter with the environment variable `defect`.
 fn assert_rolled_back(cluster: &Cluster, defect: &str, verdict: &str, kills_leader: bool) {
     let (leader, followers) = wait_for_stable_service(cluster);
-    let (node, load, started_at) = (followers[0], Load::start(&followers), Instant::now());
+    let node = followers[0];
+    let load = Load::start(&followers);
+    let started_at = Instant::now();
+
     let (output, killed_at) = std::thread::scope(|scope| {
         let update =
             scope.spawn(|| update(cluster, node, &format!("--canary 10,50 --env-add {defect}")));
-        let killed_at = kills_leader.then(|| {
+        let mut killed_at = None;
+        if kills_leader {
             cluster.wait_until(node, "the canary has responded", || {
                 load.results().iter().any(|r| r.is_canary)
             });
             cluster.lab.kill_agent(leader).unwrap();
-            Instant::now()
-        });
+            killed_at = Some(Instant::now());
+        }
         (update.join().unwrap(), killed_at)
     });
     assert_eq!(
@@ -70,6 +75,7 @@ fn assert_rolled_back(cluster: &Cluster, defect: &str, verdict: &str, kills_lead
         "{output:?}\n{}",
         cluster.log_tails()
     );
+
     let status = canary_status(cluster, node);
     assert_eq!(status["Verdict"], verdict, "{status}\n{output:?}");
     cluster.wait_running(node, "web", "1", REPLICAS);
@@ -84,12 +90,14 @@ fn assert_rolled_back(cluster: &Cluster, defect: &str, verdict: &str, kills_lead
         unexpected.is_empty(),
         "only the canary may fail requests: {unexpected:?}"
     );
+
     let canary: Vec<Instant> = results
         .iter()
         .filter(|r| r.is_canary)
         .map(|r| r.sent_at)
         .collect();
-    let (first, last) = (*canary.iter().min().unwrap(), *canary.iter().max().unwrap());
+    let first = *canary.iter().min().unwrap();
+    let last = *canary.iter().max().unwrap();
     assert!(
         killed_at.is_none_or(|killed_at| killed_at < last),
         "the release ended before the leader was killed"
@@ -100,11 +108,13 @@ fn assert_rolled_back(cluster: &Cluster, defect: &str, verdict: &str, kills_lead
         canary.len(),
         results.len()
     );
+
     let failed = results.iter().filter(|r| r.error.is_some()).count();
     let per_minute = REQUESTS_PER_SECOND * 60;
     eprintln!(
-        "{defect}, leader {}: no traffic {:.1?} after its first request and {:.1?} after the command; {failed} \
-         failed requests, {:.2} % of a minute's {per_minute}; {:.0} requests/s; {}",
+        "{defect}, leader {}: no traffic {:.1?} after its first request and {:.1?} after the \
+         command; {failed} failed requests, {:.2} % of a minute's {per_minute}; {:.0} requests/s; \
+         {}",
         if kills_leader { "killed" } else { "running" },
         last - first,
         last - started_at,
@@ -112,6 +122,7 @@ fn assert_rolled_back(cluster: &Cluster, defect: &str, verdict: &str, kills_lead
         results.len() as f64 / started_at.elapsed().as_secs_f64(),
         status["Summary"],
     );
+
     if kills_leader {
         cluster.lab.start_agent(leader, None).unwrap();
     }
@@ -120,13 +131,15 @@ fn assert_rolled_back(cluster: &Cluster, defect: &str, verdict: &str, kills_lead
 /// Takes a good release through a preview, two measured shares and a timed step.
 fn assert_good_release_completes(cluster: &Cluster) {
     let (_, nodes) = wait_for_stable_service(cluster);
-    let (node, load) = (nodes[0], Load::start(&nodes));
+    let node = nodes[0];
+    let load = Load::start(&nodes);
     let output = std::thread::scope(|scope| {
         let options =
             format!("--canary 0:manual,10:manual,50:manual,100:1s --preview-port {PREVIEW_PORT}");
         let update = scope.spawn(move || update(cluster, node, &options));
         let is_previewed = || get(node, PREVIEW_PORT).is_ok_and(|body| is_canary(&body));
         cluster.wait_until(node, "the preview port leads to the canary", is_previewed);
+
         for (step, percent) in [0, 10, 50].into_iter().enumerate() {
             let applies = |node: &usize| {
                 let status = canary_status(cluster, *node);
@@ -145,12 +158,14 @@ fn assert_good_release_completes(cluster: &Cluster) {
         }
         update.join().unwrap()
     });
+
     assert!(
         output.status.success(),
         "{output:?}\n{}",
         cluster.log_tails()
     );
     cluster.wait_running(node, "web", "2", REPLICAS);
+
     let results = load.stop();
     let errors: Vec<_> = results.iter().filter_map(|r| r.error.as_ref()).collect();
     assert!(
@@ -164,7 +179,8 @@ fn assert_good_release_completes(cluster: &Cluster) {
 
 /// Returns the canary's percentage of the next [`SHARE_SAMPLE`] requests.
 fn measure_share(cluster: &Cluster, load: &Load) -> f64 {
-    let (since, mut sample) = (Instant::now(), Vec::new());
+    let since = Instant::now();
+    let mut sample = Vec::new();
     cluster.wait_until(1, "enough requests were sent", || {
         sample = load
             .results()
@@ -185,6 +201,7 @@ fn wait_for_stable_service(cluster: &Cluster) -> (usize, Vec<usize>) {
         cluster.wait_running(node, "web", "1", REPLICAS);
         cluster.wait_response(node, PORT);
     }
+
     let mut leader = None;
     cluster.wait_until(1, "all nodes report one leader", || {
         leader = cluster.leader(1);
@@ -244,10 +261,12 @@ impl Load {
             is_stopped: Arc::default(),
             clients: Vec::new(),
         };
+
         let spacing = Duration::from_secs(1) / REQUESTS_PER_SECOND;
         for (client, node) in (0..CLIENTS).zip(nodes.iter().cycle()) {
             let target = SocketAddr::new(address(*node).parse().unwrap(), PORT);
-            let (results, is_stopped) = (load.results.clone(), load.is_stopped.clone());
+            let results = load.results.clone();
+            let is_stopped = load.is_stopped.clone();
             let mut due = Instant::now() + spacing * client;
             load.clients.push(std::thread::spawn(move || {
                 let mut connection = http::connect(target, REQUEST_TIMEOUT).unwrap();
@@ -268,9 +287,9 @@ impl Load {
 
     fn stop(mut self) -> Vec<RequestResult> {
         self.is_stopped.store(true, Ordering::Relaxed);
-        self.clients
-            .drain(..)
-            .for_each(|client| client.join().unwrap());
+        for client in self.clients.drain(..) {
+            client.join().unwrap();
+        }
         std::mem::take(&mut self.results())
     }
 }
@@ -287,9 +306,11 @@ fn send_request(connection: &mut TcpStream) -> RequestResult {
     let is_canary = response
         .as_ref()
         .is_ok_and(|response| is_canary(&response.body));
-    let error = response.map_or_else(Some, |response| {
-        (response.status != 200).then(|| response.into_error())
-    });
+    let error = match response {
+        Ok(response) if response.status == 200 => None,
+        Ok(response) => Some(response.into_error()),
+        Err(error) => Some(error),
+    };
     RequestResult {
         sent_at,
         is_canary,

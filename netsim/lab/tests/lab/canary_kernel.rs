@@ -29,6 +29,7 @@ fn plain_port_and_virtual_ip_follow_the_weights_and_refusing_release_is_rolled_b
     );
     let options = format!("--replicas {REPLICAS} --network front --rollback-monitor 500ms");
     cluster.create(1, "web", PORT, &options.split(' ').collect::<Vec<_>>());
+
     let clients = [1, 2].map(|node| cluster.wait_container(node, "client"));
     for (node, client) in (1..).zip(&clients) {
         cluster.wait_response(node, PORT);
@@ -40,6 +41,7 @@ fn plain_port_and_virtual_ip_follow_the_weights_and_refusing_release_is_rolled_b
         };
         cluster.wait_until(node, "the virtual IP responds", responds);
     }
+
     assert_refusing_release_is_rolled_back(&cluster);
 
     let load = start_load(2, PORT);
@@ -53,13 +55,16 @@ fn plain_port_and_virtual_ip_follow_the_weights_and_refusing_release_is_rolled_b
             ),
         );
     };
+
     release(&format!("0:manual,10:manual --preview-port {PREVIEW_PORT}"));
     let is_previewed = || get(1, PREVIEW_PORT).is_ok_and(|body| body.starts_with(CANARY_GREETING));
     cluster.wait_until(1, "the preview port leads to the canary", is_previewed);
     wait_for_step(&cluster, 0);
     assert_eq!(measure_shares(&cluster, &clients[0]), [0.0, 0.0]);
+
     cluster.run(1, "peer service promote -d web");
     assert_shares(&cluster, &clients[0], 10);
+
     cluster.run(1, "timeout 90 peer service abort web");
     assert_eq!(
         measure_shares(&cluster, &clients[0]),
@@ -83,6 +88,7 @@ fn plain_port_and_virtual_ip_follow_the_weights_and_refusing_release_is_rolled_b
         failed.is_empty() && responses.contains(CANARY_GREETING),
         "requests to the virtual IP: {failed:?}"
     );
+
     assert!(
         !cluster.run(1, "nft list table ip peer").contains("counter"),
         "the counters should end with the release"
@@ -97,10 +103,13 @@ fn assert_refusing_release_is_rolled_back(cluster: &Cluster) {
         image("2")
     );
     cluster.run(1, &format!("{update} web"));
+
     let target = SocketAddr::new(address(1).parse().unwrap(), PORT);
     cluster.wait_until(1, "the release is rolled back", || {
         // The mesh hides a refusal, so these clients give up instead of repeating their SYN.
-        (0..20).for_each(|_| drop(http::get(target, Duration::from_millis(50))));
+        for _ in 0..20 {
+            let _ = http::get(target, Duration::from_millis(50));
+        }
         canary_status(cluster)["Verdict"] == "more_failed_connections"
     });
     eprintln!("{}", canary_status(cluster)["Summary"]);
@@ -132,6 +141,7 @@ fn assert_shares(cluster: &Cluster, client: &str, percent: u8) {
             .iter()
             .all(|share| *share > 0.0)
     });
+
     let shares = measure_shares(cluster, client);
     eprintln!(
         "weight {percent} %: {shares:?} % of {SAMPLE} connections to the port and to the virtual IP"

@@ -30,6 +30,7 @@ fn assert_no_request_fails(cluster: Cluster, tag: &str, selected: &[LoadScenario
         max_duration: MAX_DURATION,
     };
     let results = scenarios::run(&cluster.lab, selected, &config).unwrap();
+
     let failures: Vec<String> = results
         .iter()
         .filter(|result| result.has_unexpected_failures())
@@ -62,16 +63,19 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
             "{command}"
         );
     };
+
     let udp = "published=9053,target=5000,protocol=udp";
     cluster.create(1, "web", 9_054, &["--replicas", "3", "--publish", udp]);
     cluster.wait_until(1, "three replicas run", || {
         cluster.running(1, "web").len() == 3
     });
+
     let nodes = [1, 2, 3].map(|node| SocketAddr::new(address(node).parse().unwrap(), 9_053));
     for (n, node) in nodes.iter().enumerate() {
         cluster.wait_until(1, &format!("node {} responds", n + 1), || {
             udp_responses(*node, 1).is_some()
         });
+
         let clients: Vec<BTreeSet<String>> = (0..12)
             .map(|_| udp_responses(*node, 3).expect("every datagram should get a response"))
             .collect();
@@ -79,6 +83,7 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
             clients.iter().all(|responses| responses.len() == 1),
             "each client should stay on one replica: {clients:?}"
         );
+
         let all: BTreeSet<String> = clients.into_iter().flatten().collect();
         assert_eq!(
             all.len(),
@@ -87,6 +92,7 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
             n + 1
         );
     }
+
     if std::path::Path::new("/proc/net/if_inet6").exists() {
         run(1, "ip addr add fd77::1/64 dev eth0 nodad");
         run(2, "ip addr add fd77::2/64 dev eth0 nodad");
@@ -99,6 +105,7 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
                 .is_ok_and(|out| out.stdout.starts_with(b"Hello from greeter"))
         });
     }
+
     // Reuse the source ports of earlier clients just when the deregistered replica is stopped
     // because its flows are idle.
     let probe_fixed_ports = || -> Vec<_> {
@@ -109,20 +116,21 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
         };
         (20_000..20_450).filter_map(probe).collect()
     };
+
     assert!(probe_fixed_ports().is_empty());
     cluster.peer(2, &["service", "scale", "-d", "web=2"]);
     std::thread::sleep(FLOW_IDLE_WAIT);
     let lost = probe_fixed_ports();
     assert!(lost.is_empty(), "{} of 450: {lost:?}", lost.len());
 
-    let (stop, sent, lost) = (
-        AtomicBool::new(false),
-        AtomicUsize::new(0),
-        Mutex::new(Vec::new()),
-    );
+    let stop = AtomicBool::new(false);
+    let sent = AtomicUsize::new(0);
+    let lost = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for node in nodes {
-            let (stop, sent, lost) = (&stop, &sent, &lost);
+            let stop = &stop;
+            let sent = &sent;
+            let lost = &lost;
             scope.spawn(move || {
                 let started_at = Instant::now();
                 while !stop.load(Ordering::Relaxed) {
@@ -142,6 +150,7 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
         });
         stop.store(true, Ordering::Relaxed);
     });
+
     let lost = lost.into_inner().unwrap();
     assert!(
         lost.is_empty(),
@@ -228,6 +237,7 @@ fn direct_ports_bypass_ingress_network_and_fail_no_request() {
         String::from_utf8_lossy(&refused.stderr).contains("direct ports are not encrypted"),
         "{refused:?}"
     );
+
     cluster.peer(
         1,
         &[
@@ -239,6 +249,7 @@ fn direct_ports_bypass_ingress_network_and_fail_no_request() {
             "on",
         ],
     );
+
     cluster.create(
         1,
         "direct",
@@ -256,12 +267,14 @@ fn direct_ports_bypass_ingress_network_and_fail_no_request() {
             output.trim() == address(1)
         },
     );
+
     let responses: BTreeSet<String> = (0..4).map(|_| get(1, 9_063).unwrap()).collect();
     assert_eq!(
         responses.len(),
         2,
         "both replicas should respond: {responses:?}"
     );
+
     cluster.peer(1, &["service", "rm", "direct"]);
     assert_no_request_fails(cluster, "1", &[LoadScenario::StopFirst]);
 }
@@ -294,6 +307,7 @@ fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
         max_duration: Duration::ZERO,
     };
     let results = faults::run(&cluster.lab, &[Fault::Node, Fault::Agent], &config).unwrap();
+
     for result in &results {
         let may_fail = result.fault == Fault::Node && result.port == "tcp";
         let failed = result.report.failures();
@@ -324,6 +338,7 @@ fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
         9_061,
         &["--constraint", "node.hostname==node2"],
     );
+
     let wait_for_routes = |service: &str, path: &str, replicas: usize| {
         cluster.wait_until(
             1,
@@ -354,9 +369,11 @@ fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
             .unwrap();
         assert!(output.status.success(), "{output:?}");
     };
+
     wait_for_routes("everywhere", "kernel", 3);
     wait_for_routes("pinned", "kernel", 1);
     assert_eq!((responders(9_060), responders(9_061)), (3, 1));
+
     // Full-size segments must fit the smaller MTU of the ingress network.
     let url = format!("http://{}:9061/large", address(1));
     let download = cluster
@@ -394,19 +411,26 @@ fn large_range_keeps_the_leader_and_scaling_to_zero_deletes_only_anonymous_volum
     cluster.wait_voters(1, 3);
     let term = || cluster.peer(1, &["status", "--format", "{{.Leader.Term}}"]);
     let term_before = term();
+
     // Together, the two ranges have 10,001 ports. They leave out the agents' port.
     let ranges = "-p 1000-7000:1000-7000/udp -p 10000-13999:10000-13999/udp";
     let mounts =
         "--mount type=volume,target=/anonymous --mount type=volume,source=named,target=/named";
     let flags = format!("{ranges} {mounts} --constraint node.hostname==node2");
     cluster.create(1, "rtp", 9_064, &flags.split(' ').collect::<Vec<_>>());
+
     for node in 1..=3 {
         let addr = SocketAddr::new(address(node).parse().unwrap(), 5_000);
         cluster.wait_until(1, &format!("node {node} forwards the range"), || {
             udp_responses(addr, 1).is_some()
         });
-        cluster.run(node, "test $(nft list table ip peer | wc -l) -lt 200 && test $(wc -l < /proc/net/udp6) -lt 20");
+        cluster.run(
+            node,
+            "test $(nft list table ip peer | wc -l) -lt 200 && \
+             test $(wc -l < /proc/net/udp6) -lt 20",
+        );
     }
+
     let ports = cluster.peer(
         3,
         &["mesh", "ls", "--format", "{{.Port}} {{.Path}} {{.Service}}"],

@@ -17,6 +17,7 @@ pub fn no_request_between_services_fails(fixture: &Fixture) {
         &format!("--replicas 3 --network front {health_check}"),
     );
     fixture.create_service("unchecked", "--replicas 3 --network front");
+
     let clients = CLIENTS.map(|(node, name)| (fixture.container(node, "web"), name));
     for (client, name) in &clients {
         fixture.wait_until(1, &format!("{name} responds"), || {
@@ -24,6 +25,7 @@ pub fn no_request_between_services_fails(fixture: &Fixture) {
         });
         client.run(&format!("/greeter --load {name} > /tmp/{name} 2>&1 &"));
     }
+
     let assert_no_failure = |change: &str| {
         for (client, name) in &clients {
             let count = || {
@@ -36,6 +38,7 @@ pub fn no_request_between_services_fails(fixture: &Fixture) {
             fixture.wait_until(1, "the client has sent more requests", || {
                 count() > before + 10
             });
+
             let failures = client.run(&format!(
                 "grep -nv '^Hello from greeter' /tmp/{name} || true"
             ));
@@ -53,8 +56,10 @@ pub fn no_request_between_services_fails(fixture: &Fixture) {
         &format!("{update} checked & {update} --update-order start-first unchecked && wait $!"),
     );
     assert_no_failure("update");
+
     fixture.drain(3);
     assert_no_failure("drain");
+
     for node in NODES {
         fixture.restart_agent(node);
     }

@@ -25,12 +25,14 @@ pub fn renamed_paused_and_disconnected_containers_are_repaired(fixture: &Fixture
         fixture.run(node, &format!("docker inspect -f '{{{{{field}}}}}' {id}"))
     };
     let name = inspect(1, &renamed, ".Name");
+
     fixture.run(1, &format!("docker rename {renamed} mine"));
     fixture.run(2, &format!("docker pause {paused}"));
     fixture.run(
         3,
         &format!("docker network disconnect front {disconnected}"),
     );
+
     fixture.wait_until(1, "the name is restored", || {
         inspect(1, &renamed, ".Name") == name
     });
@@ -40,6 +42,7 @@ pub fn renamed_paused_and_disconnected_containers_are_repaired(fixture: &Fixture
     fixture.wait_until(1, "the container is replaced", || {
         !fixture.containers(3, "web").contains(&disconnected)
     });
+
     wait_recovered(fixture);
     assert_eq!(
         [1, 2].map(|node| fixture.wait_container(node, "web")),
@@ -52,10 +55,12 @@ pub fn pruned_container_image_and_network_are_restored(fixture: &Fixture) {
     fixture.lab.signal_agent(2, "STOP").unwrap();
     let pruned = fixture.run(2, "docker kill $(docker ps -q) && docker system prune -af");
     fixture.lab.signal_agent(2, "CONT").unwrap();
+
     assert!(
         pruned.contains("front") && pruned.contains("deleted: sha256"),
         "{pruned}"
     );
+
     wait_recovered(fixture);
     wait_all_serve(fixture);
     let tasks = fixture.tasks(1, "web");
@@ -72,6 +77,7 @@ pub fn engine_swarm_mode_does_not_disturb_tasks(fixture: &Fixture) {
         &format!("docker swarm init --advertise-addr {}", address(1)),
     );
     wait_all_serve(fixture);
+
     fixture.run(1, "docker swarm leave --force");
     wait_all_serve(fixture);
     assert_eq!(fixture.wait_container(1, "web"), container);
@@ -83,9 +89,13 @@ pub fn new_address_is_announced_or_reported(fixture: &Fixture) {
         let gateway = address(254);
         fixture.run(
             3,
-            &format!("ip addr flush dev eth0; ip addr add {new}/24 dev eth0; ip route add default via {gateway}"),
+            &format!(
+                "ip addr flush dev eth0; ip addr add {new}/24 dev eth0; \
+                 ip route add default via {gateway}"
+            ),
         );
     };
+
     // The lab starts its agents with `--advertise-addr`.
     move_to(&address(103));
     let lost = format!("no longer has its advertised address {}", address(3));
@@ -113,7 +123,9 @@ pub fn new_address_is_announced_or_reported(fixture: &Fixture) {
         wait_recovered(fixture);
         wait_all_serve(fixture);
     };
+
     wait_announced(&address(103));
+
     // VXLAN depends on both ends' addresses. WireGuard would follow a moved peer by itself.
     fixture.peer(1, &["network", "settings", "--encryption", "off"]);
     fixture.wait_until(3, "node 3 uses VXLAN", || {

@@ -38,6 +38,7 @@ struct Container<'a> {
     id: String,
 }
 
+/// The name of a check and its function.
 type Check = (&'static str, fn(&Fixture));
 
 macro_rules! checks {
@@ -50,11 +51,13 @@ fn run(cluster: Cluster, checks: &[Check]) {
     let mut failed = Vec::new();
     for (name, check) in checks {
         let started_at = Instant::now();
-        if catch_unwind(AssertUnwindSafe(|| check(&fixture))).is_err() {
+        let result = catch_unwind(AssertUnwindSafe(|| check(&fixture)));
+        if result.is_err() {
             failed.push(name);
         }
         eprintln!("{name} took {:.1?}", started_at.elapsed());
     }
+
     assert!(
         failed.is_empty(),
         "failed checks: {failed:?}\n{}",
@@ -74,6 +77,7 @@ impl Fixture {
             1,
             &format!("peer network create --subnet {BACK}.0/24 --internal back"),
         );
+
         let hostname = "--hostname 'host-{{.Node.Hostname}}'";
         fixture.create_service(
             "web",
@@ -83,22 +87,22 @@ impl Fixture {
             "db",
             "--mode global --network back --endpoint-mode dnsrr --cap-add NET_ADMIN",
         );
+
         fixture.wait_connected();
         fixture
     }
 
     /// Creates a service of the busybox image and waits until it runs.
     fn create_service(&self, name: &str, flags: &str) {
-        let (common, image) = (
-            "--restart-delay 500ms --update-monitor 500ms",
-            busybox_image(),
-        );
+        let common = "--restart-delay 500ms --update-monitor 500ms";
+        let image = busybox_image();
         self.run(
             1,
             &format!("timeout 90 peer service create -q --name {name} {common} {flags} {image}"),
         );
     }
 
+    /// Waits until a container of `service` runs on `node`, and returns it.
     fn container(&self, node: usize, service: &str) -> Container<'_> {
         Container {
             cluster: self,
@@ -121,14 +125,15 @@ impl Fixture {
         for node in NODES {
             let client = self.container(node, "web");
             client.wait_resolves("tasks.web", &addresses);
-            addresses
-                .iter()
-                .for_each(|address| client.wait_reaches(*address));
+            for address in &addresses {
+                client.wait_reaches(*address);
+            }
         }
     }
 }
 
 impl Container<'_> {
+    /// Runs a shell script and returns its trimmed stdout. Panics if the script fails.
     #[track_caller]
     fn run(&self, script: &str) -> String {
         self.cluster
@@ -146,13 +151,11 @@ impl Container<'_> {
 
     /// Returns the container's address on the network with these first three octets.
     fn address(&self, network: &str) -> Ipv4Addr {
-        self.run(&format!(
-            "ip -4 -o address | grep -o 'inet {network}.[0-9]*' | cut -c6-"
-        ))
-        .parse()
-        .unwrap()
+        let script = format!("ip -4 -o address | grep -o 'inet {network}.[0-9]*' | cut -c6-");
+        self.run(&script).parse().unwrap()
     }
 
+    /// Returns whether the greeter at `address` responds to an HTTP request.
     fn reaches(&self, address: Ipv4Addr) -> bool {
         self.succeeds(&format!("timeout 2 wget -qO- http://{address}:5000/"))
     }
@@ -194,10 +197,9 @@ impl Container<'_> {
     }
 
     fn wait_logged(&self, text: &str) {
+        let description = format!("a task has received {text}");
         self.cluster
-            .wait_until(self.node, &format!("a task has received {text}"), || {
-                self.log().contains(text)
-            });
+            .wait_until(self.node, &description, || self.log().contains(text));
     }
 }
 
@@ -259,6 +261,7 @@ fn no_request_between_services_fails_during_planned_changes() {
 fn one_node_runs_200_networks() {
     let cluster = Cluster::up(1);
     let fixture = Fixture(cluster);
+
     // Ten services with twenty networks each need fewer containers than one service per network.
     for service in 0..10 {
         let networks: Vec<String> = (0..20)
@@ -272,6 +275,7 @@ fn one_node_runs_200_networks() {
             &format!("--network {}", networks.join(" --network ")),
         );
     }
+
     for service in 0..10 {
         let request = format!("timeout 5 wget -qO- http://s{service}.net{service}-$n:5000/");
         let task = fixture.container(1, &format!("s{service}"));
@@ -279,5 +283,6 @@ fn one_node_runs_200_networks() {
             "for n in $(seq 0 19); do {request} || exit 1; done"
         ));
     }
+
     fixture.0.tear_down();
 }

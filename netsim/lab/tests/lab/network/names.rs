@@ -7,13 +7,17 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 pub fn every_kind_of_name_resolves(fixture: &Fixture) {
-    let (client, remote) = (fixture.container(1, "web"), fixture.container(2, "web"));
-    let (tasks, remote_address) = (fixture.addresses("web", FRONT), remote.address(FRONT));
+    let client = fixture.container(1, "web");
+    let remote = fixture.container(2, "web");
+    let tasks = fixture.addresses("web", FRONT);
+    let remote_address = remote.address(FRONT);
+
     let virtual_ip = client.resolve("web");
     assert!(
         virtual_ip.len() == 1 && virtual_ip.is_disjoint(&tasks),
         "{virtual_ip:?}"
     );
+
     let reported = fixture.peer(
         3,
         &[
@@ -28,12 +32,14 @@ pub fn every_kind_of_name_resolves(fixture: &Fixture) {
         reported.contains(&format!("\"{}/24\"", virtual_ip.first().unwrap())),
         "{reported}"
     );
+
     for name in ["web", "WEB", "www", "web.front"] {
         assert_eq!(remote.resolve(name), virtual_ip, "{name}");
     }
     for name in ["tasks.web", "tasks.www", "tasks.web.front"] {
         assert_eq!(client.resolve(name), tasks, "{name}");
     }
+
     let label = "{{index .Config.Labels \"com.docker.swarm.task.name\"}}";
     let task_name = fixture
         .docker(2, &["inspect", "--format", label, &remote.id])
@@ -42,11 +48,13 @@ pub fn every_kind_of_name_resolves(fixture: &Fixture) {
     for name in [&task_name, &format!("{task_name}.front"), "host-node2"] {
         assert_eq!(client.resolve(name), [remote_address].into(), "{name}");
     }
+
     let reverse = client.run(&format!("nslookup {remote_address}"));
     assert!(
         reverse.contains(&format!("name = {task_name}.front")),
         "{reverse}"
     );
+
     // The service `db` has the endpoint mode `dnsrr`.
     fixture
         .container(3, "db")
@@ -58,11 +66,10 @@ pub fn names_do_not_cross_networks(fixture: &Fixture) {
         "both",
         "--network front --network back --constraint node.hostname==node1",
     );
-    let (web, db, both) = (
-        fixture.container(1, "web"),
-        fixture.container(1, "db"),
-        fixture.container(1, "both"),
-    );
+    let web = fixture.container(1, "web");
+    let db = fixture.container(1, "db");
+    let both = fixture.container(1, "both");
+
     for (outsider, names) in [
         (&db, ["web", "tasks.web", "web.front"]),
         (&web, ["db", "tasks.db", "db.back"]),
@@ -75,13 +82,16 @@ pub fn names_do_not_cross_networks(fixture: &Fixture) {
             assert_eq!(outsider.resolve(name), BTreeSet::new(), "{name}");
         }
     }
+
     web.wait_resolves("tasks.both", &[both.address(FRONT)].into());
     db.wait_resolves("tasks.both", &[both.address(BACK)].into());
+
     let reverse = db.run(&format!(
         "nslookup {} || true",
         fixture.container(2, "web").address(FRONT)
     ));
     assert!(!reverse.contains("name ="), "{reverse}");
+
     both.run("timeout 5 wget -qO- http://web:5000/ && timeout 5 wget -qO- http://db:5000/");
 }
 
@@ -93,6 +103,7 @@ pub fn stack_services_resolve_by_short_name(fixture: &Fixture) {
             busybox_image()
         )
     };
+
     let file = fixture.lab.config.dir.join("stack.yml");
     std::fs::write(
         &file,
@@ -107,12 +118,14 @@ pub fn stack_services_resolve_by_short_name(fixture: &Fixture) {
         1,
         &["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "st"],
     );
+
     let app = fixture.container(3, "st_app");
     let agent = fixture
         .container(2, "st_agent")
         .run("hostname -i")
         .parse()
         .unwrap();
+
     app.wait_resolves("tasks.agent", &[agent].into());
     assert_eq!(app.resolve("tasks.st_agent"), [agent].into());
     assert_eq!(app.resolve("agent"), app.resolve("st_agent"));
@@ -122,24 +135,33 @@ pub fn stack_services_resolve_by_short_name(fixture: &Fixture) {
 }
 
 pub fn outside_names_resolve_except_on_internal_network(fixture: &Fixture) {
-    let (from_node, from_user) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2));
-    let (node_server, user_server) = (start_dns_server(from_node), start_dns_server(from_user));
+    let from_node = Ipv4Addr::new(192, 0, 2, 1);
+    let from_user = Ipv4Addr::new(192, 0, 2, 2);
+    let node_server = start_dns_server(from_node);
+    let user_server = start_dns_server(from_user);
+
     // The lab has no DNS server, so the node's queries are redirected from any configured address.
     let rules = format!(
         "table ip lab_dns {{ \
-         chain node {{ type nat hook output priority -100; udp dport 53 dnat to {node_server}; }}; \
-         chain user {{ type nat hook prerouting priority -100; ip daddr 192.0.2.53 udp dport 53 dnat to {user_server}; }}; \
-         chain source {{ type nat hook postrouting priority 100; oifname eth0 ip saddr 127.0.0.0/8 masquerade; }}; }}"
+         chain node {{ type nat hook output priority -100; \
+             udp dport 53 dnat to {node_server}; }}; \
+         chain user {{ type nat hook prerouting priority -100; \
+             ip daddr 192.0.2.53 udp dport 53 dnat to {user_server}; }}; \
+         chain source {{ type nat hook postrouting priority 100; \
+             oifname eth0 ip saddr 127.0.0.0/8 masquerade; }}; }}"
     );
     fixture.run(
         1,
         &format!("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet && nft '{rules}'"),
     );
+
     fixture.create_service(
         "custom",
         "--network front --dns 192.0.2.53 --constraint node.hostname==node1",
     );
-    let (web, custom) = (fixture.container(1, "web"), fixture.container(1, "custom"));
+
+    let web = fixture.container(1, "web");
+    let custom = fixture.container(1, "custom");
     assert_eq!(web.resolve("example.org"), [from_node].into());
     assert_eq!(custom.resolve("example.org"), [from_user].into());
     assert_eq!(custom.resolve("web"), web.resolve("web"));
@@ -147,6 +169,7 @@ pub fn outside_names_resolve_except_on_internal_network(fixture: &Fixture) {
         fixture.container(1, "db").resolve("example.org"),
         BTreeSet::new()
     );
+
     fixture.run(1, "nft delete table ip lab_dns");
 }
 
@@ -159,6 +182,7 @@ fn start_dns_server(record: Ipv4Addr) -> String {
         .set_read_timeout(Some(Duration::from_secs(60)))
         .unwrap();
     let local = socket.local_addr().unwrap().to_string();
+
     std::thread::spawn(move || {
         let mut query = [0; 512];
         while let Ok((_, client)) = socket.recv_from(&mut query) {
@@ -171,19 +195,9 @@ fn start_dns_server(record: Ipv4Addr) -> String {
             let flags_and_counts = [0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
             let answer = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4];
             let question = &query[HEADER_LEN..][..question_len];
-            socket
-                .send_to(
-                    &[
-                        &query[..2],
-                        &flags_and_counts,
-                        question,
-                        &answer,
-                        &record.octets(),
-                    ]
-                    .concat(),
-                    client,
-                )
-                .unwrap();
+            let id = &query[..2];
+            let response = [id, &flags_and_counts, question, &answer, &record.octets()].concat();
+            socket.send_to(&response, client).unwrap();
         }
     });
     local

@@ -47,14 +47,14 @@ pub fn virtual_ip_balances_over_all_tasks(fixture: &Fixture) {
 
 pub fn networks_are_isolated_even_with_forged_address(fixture: &Fixture) {
     let attacker = fixture.container(1, "db");
-    let (own, forged) = (
-        attacker.address(BACK),
-        format!("{FRONT}.200").parse::<Ipv4Addr>().unwrap(),
-    );
+    let own = attacker.address(BACK);
+    let forged = format!("{FRONT}.200").parse::<Ipv4Addr>().unwrap();
+
     // The attacker sends directly to its router, which has the last host address.
     let setup =
         format!("ip route add {FRONT}.0/24 via {BACK}.254 && ip address add {forged}/32 dev lo");
     attacker.run(&setup);
+
     let member = fixture.container(1, "web");
     for target in fixture
         .addresses("web", FRONT)
@@ -64,6 +64,7 @@ pub fn networks_are_isolated_even_with_forged_address(fixture: &Fixture) {
         attacker.send_logged(own, target, "intruder");
         attacker.send_logged(forged, target, "intruder");
     }
+
     for node in NODES {
         let victim = fixture.container(node, "web");
         member.send_logged(member.address(FRONT), victim.address(FRONT), "member");
@@ -73,6 +74,7 @@ pub fn networks_are_isolated_even_with_forged_address(fixture: &Fixture) {
             "a datagram crossed networks to node {node}"
         );
     }
+
     let registry = format!("timeout 2 wget -qO- http://{}:5555/v2/", address(254));
     assert!(
         member.succeeds(&registry),
@@ -90,20 +92,16 @@ pub fn node_does_not_forward_between_networks(fixture: &Fixture) {
         "echo",
         "--constraint node.hostname==node1 --network front -p 9001:5000/udp",
     );
-    let (attacker, member, victim) = ["db", "web", "echo"]
-        .map(|service| fixture.container(1, service))
-        .into();
-    let (own, forged) = (
-        attacker.address(BACK),
-        format!("{FRONT}.201").parse::<Ipv4Addr>().unwrap(),
-    );
-    let (gateway, target) = (
-        format!("{BACK}.1").parse::<Ipv4Addr>().unwrap(),
-        victim.address(FRONT),
-    );
+    let [attacker, member, victim] =
+        ["db", "web", "echo"].map(|service| fixture.container(1, service));
+    let own = attacker.address(BACK);
+    let forged = format!("{FRONT}.201").parse::<Ipv4Addr>().unwrap();
+    let gateway = format!("{BACK}.1").parse::<Ipv4Addr>().unwrap();
+    let target = victim.address(FRONT);
     attacker.run(&format!(
         "ip route add {target} via {gateway} && ip address add {forged}/32 dev lo"
     ));
+
     let saved = fixture
         .lab
         .config
@@ -124,6 +122,7 @@ pub fn node_does_not_forward_between_networks(fixture: &Fixture) {
     attacker.send_logged_to_port(own, gateway, 9_001, "published");
     member.send_logged(member.address(FRONT), target, "member");
     fixture.run(1, &format!("iptables-restore < {saved}"));
+
     victim.wait_logged("published");
     victim.wait_logged("member");
     assert!(
@@ -135,14 +134,15 @@ pub fn node_does_not_forward_between_networks(fixture: &Fixture) {
 
 pub fn recreated_network_waits_for_stopping_tasks(fixture: &Fixture) {
     // `sleep` ignores SIGTERM as process 1, so the old task keeps its bridge for the grace period.
-    let create = "peer service create -d --constraint node.hostname==node1 --network again --restart-condition none \
-         --stop-grace-period 3s --entrypoint sleep";
+    let create = "peer service create -d --constraint node.hostname==node1 --network again \
+                  --restart-condition none --stop-grace-period 3s --entrypoint sleep";
     let image = busybox_image();
     fixture.run(
         1,
         &format!("peer network create again && {create} --name old {image} 600"),
     );
     fixture.container(1, "old");
+
     let recreate =
         "peer service rm old && peer network rm again && peer network create --internal again";
     fixture.run(1, &format!("{recreate} && {create} --name new {image} 600"));
@@ -160,6 +160,7 @@ pub fn full_subnet_leaves_task_pending(fixture: &Fixture) {
             busybox_image()
         ),
     );
+
     fixture.wait_until(
         1,
         "three tasks run and one is pending for lack of an address",
@@ -175,7 +176,8 @@ pub fn full_subnet_leaves_task_pending(fixture: &Fixture) {
 }
 
 pub fn overlapping_subnet_is_refused(fixture: &Fixture) {
-    let (of_nodes, of_front) = (format!("{}/24", address(0)), format!("{FRONT}.128/25"));
+    let of_nodes = format!("{}/24", address(0));
+    let of_front = format!("{FRONT}.128/25");
     for (subnet, reason) in [(of_nodes, "already uses"), (of_front, "network front")] {
         let output = fixture.try_peer(2, &["network", "create", "--subnet", &subnet, "clash"]);
         let error = String::from_utf8_lossy(&output.stderr);
@@ -192,6 +194,7 @@ pub fn payload_is_visible_only_without_encryption(fixture: &Fixture) {
         !capture_shows_payload(fixture),
         "the payload crossed the link in clear"
     );
+
     fixture.run(1, "peer network settings --encryption off");
     fixture.wait_until(1, "the payload crosses the link in clear", || {
         capture_shows_payload(fixture)
@@ -199,16 +202,16 @@ pub fn payload_is_visible_only_without_encryption(fixture: &Fixture) {
     fixture.wait_connected();
 }
 
-/// Captures the packets between nodes 1 and 2 during requests between tasks and to a published port.
+/// Captures the packets between nodes 1 and 2 during requests between tasks and to a published
+/// port.
 fn capture_shows_payload(fixture: &Fixture) -> bool {
-    let (file, log) = (
-        fixture.lab.config.dir.join("capture"),
-        fixture.lab.config.dir.join("capture.log"),
-    );
+    let file = fixture.lab.config.dir.join("capture");
+    let log = fixture.lab.config.dir.join("capture.log");
     let tcpdump = format!(
         "tcpdump -i eth0 -Z root -U --immediate-mode -B 16384 -w - host {}",
         address(2)
     );
+
     let mut command = fixture.lab.command(
         1,
         &tcpdump.split(' ').map(str::to_owned).collect::<Vec<_>>(),
@@ -221,23 +224,23 @@ fn capture_shows_payload(fixture: &Fixture) -> bool {
         fs::read_to_string(&log).unwrap().contains("listening on")
     });
 
-    let (client, server) = (
-        fixture.container(1, "web"),
-        fixture.container(2, "web").address(FRONT),
-    );
+    let client = fixture.container(1, "web");
+    let server = fixture.container(2, "web").address(FRONT);
     client.wait_reaches(server);
     client.send_logged(client.address(FRONT), server, "Hello from greeter");
     fixture.wait_until(1, "node 2 responds through node 1", || {
         get(1, 9_000).is_ok_and(|body| body.contains("node2"))
     });
+
     // Once the capture has grown by a large response, it also contains the earlier packets.
     let size = || fs::metadata(&file).unwrap().len();
     let before = size();
     fixture.wait_until(1, "the capture contains a large response", || {
-        client.succeeds(&format!(
-            "timeout 5 wget -qO /dev/null http://{server}:5000/large"
-        )) && size() > before + 500_000
+        let download = format!("timeout 5 wget -qO /dev/null http://{server}:5000/large");
+        let is_downloaded = client.succeeds(&download);
+        is_downloaded && size() > before + 500_000
     });
+
     let capture = fs::read(&file).unwrap();
     let contains = |text: &[u8]| capture.windows(text.len()).any(|window| window == text);
     contains(b"Hello from greeter") || contains(&[b'x'; 32])
