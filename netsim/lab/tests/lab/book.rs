@@ -30,6 +30,7 @@ pub fn run_page(machines: &Fixture, page: &str) -> String {
         blocks.iter().any(|block| !block.machines.is_empty()),
         "{page} marks no block to run"
     );
+
     let mut output = String::new();
     for block in blocks {
         let script = format!("cd release\n{}", block.commands.join("\n")).replace('\'', r"'\''");
@@ -68,9 +69,11 @@ fn book_leads_from_fresh_machines_to_https_upgrade_and_restore() {
     build_images(&programs);
     let machines = Fixture::up(4);
     let release = machines.release();
+
     std::thread::scope(|scope| {
         for node in 1..=4 {
-            let (machines, release) = (&machines, &release);
+            let machines = &machines;
+            let release = &release;
             scope.spawn(move || {
                 machines.copy_to(node, release, "/root/release");
                 // Traefik's image is large, and only one node runs it.
@@ -116,6 +119,7 @@ fn book_leads_from_fresh_machines_to_https_upgrade_and_restore() {
         "cd /usr/local/bin && cp peer ~/released && cp peer old && echo >> old && mv old peer",
     );
     machines.run(3, "systemctl restart peer");
+
     machines.wait_until("all nodes are ready again", || {
         are_all_ready(3) && are_all_ready(1)
     });

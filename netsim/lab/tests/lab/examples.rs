@@ -32,7 +32,10 @@ pub fn image_variables(names: &[&str]) -> String {
 fn deploy(cluster: &Cluster, example: &str, variables: &str) {
     cluster.run(
         1,
-        &format!("{variables} peer stack deploy -d --resolve-image never -c {EXAMPLES}/{example}/stack.yml {example}"),
+        &format!(
+            "{variables} peer stack deploy -d --resolve-image never \
+             -c {EXAMPLES}/{example}/stack.yml {example}"
+        ),
     );
 }
 
@@ -43,8 +46,13 @@ fn three_tier_stack_fails_no_request_during_update_drain_and_agent_restarts() {
     let cluster = Cluster::up(3);
     example_images::import(&cluster.lab, &NODES, &["nginx", "python"]).unwrap();
     example_images::import(&cluster.lab, &[1], &["postgres", "redis"]).unwrap();
-    cluster.run(1, "peer node update --label-add data=true node1 && echo s3cret | peer secret create db_password -");
+    cluster.run(
+        1,
+        "peer node update --label-add data=true node1 && echo s3cret | \
+         peer secret create db_password -",
+    );
     deploy(&cluster, "three-tier", &image_variables(&IMAGES));
+
     for (service, replicas) in [("db", 1), ("cache", 1), ("web", 3), ("proxy", 2)] {
         cluster.wait_running(1, &format!("three-tier_{service}"), "1", replicas);
     }
@@ -55,6 +63,7 @@ fn three_tier_stack_fails_no_request_during_update_drain_and_agent_restarts() {
                 .starts_with("Hello from version 1 on node")
         );
     }
+
     let proxy_node = NODES
         .into_iter()
         .find(|node| !cluster.containers(*node, "three-tier_proxy").is_empty())
@@ -95,6 +104,7 @@ fn three_tier_stack_fails_no_request_during_update_drain_and_agent_restarts() {
         );
         state.stdout.starts_with(b"completed")
     });
+
     eprintln!("updated after {} requests", load.completed());
     cluster.drain(if cluster.containers(2, "three-tier_proxy").is_empty() {
         3
@@ -102,6 +112,7 @@ fn three_tier_stack_fails_no_request_during_update_drain_and_agent_restarts() {
         2
     });
     eprintln!("drained after {} requests", load.completed());
+
     for node in NODES {
         cluster.restart_agent(node);
         let before = load.completed();
@@ -109,6 +120,7 @@ fn three_tier_stack_fails_no_request_during_update_drain_and_agent_restarts() {
             load.completed() > before + 50
         });
     }
+
     let report = load.stop();
     eprintln!("{}\n{report}", netsim_lab::load::header());
     assert_eq!(
@@ -139,17 +151,23 @@ fn three_tier_stack_runs_on_fresh_machines_after_restore() {
     let cluster = Cluster::up(2);
     example_images::import(&cluster.lab, &[1, 2], &["nginx", "python"]).unwrap();
     example_images::import(&cluster.lab, &[2], &["postgres", "redis"]).unwrap();
-    cluster.run(1, "peer node update --label-add data=true node2 && echo s3cret | peer secret create db_password -");
+    cluster.run(
+        1,
+        "peer node update --label-add data=true node2 && echo s3cret | \
+         peer secret create db_password -",
+    );
     deploy(
         &cluster,
         "three-tier",
         &format!("VERSION=7 {}", image_variables(&IMAGES)),
     );
+
     let wait_running = |services: &[(&str, usize)]| {
-        services.iter().for_each(|(name, replicas)| {
-            cluster.wait_running(1, &format!("three-tier_{name}"), "1", *replicas)
-        });
+        for (name, replicas) in services {
+            cluster.wait_running(1, &format!("three-tier_{name}"), "1", *replicas);
+        }
     };
+
     // Returns the version, the number of visits in PostgreSQL, and the number of hits in Redis.
     let visit = |node| -> Vec<u64> {
         cluster
@@ -158,6 +176,7 @@ fn three_tier_stack_runs_on_fresh_machines_after_restore() {
             .filter_map(|word| word.parse().ok())
             .collect()
     };
+
     wait_running(&[("db", 1), ("cache", 1), ("web", 3), ("proxy", 2)]);
     let before = [1, 2, 1].map(visit)[2].clone();
 
@@ -176,6 +195,7 @@ fn three_tier_stack_runs_on_fresh_machines_after_restore() {
         1,
         &format!("peer volume export -o {} three-tier_db", archive.display()),
     );
+
     for node in [1, 2] {
         cluster.lab.wipe(node).unwrap();
     }
@@ -194,6 +214,7 @@ fn three_tier_stack_runs_on_fresh_machines_after_restore() {
         "",
         "a task has started on an empty volume"
     );
+
     cluster.run(
         1,
         &format!(
@@ -227,6 +248,7 @@ fn traefik_and_prometheus_discover_and_reach_tasks_on_all_nodes() {
         .map(|task| task.node)
         .collect();
     assert_eq!(hosts.len(), 3, "the replicas should be on all nodes");
+
     let replicas = BTreeSet::from([1, 2, 3].map(|slot| format!("Hostname: whoami-{slot}")));
     for node in NODES {
         let curl = format!(
@@ -279,6 +301,7 @@ fn discover_targets(cluster: &Cluster, cli: &str, socket: &Path) -> Vec<String> 
         "network_name",
         "network_ingress",
     ];
+
     cluster.run(
         1,
         &format!("{cli} network create -d overlay front && {cli} network create -d overlay back"),
@@ -295,9 +318,11 @@ fn discover_targets(cluster: &Cluster, cli: &str, socket: &Path) -> Vec<String> 
             &format!("timeout 90 {cli} service create -q {flags} {}", image("1")),
         );
     }
+
     let job = |role| {
         format!(
-            "{{job_name: {role}, dockerswarm_sd_configs: [{{host: 'unix:///socket', role: {role}}}]}}"
+            "{{job_name: {role}, dockerswarm_sd_configs: [{{host: 'unix:///socket', role: \
+             {role}}}]}}"
         )
     };
     let config = cluster.lab.config.dir.join("prometheus.yml");
@@ -335,6 +360,7 @@ fn discover_targets(cluster: &Cluster, cli: &str, socket: &Path) -> Vec<String> 
             == 3
     });
     cluster.run(1, "docker rm -f sd");
+
     let describe = |target: &Value| {
         let label = |name: &str| {
             target["discoveredLabels"][name]
@@ -361,6 +387,7 @@ fn prometheus_discovers_same_targets_as_on_swarm() {
     build_images(&["prometheus"]);
     let cluster = Cluster::up(2);
     example_images::import(&cluster.lab, &[1], &["prometheus"]).unwrap();
+
     cluster.run(
         1,
         &format!("docker swarm init --advertise-addr {}", address(1)),
@@ -374,11 +401,13 @@ fn prometheus_discovers_same_targets_as_on_swarm() {
             address(1)
         ),
     );
+
     let on_swarm = discover_targets(&cluster, "docker", &cluster.lab.engine_socket(1));
     for node in [2, 1] {
         cluster.run(node, "docker swarm leave --force");
     }
     eprintln!("{}", on_swarm.join("\n"));
+
     assert_eq!(
         discover_targets(&cluster, "peer", &cluster.lab.socket(1)),
         on_swarm

@@ -13,8 +13,10 @@ const INSTALLATIONS: [(usize, &str, &str); 2] = [
 const PORT: u16 = 9_000;
 
 /// Lists everything that peer could leave in the file system, the accounts and the network.
-const TRACES: &str = "find /etc /usr /var/lib /run -xdev \\( -name peer -o -name '_peer' -o -name 'peer[.-]*' \\); \
-    getent group peer; pgrep -ax peer; nft list tables | grep peer; iptables -S | grep 'peer mesh'; true";
+const TRACES: &str = "\
+    find /etc /usr /var/lib /run -xdev \\( -name peer -o -name '_peer' -o -name 'peer[.-]*' \\); \
+    getent group peer; pgrep -ax peer; nft list tables | grep peer; \
+    iptables -S | grep 'peer mesh'; true";
 
 fn agent_pid(machines: &Fixture, node: usize) -> u32 {
     machines
@@ -67,15 +69,15 @@ fn install(machines: &Fixture, node: usize, file: &str, binary: &str) {
         ),
         "disabled\ninactive\n"
     );
+
     // An extra byte turns the installed binary into another build, which the release then replaces.
     machines.run(node, &format!("cp {binary} released && echo >> {binary}"));
 }
 
 fn upgrade(machines: &Fixture, node: usize, file: &str) {
-    let (old_pid, containers) = (
-        agent_pid(machines, node),
-        machines.run(node, "docker ps -q"),
-    );
+    let old_pid = agent_pid(machines, node);
+    let containers = machines.run(node, "docker ps -q");
+
     machines.run(node, &format!("sh release/install.sh {file}"));
     wait_serving(machines);
     let pid = agent_pid(machines, node);
@@ -116,6 +118,7 @@ fn uninstall(machines: &Fixture, node: usize, binary: &str) {
         "",
         "the containers should keep running"
     );
+
     machines.run(node, "sh release/install.sh --uninstall --purge --force");
     assert_eq!(
         machines.run(node, TRACES),
@@ -127,7 +130,9 @@ fn uninstall(machines: &Fixture, node: usize, binary: &str) {
 #[test]
 fn tarball_and_package_install_start_upgrade_under_load_and_uninstall() {
     let machines = Fixture::up(3);
-    (1..=3).for_each(|node| machines.copy_release(node));
+    for node in 1..=3 {
+        machines.copy_release(node);
+    }
     for (node, file, binary) in INSTALLATIONS {
         install(&machines, node, file, binary);
     }
@@ -142,8 +147,10 @@ fn tarball_and_package_install_start_upgrade_under_load_and_uninstall() {
     machines.run(
         1,
         r#"printf 'PEER_START=--join node1\nPEER_TOKEN=%s\n' "$(cat token)" |
-           ssh node2 'mkdir -p /etc/peer && cat > /etc/peer/peer.env && systemctl enable --now peer'"#,
+           ssh node2 'mkdir -p /etc/peer && cat > /etc/peer/peer.env &&
+                      systemctl enable --now peer'"#,
     );
+
     machines.run(
         1,
         &format!(
@@ -152,6 +159,7 @@ fn tarball_and_package_install_start_upgrade_under_load_and_uninstall() {
         ),
     );
     wait_serving(&machines);
+
     for (node, ..) in INSTALLATIONS {
         machines.run(
             node,

@@ -90,7 +90,8 @@ impl Machines {
 
     /// Returns the specs of Swarm's services and nodes.
     fn swarm_specs(&self) -> BTreeSet<String> {
-        let script = "for kind in service node; do docker $kind inspect -f '{{json .Spec}}' $(docker $kind ls -q); done";
+        let script = "for kind in service node; do docker $kind inspect \
+                      -f '{{json .Spec}}' $(docker $kind ls -q); done";
         self.on_engine(1, script)
             .lines()
             .map(str::to_owned)
@@ -99,7 +100,8 @@ impl Machines {
 
     /// Returns the running tasks with local data as `NAME NODE`, from Swarm or from peer.
     fn placement(&self, on_swarm: bool) -> BTreeSet<String> {
-        let script = "docker service ps -f desired-state=running --format '{{.Name}} {{.Node}}' shop_db shop_cache shards";
+        let script = "docker service ps -f desired-state=running \
+                      --format '{{.Name}} {{.Node}}' shop_db shop_cache shards";
         let table = if on_swarm {
             self.on_engine(1, script)
         } else {
@@ -133,11 +135,12 @@ impl Machines {
             &format!("docker exec {db} psql -U postgres -Atc 'SELECT id FROM visits'"),
         );
         let rows: BTreeSet<u64> = rows.lines().map(|id| id.parse().unwrap()).collect();
+
         assert!(
-            visits.is_sorted_by(|a, b| a.1 < b.1),
+            visits.is_sorted_by(|a, b| a.row_id < b.row_id),
             "an id was used twice: the database was replaced"
         );
-        let missing = Vec::from_iter(visits.iter().filter(|(_, id)| !rows.contains(id)));
+        let missing = Vec::from_iter(visits.iter().filter(|visit| !rows.contains(&visit.row_id)));
         assert!(
             missing.is_empty(),
             "rows are missing at {:?}: {missing:?}",
@@ -155,6 +158,7 @@ impl Machines {
             });
             waited.unwrap_or_else(|error| panic!("{error}\n{}", self.describe()));
         };
+
         wait_for_visits();
         let first = visitor.visits().len() - 1;
         step();
@@ -162,16 +166,23 @@ impl Machines {
         self.assert_rows(visitor);
         visitor.visits()[first..]
             .windows(2)
-            .map(|pair| pair[1].0 - pair[0].0)
+            .map(|pair| pair[1].at - pair[0].at)
             .max()
             .unwrap()
     }
 }
 
+/// A request that the stack has acknowledged.
+#[derive(Debug, Clone)]
+struct Visit {
+    at: Instant,
+    /// The id of the row that the request has added to PostgreSQL.
+    row_id: u64,
+}
+
 /// A client that keeps visiting the stack, through each node in turn.
 struct Visitor {
-    /// The time and the row id of each successful visit.
-    visits: Arc<Mutex<Vec<(Instant, u64)>>>,
+    visits: Arc<Mutex<Vec<Visit>>>,
     stop: Arc<AtomicBool>,
 }
 
@@ -181,7 +192,8 @@ impl Visitor {
             visits: Arc::default(),
             stop: Arc::default(),
         };
-        let (visits, stop) = (visitor.visits.clone(), visitor.stop.clone());
+        let visits = visitor.visits.clone();
+        let stop = visitor.stop.clone();
         std::thread::spawn(move || {
             for node in NODES
                 .into_iter()
@@ -193,10 +205,13 @@ impl Visitor {
                 let id = body
                     .split_once("visit ")
                     .and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
-                visits
-                    .lock()
-                    .unwrap()
-                    .extend(id.map(|id| (Instant::now(), id)));
+                if let Some(row_id) = id {
+                    visits.lock().unwrap().push(Visit {
+                        at: Instant::now(),
+                        row_id,
+                    });
+                }
+
                 // This limits the request rate.
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -204,7 +219,7 @@ impl Visitor {
         visitor
     }
 
-    fn visits(&self) -> Vec<(Instant, u64)> {
+    fn visits(&self) -> Vec<Visit> {
         self.visits.lock().unwrap().clone()
     }
 }
@@ -220,6 +235,7 @@ fn deploy_on_swarm(machines: &Machines) {
     example_images::import(lab, &NODES, &["nginx", "python"]).unwrap();
     // Two nodes can run the databases, so only the migration keeps them with their data.
     example_images::import(lab, &[2, 3], &["postgres", "redis"]).unwrap();
+
     machines.on_engine(
         1,
         &format!("docker swarm init --advertise-addr {}", address(1)),
@@ -235,21 +251,29 @@ fn deploy_on_swarm(machines: &Machines) {
             ),
         );
     }
+
     let overrides = lab.config.dir.join("overrides.yml");
     std::fs::write(&overrides, OVERRIDES).unwrap();
-    let (variables, busybox) = (image_variables(&IMAGES), busybox_image());
+    let variables = image_variables(&IMAGES);
+    let busybox = busybox_image();
     let create = "docker service create -d --stop-signal SIGKILL --name";
     let script = format!(
-        "docker node update --label-add data=true node2; docker node update --label-add data=true node3
+        "docker node update --label-add data=true node2
+         docker node update --label-add data=true node3
          echo {PASSWORD} | docker secret create db_password -
          printf 'a\\0\\377\\n\\n' | docker secret create binary -
-         {variables} docker stack deploy --resolve-image never -c {EXAMPLES}/three-tier/stack.yml -c {} shop
-         {create} shards --replicas 3 --constraint node.role==manager --mount 'src=shard{{{{.Task.Slot}}}},dst=/d' {busybox}
-         {create} probe --mode global --constraint node.role==worker --network host --secret binary {busybox}
-         {create} hello --replicas 2 --constraint node.id==$(docker info -f '{{{{.Swarm.NodeID}}}}') -p 5000 {busybox}",
+         {variables} docker stack deploy --resolve-image never \
+             -c {EXAMPLES}/three-tier/stack.yml -c {} shop
+         {create} shards --replicas 3 --constraint node.role==manager \
+             --mount 'src=shard{{{{.Task.Slot}}}},dst=/d' {busybox}
+         {create} probe --mode global --constraint node.role==worker \
+             --network host --secret binary {busybox}
+         {create} hello --replicas 2 \
+             --constraint node.id==$(docker info -f '{{{{.Swarm.NodeID}}}}') -p 5000 {busybox}",
         overrides.display()
     );
     machines.on_engine(1, &script);
+
     machines.0.wait_until(1, "Swarm runs all tasks", || {
         let replicas = machines.on_engine(1, "docker service ls --format '{{.Replicas}}'");
         replicas.lines().all(|line| {
@@ -266,11 +290,10 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
     let machines = Machines(cluster);
     let cluster = &machines.0;
     deploy_on_swarm(&machines);
-    let (specs, placement, visitor) = (
-        machines.swarm_specs(),
-        machines.placement(true),
-        Visitor::start(),
-    );
+
+    let specs = machines.swarm_specs();
+    let placement = machines.placement(true);
+    let visitor = Visitor::start();
     let peer_objects = || {
         cluster.run(
             1,
@@ -321,12 +344,14 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
                 "docker service inspect -f '{{.Spec.Mode.Replicated.Replicas}}' shop_db",
             ) == "0\n"
         });
+
         assert!(
             machines
                 .migrate(1, "revert", false)
                 .contains("another peer migrate command")
         );
         drop(command);
+
         assert!(
             machines
                 .migrate(2, "finalize", false)
@@ -334,12 +359,14 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
         );
         assert!(machines.migrate(2, "", true).contains("Resume shop"));
     });
+
     assert_eq!(machines.placement(false), placement);
     assert!(
         cluster
             .wait_response(3, 30_000)
             .starts_with("Hello from greeter")
     );
+
     let (node, probe) = machines.only_container("probe");
     let secret = machines.on_engine(
         node,
@@ -394,6 +421,7 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
         "docker run -d --name tool --network tools {}",
         image("1")
     ));
+
     let networks =
         "docker inspect -f '{{range $name, $n := .NetworkSettings.Networks}}{{$name}}{{end}}' tool";
     assert_eq!(machines.on_engine(1, networks), "tools.peer\n");
@@ -424,6 +452,7 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
     });
     assert_eq!(machines.only_container("shop_db"), db);
     assert!(get(1, 30_000).is_ok());
+
     let logs = format!(
         "grep -l {PASSWORD} {}/*/*.log || true",
         cluster.lab.config.dir.display()

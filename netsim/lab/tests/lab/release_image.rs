@@ -20,14 +20,17 @@ fn agents_in_containers_serve_secret_over_cluster_network() {
     let prints = |node, script: &str, text: &str| {
         String::from_utf8_lossy(&machines.try_run(node, script).stdout).contains(text)
     };
+
     for node in [1, 2] {
         machines.copy_to(node, machines.release_with_image(), "/root/release");
         machines.run(node, "docker load --input release/*.image.tar");
     }
+
     machines.run(1, &documented_command());
     machines.wait_until("the first agent leads", || {
         prints(1, "docker exec peer peer node ls", "Leader")
     });
+
     let token = peer(1, "token | grep -o 'PEERTKN[^ ]*' | head -n 1");
     machines.run(
         2,
@@ -53,6 +56,7 @@ fn agents_in_containers_serve_secret_over_cluster_network() {
         1,
         &format!("service create {options} {image} httpd -f -h /run/secrets"),
     );
+
     // The request enters on one node, and the task runs on the other.
     let request = "curl -s --max-time 2 node1:8080/word";
     machines.wait_until("the task serves the secret", || {

@@ -15,17 +15,20 @@ const WORKSTATION: usize = 4;
 const PEER: &str = "peer -H ssh://admin@node1";
 
 /// Prints everything that `peer node add` may leave on a host.
-const TRACES: &str = "ls -d /var/lib/peer* /etc/peer /usr/{,local/}bin/peer* /{etc,run,lib,usr/local/lib}/systemd/system/peer* \
-                      2>/dev/null; getent group peer; pgrep -ax peer; nft list tables | grep peer; true";
+const TRACES: &str = "ls -d /var/lib/peer* /etc/peer /usr/{,local/}bin/peer* \
+                      /{etc,run,lib,usr/local/lib}/systemd/system/peer* 2>/dev/null; \
+                      getent group peer; pgrep -ax peer; nft list tables | grep peer; true";
 
 /// Builds `next/`, a release with another checksum, and `broken/`, whose agent exits at once.
 const BUILD_RELEASES: &str = r#"set -e
-mkdir tarball next broken && tar -xzf release/*.tar.gz -C tarball && dpkg-deb -R release/*.deb package
+mkdir tarball next broken && tar -xzf release/*.tar.gz -C tarball &&
+    dpkg-deb -R release/*.deb package
 binary=$(find tarball -type f -name peer -perm -u+x) name=$(basename release/*.tar.gz)
 echo next | tee -a "$binary" >>package/usr/bin/peer
 (cd tarball && tar -c *) | gzip -1 >"next/$name"
 dpkg-deb -Znone -b package "next/$(basename release/*.deb)"
-printf '#!/bin/sh\n[ "$1" != --version ] || exec echo peer 9\necho cannot start >&2; exit 1\n' >"$binary"
+printf '#!/bin/sh\n[ "$1" != --version ] || exec echo peer 9\necho cannot start >&2; exit 1\n' \
+    >"$binary"
 (cd tarball && tar -cz *) >"broken/$name"
 for dir in next broken; do (cd $dir && sha256sum peer* >SHA256SUMS); done"#;
 
@@ -44,6 +47,7 @@ fn cluster_is_created_used_and_upgraded_over_ssh() {
     machines.wait_until("all nodes serve the port", || {
         (1..=3).all(|node| get(node, 9000).is_ok())
     });
+
     ssh_prompts_only_on_terminal(&machines);
     contexts_select_the_agent(&machines);
     docker_cli_connects(&machines);
@@ -53,22 +57,24 @@ fn cluster_is_created_used_and_upgraded_over_ssh() {
         WORKSTATION,
         &format!("{PEER} cluster settings --autolock on"),
     );
+
     let containers = || [1, 2, 3].map(|node| machines.run(node, "docker ps -q"));
     let containers_before = containers();
     let (running, stopped) = mpsc::channel::<()>();
     let load = std::thread::spawn(move || {
         let mut results = Vec::new();
         while stopped.recv_timeout(Duration::from_millis(20)) == Err(RecvTimeoutError::Timeout) {
-            results.extend(
-                (1..=3)
-                    .map(|node| get(node, 9000).map_err(|error| format!("node{node}: {error:?}"))),
-            );
+            for node in 1..=3 {
+                results.push(get(node, 9000).map_err(|error| format!("node{node}: {error:?}")));
+            }
         }
         results
     });
+
     upgrade_checks_everything_first(&machines);
     interrupted_upgrade_restores_the_node(&machines);
     upgrade_stops_at_failure_and_resumes(&machines);
+
     drop(running);
     let results = load.join().unwrap();
     let failures: Vec<_> = results
@@ -78,6 +84,7 @@ fn cluster_is_created_used_and_upgraded_over_ssh() {
     println!("{} of {} requests failed", failures.len(), results.len());
     assert!(failures.is_empty() && results.len() > 100, "{failures:?}");
     assert_eq!(containers(), containers_before);
+
     machines.wait_until("the CLI has left nothing behind", || {
         machines
             .run(
@@ -134,6 +141,7 @@ fn failed_checks_change_nothing(machines: &Fixture) {
         "peer -H ssh://node1 node ls",
         &["peer is not installed on node1"],
     );
+
     machines.run(
         2,
         "mv /run/docker.sock /run/hidden.sock; mv /etc/sudoers.d/admin /root",
@@ -152,6 +160,7 @@ fn failed_checks_change_nothing(machines: &Fixture) {
         2,
         "mv /run/hidden.sock /run/docker.sock; mv /root/admin /etc/sudoers.d",
     );
+
     assert_eq!(machines.run(1, TRACES) + &machines.run(2, TRACES), "");
 }
 
@@ -202,16 +211,21 @@ fn nodes_are_added_once(machines: &Fixture) {
         WORKSTATION,
         &format!("{PEER} node add --role worker --label zone=east root@node3"),
     );
+
     let format = "{{.Spec.Role}} {{.Spec.Labels.zone}} {{.Status.State}}";
     assert_eq!(
         machines.run(1, &format!("peer node inspect --format '{format}' node3")),
         "worker east ready\n"
     );
     for node in 1..=3 {
-        machines
-            .run(node, "systemctl is-enabled peer && ! grep -rq PEERTKN /etc/peer /run/systemd/system /var/lib/peer-*");
+        machines.run(
+            node,
+            "systemctl is-enabled peer && ! grep -rq PEERTKN /etc/peer /run/systemd/system \
+                 /var/lib/peer-*",
+        );
         assert!(!machines.run(node, "journalctl -o cat").contains("PEERTKN"));
     }
+
     let again = machines.run(
         WORKSTATION,
         "peer node add --init admin@node1 admin@node2 root@node3",
@@ -230,6 +244,7 @@ fn nodes_are_added_once(machines: &Fixture) {
         &format!("{PEER} node add node4"),
         &["node4: the host is a node of another cluster"],
     );
+
     machines.run(
         WORKSTATION,
         "peer leave --force && systemctl stop peer && rm -rf /var/lib/peer /run/peer",
@@ -247,6 +262,7 @@ fn ssh_prompts_only_on_terminal(machines: &Fixture) {
         &format!("timeout 30 setsid -w {list}"),
         &["Host key verification failed"],
     );
+
     let logins = || {
         machines
             .run(1, "journalctl --sync; journalctl -u ssh")
@@ -269,6 +285,7 @@ fn ssh_prompts_only_on_terminal(machines: &Fixture) {
         logins_before + 1,
         "the requests must share one connection"
     );
+
     assert_fails(
         machines,
         "peer -H ssh://node1/missing.sock status",
@@ -294,25 +311,35 @@ fn contexts_select_the_agent(machines: &Fixture) {
     // The saved option also shows that an upgrade keeps the start options.
     machines.run(
         1,
-        "mkdir -p /etc/peer; echo 'PEER_START=--api tcp://0.0.0.0' >/etc/peer/peer.env; systemctl restart peer",
+        "mkdir -p /etc/peer; echo 'PEER_START=--api tcp://0.0.0.0' >/etc/peer/peer.env; \
+         systemctl restart peer",
     );
+
     machines.wait_until("the API listens", || {
         machines
             .try_run(1, "peer cert issue --client ann --out ann")
             .status
             .success()
     });
+
     let script = "set -e; scp -qr node1:ann .
         docker context create two --docker host=ssh://node2 >&2
-        docker context create tls --docker host=tcp://node1:2376,ca=ann/ca.pem,cert=ann/cert.pem,key=ann/key.pem >&2
+        docker context create tls \
+            --docker host=tcp://node1:2376,ca=ann/ca.pem,cert=ann/cert.pem,key=ann/key.pem >&2
         name() { peer status --format '{{.Node.Hostname}}' \"$@\"; }
-        name --context tls; DOCKER_CONTEXT=two name; docker context use two >&2; name; docker context use default >&2";
+        name --context tls
+        DOCKER_CONTEXT=two name
+        docker context use two >&2; name; docker context use default >&2";
     assert_eq!(machines.run(WORKSTATION, script), "node1\nnode2\nnode2\n");
 }
 
 fn docker_cli_connects(machines: &Fixture) {
     // Debian's docker CLI is older than version 24, and does not accept a path.
-    machines.run(2, "docker context create peer --docker host=unix:///run/peer/peer.sock && docker context use peer");
+    machines.run(
+        2,
+        "docker context create peer --docker host=unix:///run/peer/peer.sock && \
+         docker context use peer",
+    );
     assert!(
         machines
             .run(
@@ -332,7 +359,9 @@ fn docker_cli_connects(machines: &Fixture) {
             .output()
             .unwrap()
     };
-    let (version, list) = (docker(&["--version"]).stdout, docker(&["service", "ls"]));
+
+    let version = docker(&["--version"]).stdout;
+    let list = docker(&["service", "ls"]);
     let accepts_path = version.as_slice() >= b"Docker version 24".as_slice();
     let (output, expected) = if accepts_path {
         (&list.stdout, "web")
@@ -352,12 +381,14 @@ fn agents(machines: &Fixture) -> [String; 3] {
 
 /// Returns which nodes run the release in `next/`. Checks that the running binary is installed.
 fn upgraded(machines: &Fixture) -> [bool; 3] {
-    let script = "cmp $(which peer) /proc/$(systemctl show --value -p MainPID peer)/exe && tail -c 5 $(which peer)";
+    let script = "cmp $(which peer) /proc/$(systemctl show --value -p MainPID peer)/exe && \
+                  tail -c 5 $(which peer)";
     [1, 2, 3].map(|node| machines.run(node, script) == "next\n")
 }
 
 fn upgrade_checks_everything_first(machines: &Fixture) {
-    let (before, upgrade) = (agents(machines), format!("{PEER} cluster upgrade"));
+    let before = agents(machines);
+    let upgrade = format!("{PEER} cluster upgrade");
     machines.run(
         WORKSTATION,
         "mkdir corrupt; cp next/SHA256SUMS corrupt; cp release/*.deb corrupt",
@@ -372,6 +403,7 @@ fn upgrade_checks_everything_first(machines: &Fixture) {
         &format!("{upgrade} next/*.tar.gz"),
         &["node2 needs the .deb for amd64"],
     );
+
     machines.run(3, "systemctl stop ssh");
     assert_fails(
         machines,
@@ -396,6 +428,7 @@ fn interrupted_upgrade_restores_the_node(machines: &Fixture) {
         output.starts_with("137\n") && output.contains("node2: restarting"),
         "{output}"
     );
+
     machines.wait_until("node2 has finished", || {
         !machines.path(2, "/var/lib/peer-install").exists()
     });

@@ -30,6 +30,7 @@ impl Database<'_> {
 secrets: {{password: {{external: true}}}}
 volumes: {{data: {{{volume_options}}}}}"
         );
+
         let path = self.cluster.lab.config.dir.join("stack.yml");
         std::fs::write(&path, stack).unwrap();
         self.cluster.run(
@@ -68,7 +69,9 @@ volumes: {{data: {{{volume_options}}}}}"
             },
         );
         assert_eq!(count, Some(self.rows.to_string()), "after {step}");
-        let (first, last) = (self.rows + 1, self.rows + ROWS_PER_STEP);
+
+        let first = self.rows + 1;
+        let last = self.rows + ROWS_PER_STEP;
         self.sql(
             node,
             &format!(
@@ -118,6 +121,7 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
             &format!("peer node update --availability {value} node{node}"),
         )
     };
+
     cluster.run(1, "echo s3cret | peer secret create password -");
     set_availability(1, "pause");
     set_availability(3, "pause");
@@ -125,8 +129,9 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
     db.check_and_insert(2, "the first deploy");
     set_availability(1, "active");
     set_availability(3, "active");
-    let extra = "mkdir extra && cd extra && echo a >file && ln file hard && ln -s /none soft && mkfifo fifo && \
-                 chown -hR 3000000:71 . && chmod 2750 . && chmod 640 file";
+
+    let extra = "mkdir extra && cd extra && echo a >file && ln file hard && ln -s /none soft && \
+                 mkfifo fifo && chown -hR 3000000:71 . && chmod 2750 . && chmod 640 file";
     cluster.run(
         2,
         &format!("cd {} && {extra}", volume_dir(&cluster, 2, VOLUME)),
@@ -162,7 +167,12 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
         "ip saddr {} udp length gt 1000 quota over 10 mbytes counter drop",
         address(2)
     );
-    cluster.run(3, &format!("nft 'add table ip stall; add chain ip stall in {{ type filter hook input priority 0; }}; add rule ip stall in {rule}'"));
+    let stall = format!(
+        "nft 'add table ip stall; \
+         add chain ip stall in {{ type filter hook input priority 0; }}; \
+         add rule ip stall in {rule}'"
+    );
+    cluster.run(3, &stall);
     let command = ["peer", "volume", "move", VOLUME, "node3"].map(str::to_owned);
     let mut moving = KillOnDrop(
         cluster
@@ -172,11 +182,13 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
             .spawn()
             .unwrap(),
     );
+
     cluster.wait_until(1, "the copy has stalled", || {
         !cluster
             .run(3, "nft list table ip stall")
             .contains("packets 0 ")
     });
+
     cluster.lab.kill_agent(3).unwrap();
     cluster.run(3, "nft delete table ip stall");
     cluster.lab.start_agent(3, None).unwrap();
@@ -188,11 +200,13 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
             .is_some_and(|status| !status.success())
     });
     db.check_and_insert(2, "a killed move");
+
     cluster.wait_until(1, "the partial copy is listed", || {
         cluster
             .peer(1, &["volume", "ls"])
             .contains("node3 (incomplete)")
     });
+
     cluster.wait_ready(1, 3);
     cluster.run(1, &format!("peer volume move {VOLUME} node3"));
     db.check_and_insert(3, "the repeated move");
@@ -238,6 +252,7 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
             .iter()
             .any(|task| task.error.contains(&expected))
     });
+
     for node in 1..=3 {
         let left = cluster.run(
             node,
@@ -264,6 +279,7 @@ fn benchmark_move_against_tar_over_tcp() {
         1,
         &format!("head -c {MEBIBYTES}M /dev/urandom | split -b 16M - {source}/part && sync"),
     );
+
     cluster.docker(2, &["volume", "create", "plain"]);
     let plain = volume_dir(&cluster, 2, "plain");
 
@@ -279,6 +295,7 @@ fn benchmark_move_against_tar_over_tcp() {
     cluster.wait_until(1, "the receiver listens", || {
         cluster.run(2, "ss -ltn").contains(":7000 ")
     });
+
     let started = Instant::now();
     cluster.run(
         1,
@@ -289,7 +306,8 @@ fn benchmark_move_against_tar_over_tcp() {
 
     let memory = || [1, 2].map(|node| cluster.lab.agent_usage(node).unwrap().resident_mib);
     let before = memory();
-    let (started, mut peak) = (Instant::now(), before);
+    let started = Instant::now();
+    let mut peak = before;
     let command = ["peer", "volume", "move", "bench", "node2"].map(str::to_owned);
     let mut moving = KillOnDrop(cluster.lab.command(1, &command).spawn().unwrap());
     while moving.0.try_wait().unwrap().is_none() {
@@ -297,18 +315,21 @@ fn benchmark_move_against_tar_over_tcp() {
         peak = [peak[0].max(now[0]), peak[1].max(now[1])];
         std::thread::sleep(std::time::Duration::from_millis(100));
     }
+
     let move_speed = f64::from(MEBIBYTES) / started.elapsed().as_secs_f64();
     assert!(moving.0.wait().unwrap().success());
     cluster.run(
         2,
         &format!("diff -r {plain} {}", volume_dir(&cluster, 2, "bench")),
     );
+
     eprintln!(
         "tar over TCP: {tar_speed:.0} MiB/s; move: {move_speed:.0} MiB/s; ratio {:.2}",
         move_speed / tar_speed
     );
     eprintln!(
-        "memory of the source and the destination: {before:?} MiB before the move, at most {peak:?} MiB during it"
+        "memory of the source and the destination: {before:?} MiB before the move, \
+         at most {peak:?} MiB during it"
     );
     cluster.tear_down();
 }
