@@ -17,6 +17,7 @@ fn benchmark_measures_both_orchestrators_and_writes_reports() {
         "# Benchmarks\n\nwritten by hand\n",
     )
     .unwrap();
+
     let steps = vec!["rollback".to_owned()];
     run(&SwarmBenchConfig {
         dir,
@@ -26,6 +27,7 @@ fn benchmark_measures_both_orchestrators_and_writes_reports() {
         docs: docs.path().to_owned(),
     })
     .unwrap();
+
     let report: Value =
         serde_json::from_str(&fs::read_to_string(docs.path().join("benchmarks.json")).unwrap())
             .unwrap();
@@ -47,6 +49,7 @@ fn benchmark_measures_both_orchestrators_and_writes_reports() {
             .starts_with("Docker version"),
         "{report}"
     );
+
     let markdown = fs::read_to_string(docs.path().join("benchmarks.md")).unwrap();
     assert!(
         markdown.contains("written by hand") && markdown.contains("| rollback of 5"),

@@ -18,6 +18,7 @@ fn invariants_hold_with_fixed_seed() {
         seed: 1,
         artifacts_dir: None,
     };
+
     let outcome = run(&config).unwrap();
     slot.assert_nothing_left();
     assert!(outcome.violations.is_empty(), "{:#?}", outcome.violations);

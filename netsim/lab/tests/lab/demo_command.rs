@@ -29,6 +29,7 @@ impl Demo {
             .to_string();
         let log =
             std::env::temp_dir().join(format!("peer-demo-test-{}-{port}.log", std::process::id()));
+
         let peer = peer_binary().display().to_string();
         let argv = [
             command_prefix,
@@ -42,6 +43,7 @@ impl Demo {
             .stderr(fs::File::options().append(true).open(&log).unwrap())
             .spawn()
             .unwrap();
+
         let command_prefix = command_prefix.iter().map(|arg| (*arg).to_owned()).collect();
         let mut demo = Self {
             process,
@@ -49,6 +51,7 @@ impl Demo {
             log,
             exited: false,
         };
+
         wait_until("the demo is up", TIMEOUT, || {
             demo.printed("Ctrl-C ends the demo") || demo.has_exited()
         })
@@ -122,6 +125,7 @@ impl Demo {
         let dir = self.dir();
         signal("INT", self.process.id());
         wait_until("the demo ends", TIMEOUT, || self.has_exited()).unwrap();
+
         assert!(self.process.wait().unwrap().success(), "{}", self.output());
         assert!(!dir.exists(), "{} was not removed", dir.display());
         assert_eq!(agents_in(&dir), Vec::<String>::new());
@@ -171,6 +175,7 @@ fn run_suggested_commands(demo: &Demo) {
         demo.run_ok("curl http://127.0.0.4:")
             .starts_with("Hello from greeter 1 ")
     );
+
     demo.run_ok("peer service scale");
     // The demo prints two update commands. The first one uses a working image.
     assert!(
@@ -193,6 +198,7 @@ fn run_suggested_commands(demo: &Demo) {
     let paused = demo.run(&update);
     assert_eq!(paused.status.code(), Some(1), "{paused:?}");
     assert!(demo.run_ok("peer service ps").contains("non-zero exit (1)"));
+
     demo.run_ok("peer service rollback");
     demo.run_ok("peer node update --availability drain");
     demo.run_ok("peer node update --availability active");
@@ -227,6 +233,7 @@ fn agents_exit_when_demo_is_killed() {
     let mut demo = Demo::start("demo", &["env"]);
     let dir = demo.dir();
     assert_eq!(agents_in(&dir).len(), 4);
+
     signal("KILL", demo.process.id());
     demo.process.wait().unwrap();
     demo.exited = true;
@@ -244,6 +251,7 @@ fn demo_commands_work_on_docker_engine() {
         peer: None,
     })
     .unwrap();
+
     let socket = dir.join("1/docker.sock").display().to_string();
     let docker = |args: &[&str]| {
         let output = Command::new("docker")
@@ -255,6 +263,7 @@ fn demo_commands_work_on_docker_engine() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
+
     // The demo must run in the engine's network namespace to reach the containers. `auto` finds the
     // engine through DOCKER_HOST.
     let command_prefix = [
@@ -265,6 +274,7 @@ fn demo_commands_work_on_docker_engine() {
         "env",
         &format!("DOCKER_HOST=unix://{socket}"),
     ];
+
     // Outside that namespace the containers are unreachable. The demo reports this and falls back
     // to the built-in engine.
     let outside = Demo::start("auto", &["env", &format!("DOCKER_HOST=unix://{socket}")]);
@@ -288,8 +298,10 @@ fn demo_commands_work_on_docker_engine() {
         "{}",
         demo.output()
     );
+
     run_suggested_commands(&demo);
     assert!(docker(&["ps", "--filter", "label=peer.demo"]).contains("greeters.1."));
+
     demo.stop();
     assert_eq!(
         docker(&["ps", "-aq", "--no-trunc"]).trim(),

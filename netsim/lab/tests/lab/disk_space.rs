@@ -64,14 +64,16 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
         .display()
         .to_string();
     cluster.lab.start_engine(2).unwrap();
+
     for name in ["a", "b", "c", "d"] {
-        let (copy, dockerfile) = (
-            image(name),
-            format!("FROM {}\nLABEL copy={name}", image("1")),
-        );
+        let copy = image(name);
+        let dockerfile = format!("FROM {}\nLABEL copy={name}", image("1"));
         cluster.run(
             1,
-            &format!("echo '{dockerfile}' | DOCKER_BUILDKIT=0 docker build -q -t {copy} - && docker push -q {copy}"),
+            &format!(
+                "echo '{dockerfile}' | DOCKER_BUILDKIT=0 docker build -q -t {copy} - && \
+                 docker push -q {copy}"
+            ),
         );
     }
 
@@ -89,12 +91,15 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
     let of_kept_revision = pull_for_service(&cluster, "idle", &image("d"));
     cluster.peer(1, &["service", "scale", "--detach", "idle=0"]);
     let running = pull_for_service(&cluster, "web", &image("1"));
+
     // This one is used last, so the cleanup has checked all others when it disappears.
     let unused = pull_for_service(&cluster, "unused", &busybox_image());
+
     cluster.peer(1, &["service", "rm", "a", "b", "c", "unused"]);
     cluster.wait_until(1, "two containers remain", || {
         cluster.docker(2, &["ps", "-aq"]).lines().count() == 2
     });
+
     let web = cluster.containers(2, "web");
     cluster.restart_agent(2);
     assert!(
@@ -113,6 +118,7 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
             .peer(1, &["node", "ls"])
             .contains("Ready (low disk)")
     });
+
     let status = String::from_utf8(cluster.try_peer(1, &["status"]).stderr).unwrap();
     assert!(status.contains("node2 is short of disk space"), "{status}");
     assert!(
@@ -120,6 +126,7 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
             .peer(1, &["node", "inspect", "--pretty", "node2"])
             .contains("has 30MiB free")
     );
+
     create_on_node2(&cluster, "late", &image("1"));
     cluster.peer(
         1,
@@ -140,6 +147,7 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
                 .any(|task| task.error.contains("insufficient disk space on 1 node"))
         });
     }
+
     cluster.wait_until(2, "the unused image is removed", || {
         !image_ids(&cluster).contains(&unused)
     });

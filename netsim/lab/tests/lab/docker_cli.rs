@@ -3,7 +3,7 @@
 //! They cover a stack with networks, a secret, a config and a volume, from deployment to complete
 //! removal.
 
-use crate::support::{Cluster, SHARED_NODES, TIMEOUT, get};
+use crate::support::{Cluster, SHARED_NODES, TIMEOUT, get, output_text};
 use netsim_lab::{image, wait_until};
 use std::fs;
 use std::path::Path;
@@ -49,18 +49,14 @@ impl DockerCli {
             .env_remove("DOCKER_CONTEXT")
             .env_remove("DOCKER_HOST");
         command.current_dir(self.dir.path());
+
         let output = command
             .arg("--host")
             .arg(format!("unix://{}", socket.display()))
             .args(args.split(' '))
             .output()
             .unwrap();
-        let text = format!(
-            "{}{}",
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr)
-        );
-        (output.status.success(), text)
+        (output.status.success(), output_text(&output))
     }
 
     fn run(&self, node: usize, args: &str) -> String {
@@ -99,6 +95,7 @@ fn stack_deploys_updates_and_is_removed_completely() {
     ] {
         fs::write(cli.dir.path().join(name), content).unwrap();
     }
+
     // `lab exec` points `docker` at the agent, or at the engine with `--engine`.
     let lab = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
@@ -115,11 +112,13 @@ fn stack_deploys_updates_and_is_removed_completely() {
         String::from_utf8_lossy(&on_engine.stderr).contains("not a swarm manager"),
         "{on_engine:?}"
     );
+
     cli.run(1, DEPLOY);
     cli.wait_for_output(2, "stack services st", |table| table.contains("3/3"));
 
     for node in NODES {
         assert!(greeting(node).starts_with("Hello from greeter 1"));
+
         let id = cli.run(node, "ps -q --filter name=st_web");
         let format = "{{range.Mounts}}{{.Source}}={{.Destination}}={{.RW}};{{end}}";
         let mounts = cli.run(node, &format!("inspect --format {format} {}", id.trim()));
@@ -144,6 +143,7 @@ fn stack_deploys_updates_and_is_removed_completely() {
             "tmpfs",
             "in memory"
         );
+
         // Aliases in the engine would hide the virtual IP.
         let networks = cli.run(node, &format!("inspect {}", id.trim()));
         assert!(
@@ -151,11 +151,13 @@ fn stack_deploys_updates_and_is_removed_completely() {
             "{networks}"
         );
     }
+
     let (succeeded, error) = cli.command(&cli.cluster.lab.socket(2), "secret rm st_token");
     assert!(
         !succeeded && error.contains("in use by the following service: st_web"),
         "{error}"
     );
+
     // Each network is listed once, as the overlay that the stack requested, although a bridge
     // implements it.
     let networks = cli.run(1, "network ls --format {{.Name}}={{.Driver}}={{.Scope}}");
@@ -175,6 +177,7 @@ fn stack_deploys_updates_and_is_removed_completely() {
         greeting(1).starts_with("Hello from greeter 2")
             && greeting(2).starts_with("Hello from greeter 2")
     );
+
     cli.run(1, "service rollback -q st_web");
     assert!(greeting(2).starts_with("Hello from greeter 1"));
 
@@ -209,9 +212,12 @@ fn host_network_devices_and_templates_reach_containers() {
     fs::write(cli.dir.path().join("token"), "hunter2").unwrap();
     cli.run(1, "secret create token token");
     cli.run(1, "config create --template-driver golang app app");
-    let flags = "--mode global --network host --publish mode=host,published=5000,target=5000 --update-monitor 500ms \
-        --label peer.shm-size=96m --label peer.devices=/dev/null:/dev/other:rw --config source=app,target=/etc/app \
-        --secret token --mount type=volume,source=data-{{.Node.Hostname}},target=/data --no-resolve-image";
+
+    let flags = "--mode global --network host --publish mode=host,published=5000,target=5000 \
+                 --update-monitor 500ms --label peer.shm-size=96m \
+                 --label peer.devices=/dev/null:/dev/other:rw --config source=app,target=/etc/app \
+                 --secret token --mount type=volume,source=data-{{.Node.Hostname}},target=/data \
+                 --no-resolve-image";
     let flags = flags.split_whitespace().collect::<Vec<_>>().join(" ");
     cli.run(
         1,
@@ -221,11 +227,13 @@ fn host_network_devices_and_templates_reach_containers() {
         cli.run(2, "service inspect --pretty web")
             .contains("Networks: host")
     );
+
     for node in NODES {
         assert!(
             get(node, 5000).unwrap().starts_with("Hello from greeter 1"),
             "on the node's own port"
         );
+
         let id = cli.run(node, "ps -q --filter name=web.");
         let inspected = cli.run(node, &format!("inspect {}", id.trim()));
         let inspected: serde_json::Value = serde_json::from_str(&inspected).unwrap();
@@ -235,9 +243,14 @@ fn host_network_devices_and_templates_reach_containers() {
             (&"host".into(), &(96 << 20).into())
         );
         let device = serde_json::json!([
-            { "PathOnHost": "/dev/null", "PathInContainer": "/dev/other", "CgroupPermissions": "rw" }
+            {
+                "PathOnHost": "/dev/null",
+                "PathInContainer": "/dev/other",
+                "CgroupPermissions": "rw",
+            },
         ]);
         assert_eq!(host["Devices"], device);
+
         let mounts = inspected[0]["Mounts"].as_array().unwrap();
         let mount = |target: &str| {
             mounts
@@ -250,6 +263,7 @@ fn host_network_devices_and_templates_reach_containers() {
         let app = fs::read_to_string(mount("/etc/app")["Source"].as_str().unwrap()).unwrap();
         assert_eq!(app, format!("web on {} hunter2", hostname.trim()));
     }
+
     // As in Swarm, the service is stored and its tasks are rejected.
     cli.run(
         1,
@@ -261,6 +275,7 @@ fn host_network_devices_and_templates_reach_containers() {
     cli.wait_for_output(1, "service ps --no-trunc meshed", |table| {
         table.contains("cannot be reached through the mesh")
     });
+
     cli.run(2, "service rm web meshed");
     cli.wait_for_output(1, "ps -aq", str::is_empty);
 }

@@ -33,6 +33,7 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
     {
         client += &format!(" --mount type=bind,src={dir},dst={dir},ro");
     }
+
     let create = |name: &str, source: &str, options: &str| {
         let mount = format!("--mount type=bind,target=/var/run/docker.sock,source={source}");
         let command = format!(
@@ -42,6 +43,7 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
         cluster.peer(1, &command.split_whitespace().collect::<Vec<_>>());
         cluster.wait_container(1, name)
     };
+
     let default = create("default", "/var/run//docker.sock,readonly", "--read-only");
     let linked = create(
         "linked",
@@ -63,6 +65,7 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
                 cluster.try_exec(1, container, LIST_SERVICES).stdout == SERVICES.as_bytes()
             });
         }
+
         for command in [
             "service rm agent",
             &format!("exec {agent} true"),
@@ -71,6 +74,7 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
             let refused = cluster.exec(1, &reader, &format!("/docker {command} 2>&1 || true"));
             assert!(refused.contains("read-only access"), "{command}: {refused}");
         }
+
         for command in ["service inspect reader", &format!("inspect {reader}")] {
             let shown = cluster.exec(1, &reader, &format!("/docker {command}"));
             assert!(
@@ -78,11 +82,13 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
                 "{command}: {shown}"
             );
         }
+
         let mounts = cluster.exec(1, &default, "grep docker.sock /proc/mounts");
         assert!(
             mounts.lines().count() == 1 && mounts.contains(" ro,"),
             "{mounts}"
         );
+
         let refused = cluster.exec(1, &engine, "/docker service ls 2>&1 || true");
         assert!(refused.contains("not a swarm manager"), "{refused}");
         let outsider = cluster.docker(
@@ -99,10 +105,13 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
         );
         assert!(outsider.contains("permission denied"), "{outsider}");
     };
+
     check();
+
     cluster.lab.stop_agent(1).unwrap();
     cluster.lab.start_agent(1, None).unwrap();
     check();
+
     cluster.lab.kill_agent(1).unwrap();
     cluster.lab.start_agent(1, None).unwrap();
     check();
@@ -123,6 +132,7 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
             .unwrap(),
     );
     assert!(socket.exists());
+
     cluster.peer(
         1,
         &[

@@ -20,7 +20,8 @@ fn describe(finding: &Value) -> String {
     format!("{severity} {check} [{}] {problem}", nodes.join(","))
 }
 
-/// Waits until `peer doctor` on `node` reports exactly the expected findings, and returns its output.
+/// Waits until `peer doctor` on `node` reports exactly the expected findings, and returns its
+/// output.
 #[track_caller]
 fn expect(cluster: &Cluster, node: usize, expected: &[Expected<'_>]) -> Value {
     let data_dir = cluster.lab.agent_data_dir(node).display().to_string();
@@ -33,7 +34,9 @@ fn expect(cluster: &Cluster, node: usize, expected: &[Expected<'_>]) -> Value {
         &data_dir,
     ]
     .map(str::to_owned);
-    let (mut report, mut last) = (Value::Null, None);
+
+    let mut report = Value::Null;
+    let mut last = None;
     let result = wait_until(
         &format!("node {node} reports {expected:#?}"),
         TIMEOUT,
@@ -50,6 +53,7 @@ fn expect(cluster: &Cluster, node: usize, expected: &[Expected<'_>]) -> Value {
             })
         },
     );
+
     let output = last.unwrap();
     if let Err(error) = result {
         panic!(
@@ -58,6 +62,7 @@ fn expect(cluster: &Cluster, node: usize, expected: &[Expected<'_>]) -> Value {
             cluster.log_tails()
         );
     }
+
     let has_error = expected.iter().any(|(start, _)| start.starts_with("error"));
     assert_eq!(output.status.code(), Some(has_error.into()), "{report:#}");
     report
@@ -93,7 +98,8 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
 
     // A machine before its first start, whose port belongs to another process.
     let unused = lab.config.dir.join("unused");
-    let (socket, engine) = (lab.engine_socket(1), unused.join("docker.sock"));
+    let socket = lab.engine_socket(1);
+    let engine = unused.join("docker.sock");
     let check = |engine: &std::path::Path| {
         cluster.run(
             1,
@@ -104,7 +110,8 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
             ),
         )
     };
-    let (with_engine, without_engine) = (check(&socket), check(&engine));
+    let with_engine = check(&socket);
+    let without_engine = check(&engine);
     assert!(
         with_engine.contains("cannot listen on UDP") && !with_engine.contains("[engine]"),
         "{with_engine}"
@@ -126,8 +133,9 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
         "warning firewall [] this machine's firewall drops incoming packets to UDP port 7373";
     cluster.run(
         3,
-        "nft 'table inet site { chain in { type filter hook input priority 0; policy drop; iif lo accept; \
-        ct state vmap { established: accept, invalid: drop }; tcp dport { 22, 80 } accept; }; }'",
+        "nft 'table inet site { chain in { type filter hook input priority 0; policy drop; \
+         iif lo accept; ct state vmap { established: accept, invalid: drop }; \
+         tcp dport { 22, 80 } accept; }; }'",
     );
     let report = expect(
         &cluster,
@@ -136,6 +144,7 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
     );
     apply_fix(&cluster, 3, &report, 1);
     assert_eq!(expect(&cluster, 3, &[stopped])["MachineOnly"], true);
+
     cluster.run(3, "nft delete table inet site");
     lab.start_agent(3, None).unwrap();
 
@@ -161,6 +170,7 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
         ),
     ];
     expect(&cluster, 1, &expected);
+
     lab.start_engine(2).unwrap();
     lab.set_clock(1, 0).unwrap();
     lab.free_disk(3).unwrap();
@@ -173,6 +183,7 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
         finding.contains("node2") && finding.contains("node3"),
         "{finding}"
     );
+
     lab.heal().unwrap();
 
     // A firewall rule isolates node 3, which thereby loses the quorum.

@@ -17,6 +17,7 @@ fn task_containers_are_reachable_from_other_nodes() {
     let script = "sh -c 'echo started; touch /log; exec tail -f /log'";
     let create = "peer service create -d --stop-grace-period 1s -e TOKEN=hunter2 --name";
     let image = busybox_image();
+
     cluster.wait_voters(1, 3);
     wait_for(&cluster, 1, "peer node demote node3");
     run(&cluster, 1, "peer cert issue --client ann --out admin");
@@ -35,6 +36,7 @@ fn task_containers_are_reachable_from_other_nodes() {
         1,
         &format!("{create} box --mode global {image} {script}"),
     );
+
     cluster.lab.stop_agent(3).unwrap();
     cluster.lab.start_agent_with_tcp_api(3).unwrap();
     for node in [1, 2] {
@@ -42,6 +44,7 @@ fn task_containers_are_reachable_from_other_nodes() {
         cluster.wait_running(node, "box", "1", 3);
         wait_for(&cluster, node, "peer service exec web true");
     }
+
     let checks: [(&str, Check); 9] = [
         ("exec", exec_keeps_streams_and_exit_status),
         ("terminal", terminal_is_raw_resized_and_restored),
@@ -53,13 +56,14 @@ fn task_containers_are_reachable_from_other_nodes() {
         ("audit", audit_log_has_accesses_without_secrets),
         ("failures", exec_needs_no_quorum_and_names_a_failed_node),
     ];
-    let fails =
-        |(_, check): &(&str, Check)| catch_unwind(AssertUnwindSafe(|| check(&cluster))).is_err();
-    let failed: Vec<&str> = checks
-        .into_iter()
-        .filter(fails)
-        .map(|(name, _)| name)
-        .collect();
+
+    let mut failed = Vec::new();
+    for (name, check) in checks {
+        let result = catch_unwind(AssertUnwindSafe(|| check(&cluster)));
+        if result.is_err() {
+            failed.push(name);
+        }
+    }
     assert!(failed.is_empty(), "failed checks: {failed:?}");
     cluster.tear_down();
 }
@@ -89,6 +93,7 @@ fn wait_for(cluster: &Cluster, node: usize, script: &str) {
         "-c".to_owned(),
         in_context(cluster, script),
     ];
+
     let mut output = None;
     let succeeds = || {
         output
@@ -125,23 +130,27 @@ fn exec_keeps_streams_and_exit_status(cluster: &Cluster) {
             "in\nhunter2 /bin 12\n7\noops\n",
             "{exec}"
         );
+
         run(
             cluster,
             1,
             &format!("{exec} -i web.1 cat < data | cmp - data"),
         );
+
         // The command exits while its input is still being sent.
         assert_eq!(
             run(cluster, 1, &format!("yes 2>&- | {exec} -i web.1 head -n 1")),
             "y\n",
             "{exec}"
         );
+
         assert_fails(
             cluster,
             1,
             &format!("{exec} web.1 nonsense"),
             "executable file not found",
         );
+
         for node in [1, 2] {
             let hostname = run(cluster, 1, &format!("{exec} box.node{node} hostname"));
             assert!(
@@ -152,6 +161,7 @@ fn exec_keeps_streams_and_exit_status(cluster: &Cluster) {
             );
         }
     }
+
     assert_fails(
         cluster,
         1,
@@ -177,6 +187,7 @@ fn terminal_is_raw_resized_and_restored(cluster: &Cluster) {
                 &format!("{tmux} capture-pane -p | tee /dev/stderr | grep -x '{line}'"),
             )
         };
+
         let session = format!(
             "stty -g > before; {exec} -it web.1 sh; S=$?; stty -g | cmp - before && echo status $S"
         );
@@ -185,11 +196,13 @@ fn terminal_is_raw_resized_and_restored(cluster: &Cluster) {
             1,
             &format!("{tmux} new-session -d -x 100 -y 30 '{session}; sleep 60' >/dev/null 2>&1"),
         );
+
         wait_for_line("/ #");
         send("'while sleep 0.2; do stty size; done' Enter");
         wait_for_line("30 100");
         run(cluster, 1, &format!("{tmux} resize-window -x 90 -y 20"));
         wait_for_line("20 90");
+
         // Ctrl-C must interrupt the loop in the container, and not the client.
         send("C-c");
         wait_for_line("/ #");
@@ -208,6 +221,7 @@ fn logs_are_followed_and_files_are_copied(cluster: &Cluster) {
     wait_for(cluster, 1, "grep -x started followed");
     run(cluster, 2, "docker exec web.1 sh -c 'echo later >> /log'");
     wait_for(cluster, 1, "grep -x later followed");
+
     run(
         cluster,
         1,
@@ -232,8 +246,10 @@ fn inspect_finds_containers_and_keeps_tasks(cluster: &Cluster) {
             id
         );
     }
+
     let script = format!("docker inspect -f '{{{{.Status.ContainerStatus.ContainerID}}}}' {task}");
     assert_eq!(run(cluster, 1, &script).trim(), id);
+
     let standalone = cluster.docker(
         3,
         &[
@@ -298,12 +314,14 @@ fn other_callers_reach_no_other_node(cluster: &Cluster) {
         }
         assert_fails(cluster, 1, &format!("relay read cp {reference}:/log ."), "");
     }
+
     assert_fails(
         cluster,
         3,
         "peer service exec box.node2 true",
         "not a swarm manager",
     );
+
     let standalone = cluster.docker(1, &["create", &busybox_image()]);
     assert_fails(
         cluster,
@@ -319,6 +337,7 @@ fn relayed_session_ends_with_its_certificate(cluster: &Cluster) {
             format!("echo in | relay admin exec -i box.node{node} sh -c 'cat; exit 3'; echo $?");
         assert_eq!(run(cluster, 2, &script), "in\n3\n");
     }
+
     run(
         cluster,
         2,
@@ -330,7 +349,8 @@ fn relayed_session_ends_with_its_certificate(cluster: &Cluster) {
 }
 
 fn audit_log_has_accesses_without_secrets(cluster: &Cluster) {
-    let list = "peer audit --filter type=container --format '{{.Client}} {{.Node}} {{.Action}} {{.Object}}'";
+    let list = "peer audit --filter type=container --format '{{.Client}} {{.Node}} {{.Action}} \
+                {{.Object}}'";
     let entries = run(cluster, 1, list);
     let count = |suffix: &str| {
         entries
@@ -338,6 +358,7 @@ fn audit_log_has_accesses_without_secrets(cluster: &Cluster) {
             .filter(|entry| entry.ends_with(suffix))
             .count()
     };
+
     for once in [
         "node1 container.inspect",
         "node1 container.logs",
@@ -350,10 +371,12 @@ fn audit_log_has_accesses_without_secrets(cluster: &Cluster) {
             "{once}: {entries}"
         );
     }
+
     assert!(
         count("container.exec web.1") >= 10 && entries.contains("\nann node"),
         "{entries}"
     );
+
     let node1 = run(cluster, 1, "peer node inspect -f '{{.ID}}' node1");
     assert_eq!(
         count(&format!("uid 0 node1 container.exec box.{}", node1.trim())),

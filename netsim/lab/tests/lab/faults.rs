@@ -17,6 +17,7 @@ fn update_continues_when_leader_is_killed() {
     else {
         panic!()
     };
+
     // Keep `greeters` off the leader, so that only the update replaces its tasks. `local` runs on
     // every node and must not restart.
     let elsewhere = format!("node.hostname!=node{old_leader}");
@@ -55,12 +56,14 @@ fn update_continues_when_leader_is_killed() {
             .filter(|row| row.tag == "2")
             .count()
     };
+
     cluster.wait_until(a, "the update has begun", || count_updated() > 0);
     cluster.lab.kill_agent(old_leader).unwrap();
     assert!(
         count_updated() < 6,
         "the leader should have died before the update finished"
     );
+
     cluster.wait_until(a, "another node is the leader", || {
         cluster.leader(a).is_some_and(|leader| leader != old_leader)
     });
@@ -68,6 +71,7 @@ fn update_continues_when_leader_is_killed() {
     for load in loads {
         load.stop();
     }
+
     // No slot was replaced twice: each has exactly one task with the new image.
     let mut slots: BTreeMap<String, usize> = BTreeMap::new();
     for row in cluster
@@ -105,11 +109,13 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
     let cluster = Cluster::up(3);
     cluster.create(2, "greeters", 9000, &["--replicas", "5"]);
     cluster.wait_running(1, "greeters", "1", 5);
+
     let original_containers: Vec<_> = [1, 2]
         .map(|node| cluster.containers(node, "greeters"))
         .into();
     let isolated_containers = cluster.containers(3, "greeters");
     assert!(!isolated_containers.is_empty());
+
     cluster.lab.set_link(3, false).unwrap();
     cluster.wait_until(1, "five replicas run on the other two", || {
         let rows = cluster.running(1, "greeters");
@@ -120,6 +126,7 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
         isolated_containers,
         "an isolated node should keep its containers"
     );
+
     cluster.lab.heal().unwrap();
     cluster.wait_ready(1, 3);
     cluster.wait_until(1, "the returned node has stopped its duplicates", || {
@@ -134,6 +141,7 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
             "nothing else moved on node {node}"
         );
     }
+
     // If only the agent is killed, it adopts its containers after the restart.
     let before = cluster.containers(2, "greeters");
     cluster.lab.kill_agent(2).unwrap();
@@ -152,6 +160,7 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
     cluster.wait_voters(1, 3);
     cluster.create(1, "once", 9000, &["--stop-after-disconnect", "10s"]);
     cluster.wait_running(1, "once", "1", 1);
+
     let original_node: usize = cluster.running(1, "once")[0]
         .node
         .trim_start_matches("node")
@@ -159,11 +168,14 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
         .unwrap();
     let others: Vec<usize> = (1..=3).filter(|node| *node != original_node).collect();
     let count = |node: usize| cluster.containers(node, "once").len();
+
     cluster.lab.set_link(original_node, false).unwrap();
-    let (isolated_at, mut stopped) = (std::time::Instant::now(), None);
+    let isolated_at = std::time::Instant::now();
+    let mut stopped = None;
     cluster.wait_until(others[0], "it runs on another node", || {
         // Count the original node first, then the others.
-        let (here, elsewhere) = (count(original_node), count(others[0]) + count(others[1]));
+        let here = count(original_node);
+        let elsewhere = count(others[0]) + count(others[1]);
         assert!(
             here + elsewhere <= 1,
             "{here} run on node {original_node}, {elsewhere} on others"
@@ -173,15 +185,18 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
         }
         elsewhere == 1
     });
+
     println!(
         "stopped {:.1} s after the cut, ran elsewhere after {:.1} s",
         stopped.unwrap().as_secs_f64(),
         isolated_at.elapsed().as_secs_f64()
     );
+
     cluster.lab.heal().unwrap();
     cluster.wait_ready(others[0], 3);
     cluster.wait_running(original_node, "once", "1", 1);
     assert_eq!((1..=3).map(count).sum::<usize>(), 1);
+
     // An update also leaves exactly one container.
     cluster.peer(1, &["service", "update", "--image", &image("2"), "once"]);
     assert_eq!((1..=3).map(count).sum::<usize>(), 1);
@@ -196,6 +211,7 @@ fn locked_agent_leaves_containers_and_network_alone() {
     cluster.peer(2, &["cluster", "settings", "--autolock", "on"]);
     let key = cluster.peer(2, &["unlock-key", "-q"]);
     cluster.wait_response(1, 9000);
+
     let machine = || {
         let running = cluster.docker(2, &["ps", "--quiet"]);
         (
@@ -244,6 +260,7 @@ fn assert_scenario_passes(scenario: Scenario, old_binary: Option<PathBuf>) {
         &[scenario],
     )
     .unwrap();
+
     slot.assert_nothing_left();
     assert!(
         results.iter().all(|result| result.violations.is_empty()),
@@ -276,6 +293,7 @@ fn invariants_hold_when_same_binary_restarts_with_another_protocol_version() {
 fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
     let cluster = Cluster::up(5);
     cluster.wait_voters(1, 5);
+
     let mut written = Vec::new();
     for (round, victims) in [[1, 2], [2, 4], [5, 3], [4, 1]].into_iter().enumerate() {
         let receiver = victims[0];
@@ -283,7 +301,9 @@ fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
         // pending.
         cluster.wait_ready(receiver, 5);
         cluster.wait_voters(receiver, 5);
-        let (mut name, mut tries) = (String::new(), 0);
+
+        let mut name = String::new();
+        let mut tries = 0;
         cluster.wait_until(receiver, "a write is acknowledged", || {
             name = format!("written{round}-{tries}");
             tries += 1;
@@ -305,12 +325,14 @@ fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
             );
             !warned
         });
+
         // Immediately after the acknowledgement, kill the receiving node and one other. All five
         // nodes are voters.
         for victim in victims {
             cluster.lab.kill_agent(victim).unwrap();
         }
         written.push(name.clone());
+
         let others: Vec<usize> = (1..=5).filter(|node| !victims.contains(node)).collect();
         for node in &others {
             cluster.wait_until(*node, &format!("node {node} has {name}"), || {
@@ -320,12 +342,14 @@ fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
                     .is_ok_and(|table| table.contains(&name))
             });
         }
+
         for victim in victims {
             cluster.lab.start_agent(victim, None).unwrap();
         }
         cluster.wait_ready(others[0], 5);
         cluster.wait_voters(others[0], 5);
     }
+
     for node in 1..=5 {
         cluster.wait_until(node, "every node has all acknowledged writes", || {
             let table = cluster

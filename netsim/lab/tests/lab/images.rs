@@ -5,16 +5,16 @@ use netsim_lab::image;
 use std::process::Stdio;
 use std::time::Instant;
 
-/// Builds an image on a node, with a greeter of this version and a file of random hexadecimal digits.
-/// Such a file compresses about as well as programs do.
+/// Builds an image on a node, with a greeter of this version and a file of random hexadecimal
+/// digits. Such a file compresses about as well as programs do.
 fn build(cluster: &Cluster, node: usize, name: &str, version: u32, kibibytes: u32) {
     let dir = cluster.lab.config.dir.display();
     cluster.run(
         node,
         &format!(
             "set -e -o pipefail; mkdir {dir}/context; cd {dir}/context; cp ../image/greeter .; \
-             head -c {}K /dev/urandom | basenc --base16 >random-data; \
-             tar -c greeter random-data | docker import -c 'ENTRYPOINT [\"/greeter\", \"{version}\"]' - {name}; \
+             head -c {}K /dev/urandom | basenc --base16 >random-data; tar -c greeter random-data | \
+             docker import -c 'ENTRYPOINT [\"/greeter\", \"{version}\"]' - {name}; \
              rm -r {dir}/context",
             kibibytes / 2
         ),
@@ -123,6 +123,7 @@ fn pinned_image_comes_from_a_node_when_the_registry_is_down(cluster: &Cluster) {
         .concat(),
     );
     cluster.wait_container(1, "pinned");
+
     cluster.lab.stop_registry().unwrap();
     cluster.peer(
         1,
@@ -138,6 +139,7 @@ fn pinned_image_comes_from_a_node_when_the_registry_is_down(cluster: &Cluster) {
     cluster.wait_running(1, "pinned", "1", 4);
     assert_eq!(copies(cluster, 4, "greeter").len(), 1);
     check_restart(cluster, 4, "pinned");
+
     cluster.peer(1, &["service", "rm", "pinned"]);
 }
 
@@ -159,10 +161,13 @@ fn pushed_image_runs_updates_and_rolls_back(cluster: &Cluster) {
             "node {node}"
         );
     }
+
     // A full node and a worker fetch it on demand.
     remove_copies(cluster, 3, "app");
     remove_copies(cluster, 4, "app");
-    let options = "--mode global --publish 9000:5000 --restart-delay 100ms --update-parallelism 0 --rollback-parallelism 0";
+
+    let options = "--mode global --publish 9000:5000 --restart-delay 100ms --update-parallelism 0 \
+                   --rollback-parallelism 0";
     cluster.run(
         1,
         &format!("peer service create -d --name app {options} app:1"),
@@ -199,10 +204,17 @@ fn pushed_image_runs_updates_and_rolls_back(cluster: &Cluster) {
     // The rollback must fetch the first version again.
     cluster.wait_until(1, "the first version is removed from node 3", || {
         let script = format!(
-            "docker ps -aq -f ancestor={local_tag} -f status=exited | xargs -r docker rm; docker rmi {local_tag}"
+            "docker ps -aq -f ancestor={local_tag} -f status=exited | xargs -r docker rm; \
+             docker rmi {local_tag}"
         );
-        cluster.lab.exec(3, &["bash", "-c", &script].map(str::to_owned)).unwrap().status.success()
+        cluster
+            .lab
+            .exec(3, &["bash", "-c", &script].map(str::to_owned))
+            .unwrap()
+            .status
+            .success()
     });
+
     cluster.peer(1, &["service", "rollback", "-d", "app"]);
     cluster.wait_until(1, "node 3 runs the first version", || {
         cluster
@@ -229,6 +241,7 @@ fn pushed_image_runs_updates_and_rolls_back(cluster: &Cluster) {
         cluster.peer(2, &["image", "ls", "--format", "{{.Name}} {{.Services}}"]),
         "app:1 app\n"
     );
+
     let refusal = cluster.run(1, "! peer image rm app:1 2>&1");
     assert!(refusal.contains("image app:1 is in use"), "{refusal}");
     cluster.run(1, "peer service rm app && peer image rm app:1");
@@ -237,15 +250,21 @@ fn pushed_image_runs_updates_and_rolls_back(cluster: &Cluster) {
 
 fn invalid_upload_changes_nothing(cluster: &Cluster) {
     build(cluster, 3, "other:1", 1, 1_024);
-    let (archive, socket) = (
-        cluster.lab.config.dir.join("other.tar"),
-        cluster.lab.socket(1),
-    );
-    let (archive, socket) = (archive.display(), socket.display());
+    let archive = cluster.lab.config.dir.join("other.tar");
+    let socket = cluster.lab.socket(1);
+    let archive = archive.display();
+    let socket = socket.display();
     cluster.run(3, &format!("docker save -o {archive} other:1"));
+
     let upload = |input: &str| {
         let url = "http://peer/peer/images/upload?name=bad:1";
-        cluster.run(1, &format!("{input} | curl -sS -m 60 -H 'Expect: 100-continue' --unix-socket {socket} --data-binary @- '{url}' | tail -n 1"))
+        cluster.run(
+            1,
+            &format!(
+                "{input} | curl -sS -m 60 -H 'Expect: 100-continue' --unix-socket {socket} \
+                 --data-binary @- '{url}' | tail -n 1"
+            ),
+        )
     };
     let images = || {
         cluster.run(
@@ -253,9 +272,11 @@ fn invalid_upload_changes_nothing(cluster: &Cluster) {
             "docker image ls -a --format '{{.ID}} {{.Repository}}:{{.Tag}}' | sort",
         )
     };
+
     let before = images();
     let truncated = upload(&format!("head -c 500000 {archive}"));
     assert!(truncated.contains("it is incomplete"), "{truncated}");
+
     // This changes a string in the greeter's binary.
     let corrupt = upload(&format!(
         "LC_ALL=C sed 's/Hello from/Jello from/' {archive}"
@@ -285,6 +306,7 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
             .spawn()
             .unwrap(),
     );
+
     let is_loading = |node: usize| {
         let temporary = cluster.lab.config.dir.join(format!("{node}/data/tmp"));
         let mut names = std::fs::read_dir(temporary)
@@ -299,6 +321,7 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
                 .unwrap()
                 .contains("big:1: copying to node")
     });
+
     drop(push);
     set_throttled(cluster, 1, false);
     cluster.wait_until(1, "the engines discard the partial image", || {
@@ -314,13 +337,15 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
 
     // Only nodes 2 and 3 keep the image. The one that the worker selects loses power.
     cluster.run(1, "peer image push big:1 && docker image rm big:1");
-    [1, 4]
-        .into_iter()
-        .for_each(|node| remove_copies(cluster, node, "big"));
-    [2, 3]
-        .into_iter()
-        .for_each(|node| set_throttled(cluster, node, true));
+    for node in [1, 4] {
+        remove_copies(cluster, node, "big");
+    }
+    for node in [2, 3] {
+        set_throttled(cluster, node, true);
+    }
+
     create_on(cluster, 4, "big", "big:1");
+
     let mut source = None;
     cluster.wait_until(1, "the task shows the progress of its fetch", || {
         let tasks = cluster.run(
@@ -336,6 +361,7 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
         source = [2, 3].into_iter().find(has_progress);
         source.is_some()
     });
+
     let (source, survivor) = if source == Some(2) { (2, 3) } else { (3, 2) };
     cluster.lab.power_off(source).unwrap();
     set_throttled(cluster, survivor, false);
@@ -353,6 +379,7 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
     cluster.run(survivor, &format!("find {} {corrupt}", data.display()));
     create_on(cluster, 1, "second", "big:1");
     cluster.wait_container(1, "second");
+
     let log = std::fs::read_to_string(cluster.lab.log_file(1)).unwrap();
     let is_logged = |text: &str, node: usize| {
         log.lines()
@@ -364,8 +391,8 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
     );
 }
 
-/// Compares a push to four nodes with a push to the registry and parallel pulls. Both start with the
-/// image on node 1. Set `PEER_BIN` to an optimized build.
+/// Compares a push to four nodes with a push to the registry and parallel pulls. Both start with
+/// the image on node 1. Set `PEER_BIN` to an optimized build.
 #[test]
 #[ignore = "a benchmark"]
 fn benchmark_push_against_registry() {
@@ -384,6 +411,7 @@ fn benchmark_push_against_registry() {
         "peak memory of the agents before: {:?} MiB",
         [1, 2, 3, 4].map(peak_mebibytes)
     );
+
     let name = image("benchmark");
     let pull = |node| {
         format!(
@@ -395,6 +423,7 @@ fn benchmark_push_against_registry() {
     let through_registry = format!(
         "set -e; docker push -q {name}; {pulls} for pid in ${{pids[@]}}; do wait $pid; done"
     );
+
     for mebibytes in [16, 128, 512] {
         let seconds = |script: &str| {
             build(&cluster, 1, &name, 1, mebibytes * 1_024);
@@ -402,6 +431,7 @@ fn benchmark_push_against_registry() {
             let started = Instant::now();
             cluster.run(1, script);
             let seconds = started.elapsed().as_secs_f64();
+
             for node in 1..=4 {
                 assert!(
                     !cluster.docker(node, &["image", "ls", "-q"]).is_empty(),
@@ -411,13 +441,13 @@ fn benchmark_push_against_registry() {
             }
             seconds
         };
-        let (registry, push) = (
-            seconds(&through_registry),
-            seconds(&format!("peer image push {name}")),
-        );
+
+        let registry = seconds(&through_registry);
+        let push = seconds(&format!("peer image push {name}"));
         let peaks = [1, 2, 3, 4].map(peak_mebibytes);
         eprintln!(
-            "{mebibytes} MiB: registry {registry:.1} s, peer image push {push:.1} s, peak memory {peaks:?} MiB"
+            "{mebibytes} MiB: registry {registry:.1} s, peer image push {push:.1} s, \
+             peak memory {peaks:?} MiB"
         );
     }
     cluster.tear_down();

@@ -25,6 +25,7 @@ fn run_service_lifecycle(mesh: &str) {
             "node {node}"
         );
     }
+
     cluster.peer(3, &["service", "scale", "greeters=5"]);
     cluster.wait_running(1, "greeters", "1", 5);
     assert_balanced(&cluster, 9000, 5);
@@ -37,6 +38,7 @@ fn run_service_lifecycle(mesh: &str) {
         &["service", "update", "--image", &image("2"), "greeters"],
     );
     cluster.wait_running(1, "greeters", "2", 5);
+
     let mut versions = std::collections::BTreeSet::new();
     for load in loads {
         versions.extend(load.stop());
@@ -62,12 +64,14 @@ fn run_service_lifecycle(mesh: &str) {
             String::from_utf8_lossy(&paused.stderr).contains("paused"),
             "{paused:?}"
         );
+
         let rows = cluster.tasks(4, "greeters");
         assert!(
             rows.iter()
                 .any(|row| row.tag == bad_tag && row.error.contains(reason)),
             "{reason}: {rows:?}"
         );
+
         let pretty = cluster.peer(2, &["service", "inspect", "--pretty", "greeters"]);
         for line in [
             "State:\t\tpaused",
@@ -77,6 +81,7 @@ fn run_service_lifecycle(mesh: &str) {
         ] {
             assert!(pretty.contains(line), "{line:?} is missing in\n{pretty}");
         }
+
         cluster.peer(3, &["service", "rollback", "greeters"]);
         cluster.wait_running(1, "greeters", "2", 5);
     }
@@ -90,6 +95,7 @@ fn run_service_lifecycle(mesh: &str) {
             && rows.iter().all(|row| row.node != "node2")
             && cluster.containers(2, "greeters").is_empty()
     });
+
     for node in ["node3", "node4"] {
         cluster.peer(4, &["node", "update", "--availability", "drain", node]);
     }
@@ -97,6 +103,7 @@ fn run_service_lifecycle(mesh: &str) {
         let rows = cluster.running(1, "greeters");
         rows.len() == 5 && rows.iter().all(|row| row.node == "node1")
     });
+
     for load in loads {
         load.stop();
     }
@@ -106,6 +113,7 @@ fn run_service_lifecycle(mesh: &str) {
     );
     let table = cluster.peer(2, &["node", "ls"]);
     assert_eq!(table.matches(" Drain ").count(), 3, "{table}");
+
     for node in ["node2", "node3", "node4"] {
         cluster.peer(2, &["node", "update", "--availability", "active", node]);
     }
@@ -114,6 +122,7 @@ fn run_service_lifecycle(mesh: &str) {
         let rows = cluster.running(1, "greeters");
         rows.len() == 8 && rows.iter().filter(|row| row.node != "node1").count() == 3
     });
+
     cluster.peer(1, &["service", "rm", "greeters"]);
     cluster.wait_until(1, "all containers of the service have stopped", || {
         (1..=4).all(|node| cluster.containers(node, "greeters").is_empty())
@@ -137,6 +146,7 @@ fn assert_balanced(cluster: &Cluster, port: u16, replicas: usize) {
             output.status.success(),
             "node {node} by {tool} to {host}: {output:?}"
         );
+
         let mut counts = std::collections::BTreeMap::<String, usize>::new();
         for line in String::from_utf8_lossy(&output.stdout)
             .lines()
@@ -154,10 +164,12 @@ fn assert_balanced(cluster: &Cluster, port: u16, replicas: usize) {
             "node {node} by {tool} to {host}: {counts:?}"
         );
     };
+
     let curl = "curl -sS -m 5";
     check_from(1, curl, "localhost");
     check_from(1, curl, &address(1));
     check_from(2, curl, &address(1));
+
     // Use the network of a container that is not a replica. The container's pid is valid only in
     // the engine's pid namespace.
     let client = cluster.docker(

@@ -39,6 +39,7 @@ fn scale_benchmark_fills_every_table() {
     let sizes =
         "--tasks 10 --drained-tasks 10 --services 10 --nodes 3 --idle 2 --time-limit 60 --json";
     let output = scale(dir.path(), &peer, sizes).arg(&json).output().unwrap();
+
     let markdown = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success(),
@@ -49,6 +50,7 @@ fn scale_benchmark_fills_every_table() {
         markdown.contains("Real / simulated") && !markdown.contains("not finished"),
         "{markdown}"
     );
+
     let report: Value = serde_json::from_slice(&fs::read(json).unwrap()).unwrap();
     let tables = report["tables"].as_array().unwrap();
     for (name, key, minimum) in [
@@ -76,10 +78,12 @@ fn scale_benchmark_leaves_nothing_when_killed() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
+
     let started = wait_until("three agents run", TIMEOUT, || agents_in(dir.path()) == 3);
     benchmark.kill().unwrap();
     benchmark.wait().unwrap();
     started.unwrap();
+
     let is_clean = || agents_in(dir.path()) == 0 && fs::read_dir(dir.path()).unwrap().count() == 0;
     wait_until("the agents and their files are gone", TIMEOUT, is_clean).unwrap();
 }

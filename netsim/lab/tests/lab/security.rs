@@ -10,7 +10,8 @@ const PORT: u16 = 9_000;
 const MESH_RULE: &str =
     "-m connmark --mark 0x10000000/0x10000000 -m comment --comment 'peer mesh' -j ACCEPT";
 const RELOAD: &str = "iptables -w -F DOCKER-USER && iptables -w -A DOCKER-USER -i eth0 -p tcp \
-                      -m conntrack --ctorigdstport 9000 -j DROP && iptables -w -A DOCKER-USER -j RETURN";
+                      -m conntrack --ctorigdstport 9000 -j DROP && \
+                      iptables -w -A DOCKER-USER -j RETURN";
 
 /// Waits until the mesh's only iptables rule directly follows the jump to `DOCKER-USER`.
 fn wait_rule_in_place(cluster: &Cluster, node: usize) {
@@ -49,6 +50,7 @@ fn operator_firewall_rules_come_before_mesh_rule() {
     let cluster = Cluster::up_with_mesh(2, "kernel");
     cluster.create(1, "web", PORT, &["--mode", "global"]);
     cluster.wait_running(1, "web", "1", 2);
+
     for node in [1, 2] {
         let wait_forwarded = || {
             cluster.wait_until(
@@ -62,6 +64,7 @@ fn operator_firewall_rules_come_before_mesh_rule() {
             );
             wait_rule_in_place(&cluster, node);
         };
+
         wait_forwarded();
         cluster.run(node, RELOAD);
         assert_blocked(node);
@@ -98,16 +101,20 @@ fn security_options_restrict_containers() {
         format!(r#"{{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{rule}]}}"#),
     )
     .unwrap();
+
     let probe = |name: &str, options: &str| {
         let image = busybox_image();
         cluster.run(
             1,
             &format!("peer service create -d --name {name} {options} {image} sleep 999"),
         );
-        let script = "grep NoNewPrivs /proc/self/status; mkdir /made 2>/dev/null && echo allowed || echo denied";
+        let script = "grep NoNewPrivs /proc/self/status; mkdir /made 2>/dev/null && \
+                      echo allowed || echo denied";
         cluster.exec(1, &cluster.wait_container(1, name), script)
     };
+
     assert_eq!(probe("plain", ""), "NoNewPrivs:\t0\nallowed\n");
+
     let seccomp = format!("seccomp={}", profile.display());
     let options = [
         "no-new-privileges",

@@ -3,7 +3,7 @@
 //! The lab must leave nothing behind, however its creating process exits, and must not modify
 //! resources that it did not create.
 
-use crate::support::LabSlot;
+use crate::support::{LabSlot, output_text};
 use netsim_lab::{Lab, LabConfig, NODES_MAX, address, image, namespace, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -50,11 +50,7 @@ fn sh(command: &str) -> String {
         .env("PATH", path)
         .output()
         .unwrap();
-    format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    )
+    output_text(&output)
 }
 
 #[test]
@@ -115,16 +111,19 @@ fn detached_lab_can_be_controlled_and_removed_by_another_process() {
         .status
         .code()
     };
-    let (refused, timed_out) = (Some(7), Some(28));
+    let refused = Some(7);
+    let timed_out = Some(28);
     assert_eq!(
         (ping("1", 2), ping("2", 1), ping("1", 254)),
         (refused, refused, refused)
     );
+
     lab_ok(&dir, &["cut", "1", "2"]);
     assert_eq!(
         (ping("1", 2), ping("2", 1), ping("1", 254)),
         (timed_out, timed_out, refused)
     );
+
     lab_ok(&dir, &["heal"]);
     assert_eq!((ping("1", 2), ping("2", 1)), (refused, refused));
 
@@ -140,6 +139,7 @@ fn detached_lab_can_be_controlled_and_removed_by_another_process() {
         line(1).contains("engine is not running") && line(1).contains("link down"),
         "{status}"
     );
+
     lab_ok(&dir, &["power-on", "2"]);
     assert!(
         lab_ok(&dir, &["exec", "2", "docker", "ps", "-a"]).contains("Exited"),
@@ -167,12 +167,14 @@ fn nothing_is_left_when_creator_is_killed() {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
+
         let progress_file = if late {
             dir.join("1/docker.sock")
         } else {
             dir.join("lab.json")
         };
         wait_until("the lab is coming up", TIMEOUT, || progress_file.exists()).unwrap();
+
         sh(&format!("kill -{signal} {}", creator.id()));
         assert!(!creator.wait().unwrap().success());
         wait_until(&format!("{} is gone", dir.display()), TIMEOUT, || {
@@ -195,8 +197,10 @@ fn orphaned_lab_is_removed_by_next_lab() {
     };
     for dir_deleted in [false, true] {
         println!("directory deleted: {dir_deleted}");
-        let (dead, next) = (dir("d"), dir("n"));
+        let dead = dir("d");
+        let next = dir("n");
         up(&dead, 2).unwrap().detach();
+
         // Kill all of the lab's processes. In the second pass, also delete its directory.
         for pid in sh(&format!(
             "grep -lzsx PEERLAB_DIR={} /proc/[0-9]*/environ",
@@ -212,6 +216,7 @@ fn orphaned_lab_is_removed_by_next_lab() {
                 dead.display()
             ));
         }
+
         up(&next, 1).unwrap().down().unwrap();
         assert!(!dead.exists() && !next.exists());
         slot.assert_nothing_left();
@@ -241,12 +246,14 @@ fn nothing_is_left_when_up_fails() {
 fn foreign_resources_are_not_removed() {
     let _slot = LabSlot::acquire();
     // Use the highest node number, so that a leftover from this test cannot block other tests.
-    let (foreign, dir) = (namespace(NODES_MAX), dir("s"));
+    let foreign = namespace(NODES_MAX);
+    let dir = dir("s");
     let config = || LabConfig {
         nodes: NODES_MAX,
         dir: dir.clone(),
         peer: None,
     };
+
     sh(&format!("ip netns add {foreign}"));
     let error = Lab::up(config()).map(|_| ()).unwrap_err().to_string();
     assert!(error.contains(&format!("{foreign} exists")), "{error}");
@@ -267,6 +274,7 @@ fn foreign_resources_are_not_removed() {
         &format!("{foreign} belongs to another lab"),
     );
     assert!(sh("ip netns list").contains(&foreign));
+
     sh(&format!("ip netns del {foreign}"));
     lab_ok(&dir, &["down"]);
     assert!(!dir.exists());
