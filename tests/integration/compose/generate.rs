@@ -37,20 +37,21 @@ impl Generator {
     pub fn new(seed: u64, is_current_cli: bool) -> Self {
         let mut sections: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         let mut heading = None;
-        for line in include_str!("values.txt")
-            .lines()
-            .filter(|line| !line.is_empty() && !line.starts_with('#'))
-        {
+        for line in include_str!("values.txt").lines() {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+
+            // A `+` marks a value or a section that needs the current CLI.
             let is_enabled = is_current_cli || !line.starts_with('+');
             let line = line.strip_prefix('+').unwrap_or(line);
-            match (line.strip_prefix("== "), heading) {
-                (Some(next), _) => heading = is_enabled.then_some(next),
-                (None, Some(heading)) if is_enabled => {
-                    sections.entry(heading).or_default().push(line)
-                }
-                _ => {}
+            if let Some(next) = line.strip_prefix("== ") {
+                heading = is_enabled.then_some(next);
+            } else if is_enabled && let Some(heading) = heading {
+                sections.entry(heading).or_default().push(line);
             }
         }
+
         let unused = sections
             .iter()
             .flat_map(|(heading, lines)| lines.iter().map(|line| (*heading, *line)))
@@ -77,7 +78,9 @@ impl Generator {
         let index = self.below(self.sections[heading].len());
         let line = self.sections[heading][index];
         self.unused.remove(&(heading, line));
-        let (mut out, mut rest) = (String::new(), line);
+
+        let mut out = String::new();
+        let mut rest = line;
         while let Some((start, end)) = rest.find('<').zip(rest.find('>')) {
             out.push_str(&rest[..start]);
             out.push_str(&self.value(&rest[start..=end]));
@@ -92,10 +95,16 @@ impl Generator {
         if !is_list && !heading.ends_with("{}") {
             return vec![self.value(heading)];
         }
-        let (mut lines, mut seen) = (vec![String::new()], BTreeSet::new());
+
         // Old versions merge an empty list like a missing one.
-        for _ in 0..self.below(6).max(usize::from(!self.is_current_cli)) {
+        let min_items = usize::from(!self.is_current_cli);
+        let item_count = self.below(6).max(min_items);
+
+        let mut lines = vec![String::new()];
+        let mut seen = BTreeSet::new();
+        for _ in 0..item_count {
             let value = self.value(heading);
+
             // Docker rejects duplicate items, and variables can make two items equal.
             let identity = if is_list {
                 value.split(['=', ',']).next()
@@ -106,84 +115,128 @@ impl Generator {
                 lines.push(if is_list { format!("- {value}") } else { value });
             }
         }
+
         if seen.is_empty() {
-            vec![heading[heading.len() - 2..].to_owned()]
-        } else {
-            lines
+            // The heading ends with the YAML for an empty list or map.
+            return vec![heading[heading.len() - 2..].to_owned()];
         }
+
+        lines
     }
 
     /// Returns the files of one stack, in the order in which they are merged.
     pub fn stack(&mut self) -> Vec<String> {
-        let mut used_keys = BTreeSet::new();
-        let count = 1 + self.below(3);
-        (0..count)
-            .map(|index| self.file(index == 0, count, &mut used_keys))
-            .collect()
+        let mut stack = StackState {
+            file_count: 1 + self.below(3),
+            used_keys: BTreeSet::new(),
+        };
+
+        let mut files = Vec::new();
+        for index in 0..stack.file_count {
+            files.push(self.file(index == 0, &mut stack));
+        }
+        files
     }
 
-    /// Returns one of the `count` files of a stack.
-    fn file(
-        &mut self,
-        is_first: bool,
-        count: usize,
-        used_keys: &mut BTreeSet<(&'static str, &'static str)>,
-    ) -> String {
-        let mut values: BTreeMap<Vec<&str>, Vec<String>> = BTreeMap::new();
-        let headings: Vec<&'static str> = self.sections.keys().copied().collect();
+    /// Returns one file of a stack. Only the first file has every service and every resource.
+    fn file(&mut self, is_first: bool, stack: &mut StackState) -> String {
+        let mut values = Values::new();
         for service in ["one", "two", "three-3", "Four_4"] {
-            if !is_first && self.below(4) == 0 {
-                continue;
-            }
-            for heading in &headings {
-                let Some(key) = heading.strip_prefix("service ") else {
-                    continue;
-                };
-                let key = key.trim_end_matches(['[', ']', '{', '}']);
-                let is_used =
-                    |other: &&'static str| *other != key && used_keys.contains(&(service, *other));
-                let conflicts = CONFLICTS
-                    .iter()
-                    .any(|pair| pair.contains(&key) && pair.iter().any(is_used));
-                let is_comparable =
-                    count == 1 || self.is_current_cli || !MERGED_DIFFERENTLY.contains(&key);
-                if (is_first && key == "image")
-                    || (self.below(3) == 0 && !conflicts && is_comparable)
-                {
-                    used_keys.insert((service, key));
-                    values.insert(
-                        ["services", service]
-                            .into_iter()
-                            .chain(key.split('.'))
-                            .collect(),
-                        self.lines(heading),
-                    );
-                }
+            let is_left_out = !is_first && self.below(4) == 0;
+            if !is_left_out {
+                self.add_service(service, is_first, stack, &mut values);
             }
         }
-        for heading in &headings {
-            if let Some(key) = heading
-                .strip_prefix("resource ")
-                .filter(|_| is_first || self.below(4) == 0)
-            {
+
+        for heading in self.headings() {
+            let Some(key) = heading.strip_prefix("resource ") else {
+                continue;
+            };
+            if is_first || self.below(4) == 0 {
                 values.insert(key.split('.').collect(), self.lines(heading));
             }
         }
+
         let version = if self.is_current_cli { "3.13" } else { "3.9" };
-        let mut text = format!("version: '{version}'\nx-text: &text from an anchor\n");
-        let mut previous: &[&str] = &[];
-        for (path, lines) in &values {
-            let shared = path
-                .iter()
-                .zip(previous)
-                .take_while(|(a, b)| a == b)
-                .count();
-            for (depth, key) in path.iter().enumerate().skip(shared) {
-                write!(text, "\n{}{key}: ", "  ".repeat(depth)).unwrap();
-            }
-            text.push_str(&lines.join(&format!("\n{}", "  ".repeat(path.len()))));
-            previous = path;
-        }
-        text + "\n"
+        render(version, &values)
     }
+
+    /// Adds about a third of the possible keys of a service to `values`.
+    fn add_service(
+        &mut self,
+        service: &'static str,
+        is_first: bool,
+        stack: &mut StackState,
+        values: &mut Values,
+    ) {
+        for heading in self.headings() {
+            let Some(key) = heading.strip_prefix("service ") else {
+                continue;
+            };
+            let key = key.trim_end_matches(['[', ']', '{', '}']);
+
+            let is_required = is_first && key == "image";
+            if !is_required {
+                let is_drawn = self.below(3) == 0;
+                let is_comparable = stack.file_count == 1
+                    || self.is_current_cli
+                    || !MERGED_DIFFERENTLY.contains(&key);
+                if !is_drawn || !is_comparable || stack.has_conflict(service, key) {
+                    continue;
+                }
+            }
+
+            stack.used_keys.insert((service, key));
+            let mut path = vec!["services", service];
+            path.extend(key.split('.'));
+            values.insert(path, self.lines(heading));
+        }
+    }
+
+    fn headings(&self) -> Vec<&'static str> {
+        self.sections.keys().copied().collect()
+    }
+}
+
+/// The result of [`Generator::lines`] for each path of keys in one file.
+type Values = BTreeMap<Vec<&'static str>, Vec<String>>;
+
+/// The choices that apply to all files of a stack.
+struct StackState {
+    file_count: usize,
+    /// Each service with each key that a file has set for it.
+    used_keys: BTreeSet<(&'static str, &'static str)>,
+}
+
+impl StackState {
+    /// Returns whether the service already has a key that Docker rejects together with `key`.
+    fn has_conflict(&self, service: &'static str, key: &'static str) -> bool {
+        CONFLICTS
+            .iter()
+            .filter(|pair| pair.contains(&key))
+            .flatten()
+            .any(|other| *other != key && self.used_keys.contains(&(service, *other)))
+    }
+}
+
+/// Formats a Compose file.
+fn render(version: &str, values: &Values) -> String {
+    let mut text = format!("version: '{version}'\nx-text: &text from an anchor\n");
+    let mut previous: &[&str] = &[];
+    for (path, lines) in values {
+        // The paths are sorted, so the keys that this path shares with the previous one are open.
+        let shared = path
+            .iter()
+            .zip(previous)
+            .take_while(|(a, b)| a == b)
+            .count();
+        for (depth, key) in path.iter().enumerate().skip(shared) {
+            write!(text, "\n{}{key}: ", "  ".repeat(depth)).unwrap();
+        }
+
+        let line_break = format!("\n{}", "  ".repeat(path.len()));
+        text.push_str(&lines.join(&line_break));
+        previous = path;
+    }
+    text + "\n"
 }

@@ -28,8 +28,10 @@ const VARIABLES: [(&str, &str); 6] = [
     ("HOME", "/home/ann"),
 ];
 
-const FIRST_ENV: &str = "\u{feff}QUOTED=\"word\"\nSINGLE='open\nHASH=one #two\nDOLLARS=a$$b\nPATHLIKE=$HOME/x\n\
-    BCRYPT=$2y$10$abcdefgh\n  # comment\n\n\t INDENTED= spaces \nWINDOWS=x\r\nESCAPE=a\\nb\\\nSET\nUNSET\nTHREE=\nA=file";
+const FIRST_ENV: &str = "\u{feff}QUOTED=\"word\"\nSINGLE='open\nHASH=one #two\nDOLLARS=a$$b\n\
+                         PATHLIKE=$HOME/x\nBCRYPT=$2y$10$abcdefgh\n  # comment\n\n\
+                         \t INDENTED= spaces \nWINDOWS=x\r\nESCAPE=a\\nb\\\nSET\nUNSET\nTHREE=\n\
+                         A=file";
 const SECOND_ENV: &str = "A=second\nHASH=\nQUOTED\nB=1\nB=2\nodd.name-1==\n";
 
 /// A directory with Compose files, which the programs enter through a symbolic link.
@@ -43,17 +45,16 @@ impl Project {
         let root = tempfile::tempdir().unwrap();
         std::fs::create_dir(root.path().join("release")).unwrap();
         std::os::unix::fs::symlink("release", root.path().join("current")).unwrap();
+
         let project = Self {
             root,
             files: files.iter().map(|text| text.as_ref().to_owned()).collect(),
         };
         project.write("first.env", FIRST_ENV);
         project.write("second.env", SECOND_ENV);
-        project
-            .files
-            .iter()
-            .enumerate()
-            .for_each(|(index, text)| project.write(&format!("{index}.yml"), text));
+        for (index, text) in project.files.iter().enumerate() {
+            project.write(&format!("{index}.yml"), text);
+        }
         project
     }
 
@@ -75,6 +76,7 @@ impl Project {
             .socket(socket)
             .arg("stack")
             .words(subcommand);
+
         for index in 0..self.files.len() {
             command.arg("-c").arg(format!("{index}.yml"));
         }
@@ -85,13 +87,11 @@ impl Project {
     async fn compare(&self) -> Option<Comparison> {
         let [of_docker, of_peer] =
             ["docker.sock", "peer.sock"].map(|name| Recorder::start(&self.root.path().join(name)));
-        if !self
-            .run("docker", &of_docker.socket, "deploy")
-            .await
-            .success()
-        {
+        let reference = self.run("docker", &of_docker.socket, "deploy").await;
+        if !reference.success() {
             return None;
         }
+
         let deploy = self.run(PEER, &of_peer.socket, "deploy -d").await;
         assert!(
             deploy.success(),
@@ -99,6 +99,7 @@ impl Project {
             deploy.stderr,
             self.files.join("\n# next file\n")
         );
+
         let mut differences = Vec::new();
         let [expected, actual] =
             [&of_docker, &of_peer].map(|recorder| normalize(recorder.objects(), ""));
@@ -106,6 +107,7 @@ impl Project {
         differences.retain(|(path, _)| {
             !(path.ends_with(".Labels.com.peer.stack.deployed") && is_intended("deploy-label"))
         });
+
         let diff = self
             .run(PEER, &of_docker.socket, "diff")
             .await
@@ -126,6 +128,7 @@ impl Project {
         else {
             return false;
         };
+
         let files = self.files.join("\n# next file\n");
         assert!(
             differences.is_empty(),
@@ -158,36 +161,46 @@ fn is_intended(id: &str) -> bool {
         .any(|entry| entry["id"] == id && entry["area"] == "compose")
 }
 
+/// The fields that are maps with the user's own keys.
+const STRING_MAPS: [&str; 4] = ["Labels", "Options", "DriverOpts", "Sysctls"];
+
+/// The fields in which a Go server distinguishes a zero from a missing value.
+const ZERO_IS_A_VALUE: [&str; 9] = [
+    "Init",
+    "StopGracePeriod",
+    "Replicas",
+    "MaxConcurrent",
+    "TotalCompletions",
+    "Delay",
+    "Monitor",
+    "Window",
+    "MaxAttempts",
+];
+
+/// Returns whether a Go server distinguishes this field from a missing one.
+fn is_present(key: &str, value: &Value) -> bool {
+    match value {
+        Value::Null => false,
+        Value::Object(map) => !map.is_empty() || !STRING_MAPS.contains(&key),
+        _ => {
+            let zero_values = [json!(false), json!(0), json!(0.0), json!(""), json!([])];
+            ZERO_IS_A_VALUE.contains(&key) || !zero_values.contains(value)
+        }
+    }
+}
+
 /// Removes the differences that a Go server cannot see, such as between `false` and a missing
 /// field.
 fn normalize(value: Value, key: &str) -> Value {
-    const STRING_MAPS: [&str; 4] = ["Labels", "Options", "DriverOpts", "Sysctls"];
-    const ZERO_IS_A_VALUE: [&str; 9] = [
-        "Init",
-        "StopGracePeriod",
-        "Replicas",
-        "MaxConcurrent",
-        "TotalCompletions",
-        "Delay",
-        "Monitor",
-        "Window",
-        "MaxAttempts",
-    ];
-    let is_present = |(key, value): &(String, Value)| match value {
-        Value::Null => false,
-        Value::Object(map) => !map.is_empty() || !STRING_MAPS.contains(&key.as_str()),
-        _ => {
-            ZERO_IS_A_VALUE.contains(&key.as_str())
-                || ![json!(false), json!(0), json!(0.0), json!(""), json!([])].contains(value)
-        }
-    };
     match value {
         value if STRING_MAPS.contains(&key) => value,
         Value::Object(map) => {
-            let entries = map
+            let mut map: serde_json::Map<_, _> = map
                 .into_iter()
-                .map(|(key, value)| (key.clone(), normalize(value, &key)));
-            let mut map: serde_json::Map<_, _> = entries.filter(is_present).collect();
+                .map(|(key, value)| (key.clone(), normalize(value, &key)))
+                .filter(|(key, value)| is_present(key, value))
+                .collect();
+
             // The client library adds this field for old servers.
             map.remove("CheckDuplicate");
             if key == "Ports" {
@@ -198,6 +211,7 @@ fn normalize(value: Value, key: &str) -> Value {
         }
         Value::Array(list) => {
             let mut list: Vec<Value> = list.into_iter().map(|item| normalize(item, key)).collect();
+
             // Docker sorts these lists by one field. The order of equal entries is arbitrary.
             let sorted_by = [
                 ("Secrets", "SecretName"),
@@ -205,8 +219,9 @@ fn normalize(value: Value, key: &str) -> Value {
                 ("Ports", "PublishedPort"),
             ];
             if let Some((_, field)) = sorted_by.iter().find(|(list, _)| *list == key) {
-                list.chunk_by_mut(|a, b| a[field] == b[field])
-                    .for_each(|ties| ties.sort_by_key(Value::to_string));
+                for ties in list.chunk_by_mut(|a, b| a[field] == b[field]) {
+                    ties.sort_by_key(Value::to_string);
+                }
             }
             Value::Array(list)
         }
@@ -215,6 +230,7 @@ fn normalize(value: Value, key: &str) -> Value {
     }
 }
 
+/// Adds the path and a description of each value that differs to `found`.
 fn find_differences(docker: &Value, peer: &Value, path: &str, found: &mut Vec<(String, String)>) {
     if let (Some(a), Some(b)) = (docker.as_object(), peer.as_object()) {
         for key in a.keys().chain(b.keys()).collect::<BTreeSet<_>>() {
@@ -246,6 +262,7 @@ async fn generated_files_give_the_same_objects() {
     let seed = env_var("PEER_COMPOSE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut generator = Generator::new(seed, is_current_cli().await);
     let mut rejected = 0;
+
     for count in 0..4 * GENERATED_STACKS {
         if count >= GENERATED_STACKS && generator.unused.is_empty() {
             break;
@@ -256,6 +273,7 @@ async fn generated_files_give_the_same_objects() {
             generator.unused = unused;
         }
     }
+
     assert!(
         rejected <= GENERATED_STACKS / 5,
         "Docker rejected {rejected} stacks"
@@ -273,6 +291,7 @@ async fn handwritten_files_give_the_same_objects() {
     let file = |text: &str| format!("version: '3.9'\n{text}");
     let service = |keys: &str| file(&format!("services:\n  a:\n    image: x\n    {keys}"));
     let aliases: String = (0..300).map(|n| format!("      A{n}: *text\n")).collect();
+
     let mut stacks = vec![
         vec![include_str!("syntax.yml").to_owned()],
         vec![service("\n---\n")],
@@ -307,6 +326,7 @@ async fn handwritten_files_give_the_same_objects() {
             service("env_file: first.env"),
         ],
     ];
+
     for example in ["prometheus", "traefik", "three-tier"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("examples")
@@ -325,6 +345,7 @@ async fn handwritten_files_give_the_same_objects() {
         };
         stacks.push(vec![text.lines().map(line).collect::<Vec<_>>().join("\n")]);
     }
+
     if is_current_cli().await {
         stacks.extend([
             vec![
@@ -342,6 +363,7 @@ async fn handwritten_files_give_the_same_objects() {
             ],
         ]);
     }
+
     for files in stacks {
         assert!(
             Project::new(&files).assert_same().await,
@@ -398,7 +420,8 @@ async fn keys_that_only_peer_applies_are_named_in_a_warning() {
         ),
         (
             "user: $FROM_FILE",
-            ".env: using variables that docker stack deploy does not read, so changing tools can replace tasks: FROM_FILE",
+            ".env: using variables that docker stack deploy does not read, \
+             so changing tools can replace tasks: FROM_FILE",
             "ContainerSpec.User",
         ),
         (
@@ -407,6 +430,7 @@ async fn keys_that_only_peer_applies_are_named_in_a_warning() {
             "ContainerSpec.Env",
         ),
     ];
+
     let mut version = "3.9";
     if is_current_cli().await {
         version = "3.13";
@@ -416,6 +440,7 @@ async fn keys_that_only_peer_applies_are_named_in_a_warning() {
             "ContainerSpec.OomScoreAdj",
         ));
     }
+
     for (keys, named, changed) in cases {
         // The second service keeps the default network in use.
         let project = Project::new(&[format!(
@@ -481,6 +506,7 @@ async fn changing_tools_replaces_no_task() {
         };
         project.run(program, &socket, deploy).await.expect_success();
         let first = cli.wait_for_running("st_web", 1).await.remove(0);
+
         project
             .run("docker", &socket, "deploy")
             .await
@@ -497,6 +523,7 @@ async fn changing_tools_replaces_no_task() {
             output,
             "Unchanged service st_outside\nUnchanged service st_web\n"
         );
+
         // A new replica has the current spec, so it shows whether the first one would be replaced.
         cli.run(0, "service scale -d st_web=2").await;
         let tasks = cli.wait_for_running("st_web", 2).await;

@@ -28,18 +28,18 @@ impl Recorder {
     pub fn start(socket: &Path) -> Self {
         let listener = tokio::net::UnixListener::bind(socket).unwrap();
         let objects = Arc::new(Mutex::new(Objects::new()));
+
         let shared = objects.clone();
         let server = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let objects = shared.clone();
                 let service =
                     hyper::service::service_fn(move |request| handle(request, objects.clone()));
-                tokio::spawn(
-                    hyper::server::conn::http1::Builder::new()
-                        .serve_connection(TokioIo::new(stream), service),
-                );
+                let builder = hyper::server::conn::http1::Builder::new();
+                tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));
             }
         });
+
         Self {
             socket: socket.to_owned(),
             objects,
@@ -66,10 +66,12 @@ async fn handle(
         .skip(1)
         .skip_while(|part| part.starts_with("v1."))
         .collect();
+
     let (status, body) = match respond(&path, body, &mut objects.lock().unwrap()) {
         Some(body) => (200, body),
         None => (404, json!({ "message": "not found" })),
     };
+
     let response = Response::builder()
         .status(status)
         .header("api-version", "1.47")
@@ -77,42 +79,51 @@ async fn handle(
     Ok(response.body(Full::from(body.to_string())).unwrap())
 }
 
+/// Returns the body of the response to a request, or `None` for the status 404.
 fn respond(path: &[&str], body: Value, objects: &mut Objects) -> Option<Value> {
-    let created = |kind: &str| objects.get(kind).cloned().unwrap_or_default();
-    let existing = |kind: &str| {
-        let mut all = created(kind);
-        all.extend(
-            EXTERNAL_NAMES
-                .iter()
-                .filter(|_| kind != "services")
-                .map(|name| (name.to_string(), json!({ "Name": name }))),
-        );
-        all
-    };
-    let describe = |kind: &str, name: &str, spec: &Value| match kind {
-        "networks" => json!({ "Id": format!("id-{name}"), "Name": name, "Scope": "swarm" }),
-        _ => json!({ "ID": format!("id-{name}"), "Spec": spec }),
-    };
-    Some(match *path {
+    let response = match *path {
         ["_ping"] => json!({}),
         ["info"] => json!({ "Swarm": { "ControlAvailable": true } }),
         [kind, "create"] => {
             let name = body["Name"].as_str()?.to_owned();
-            let id = json!({ if kind == "networks" { "Id" } else { "ID" }: format!("id-{name}") });
+            let id_field = if kind == "networks" { "Id" } else { "ID" };
+            let response = json!({ id_field: format!("id-{name}") });
             objects
                 .entry(kind.to_owned())
                 .or_default()
                 .insert(name, body);
-            id
+            response
         }
-        [kind] => existing(kind)
+        [kind] => existing(objects, kind)
             .iter()
             .map(|(name, spec)| describe(kind, name, spec))
             .collect(),
-        [kind, name] => describe(kind, name, existing(kind).get(name)?),
+        [kind, name] => describe(kind, name, existing(objects, kind).get(name)?),
         ["peer", "secrets", id, "compare"] => {
-            json!({ "Same": created("secrets").get(id.strip_prefix("id-")?)?["Data"] == body["Data"] })
+            let name = id.strip_prefix("id-")?;
+            let secret = objects.get("secrets")?.get(name)?;
+            json!({ "Same": secret["Data"] == body["Data"] })
         }
         _ => return None,
-    })
+    };
+    Some(response)
+}
+
+/// Returns the specs of the created and the external objects of a collection, by name.
+fn existing(objects: &Objects, kind: &str) -> BTreeMap<String, Value> {
+    let mut all = objects.get(kind).cloned().unwrap_or_default();
+    if kind != "services" {
+        for name in EXTERNAL_NAMES {
+            all.insert(name.to_owned(), json!({ "Name": name }));
+        }
+    }
+    all
+}
+
+/// Returns an object as the API lists it. Its id is derived from its name.
+fn describe(kind: &str, name: &str, spec: &Value) -> Value {
+    match kind {
+        "networks" => json!({ "Id": format!("id-{name}"), "Name": name, "Scope": "swarm" }),
+        _ => json!({ "ID": format!("id-{name}"), "Spec": spec }),
+    }
 }
