@@ -10,17 +10,10 @@ use tokio::time::timeout;
 
 /// Returns the address and token of a node's dashboard.
 pub fn dashboard_link(demo: &DemoCluster, node: usize) -> (SocketAddr, String) {
-    let link = demo
-        .agent(node)
-        .unwrap()
-        .dashboard_url
-        .clone()
-        .expect("the demo should serve a dashboard");
-    let (addr, token) = link
-        .strip_prefix("http://")
-        .unwrap()
-        .split_once("/#token=")
-        .unwrap();
+    let url = demo.agent(node).unwrap().dashboard_url.as_ref();
+    let url = url.expect("the demo should serve a dashboard");
+    let link = url.strip_prefix("http://").unwrap();
+    let (addr, token) = link.split_once("/#token=").unwrap();
     (addr.parse().unwrap(), token.to_owned())
 }
 
@@ -73,12 +66,7 @@ impl DashboardStream {
             if let Some(event) = line.strip_prefix("event: ") {
                 name = event.to_owned();
             } else if let Some(data) = line.strip_prefix("data: ") {
-                match name.as_str() {
-                    "events" => self
-                        .events
-                        .extend(serde_json::from_str::<Vec<Value>>(data).unwrap()),
-                    name => self.apply(name == "snapshot", data),
-                }
+                self.apply(&name, data);
                 return true;
             }
         }
@@ -92,6 +80,7 @@ impl DashboardStream {
                 assert!(self.next().await, "the stream ended before: {description}");
             }
         };
+
         let result = timeout(TIMEOUT, read).await;
         assert!(
             result.is_ok(),
@@ -100,16 +89,25 @@ impl DashboardStream {
         );
     }
 
-    fn apply(&mut self, is_snapshot: bool, data: &str) {
-        if is_snapshot {
+    /// Applies the data of the server-sent event `name`.
+    fn apply(&mut self, name: &str, data: &str) {
+        if name == "events" {
+            let events: Vec<Value> = serde_json::from_str(data).unwrap();
+            self.events.extend(events);
+            return;
+        }
+
+        if name == "snapshot" {
             self.state.clear();
         }
+
         let entries: BTreeMap<String, Value> =
             serde_json::from_str(data).unwrap_or_else(|e| panic!("{e}: {data}"));
         for (key, value) in entries {
-            match value {
-                Value::Null => drop(self.state.remove(&key)),
-                value => drop(self.state.insert(key, value)),
+            if value.is_null() {
+                self.state.remove(&key);
+            } else {
+                self.state.insert(key, value);
             }
         }
     }

@@ -1,6 +1,7 @@
 //! W3C WebDriver client that controls headless Chromium through chromedriver.
 
 use crate::support::{http, require_program, wait_until};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -13,6 +14,7 @@ use std::process::{Child, Command, Stdio};
 pub struct Browser {
     driver: Child,
     addr: SocketAddr,
+    /// The path of the session's endpoints.
     session: String,
 }
 
@@ -30,70 +32,76 @@ impl Browser {
     /// Starts a browser with the given window size in pixels.
     pub async fn start(width: u32, height: u32) -> Self {
         require_program("chromedriver");
-        let mut command = Command::new("chromedriver");
-        let command = command
+        let mut driver = Command::new("chromedriver")
             .arg("--port=0")
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
-            .process_group(0);
-        let mut driver = command.spawn().unwrap();
-        let lines = BufReader::new(driver.stdout.take().unwrap()).lines();
-        let port = lines
+            .process_group(0)
+            .spawn()
+            .unwrap();
+        let port = BufReader::new(driver.stdout.take().unwrap())
+            .lines()
             .map_while(Result::ok)
-            .find_map(|line| {
-                line.split("successfully on port ")
-                    .nth(1)?
-                    .trim_end_matches('.')
-                    .parse::<u16>()
-                    .ok()
-            })
+            .find_map(|line| announced_port(&line))
             .expect("chromedriver should print its port");
+
         let mut browser = Self {
             driver,
             addr: ([127, 0, 0, 1], port).into(),
             session: String::new(),
         };
+
         let options = json!({
-            "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking",
-                     format!("--window-size={width},{height}")],
+            "args": [
+                "--headless=new",
+                "--no-sandbox",
+                "--disable-gpu",
+                "--disable-dev-shm-usage",
+                "--disable-background-networking",
+                format!("--window-size={width},{height}"),
+            ],
         });
-        let capabilities = json!({"capabilities": {"alwaysMatch": {
-            "browserName": "chrome", "goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"},
-        }}});
+        let capabilities = json!({
+            "capabilities": {
+                "alwaysMatch": {
+                    "browserName": "chrome",
+                    "goog:chromeOptions": options,
+                    "goog:loggingPrefs": {"browser": "ALL"},
+                },
+            },
+        });
         let session = browser.call("POST", "/session", capabilities).await;
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         browser
     }
 
+    /// Sends a WebDriver command and returns its value. Only a `POST` sends `body`.
     async fn call(&self, method: &str, path: &str, body: Value) -> Value {
         let request = http::request(method, path, (method == "POST").then_some(&body));
         request.send(self.addr).await.expect_json(200)["value"].take()
     }
 
+    /// Sends a `POST` command to an endpoint of the session.
+    async fn post(&self, endpoint: &str, body: Value) -> Value {
+        let path = format!("{}/{endpoint}", self.session);
+        self.call("POST", &path, body).await
+    }
+
+    /// Navigates to `url`.
     pub async fn open(&self, url: &str) {
-        self.call(
-            "POST",
-            &format!("{}/url", self.session),
-            json!({"url": url}),
-        )
-        .await;
+        self.post("url", json!({"url": url})).await;
     }
 
     /// Runs `body` as a JavaScript function in the current document and returns its result.
     pub async fn eval(&self, body: &str) -> Value {
-        self.call(
-            "POST",
-            &format!("{}/execute/sync", self.session),
-            json!({"script": body, "args": []}),
-        )
-        .await
+        self.post("execute/sync", json!({"script": body, "args": []}))
+            .await
     }
 
     /// Sends a Chrome DevTools Protocol command and returns its result.
     pub async fn devtools(&self, command: &str, params: Value) -> Value {
         let body = json!({"cmd": command, "params": params});
-        self.call("POST", &format!("{}/goog/cdp/execute", self.session), body)
-            .await
+        self.post("goog/cdp/execute", body).await
     }
 
     /// Polls until the JavaScript expression is truthy.
@@ -103,6 +111,7 @@ impl Browser {
             if self.eval(&script).await == true {
                 return Ok(());
             }
+
             let text = self.eval("return document.body.innerText").await;
             Err(format!(
                 "the dashboard shows:\n{}",
@@ -121,37 +130,27 @@ impl Browser {
             .await;
     }
 
+    /// Returns the endpoint of the first element that matches `css`.
     async fn element(&self, css: &str) -> String {
-        let response = self
-            .call(
-                "POST",
-                &format!("{}/element", self.session),
-                json!({"using": "css selector", "value": css}),
-            )
-            .await;
-        let id = response
-            .as_object()
-            .unwrap()
-            .values()
-            .next()
-            .unwrap()
-            .as_str()
-            .unwrap();
-        format!("{}/element/{id}", self.session)
+        let query = json!({"using": "css selector", "value": css});
+        let response = self.post("element", query).await;
+
+        // The response is an object whose only value is the element's id.
+        let id = response.as_object().unwrap().values().next().unwrap();
+        format!("element/{}", id.as_str().unwrap())
     }
 
+    /// Clicks the first element that matches `css`.
     pub async fn click(&self, css: &str) {
         let element = self.element(css).await;
-        self.call("POST", &format!("{element}/click"), json!({}))
-            .await;
+        self.post(&format!("{element}/click"), json!({})).await;
     }
 
     /// Clears the input field and types `text` into it.
     pub async fn type_text(&self, css: &str, text: &str) {
         let element = self.element(css).await;
-        self.call("POST", &format!("{element}/clear"), json!({}))
-            .await;
-        self.call("POST", &format!("{element}/value"), json!({"text": text}))
+        self.post(&format!("{element}/clear"), json!({})).await;
+        self.post(&format!("{element}/value"), json!({"text": text}))
             .await;
     }
 
@@ -159,19 +158,15 @@ impl Browser {
     pub async fn press(&self, key: &str) {
         let keys = json!([{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]);
         let actions = json!({"actions": [{"type": "key", "id": "keyboard", "actions": keys}]});
-        self.call("POST", &format!("{}/actions", self.session), actions)
-            .await;
+        self.post("actions", actions).await;
     }
 
     /// Saves a screenshot under Cargo's temporary target directory.
     pub async fn screenshot(&self, name: &str) {
-        use base64::Engine;
-        let image = self
-            .call("GET", &format!("{}/screenshot", self.session), Value::Null)
-            .await;
-        let image = base64::engine::general_purpose::STANDARD
-            .decode(image.as_str().unwrap())
-            .unwrap();
+        let path = format!("{}/screenshot", self.session);
+        let encoded = self.call("GET", &path, Value::Null).await;
+        let image = BASE64_STANDARD.decode(encoded.as_str().unwrap()).unwrap();
+
         let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join(format!("{name}.png")), image).unwrap();
@@ -180,21 +175,23 @@ impl Browser {
     /// Returns the console errors and warnings since the last call, except those that contain
     /// `ignored`.
     pub async fn console_errors(&self, ignored: Option<&str>) -> Vec<String> {
-        let log = self
-            .call(
-                "POST",
-                &format!("{}/se/log", self.session),
-                json!({"type": "browser"}),
-            )
-            .await;
-        let severe = log
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|line| line["level"] == "SEVERE" || line["level"] == "WARNING");
-        let lines = severe.map(|line| line["message"].as_str().unwrap_or_default().to_owned());
-        lines
-            .filter(|line| ignored.is_none_or(|ignored| !line.contains(ignored)))
-            .collect()
+        let log = self.post("se/log", json!({"type": "browser"})).await;
+
+        let mut errors = Vec::new();
+        for entry in log.as_array().unwrap() {
+            let message = entry["message"].as_str().unwrap_or_default();
+            let is_error = entry["level"] == "SEVERE" || entry["level"] == "WARNING";
+            let is_ignored = ignored.is_some_and(|ignored| message.contains(ignored));
+            if is_error && !is_ignored {
+                errors.push(message.to_owned());
+            }
+        }
+        errors
     }
+}
+
+/// Returns the port if this line of chromedriver's output announces it.
+fn announced_port(line: &str) -> Option<u16> {
+    let port = line.split("successfully on port ").nth(1)?;
+    port.trim_end_matches('.').parse().ok()
 }
