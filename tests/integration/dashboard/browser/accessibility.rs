@@ -5,68 +5,126 @@ use crate::support::cluster::{deploy, start_cluster};
 use crate::support::{http, require_env_var};
 use serde_json::json;
 
+/// A JavaScript function body that returns the violations in the current document.
+const FIND_VIOLATIONS: &str = r#"
+    const violations = [];
+    const report = (problem, e) => violations.push(`${problem}: ${e.outerHTML.slice(0, 100)}`);
+    const all = (selector) => [...document.querySelectorAll(selector)];
+    const isVisible = (e) => e.offsetParent !== null && e.getClientRects().length > 0;
+    const visible = (selector) => all(selector).filter(isVisible);
+    const hasControl = (e) => e.querySelector("a, button, input");
+
+    // Names and text alternatives.
+    for (const e of all("a, button, input")) {
+        const name = e.innerText || e.getAttribute("aria-label") || e.closest("label")?.innerText;
+        if (!(name || "").trim()) report("nameless", e);
+    }
+    for (const e of all("input")) {
+        if (!e.labels.length) report("no label", e);
+    }
+    for (const e of all("canvas")) {
+        if (!e.closest("[role=img][aria-label]")) report("no text alternative", e);
+    }
+    for (const e of all("img")) {
+        if (!e.hasAttribute("alt")) report("no alt", e);
+    }
+
+    // The structure of the document.
+    if (!document.documentElement.lang) violations.push("no language");
+    if (!document.title) violations.push("no title");
+    if (all("h1").length !== 1) violations.push("not one h1");
+    if (all("main").length !== 1) violations.push("not one main");
+    for (const e of all("nav")) {
+        if (!e.getAttribute("aria-label")) violations.push("nav without a name");
+        const currentPages = e.querySelectorAll("[aria-current=page]");
+        if (currentPages.length > 1) violations.push("two pages are current");
+    }
+    const ids = all("[id]").map((e) => e.id);
+    if (new Set(ids).size !== ids.length) violations.push("duplicate id");
+    for (const e of all("[tabindex]")) {
+        if (e.tabIndex > 0) report("tabindex above 0", e);
+    }
+    for (const e of all("ul, ol")) {
+        if ([...e.children].some((c) => c.tagName !== "LI")) report("list child is not an li", e);
+    }
+
+    // Headings and tables.
+    let level = 1;
+    for (const e of visible("h1, h2, h3, h4")) {
+        const next = Number(e.tagName[1]);
+        if (next > level + 1 && !e.closest("[aria-label]")) report(`h${next} under h${level}`, e);
+        level = next;
+    }
+    for (const e of visible("table")) {
+        if (!e.querySelector("th")) report("a table without headers", e);
+        for (const th of e.querySelectorAll("th")) {
+            if (!th.scope) report("header without a scope", th);
+        }
+    }
+
+    // ARIA attributes.
+    const roles = ["alert", "status", "region", "img", "list", "group"];
+    for (const e of all("[role]")) {
+        if (!roles.includes(e.getAttribute("role"))) report("role", e);
+    }
+    for (const e of all("[aria-labelledby], [aria-describedby]")) {
+        const references = e.getAttribute("aria-labelledby") || e.getAttribute("aria-describedby");
+        for (const id of references.split(" ")) {
+            if (!document.getElementById(id)) report("ARIA reference to a missing id", e);
+        }
+    }
+    for (const e of all("[aria-hidden=true]")) {
+        if (hasControl(e)) report("hidden and focusable", e);
+    }
+
+    // Controls must be at least 24 by 24 pixels. Links in text are exempt.
+    for (const e of visible("button, input")) {
+        const box = e.getBoundingClientRect();
+        if (box.height < 24 || box.width < 24) report(`${box.width}x${box.height}`, e);
+    }
+
+    // A scrollable element must be focusable or contain a focusable element.
+    for (const e of visible("main *")) {
+        const style = getComputedStyle(e);
+        const scrollsX = /auto|scroll/.test(style.overflowX) && e.scrollWidth > e.clientWidth + 1;
+        const scrollsY = /auto|scroll/.test(style.overflowY) && e.scrollHeight > e.clientHeight + 1;
+        if ((scrollsX || scrollsY) && e.tabIndex < 0 && !hasControl(e)) {
+            report("scrollable but not focusable", e);
+        }
+    }
+
+    // The contrast of text, by WCAG's formula for relative luminance.
+    const linear = (v) => (v <= 0.03928 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4);
+    const luminance = ([r, g, b]) =>
+        linear(r / 255) * 0.2126 + linear(g / 255) * 0.7152 + linear(b / 255) * 0.0722;
+    const rgb = (text) => text.match(/[\d.]+/g).map(Number);
+    const background = (e) => {
+        for (; e; e = e.parentElement) {
+            const color = rgb(getComputedStyle(e).backgroundColor);
+            const isTransparent = color[3] === 0;
+            if (!isTransparent) return color;
+        }
+        return [255, 255, 255];
+    };
+    for (const e of all("main *, header *")) {
+        const hasText = [...e.childNodes].some((n) => n.nodeType === 3 && n.data.trim());
+        if (!hasText || !e.offsetParent) continue;
+
+        const text = luminance(rgb(getComputedStyle(e).color));
+        const behind = luminance(background(e));
+        const ratio = (Math.max(text, behind) + 0.05) / (Math.min(text, behind) + 0.05);
+        if (ratio < 4.5) report(`contrast ${ratio.toFixed(1)}`, e);
+    }
+
+    return violations;
+"#;
+
 /// Returns the WCAG 2.2 AA violations that a script can detect in the current view: names, roles,
 /// structure, contrast and target sizes.
 async fn accessibility_violations(browser: &Browser) -> Vec<String> {
-    let script = r#"
-        const violations = [];
-        const accessibleName = (e) => (e.innerText || e.getAttribute("aria-label") || e.closest("label")?.innerText || "").trim();
-        const isVisible = (e) => e.offsetParent !== null && e.getClientRects().length > 0;
-        const snippet = (e) => e.outerHTML.slice(0, 100);
-        for (const e of document.querySelectorAll("a, button, input")) if (!accessibleName(e)) violations.push("nameless: " + snippet(e));
-        for (const e of document.querySelectorAll("input")) if (!e.labels.length) violations.push("no label: " + snippet(e));
-        for (const e of document.querySelectorAll("canvas")) if (!e.closest("[role=img][aria-label]")) violations.push("no text alternative: " + snippet(e));
-        for (const e of document.querySelectorAll("img")) if (!e.hasAttribute("alt")) violations.push("no alt: " + snippet(e));
-        if (!document.documentElement.lang) violations.push("no language");
-        if (!document.title) violations.push("no title");
-        if (document.querySelectorAll("h1").length !== 1) violations.push("not one h1");
-        if (document.querySelectorAll("main").length !== 1) violations.push("not one main");
-        for (const e of document.querySelectorAll("nav")) if (!e.getAttribute("aria-label")) violations.push("nav without a name");
-        for (const e of document.querySelectorAll("nav")) if (e.querySelectorAll("[aria-current=page]").length > 1) violations.push("two pages are current");
-        const ids = [...document.querySelectorAll("[id]")].map((e) => e.id);
-        if (new Set(ids).size !== ids.length) violations.push("duplicate id");
-        for (const e of document.querySelectorAll("[tabindex]")) if (e.tabIndex > 0) violations.push("tabindex above 0: " + snippet(e));
-        for (const e of document.querySelectorAll("ul, ol")) if ([...e.children].some((c) => c.tagName !== "LI")) violations.push("list child is not an li: " + snippet(e));
-        let level = 1;
-        for (const e of [...document.querySelectorAll("h1, h2, h3, h4")].filter(isVisible)) {
-            const next = Number(e.tagName[1]);
-            if (next > level + 1 && !e.closest("[aria-label]")) violations.push(`h${next} under h${level}: ` + snippet(e));
-            level = next;
-        }
-        for (const e of [...document.querySelectorAll("table")].filter(isVisible)) {
-            if (!e.querySelector("th")) violations.push("a table without headers: " + snippet(e));
-            for (const th of e.querySelectorAll("th")) if (!th.scope) violations.push("header without a scope: " + snippet(th));
-        }
-        const roles = ["alert", "status", "region", "img", "list", "group"];
-        for (const e of document.querySelectorAll("[role]")) if (!roles.includes(e.getAttribute("role"))) violations.push("role: " + snippet(e));
-        for (const e of document.querySelectorAll("[aria-labelledby], [aria-describedby]"))
-            for (const id of (e.getAttribute("aria-labelledby") || e.getAttribute("aria-describedby")).split(" "))
-                if (!document.getElementById(id)) violations.push("ARIA reference to a missing id: " + snippet(e));
-        for (const e of document.querySelectorAll("[aria-hidden=true]")) if (e.querySelector("a, button, input")) violations.push("hidden and focusable: " + snippet(e));
-        // Controls must be at least 24 by 24 pixels. Links in text are exempt.
-        for (const e of [...document.querySelectorAll("button, input")].filter(isVisible)) {
-            const box = e.getBoundingClientRect();
-            if (box.height < 24 || box.width < 24) violations.push(`${box.width}x${box.height}: ` + snippet(e));
-        }
-        // A scrollable element must be focusable or contain a focusable element.
-        for (const e of [...document.querySelectorAll("main *")].filter(isVisible)) {
-            const style = getComputedStyle(e);
-            const scrolls = (/auto|scroll/.test(style.overflowX) && e.scrollWidth > e.clientWidth + 1) || (/auto|scroll/.test(style.overflowY) && e.scrollHeight > e.clientHeight + 1);
-            if (scrolls && e.tabIndex < 0 && !e.querySelector("a, button, input")) violations.push("scrollable but not focusable: " + snippet(e));
-        }
-        const luminance = (c) => c.map((v) => (v /= 255) <= 0.03928 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4)
-            .reduce((sum, v, i) => sum + v * [0.2126, 0.7152, 0.0722][i], 0);
-        const rgb = (text) => text.match(/[\d.]+/g).map(Number);
-        const background = (e) => { for (; e; e = e.parentElement) { const c = rgb(getComputedStyle(e).backgroundColor); if (c.length < 4 || c[3] > 0) return c; } return [255, 255, 255]; };
-        for (const e of document.querySelectorAll("main *, header *")) {
-            if (![...e.childNodes].some((n) => n.nodeType === 3 && n.data.trim()) || !e.offsetParent) continue;
-            const [a, b] = [rgb(getComputedStyle(e).color), background(e)].map((c) => luminance(c.slice(0, 3)));
-            const ratio = (Math.max(a, b) + 0.05) / (Math.min(a, b) + 0.05);
-            if (ratio < 4.5) violations.push(`contrast ${ratio.toFixed(1)}: ${snippet(e)}`);
-        }
-        return violations;
-    "#;
-    let mut violations: Vec<String> = serde_json::from_value(browser.eval(script).await).unwrap();
+    let mut violations: Vec<String> =
+        serde_json::from_value(browser.eval(FIND_VIOLATIONS).await).unwrap();
+
     // Also check the browser's accessibility tree, which screen readers use.
     browser.devtools("Accessibility.enable", json!({})).await;
     let tree = browser
@@ -90,10 +148,9 @@ async fn accessibility_violations(browser: &Browser) -> Vec<String> {
             "heading",
             "navigation",
             "progressbar",
-            "columnheader",
             "region",
         ];
-        if roles_needing_name.contains(&role) && name.trim().is_empty() && role != "columnheader" {
+        if roles_needing_name.contains(&role) && name.trim().is_empty() {
             violations.push(format!("a {role} has no accessible name: {node}"));
         }
     }
@@ -107,8 +164,14 @@ fn load_axe() -> String {
 
 /// Returns all violations that axe-core reports, of any impact.
 async fn axe_violations(browser: &Browser, axe: &str) -> Vec<String> {
-    let script = "return axe.run(document, { resultTypes: ['violations'] }).then((results) => results.violations.map(
-        (v) => `${v.impact} ${v.id}: ${v.help}: ` + v.nodes.map((node) => node.html.slice(0, 120)).slice(0, 3).join(' ')))";
+    let script = "
+        const describeViolation = (v) => {
+            const examples = v.nodes.slice(0, 3).map((node) => node.html.slice(0, 120));
+            return `${v.impact} ${v.id}: ${v.help}: ${examples.join(' ')}`;
+        };
+        return axe
+            .run(document, { resultTypes: ['violations'] })
+            .then((results) => results.violations.map(describeViolation));";
     serde_json::from_value(browser.eval(&format!("{axe};\n{script}")).await).unwrap()
 }
 
@@ -118,8 +181,10 @@ pub async fn assert_accessible(browser: &Browser, name: &str) {
     for scheme in ["dark", "light"] {
         emulate_scheme(browser, scheme).await;
         // New cards fade in. Spinners never finish.
-        let is_settled = "document.getAnimations().every((a) => a.playState !== 'running' || a.animationName !== 'appear')";
+        let is_settled = "document.getAnimations().every((a) => a.playState !== 'running' || \
+            a.animationName !== 'appear')";
         browser.wait_until("the cards to appear", is_settled).await;
+
         assert_eq!(
             accessibility_violations(browser).await,
             Vec::<String>::new(),
@@ -131,6 +196,7 @@ pub async fn assert_accessible(browser: &Browser, name: &str) {
             "{scheme} {name}"
         );
     }
+
     // At a width of 320 pixels (a small phone, or 400% zoom), only tables may scroll horizontally.
     let phone = json!({"width": 320, "height": 640, "deviceScaleFactor": 1, "mobile": false});
     browser
@@ -168,7 +234,11 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
             &format!("{} === 2", card_count("[data-state=running]")),
         )
         .await;
-    let container = json!({"Image": "demo/greeter:1", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/data"}]});
+
+    let container = json!({
+        "Image": "demo/greeter:1",
+        "Mounts": [{"Type": "volume", "Source": "data", "Target": "/data"}],
+    });
     let labels = json!({"com.docker.stack.namespace": "shop"});
     let network = json!({"Name": "back", "Driver": "overlay", "Labels": labels});
     http::post("/networks/create", &network)
@@ -186,6 +256,7 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
         })
         .await
         .unwrap();
+
     // Each view, with an element and the text that it shows once its data has arrived.
     let views = [
         ("", ".nodes", r"db\.1\srunning"),
@@ -234,6 +305,7 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
         browser.wait_for_text(selector, text).await;
         assert_accessible(&browser, &format!("#/{view}")).await;
     }
+
     // Tab must reach every control in document order, with a visible focus outline.
     // Reload first, because switching views moves the focus to the new view's content.
     browser.open("about:blank").await;
@@ -243,18 +315,25 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
     browser
         .wait_for_text("[data-part=events]", "service create")
         .await;
+
     browser
         .eval("document.activeElement.blur(); window.reached = []")
         .await;
     let count = browser
-        .eval("return [...document.querySelectorAll('a[href], button, input, [tabindex=\"0\"]')].filter((e) => e.getClientRects().length).length")
+        .eval(
+            "return [...document.querySelectorAll('a[href], button, input, \
+             [tabindex=\"0\"]')].filter((e) => e.getClientRects().length).length",
+        )
         .await
         .as_u64()
         .unwrap();
     for _ in 0..count {
         browser.press(TAB).await;
         let has_outline = browser
-            .eval("const e = document.activeElement; window.reached.push(e); return getComputedStyle(e).outlineStyle !== 'none'")
+            .eval(
+                "const e = document.activeElement; window.reached.push(e); \
+                 return getComputedStyle(e).outlineStyle !== 'none'",
+            )
             .await;
         assert_eq!(
             has_outline,
@@ -265,7 +344,9 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
                 .await
         );
     }
-    let reached = "new Set(window.reached.filter((e) => e.matches('a[href], button, input, [tabindex=\"0\"]'))).size";
+
+    let reached = "new Set(window.reached.filter((e) => \
+                   e.matches('a[href], button, input, [tabindex=\"0\"]'))).size";
     assert!(
         browser
             .eval(&format!("return {reached}"))
@@ -276,7 +357,9 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
             >= count,
         "Tab should reach all controls, except one that was added or removed meanwhile"
     );
-    let ordered = "window.reached.every((e, i) => !i || window.reached[i - 1].compareDocumentPosition(e) & 4 || e.matches('.skip'))";
+
+    let ordered = "window.reached.every((e, i) => !i || \
+                   window.reached[i - 1].compareDocumentPosition(e) & 4 || e.matches('.skip'))";
     assert_eq!(
         browser.eval(&format!("return {ordered}")).await,
         true,
@@ -292,6 +375,7 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
     let light = background().await;
     emulate_scheme(&browser, "dark").await;
     assert_ne!(background().await, light);
+
     browser.click("#theme").await;
     browser.open("about:blank").await;
     browser.open(&format!("http://{addr}/")).await;

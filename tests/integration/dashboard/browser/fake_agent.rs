@@ -3,28 +3,62 @@
 use super::{Browser, assert_accessible, card_count, expose_model};
 use crate::support::http;
 use serde_json::{Map, Value, json};
+use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 const NODES: usize = 200;
 const TASKS: usize = 5_000;
 /// The number of log lines in one event.
 const LOG_BATCH: usize = 500;
+const EVENT_STREAM_HEAD: &str =
+    "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n";
+
+/// Returns a snapshot of a cluster that has a quorum, but no entries for nodes or services.
+fn empty_snapshot() -> Map<String, Value> {
+    let cluster = json!({
+        "id": "c",
+        "self": "n0",
+        "created": 0,
+        "leader": {"node": "n0", "term": 1},
+        "leaderSince": 0,
+        "voters": ["n0"],
+        "epoch": 1,
+        "quorum": true,
+        "diskError": null,
+        "unreachable": [],
+    });
+    Map::from_iter([("cluster".to_owned(), cluster)])
+}
 
 /// Returns a snapshot with three nodes and an updating service that has a task in each state.
 fn small_snapshot() -> Map<String, Value> {
-    let mut snapshot = Map::from_iter([(
-        "cluster".to_owned(),
-        json!({"id": "c", "self": "n0", "created": 0, "leader": {"node": "n0", "term": 1}, "leaderSince": 0, "voters": ["n0"], "epoch": 1, "quorum": true, "diskError": null, "unreachable": []}),
-    )]);
+    let mut snapshot = empty_snapshot();
+
     for (n, status) in ["ready", "suspect", "down"].into_iter().enumerate() {
-        let node = json!({"id": format!("n{n}"), "name": format!("node{n}"), "status": status, "lastSeen": (n > 0).then_some(1_700_000_000_000u64),
-            "availability": if n == 0 { "active" } else { "drain" }, "addr": "10.0.0.1:7373", "engine": "28.0", "agent": "0.1.0", "engineError": null,
-            "cpus": 8_000_000_000u64, "memory": 16u64 << 30, "labels": {"zone": format!("z{n}")}, "blockedPorts": {}, "joined": 0, "leader": n == 0, "voter": n == 0});
+        let node = json!({
+            "id": format!("n{n}"),
+            "name": format!("node{n}"),
+            "status": status,
+            "lastSeen": (n > 0).then_some(1_700_000_000_000u64),
+            "availability": if n == 0 { "active" } else { "drain" },
+            "addr": "10.0.0.1:7373",
+            "engine": "28.0",
+            "agent": "0.1.0",
+            "engineError": null,
+            "cpus": 8_000_000_000u64,
+            "memory": 16u64 << 30,
+            "labels": {"zone": format!("z{n}")},
+            "blockedPorts": {},
+            "joined": 0,
+            "leader": n == 0,
+            "voter": n == 0,
+        });
         snapshot.insert(format!("node/n{n}"), node);
     }
+
     snapshot.insert(
         "usage/n0".to_owned(),
         json!({"cpu": [2_500, 8_000], "memory": [5u64 << 30, 16u64 << 30]}),
@@ -34,10 +68,34 @@ fn small_snapshot() -> Map<String, Value> {
         "usage/n1".to_owned(),
         json!({"cpu": null, "memory": [6u64 << 30, 64u64 << 30]}),
     );
-    let rollout = json!({"state": "updating", "message": "update in progress", "total": 8, "failed": 1, "started": 0});
-    let service = json!({"id": "s0", "name": "web", "mode": "replicated", "replicas": 8, "running": 3, "desired": 8, "image": "shop:2", "ports": [],
-        "rollout": rollout, "pending": null, "previous": true, "parallelism": 1, "order": "stop-first", "cpu": 500_000_000, "memory": 1u64 << 30, "updated": 0});
+
+    let rollout = json!({
+        "state": "updating",
+        "message": "update in progress",
+        "total": 8,
+        "failed": 1,
+        "started": 0,
+    });
+    let service = json!({
+        "id": "s0",
+        "name": "web",
+        "mode": "replicated",
+        "replicas": 8,
+        "running": 3,
+        "desired": 8,
+        "image": "shop:2",
+        "ports": [],
+        "rollout": rollout,
+        "pending": null,
+        "previous": true,
+        "parallelism": 1,
+        "order": "stop-first",
+        "cpu": 500_000_000,
+        "memory": 1u64 << 30,
+        "updated": 0,
+    });
     snapshot.insert("service/s0".to_owned(), service);
+
     let states = [
         ("running", "preparing"),
         ("running", "starting"),
@@ -59,26 +117,56 @@ fn small_snapshot() -> Map<String, Value> {
 }
 
 fn large_snapshot() -> Map<String, Value> {
-    let mut snapshot = Map::from_iter([(
-        "cluster".to_owned(),
-        json!({"id": "c", "self": "n0", "created": 0, "leader": {"node": "n0", "term": 1}, "leaderSince": 0, "voters": ["n0"], "epoch": 1, "quorum": true, "diskError": null, "unreachable": []}),
-    )]);
+    let mut snapshot = empty_snapshot();
+
     for n in 0..NODES {
         snapshot.insert(
             format!("usage/n{n}"),
             json!({"cpu": [100 * (n % 80), 8_000], "memory": [(n as u64 % 16) << 30, 16u64 << 30]}),
         );
-        let node = json!({"id": format!("n{n}"), "name": format!("node{n}"), "status": "ready", "lastSeen": null, "availability": "active", "addr": "10.0.0.1:7373",
-            "engine": "28.0", "agent": "0.1.0", "engineError": null, "cpus": 8_000_000_000u64, "memory": 17_179_869_184u64, "labels": {}, "blockedPorts": {},
-            "joined": 0, "leader": n == 0, "voter": n == 0});
+        let node = json!({
+            "id": format!("n{n}"),
+            "name": format!("node{n}"),
+            "status": "ready",
+            "lastSeen": null,
+            "availability": "active",
+            "addr": "10.0.0.1:7373",
+            "engine": "28.0",
+            "agent": "0.1.0",
+            "engineError": null,
+            "cpus": 8_000_000_000u64,
+            "memory": 17_179_869_184u64,
+            "labels": {},
+            "blockedPorts": {},
+            "joined": 0,
+            "leader": n == 0,
+            "voter": n == 0,
+        });
         snapshot.insert(format!("node/n{n}"), node);
     }
+
     for s in 0..50 {
-        let service = json!({"id": format!("s{s}"), "name": format!("service{s}"), "mode": "replicated", "replicas": 100, "running": 100, "desired": 100,
-            "image": "demo/greeter:1", "ports": [], "rollout": null, "pending": null, "previous": false, "parallelism": 1, "order": "stop-first",
-            "cpu": 100_000_000, "memory": 0, "updated": 0});
+        let service = json!({
+            "id": format!("s{s}"),
+            "name": format!("service{s}"),
+            "mode": "replicated",
+            "replicas": 100,
+            "running": 100,
+            "desired": 100,
+            "image": "demo/greeter:1",
+            "ports": [],
+            "rollout": null,
+            "pending": null,
+            "previous": false,
+            "parallelism": 1,
+            "order": "stop-first",
+            "cpu": 100_000_000,
+            "memory": 0,
+            "updated": 0,
+        });
         snapshot.insert(format!("service/s{s}"), service);
     }
+
     for index in 0..TASKS {
         snapshot.insert(format!("task/t{index}"), fake_task(index, "running"));
     }
@@ -86,8 +174,20 @@ fn large_snapshot() -> Map<String, Value> {
 }
 
 fn fake_task(index: usize, phase: &str) -> Value {
-    json!({"id": format!("t{index}"), "service": format!("s{}", index % 50), "slot": index / 50 + 1, "node": format!("n{}", index % NODES), "image": "demo/greeter:1",
-        "desired": "running", "phase": phase, "attempt": 0, "error": null, "note": null, "since": 0, "current": true})
+    json!({
+        "id": format!("t{index}"),
+        "service": format!("s{}", index % 50),
+        "slot": index / 50 + 1,
+        "node": format!("n{}", index % NODES),
+        "image": "demo/greeter:1",
+        "desired": "running",
+        "phase": phase,
+        "attempt": 0,
+        "error": null,
+        "note": null,
+        "since": 0,
+        "current": true,
+    })
 }
 
 fn asset_response(path: &str) -> String {
@@ -99,6 +199,7 @@ fn asset_response(path: &str) -> String {
         return "HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
             .to_owned();
     };
+
     let kind = match path.rsplit('.').next() {
         Some("css") => "text/css",
         Some("js") => "text/javascript",
@@ -106,7 +207,8 @@ fn asset_response(path: &str) -> String {
         _ => "text/html",
     };
     format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: {kind}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{text}",
+        "HTTP/1.1 200 OK\r\nContent-Type: {kind}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n\
+         {text}",
         text.len()
     )
 }
@@ -119,73 +221,74 @@ async fn serve_fake_dashboard(
     changing_tasks: usize,
 ) {
     loop {
-        let (mut socket, _) = listener.accept().await.unwrap();
-        let snapshot = snapshot.clone();
-        tokio::spawn(async move {
-            let mut request = [0u8; 4096];
-            let count = socket.read(&mut request).await.unwrap_or(0);
-            let line = String::from_utf8_lossy(&request[..count])
-                .lines()
-                .next()
-                .unwrap_or_default()
-                .to_owned();
-            let head =
-                "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n";
-            let response = match line.split(' ').nth(1) {
-                Some("/logs/s0/follow") => {
-                    let mut batch = head.to_owned();
-                    for start in (0..).step_by(LOG_BATCH) {
-                        let line = |n| json!({"task": "t2", "at": 0, "stderr": false, "text": format!("<img> line {n}")});
-                        let lines: Value = (start..start + LOG_BATCH).map(line).collect();
-                        batch += &format!("event: lines\ndata: {lines}\n\n");
-                        if socket
-                            .write_all(std::mem::take(&mut batch).as_bytes())
-                            .await
-                            .is_err()
-                        {
-                            break;
-                        }
-                        tokio::time::sleep(Duration::from_millis(500)).await;
-                    }
-                    return;
-                }
-                Some("/stream") => {
-                    let snapshot_event = format!(
-                        "{head}event: snapshot\ndata: {}\n\n",
-                        Value::Object(snapshot)
-                    );
-                    if socket.write_all(snapshot_event.as_bytes()).await.is_err() {
-                        return;
-                    }
-                    // Each change carries the time at which it was sent.
-                    for index in (0..changing_tasks).cycle() {
-                        for phase in ["failed", "running"] {
-                            let sent = std::time::SystemTime::now()
-                                .duration_since(std::time::UNIX_EPOCH)
-                                .unwrap()
-                                .as_millis();
-                            let mut task = fake_task(index, phase);
-                            task["error"] = json!(format!("sent at {sent}"));
-                            let change = format!(
-                                "event: change\ndata: {}\n\n",
-                                json!({format!("task/t{index}"): task})
-                            );
-                            if socket.write_all(change.as_bytes()).await.is_err() {
-                                return;
-                            }
-                            tokio::time::sleep(Duration::from_millis(200)).await;
-                        }
-                    }
-                    // No task changes. Send keepalives until the browser disconnects.
-                    while socket.write_all(b":\n\n").await.is_ok() {
-                        tokio::time::sleep(Duration::from_secs(1)).await;
-                    }
-                    return;
-                }
-                path => asset_response(path.unwrap_or_default()),
-            };
-            let _ = socket.write_all(response.as_bytes()).await;
-        });
+        let (socket, _) = listener.accept().await.unwrap();
+        tokio::spawn(serve_request(socket, snapshot.clone(), changing_tasks));
+    }
+}
+
+/// Responds to one request. A stream ends with an error when the browser disconnects.
+async fn serve_request(
+    mut socket: TcpStream,
+    snapshot: Map<String, Value>,
+    changing_tasks: usize,
+) -> io::Result<()> {
+    let mut request = [0u8; 4096];
+    let count = socket.read(&mut request).await.unwrap_or(0);
+    let request = String::from_utf8_lossy(&request[..count]);
+    let request_line = request.lines().next().unwrap_or_default();
+
+    match request_line.split(' ').nth(1).unwrap_or_default() {
+        "/logs/s0/follow" => stream_logs(socket).await,
+        "/stream" => stream_updates(socket, snapshot, changing_tasks).await,
+        path => socket.write_all(asset_response(path).as_bytes()).await,
+    }
+}
+
+async fn stream_logs(mut socket: TcpStream) -> io::Result<()> {
+    socket.write_all(EVENT_STREAM_HEAD.as_bytes()).await?;
+
+    let mut start = 0;
+    loop {
+        let lines: Value = (start..start + LOG_BATCH).map(log_line).collect();
+        let event = format!("event: lines\ndata: {lines}\n\n");
+        socket.write_all(event.as_bytes()).await?;
+
+        start += LOG_BATCH;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+fn log_line(number: usize) -> Value {
+    json!({"task": "t2", "at": 0, "stderr": false, "text": format!("<img> line {number}")})
+}
+
+async fn stream_updates(
+    mut socket: TcpStream,
+    snapshot: Map<String, Value>,
+    changing_tasks: usize,
+) -> io::Result<()> {
+    let snapshot = Value::Object(snapshot);
+    let event = format!("{EVENT_STREAM_HEAD}event: snapshot\ndata: {snapshot}\n\n");
+    socket.write_all(event.as_bytes()).await?;
+
+    // Each change carries the time at which it was sent.
+    for index in (0..changing_tasks).cycle() {
+        for phase in ["failed", "running"] {
+            let sent = UNIX_EPOCH.elapsed().unwrap().as_millis();
+            let mut task = fake_task(index, phase);
+            task["error"] = json!(format!("sent at {sent}"));
+
+            let change = json!({format!("task/t{index}"): task});
+            let event = format!("event: change\ndata: {change}\n\n");
+            socket.write_all(event.as_bytes()).await?;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    // No task changes. Send keepalives until the browser disconnects.
+    loop {
+        socket.write_all(b":\n\n").await?;
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -195,10 +298,12 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr: SocketAddr = listener.local_addr().unwrap();
     tokio::spawn(serve_fake_dashboard(listener, small_snapshot(), 0));
+
     browser.open(&format!("http://{addr}/")).await;
     browser
         .wait_until("all cards", &format!("{} === 5", card_count("")))
         .await;
+
     // Each state has its own label and its own icon.
     let mut icons = std::collections::BTreeSet::new();
     for state in ["preparing", "starting", "running", "draining", "failed"] {
@@ -215,10 +320,12 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
             "{state} has no icon of its own: {icon}"
         );
     }
+
     // Cards distinguish the old version from the new one.
     for (age, tag, count) in [("old", r"shop:1\nold", 1), ("new", r"shop:2\nnew", 4)] {
         let matching_cards = format!(
-            "[...document.querySelectorAll('.task[data-age={age}]')].filter(t => t.innerText.includes('{tag}')).length"
+            "[...document.querySelectorAll('.task[data-age={age}]')].filter(t => \
+             t.innerText.includes('{tag}')).length"
         );
         assert_eq!(
             browser.eval(&format!("return {matching_cards}")).await,
@@ -226,6 +333,7 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
             "{age}"
         );
     }
+
     let node_header = |n: usize| {
         let browser = &browser;
         async move {
@@ -237,11 +345,9 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
             text.as_str().unwrap().to_owned()
         }
     };
-    let (first, second, third) = (
-        node_header(0).await,
-        node_header(1).await,
-        node_header(2).await,
-    );
+    let first = node_header(0).await;
+    let second = node_header(1).await;
+    let third = node_header(2).await;
     for text in [
         "leader",
         "this node",
@@ -252,6 +358,7 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
     ] {
         assert!(first.contains(text), "{text} is missing in\n{first}");
     }
+
     // Suspect and down nodes show their last-seen time. Unavailable stats are omitted.
     for (text, status) in [
         (&second, ["suspect", "Not responding, last seen "]),
@@ -269,9 +376,11 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
         "{second}"
     );
     assert!(!third.contains(" of "), "{third}");
+
     browser.screenshot("states").await;
     assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
     assert_accessible(&browser, "states").await;
+
     browser.click(".rollouts a").await;
     browser
         .wait_for_text("[data-part=previous]", r"shop:1\s+web\.4\s+draining")
@@ -289,6 +398,7 @@ async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
     browser
         .open(&format!("http://{addr}/#/service/web/logs"))
         .await;
+
     let first_number = "Number(document.querySelector('.log-line')?.textContent.split(' ').at(-1))";
     browser
         .wait_until(
@@ -296,7 +406,8 @@ async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
             &format!("{first_number} > 0"),
         )
         .await;
-    let is_at_end = "const log = document.querySelector('.log'); return log.scrollHeight - log.scrollTop - log.clientHeight < 2";
+    let is_at_end = "const log = document.querySelector('.log'); \
+                     return log.scrollHeight - log.scrollTop - log.clientHeight < 2";
     assert_eq!(browser.eval(is_at_end).await, true);
     assert_eq!(
         browser
@@ -315,6 +426,7 @@ async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
     browser
         .wait_for_text(".toolbar", r"Paused, [1-9]\S* new lines")
         .await;
+
     let last = first + 1_999;
     browser
         .type_text(".toolbar input", &format!("LINE {last}"))
@@ -323,6 +435,7 @@ async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
     browser
         .wait_for_text(".log", &format!(r"^\S+\sweb\.3\.t2\s<img> line {last}$"))
         .await;
+
     browser.type_text(".toolbar input", "line").await;
     browser.click(".toolbar button").await;
     browser
@@ -338,6 +451,7 @@ async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr: SocketAddr = listener.local_addr().unwrap();
     tokio::spawn(serve_fake_dashboard(listener, large_snapshot(), TASKS));
+
     assert_eq!(http::get("/nothing").send(addr).await.status, 404);
     browser.open(&format!("http://{addr}/")).await;
     browser
@@ -349,9 +463,11 @@ async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
             .await,
         NODES
     );
+
     let paint = browser
         .eval("return performance.getEntriesByName('first-contentful-paint')[0]?.startTime")
         .await;
+
     // Measure the latency from sending a change to rendering it, and the render time alone, over 40
     // changes.
     let instrumentation = r#"
@@ -376,12 +492,17 @@ async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
                 const sent = /sent at (\d+)/.exec(c.target.textContent);
                 if (sent) window.latencies.push(now - Number(sent[1]));
             }
-        }).observe(document.querySelector("main"), { childList: true, characterData: true, subtree: true });
+        }).observe(document.querySelector("main"), {
+            childList: true,
+            characterData: true,
+            subtree: true,
+        });
     "#;
     browser.eval(instrumentation).await;
     browser
         .wait_until("forty changes", "window.latencies.length >= 40")
         .await;
+
     let median_and_max = |name: &'static str| {
         let browser = &browser;
         async move {
@@ -392,15 +513,16 @@ async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
             (samples[samples.len() / 2], samples[samples.len() - 1])
         }
     };
-    let (latency, render_time, timer_lag) = (
-        median_and_max("latencies").await,
-        median_and_max("renderTimes").await,
-        median_and_max("timerLags").await,
-    );
+    let latency = median_and_max("latencies").await;
+    let render_time = median_and_max("renderTimes").await;
+    let timer_lag = median_and_max("timerLags").await;
     println!(
-        "{NODES} nodes, {TASKS} tasks: first paint {paint} ms; change latency median {} ms, max {} ms; render time median {:.1} ms, max {:.1} ms; timer lag max {:.0} ms",
+        "{NODES} nodes, {TASKS} tasks: first paint {paint} ms; \
+         change latency median {} ms, max {} ms; render time median {:.1} ms, max {:.1} ms; \
+         timer lag max {:.0} ms",
         latency.0, latency.1, render_time.0, render_time.1, timer_lag.1
     );
+
     browser.screenshot("9-big").await;
     expose_model(&browser).await;
     // Rendering is incremental, so check that no change was lost: every card must match the
@@ -408,7 +530,8 @@ async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
     browser
         .wait_until(
             "all cards to match the state",
-            "[...model.task.values()].every((t) => document.querySelector(`[data-task=\"${t.id}\"]`).dataset.state === t.phase)",
+            "[...model.task.values()].every((t) => \
+             document.querySelector(`[data-task=\"${t.id}\"]`).dataset.state === t.phase)",
         )
         .await;
     assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
