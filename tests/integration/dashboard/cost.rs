@@ -38,7 +38,8 @@ async fn usage(addr: SocketAddr) -> (f64, f64) {
 async fn measure_while_scaling(addr: SocketAddr, token: &str, service: &str) -> (f64, f64) {
     let (before, _) = usage(addr).await;
     let start = Instant::now();
-    let (mut next_change, mut scale_up) = (start, false);
+    let mut next_change = start;
+    let mut scale_up = false;
     while start.elapsed() < MEASURE_DURATION {
         let replicas = if scale_up { TASKS } else { TASKS - 1 };
         scale_up = !scale_up;
@@ -47,6 +48,7 @@ async fn measure_while_scaling(addr: SocketAddr, token: &str, service: &str) -> 
         next_change += CHANGE_INTERVAL;
         sleep_until(next_change).await;
     }
+
     let elapsed_secs = start.elapsed().as_secs_f64();
     let (after, memory) = usage(addr).await;
     ((after - before) / elapsed_secs, memory)
@@ -69,10 +71,12 @@ async fn cpu_and_memory_are_reported_for_twenty_dashboard_clients() {
         .split_once("/#token=")
         .unwrap();
     let addr: SocketAddr = addr.parse().unwrap();
+
     let create = format!(
         "service create -d --name web --replicas {TASKS} --no-resolve-image demo/greeter:1"
     );
     agent.peer(&create).run().await.expect_success();
+
     let mut stream = DashboardStream::open(addr).await;
     let running = |stream: &DashboardStream| {
         stream
@@ -99,10 +103,14 @@ async fn cpu_and_memory_are_reported_for_twenty_dashboard_clients() {
         })
         .collect();
     let with_clients = measure_while_scaling(addr, token, &service).await;
-    clients.iter().for_each(|client| client.abort());
+    for client in &clients {
+        client.abort();
+    }
+
     let mib = |bytes: f64| bytes / f64::from(1 << 20);
     println!(
-        "{CLIENTS} clients, {TASKS} tasks, a change every {} ms: {:.1} % of a CPU and {:.1} MiB with clients, {:.1} % and {:.1} MiB without",
+        "{CLIENTS} clients, {TASKS} tasks, a change every {} ms: \
+         {:.1} % of a CPU and {:.1} MiB with clients, {:.1} % and {:.1} MiB without",
         CHANGE_INTERVAL.as_millis(),
         100.0 * with_clients.0,
         mib(with_clients.1),

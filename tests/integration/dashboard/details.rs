@@ -22,6 +22,7 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
         .await
         .expect_json(201)["Id"]
         .clone();
+
     let mount =
         json!({"Type": "volume", "Source": "shop_pages", "Target": "/pages", "ReadOnly": true});
     let spec = json!({
@@ -45,7 +46,9 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
         .await
         .unwrap()
         .id;
-    let (key, path) = (format!("service/{id}"), format!("/canary/{id}"));
+
+    let key = format!("service/{id}");
+    let path = format!("/canary/{id}");
     let mut stream = DashboardStream::open(addr).await;
     stream
         .read_until("the service runs", |s| {
@@ -54,6 +57,7 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
                 .is_some_and(|service| service["running"] == 2)
         })
         .await;
+
     let service = &stream.state[&key];
     assert_eq!(
         [&service["stack"], &service["networks"], &service["volumes"]],
@@ -84,6 +88,7 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
             s.entries_with_prefix("task/").any(is_canary)
         })
         .await;
+
     for action in ["promote", "abort"] {
         assert_eq!(
             http::post("/actions", &json!({"action": action, "service": id}))
@@ -93,6 +98,7 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
             401
         );
     }
+
     post_action(
         addr,
         &token,
@@ -103,6 +109,7 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
     stream
         .read_until("the second step", |s| waits_at(s, 50))
         .await;
+
     post_action(addr, &token, json!({"action": "abort", "service": id}))
         .await
         .expect_json(200);
@@ -111,6 +118,7 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
             s.state[&key]["canary"]["State"] == "aborted"
         })
         .await;
+
     let release = http::get(&path).send(addr).await.expect_json(200);
     assert_eq!(
         release["StableRevision"],
@@ -138,6 +146,7 @@ async fn usage_history_sums_nodes_and_names_missing_ones() {
             .last()
             .and_then(Value::as_u64)
     };
+
     // The built-in engine reports 12 MiB for an idle container.
     wait_until("the memory of both tasks", async || {
         let chart = chart(&path).await;
@@ -148,6 +157,7 @@ async fn usage_history_sums_nodes_and_names_missing_ones() {
         }
     })
     .await;
+
     let other = demo
         .agent(1)
         .unwrap()
@@ -169,6 +179,7 @@ async fn usage_history_sums_nodes_and_names_missing_ones() {
     let partial = chart(&path).await;
     assert_eq!(partial["missing"][0]["name"], "node2", "{partial}");
     assert!(newest(&partial, "memory").is_some(), "{partial}");
+
     for kind in ["nodes", "services"] {
         let request = || http::get(&format!("/usage/{kind}/{UNKNOWN_ID}"));
         assert_eq!(request().send(addr).await.status, 404);
@@ -205,6 +216,7 @@ async fn followed_logs_include_new_tasks_and_are_limited() {
             .count()
     };
     stream.read_until("two replicas", |s| running(s) == 2).await;
+
     let path = format!("/logs/{id}/follow");
     assert_eq!(http::get(&path).send(addr).await.status, 401);
     assert_eq!(
@@ -215,11 +227,13 @@ async fn followed_logs_include_new_tasks_and_are_limited() {
             .status,
         404
     );
+
     let follow = async || http::get(&path).token(&token).stream(addr).await;
     let mut logs = follow().await;
     timeout(TIMEOUT, read_starts(&mut logs, 2))
         .await
         .expect("the lines of both nodes");
+
     post_action(
         addr,
         &token,
@@ -239,6 +253,7 @@ async fn followed_logs_include_new_tasks_and_are_limited() {
         (others.last().unwrap().status, follow().await.status),
         (200, 503)
     );
+
     drop(others);
     wait_until("a client can follow again", async || {
         match follow().await.status {

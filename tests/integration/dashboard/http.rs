@@ -62,6 +62,7 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
     stream
         .read_until("four replicas", |s| running_tasks(s, "1") == 4)
         .await;
+
     assert_eq!(
         post_action(json!({"action": "update-image", "service": id, "image": "demo/greeter:2"}))
             .await
@@ -71,6 +72,7 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
     stream
         .read_until("the new version", |s| running_tasks(s, "2") == 4)
         .await;
+
     assert_eq!(
         post_action(json!({"action": "rollback", "service": id}))
             .await
@@ -80,6 +82,7 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
     stream
         .read_until("the old version again", |s| running_tasks(s, "1") == 4)
         .await;
+
     let node = stream
         .entries_with_prefix("node/")
         .find(|n| n["name"] == "node3")
@@ -132,6 +135,7 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
             .await
             .expect_json(200);
         assert_eq!(network["error"], Value::Null, "{network}");
+
         let rows = network["peers"].as_array().unwrap();
         let peer_ids: std::collections::BTreeSet<&str> = rows
             .iter()
@@ -146,6 +150,7 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
             peer_ids, others,
             "a node should list all nodes except itself"
         );
+
         for row in rows.iter().chain(
             network["localView"]
                 .as_object()
@@ -167,6 +172,7 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
                 "{row}"
             );
         }
+
         // The last contact between the dashboard's node and the requested node.
         assert_eq!(
             network["localView"]["node"],
@@ -177,6 +183,7 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
             }
         );
     }
+
     let response = http::get("/network/1111111111111111111111111")
         .send(addr)
         .await;
@@ -206,11 +213,10 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
             );
         }
     }
+
     // The lease cannot be older than the cluster.
-    let (since, created) = (
-        stream.state["cluster"]["leaderSince"].as_u64().unwrap(),
-        stream.state["cluster"]["created"].as_u64().unwrap(),
-    );
+    let since = stream.state["cluster"]["leaderSince"].as_u64().unwrap();
+    let created = stream.state["cluster"]["created"].as_u64().unwrap();
     assert!(
         since / 1_000 >= created / 1_000 && since < created + 600_000,
         "{since} {created}"
@@ -248,6 +254,7 @@ async fn action_without_token_or_with_bad_input_is_rejected() {
     let (addr, token) = dashboard_link(&demo, 0);
     let id = deploy(&demo, 1).await;
     let scale = json!({"action": "scale", "service": id, "replicas": 2});
+
     for wrong_token in [None, Some("guess"), Some("")] {
         let send = |request: http::Request| match wrong_token {
             Some(token) => request.token(token).send(addr),
@@ -260,6 +267,7 @@ async fn action_without_token_or_with_bad_input_is_rejected() {
         );
         assert_eq!(send(http::get(&format!("/history/{id}"))).await.status, 401);
     }
+
     let post_action = |action: Value| post_action(addr, &token, action);
     let unknown_id = "1111111111111111111111111";
     for (body, expected) in [
@@ -293,6 +301,7 @@ async fn action_without_token_or_with_bad_input_is_rejected() {
             "{body}: {status} {response}"
         );
     }
+
     let replicas = demo
         .agent(0)
         .unwrap()
@@ -323,6 +332,7 @@ async fn down_node_is_shown_with_last_seen_time() {
             .all(|n| n["lastSeen"].is_null()),
         "a ready node should have no last-seen time"
     );
+
     let killed_id = demo.agent(2).unwrap().node.to_string();
     let now = || u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap();
     let before = now();
@@ -336,11 +346,13 @@ async fn down_node_is_shown_with_last_seen_time() {
         last_seen + 10_000 > before && last_seen <= now(),
         "{last_seen}, killed at {before}"
     );
+
     stream
         .read_until("the stats of the down node are removed", |s| {
             !s.state.contains_key(&format!("usage/{killed_id}"))
         })
         .await;
+
     // The peers of a down node are unavailable, and the response gives the reason. The last contact
     // with the local node is still reported.
     let network = http::get(&format!("/network/{killed_id}"))
@@ -355,6 +367,7 @@ async fn down_node_is_shown_with_last_seen_time() {
         "{network}"
     );
     assert_eq!(network["localView"]["node"], killed_id.as_str());
+
     demo.restart(2).await.unwrap();
     stream
         .read_until("the node is ready again", |s| {
@@ -374,6 +387,7 @@ async fn resume_action_retries_paused_update() {
     stream
         .read_until("two replicas", |s| running_tasks(s, "1") == 2)
         .await;
+
     let post_action = |action: Value| post_action(addr, &token, action);
     assert_eq!(
         post_action(json!({"action": "update-image", "service": id, "image": "demo/greeter:bad"}))
@@ -393,6 +407,7 @@ async fn resume_action_retries_paused_update() {
             s.entries_with_prefix("task/").filter(is_bad_task).count() == 0
         })
         .await;
+
     // The metric includes the failure that paused the rollout.
     let text = http::get("/metrics").send(addr).await.body;
     let failures = text
@@ -400,6 +415,7 @@ async fn resume_action_retries_paused_update() {
         .find_map(|line| line.strip_prefix("peer_rollout_task_failures_total "))
         .unwrap();
     assert!(failures.parse::<u64>().unwrap() >= 1, "{failures}");
+
     let first_started = rollout(&stream)["started"].clone();
     assert_eq!(
         post_action(json!({"action": "resume", "service": id}))
@@ -413,6 +429,7 @@ async fn resume_action_retries_paused_update() {
             rollout(s)["state"] == "paused" && rollout(s)["started"] != first_started
         })
         .await;
+
     // The rollback skips both failed attempts.
     assert_eq!(
         post_action(json!({"action": "rollback", "service": id}))
@@ -441,6 +458,7 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
         .await;
     let http::Response { status, body: text } = http::get("/metrics").send(addr).await;
     assert_eq!(status, 200);
+
     let body = text
         .strip_suffix("# EOF\n")
         .expect("OpenMetrics text ends with an EOF marker");
@@ -454,9 +472,11 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
             );
             continue;
         }
+
         if line.starts_with("# HELP ") {
             continue;
         }
+
         let (series, value) = line.rsplit_once(' ').unwrap();
         let series = series.split('{').next().unwrap();
         let base_name = ["_bucket", "_sum", "_count"]
@@ -468,12 +488,14 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
         // OpenMetrics declares a counter without the suffix of its samples.
         let name = name.strip_suffix("_total").unwrap_or(name);
         assert!(name.starts_with("peer_"), "{line}");
+
         let kind = kinds
             .get(name)
             .unwrap_or_else(|| panic!("{line} has no type"));
         assert_eq!(*kind == "counter", series.ends_with("_total"), "{line}");
         assert!(value.parse::<f64>().is_ok(), "{line}");
     }
+
     for line in [
         "peer_members{state=\"alive\"} 2",
         "peer_service_replicas_running{service=\"greeters\"} 3",
@@ -491,6 +513,7 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
             "{line} is missing in\n{text}"
         );
     }
+
     let value = |name: &str| {
         let line = text
             .lines()
@@ -506,6 +529,7 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
     assert!(value("peer_links") >= 1.0);
     assert!(value("peer_suspicions_total") >= value("peer_suspicions_refuted_total"));
     assert!(value("peer_engine_call_seconds_sum{call=\"create\"}") > 0.0);
+
     for family in ["membership", "records"] {
         for direction in ["sent", "received"] {
             let labels = format!("{{direction=\"{direction}\",family=\"{family}\"}}");
@@ -514,6 +538,7 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
         }
     }
     value("peer_replication_lag_records{node=\"node2\"}");
+
     let memory = text
         .lines()
         .find_map(|l| l.strip_prefix("peer_process_resident_memory_bytes "))
@@ -563,6 +588,7 @@ async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE peer_")?.split(' ').next())
         .collect();
+
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
     for (file, min_count) in [("grafana/peer.json", 25), ("prometheus/peer.rules.yml", 12)] {
         let text = std::fs::read_to_string(root.join(file)).unwrap();
@@ -577,6 +603,7 @@ async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
             "{file} queries unknown metrics {missing:?}"
         );
     }
+
     let dashboard = std::fs::read_to_string(root.join("grafana/peer.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     assert!(dashboard["panels"].as_array().unwrap().len() > 20);
@@ -587,6 +614,7 @@ async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
         .run()
         .await
         .expect_success();
+
     let metrics = demo.dir().join("metrics.txt");
     std::fs::write(&metrics, &text).unwrap();
     let metrics = std::fs::File::open(metrics).unwrap();

@@ -55,7 +55,8 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     browser
         .wait_until(
             "one leader",
-            "[...document.querySelectorAll('.node .tag')].filter(m => m.innerText === 'leader').length === 1",
+            "[...document.querySelectorAll('.node .tag')].filter(m => \
+             m.innerText === 'leader').length === 1",
         )
         .await;
     browser.screenshot("1-empty").await;
@@ -80,6 +81,7 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
             "document.querySelector('tbody tr')?.innerText.includes('3/3')",
         )
         .await;
+
     browser.click("tbody a").await;
     browser
         .wait_until(
@@ -87,18 +89,21 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
             "document.querySelector('form[aria-label=Scale]')",
         )
         .await;
+
     browser.type_text("form[aria-label=Scale] input", "5").await;
     browser
         .wait_until(
             "the command",
-            "document.querySelector('form[aria-label=Scale] code').innerText === 'peer service scale greeters=5'",
+            "document.querySelector('form[aria-label=Scale] code').innerText === 'peer service \
+             scale greeters=5'",
         )
         .await;
     browser.click("form[aria-label=Scale] button").await;
     browser
         .wait_until(
             "five tasks run",
-            "[...document.querySelectorAll('[data-part=tasks] .status')].filter(c => c.innerText === 'running').length === 5",
+            "[...document.querySelectorAll('[data-part=tasks] .status')].filter(c => \
+             c.innerText === 'running').length === 5",
         )
         .await;
 
@@ -123,8 +128,11 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
             "model.service.values().next().value.image.endsWith(':2')",
         )
         .await;
+
     browser.open(&format!("http://{addr}/#/")).await;
-    let five_updated = "[...document.querySelectorAll('.task')].filter(t => t.dataset.state === 'running' && t.innerText.includes('greeter:2')).length === 5";
+    let five_updated = "[...document.querySelectorAll('.task')].filter(t => \
+                        t.dataset.state === 'running' && t.innerText.includes('greeter:2')).length \
+                        === 5";
     browser
         .wait_until("five updated tasks run", five_updated)
         .await;
@@ -159,6 +167,7 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
         )
         .await;
     browser.screenshot("4-paused").await;
+
     // After a resume, the rollout fails again.
     let resume = "form[aria-label='Resume the update']";
     assert_eq!(
@@ -174,9 +183,11 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
         .await;
     browser.click(&format!("{resume} button")).await;
     let paused_again = format!(
-        "(({{ state, started }}) => state === 'paused' && started !== {started})(model.service.values().next().value.rollout || {{}})"
+        "(({{ state, started }}) => state === 'paused' && \
+         started !== {started})(model.service.values().next().value.rollout || {{}})"
     );
     browser.wait_until("paused once more", &paused_again).await;
+
     for (view, selector) in [
         ("services", "[data-part=services]"),
         ("", ".rollouts"),
@@ -187,6 +198,7 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
             .wait_for_text(selector, r"paused .* of 5 slots done, [1-9]\d* failures?")
             .await;
     }
+
     browser
         .open(&format!("http://{addr}/#/service/greeters"))
         .await;
@@ -205,17 +217,20 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
             &format!("!document.querySelector(\"{resume}\")"),
         )
         .await;
+
     browser.click(".tabs a[href$=history]").await;
     browser
         .wait_until(
             "the difference between revisions",
-            "[...document.querySelectorAll('[data-part=history] pre')].some(p => /Image: .*:1[^]*Image: .*:2/.test(p.innerText))",
+            "[...document.querySelectorAll('[data-part=history] pre')].some(p => \
+             /Image: .*:1[^]*Image: .*:2/.test(p.innerText))",
         )
         .await;
     browser
         .wait_until(
             "the revision that was rolled back",
-            "[...document.querySelectorAll('[data-part=history] .tag')].filter(t => t.innerText === 'rolled back').length === 1",
+            "[...document.querySelectorAll('[data-part=history] .tag')].filter(t => \
+             t.innerText === 'rolled back').length === 1",
         )
         .await;
 
@@ -231,7 +246,8 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
         .click("form[aria-label='Move all tasks to other nodes'] button")
         .await;
     browser.open(&format!("http://{addr}/#/")).await;
-    let drained = "[...document.querySelectorAll('.node')].some(n => n.dataset.availability === 'drain' && n.querySelectorAll('.task').length === 0)";
+    let drained = "[...document.querySelectorAll('.node')].some(n => \
+                   n.dataset.availability === 'drain' && n.querySelectorAll('.task').length === 0)";
     browser.wait_until("an empty, drained node", drained).await;
     browser.wait_until("five run elsewhere", five_updated).await;
     browser.screenshot("5-drained").await;
@@ -250,13 +266,15 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
         .wait_until("the rollback, as an event", &shows_event("rollout"))
         .await;
     browser.screenshot("6-service").await;
+
     browser.click(".tabs a[href$=logs]").await;
     browser
         .wait_for_text(".log", r"greeters\.\d\.\w{6}\s.*listening")
         .await;
 
     // One dashboard shows each node's own report of its peers.
-    let peer_rows = "[...document.querySelectorAll('[data-part=network] tbody tr')].filter(r => r.innerText.includes('ms') && r.innerText.includes('none'))";
+    let peer_rows = "[...document.querySelectorAll('[data-part=network] tbody tr')].filter(r => \
+                     r.innerText.includes('ms') && r.innerText.includes('none'))";
     for (node, others) in [
         ("node2", ["node1", "node3"]),
         ("node1", ["node2", "node3"]),
@@ -271,16 +289,19 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
             .wait_until("recent contact with both peers", &names)
             .await;
         let shows_source = format!(
-            "document.querySelector('[data-part=network]').innerText.includes('Peers as reported by {node}')"
+            "document.querySelector('[data-part=network]').innerText.includes('Peers as reported \
+             by {node}')"
         );
         browser
             .wait_until("the name of the reporting node", &shows_source)
             .await;
     }
+
     browser
         .wait_until(
             "the last contact with the local node",
-            "document.querySelector('[data-part=network]').innerText.includes('node2, which serves this dashboard, last saw it')",
+            "document.querySelector('[data-part=network]').innerText.includes('node2, \
+             which serves this dashboard, last saw it')",
         )
         .await;
     browser.screenshot("7-network").await;
@@ -290,7 +311,8 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     if cfg!(target_os = "linux") {
         let shows_stats = |pattern: &str| {
             format!(
-                "[...document.querySelectorAll('.node .head')].filter(h => /{pattern}/.test(h.innerText)).length === 3"
+                "[...document.querySelectorAll('.node .head')].filter(h => \
+                 /{pattern}/.test(h.innerText)).length === 3"
             )
         };
         browser
@@ -312,13 +334,15 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     browser
         .wait_until(
             "the leader",
-            "/has been the leader since .*:.*, term \\d+/.test(document.querySelector('main').innerText)",
+            "/has been the leader since .*:.*, term \
+             \\d+/.test(document.querySelector('main').innerText)",
         )
         .await;
     browser
         .wait_until(
             "the lease events",
-            "/lease (acquire|reconfigure)/.test(document.querySelector('[data-part=events]')?.innerText)",
+            "/lease (acquire|reconfigure)/\
+             .test(document.querySelector('[data-part=events]')?.innerText)",
         )
         .await;
     browser.screenshot("8-voters").await;
@@ -343,6 +367,7 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
             .await,
         true
     );
+
     assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
     assert_accessible(&browser, "read-only").await;
     browser.click(".tabs a[href$=logs]").await;
@@ -365,14 +390,17 @@ async fn dashboard_reconnects_after_agent_restart() {
             "document.querySelectorAll('.node[data-status=ready]').length === 2",
         )
         .await;
+
     demo.kill(1).await;
-    let shows_disconnected = "/Showing data as of .*:.*; reconnecting/.test(document.getElementById('notices').innerText)";
+    let shows_disconnected = "/Showing data as of .*:.*; \
+        reconnecting/.test(document.getElementById('notices').innerText)";
     browser
         .wait_until(
             "the disconnect notice with its time",
             &format!("document.body.dataset.link === 'lost' && {shows_disconnected}"),
         )
         .await;
+
     deploy(&demo, 2).await;
     demo.restart(1).await.unwrap();
     browser
@@ -387,6 +415,7 @@ async fn dashboard_reconnects_after_agent_restart() {
             &format!("{} === 2", card_count("[data-state=running]")),
         )
         .await;
+
     // The restart invalidated the old token.
     let (new_addr, new_token) = dashboard_link(&demo, 1);
     assert!(new_addr == addr && new_token != token);
@@ -399,6 +428,7 @@ async fn dashboard_reconnects_after_agent_restart() {
             "document.body.innerText.includes('peer dashboard')",
         )
         .await;
+
     browser
         .open(&format!("http://{addr}/#token={new_token}"))
         .await;
@@ -417,9 +447,11 @@ async fn dashboard_reconnects_after_agent_restart() {
     browser
         .wait_until(
             "the scale to one replica",
-            "document.querySelector('[data-part=about]').innerText.includes('1 running, 1 desired')",
+            "document.querySelector('[data-part=about]').innerText.includes('1 running, \
+             1 desired')",
         )
         .await;
+
     assert_eq!(
         browser.console_errors(Some("/stream")).await,
         Vec::<String>::new()

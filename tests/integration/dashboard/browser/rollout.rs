@@ -25,10 +25,15 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
     let browser = Browser::start(1280, 900).await;
     let demo = start_cluster(1).await;
     let port = free_port();
+
     let spec = json!({
         "Name": "web",
         // A busy machine must not make the good release look slow.
-        "Labels": {"peer.canary": "20:manual,50:1h", "peer.canary.max-latency-ratio": "100", "peer.port.target.5000": "protocol=http"},
+        "Labels": {
+            "peer.canary": "20:manual,50:1h",
+            "peer.canary.max-latency-ratio": "100",
+            "peer.port.target.5000": "protocol=http",
+        },
         "TaskTemplate": {"ContainerSpec": {"Image": "demo/greeter:1"}},
         "RollbackConfig": {"Monitor": 100_000_000},
         "EndpointSpec": {"Ports": [{"PublishedPort": port, "TargetPort": 5000}]},
@@ -45,10 +50,12 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
         .await
         .unwrap()
         .id;
+
     let load = tokio::spawn(send_requests(SocketAddr::new(
         demo.configs[0].publish_on,
         port,
     )));
+
     let (addr, token) = dashboard_link(&demo, 0);
     let release = async |image: &str| {
         post_action(
@@ -59,6 +66,7 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
         .await
         .expect_json(200)
     };
+
     browser.open(&format!("http://{addr}/#token={token}")).await;
     browser
         .open(&format!("http://{addr}/#/service/web/rollout"))
@@ -90,6 +98,7 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
         )
         .await;
     assert_accessible(&browser, "canary").await;
+
     // A full promotion that is not confirmed has no effect.
     browser
         .eval("window.confirm = (question) => { window.question = question; return false; }")
@@ -98,12 +107,14 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
         .click("button[title='peer service promote --full web']")
         .await;
     browser.wait_until("the question", "window.question").await;
+
     browser
         .click("button[title='peer service promote web']")
         .await;
     browser
         .wait_for_text(".steps", r"Passed\s+50% of traffic\s+59 min.* left")
         .await;
+
     browser
         .click("button[title='peer service abort web']")
         .await;
@@ -134,6 +145,7 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
     browser
         .wait_until("the errors in the chart's description", &shows_errors)
         .await;
+
     load.abort();
     assert_eq!(
         browser
@@ -143,8 +155,12 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
     );
     browser.screenshot("rolled-back").await;
     assert_accessible(&browser, "rolled-back").await;
+
     browser.click(".tabs a[href$=history]").await;
-    let history = r"Revision 3\s+rolled back[^]*Canary rolled back: the canary failed[^]*with revision 1[^]*Canary aborted";
+    let history = concat!(
+        r"Revision 3\s+rolled back[^]*Canary rolled back: the canary failed",
+        r"[^]*with revision 1[^]*Canary aborted"
+    );
     browser.wait_for_text("[data-part=history]", history).await;
     assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
     demo.shutdown().await;
