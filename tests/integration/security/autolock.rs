@@ -132,12 +132,16 @@ fn reveals(haystack: &[u8], value: &[u8]) -> bool {
     let base64 =
         |offset: usize| STANDARD_NO_PAD.encode(&value[offset..][..(value.len() - offset) / 3 * 3]);
     let text = String::from_utf8_lossy(haystack);
-    [hex, base64(0), base64(1), base64(2)]
+    let has_text_form = [hex, base64(0), base64(1), base64(2)]
         .iter()
-        .any(|form| text.contains(form))
-        || haystack
-            .windows(value.len())
-            .any(|window| window[0] == value[0] && window == value)
+        .any(|form| text.contains(form));
+    if has_text_form {
+        return true;
+    }
+
+    haystack
+        .windows(value.len())
+        .any(|window| window[0] == value[0] && window == value)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,6 +163,7 @@ async fn locked_disks_reveal_no_known_value() {
             .await
             .expect_success();
     }
+
     let flags = format!("--mode global --secret secret --config config -e PASSWORD={ENV_VALUE}");
     founder
         .peer(&format!(
@@ -167,8 +172,12 @@ async fn locked_disks_reveal_no_known_value() {
         .run()
         .await
         .expect_success();
+
     let auth = URL_SAFE.encode(json!({ "username": "user", "password": PASSWORD }).to_string());
-    let spec = json!({ "Name": "private", "TaskTemplate": { "ContainerSpec": { "Image": "demo/greeter:1" } } });
+    let spec = json!({
+        "Name": "private",
+        "TaskTemplate": { "ContainerSpec": { "Image": "demo/greeter:1" } },
+    });
     let create = http::post("/services/create", &spec).header("X-Registry-Auth", &auth);
     create.send(&founder.socket).await.expect_json(201);
     wait_for_output(&mut joiner.peer("service ls"), |text| {
@@ -188,6 +197,7 @@ async fn locked_disks_reveal_no_known_value() {
         key_file(1) != before[0] && key_file(2) != before[1]
     })
     .await;
+
     stop(&mut joiner).await;
     stop(&mut founder).await;
 
@@ -202,6 +212,7 @@ async fn locked_disks_reveal_no_known_value() {
             &read_all(&data_dir(dir, number)),
             SERVICE.as_bytes()
         ));
+
         for value in [
             SECRET,
             CONFIG,
@@ -217,6 +228,7 @@ async fn locked_disks_reveal_no_known_value() {
                 "the disk of node {number} contains {value}"
             );
         }
+
         let (_copy, stolen) = copy_identity(dir, number);
         assert!(stolen.load().is_err());
         stolen.unlock(parsed_key.clone()).unwrap();
@@ -270,6 +282,7 @@ async fn restarted_node_waits_for_the_right_key() {
             "locked"
         );
     }
+
     unlock(&agent, "nonsense")
         .await
         .expect_error("invalid key string");
@@ -308,6 +321,7 @@ async fn restarted_node_waits_for_the_right_key() {
         state(&agent).await == "active"
     })
     .await;
+
     let agent = restart(
         agent,
         dir,
@@ -341,6 +355,7 @@ async fn every_full_node_follows_the_unlock_key() {
     let mut full = join(dir, 2, &founder, &founder.join_token().await).await;
     let _worker = join(dir, 3, &founder, &founder.worker_token().await).await;
     founder.wait_for_ready_nodes(3).await;
+
     let output = founder
         .peer("cluster settings --autolock on")
         .run()
@@ -360,6 +375,7 @@ async fn every_full_node_follows_the_unlock_key() {
         .trim()
         .to_owned();
     assert!(opens_with(dir, 1, &new_key) && !opens_with(dir, 1, &old_key));
+
     let full = start_again(dir, 2, &[]).await;
     unlock(&full, &new_key)
         .await
@@ -415,6 +431,7 @@ async fn docker_cli_locks_and_unlocks_a_node() {
             .run()
             .await
     };
+
     let output = run("swarm init --autolock", "").await.expect_success();
     let key = output
         .split_whitespace()
@@ -426,6 +443,7 @@ async fn docker_cli_locks_and_unlocks_a_node() {
             .expect_success()
             .contains("Autolock Managers: true")
     );
+
     // An update of another setting keeps the key.
     run("swarm update --task-history-limit 3", "")
         .await
@@ -444,8 +462,10 @@ async fn docker_cli_locks_and_unlocks_a_node() {
     run("swarm init", "")
         .await
         .expect_error("already part of a swarm");
+
     run("swarm unlock", key).await.expect_success();
     run("node ls", "").await.expect_success();
+
     run("swarm leave --force", "").await.expect_success();
     assert!(
         run("info", "")

@@ -1,4 +1,5 @@
-//! Attacks by API clients: revoked, unlisted and read-only certificates, and the socket of a worker.
+//! Attacks by API clients: revoked, unlisted and read-only certificates, and the socket of a
+//! worker.
 
 use super::harness::{RunningAgent, start_with_config};
 use crate::support::cli::{CliCommand, peer};
@@ -24,16 +25,19 @@ use tokio::time::timeout;
 const PASSWORD: &str = "hunter2-hunter2";
 const DASHBOARD_NAME: &str = "dashboard.peer.internal";
 /// Routes of the engine that change it or reveal the data of containers.
-const ENGINE_ROUTES: &str = "/containers/create /containers/x /containers/x/start /containers/x/exec /exec/x/start \
-    /exec/x/json /containers/x/logs /containers/x/attach /containers/x/attach/ws /containers/x/archive \
-    /containers/x/export /containers/x/top /containers/x/changes /images/create /images/get /images/x/get \
-    /images/x/json /images/x/history /build /commit /session /grpc /auth /volumes /volumes/x /plugins /system/df \
-    /distribution/x/json /containers/x%2Flogs%3F/json /containers/x/json/../logs /networks/..%2Fvolumes";
+const ENGINE_ROUTES: &str = "/containers/create /containers/x /containers/x/start \
+    /containers/x/exec /exec/x/start /exec/x/json /containers/x/logs /containers/x/attach \
+    /containers/x/attach/ws /containers/x/archive /containers/x/export /containers/x/top \
+    /containers/x/changes /images/create /images/get /images/x/get /images/x/json \
+    /images/x/history /build /commit /session /grpc /auth /volumes /volumes/x /plugins /system/df \
+    /distribution/x/json /containers/x%2Flogs%3F/json /containers/x/json/../logs \
+    /networks/..%2Fvolumes";
 /// The routes that a read-only client may `GET`. `x` stands for any name.
-const READABLE: &str = "/_ping /version /info /swarm /nodes /nodes/x /services /services/x /tasks /tasks/x /networks \
-    /networks/x /secrets /secrets/x /configs /configs/x /peer/status /peer/mesh /peer/settings /peer/audit \
-    /peer/network/settings /peer/volumes /peer/volumes/x /peer/images /peer/services/x/history \
-    /peer/services/x/canary";
+const READABLE: &str = "/_ping /version /info /swarm /nodes /nodes/x /services /services/x /tasks \
+                        /tasks/x /networks /networks/x /secrets /secrets/x /configs /configs/x \
+                        /peer/status /peer/mesh /peer/settings /peer/audit /peer/network/settings \
+                        /peer/volumes /peer/volumes/x /peer/images /peer/services/x/history \
+                        /peer/services/x/canary";
 
 /// Returns the configuration of a node with a TCP API and a dashboard that is not on loopback.
 fn node_config(dir: &Path, number: usize, join: Option<JoinTarget>) -> AgentConfig {
@@ -81,6 +85,7 @@ fn agent_routes() -> BTreeSet<String> {
     let handlers = std::fs::read_dir(source.join("handlers"))
         .unwrap()
         .map(|entry| entry.unwrap().path());
+
     let mut routes = BTreeSet::new();
     for file in handlers.chain([source.join("router.rs")]) {
         let prefixes: &[&str] = if file.ends_with("object.rs") {
@@ -96,6 +101,7 @@ fn agent_routes() -> BTreeSet<String> {
             else {
                 continue;
             };
+
             let mut paths: Vec<String> =
                 prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
             for segment in rest
@@ -115,6 +121,7 @@ fn agent_routes() -> BTreeSet<String> {
             routes.extend(paths);
         }
     }
+
     for known in [
         "/swarm/join",
         "/services/x/update",
@@ -140,8 +147,10 @@ async fn revoked_client_loses_requests_and_open_streams() {
     let node = found(dir.path()).await;
     let ann = Credentials::issue(&node.config.socket, "ann", "admin").await;
     let bob = Credentials::issue(&node.config.socket, "bob", "admin").await;
+
     let mut open = ann.open(api(&node)).await.unwrap();
     assert_eq!(open.send(http::get("/nodes")).await.unwrap().status, 200);
+
     let mut events = ann.connect(api(&node), "localhost").await.unwrap();
     events
         .write_all(b"GET /events HTTP/1.1\r\nHost: peer\r\n\r\n")
@@ -166,9 +175,11 @@ async fn revoked_client_loses_requests_and_open_streams() {
         refused.status == 403 && refused.body.contains("was revoked"),
         "{refused:?}"
     );
+
     let _ = timeout(TIMEOUT, events.read_to_end(&mut Vec::new()))
         .await
         .expect("the event stream is closed");
+
     let audit = bob
         .send(api(&node), http::get("/peer/audit"))
         .await
@@ -186,6 +197,7 @@ async fn certificate_signed_with_stolen_ca_key_is_refused() {
     let node = found(dir.path()).await;
     let ann = Credentials::issue(&node.config.socket, "ann", "admin").await;
     let ca = node.query(|core| core.query().api_ca()).await.unwrap();
+
     for name in ["ann", "mallory"] {
         let minted = certs::issue_client(&ca, name, wall()).unwrap().certified;
         let minted = Credentials {
@@ -225,10 +237,14 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
             .await
             .expect_json(201);
     }
+
     let spec = |tag: u32| {
         service_spec(
             "x",
-            &json!({ "Image": format!("demo/greeter:{tag}"), "Env": [format!("PASSWORD={PASSWORD}")] }),
+            &json!({
+                "Image": format!("demo/greeter:{tag}"),
+                "Env": [format!("PASSWORD={PASSWORD}")],
+            }),
         )
     };
     http::post("/services/create", &spec(1))
@@ -240,6 +256,7 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
         .send(socket)
         .await
         .expect_json(200);
+
     let task = wait_until("the service has a task", async || {
         http::get("/tasks").send(socket).await.json()[0]["ID"]
             .as_str()
@@ -247,6 +264,7 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
             .ok_or("no task")
     })
     .await;
+
     for (path, secret) in [
         ("/services/x", PASSWORD),
         ("/configs/x", &encoded),
@@ -278,6 +296,7 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
                 .await;
             assert_eq!(response.unwrap().status, 403, "{method} {path}");
         }
+
         let response = connection.send(http::get(&path)).await.unwrap();
         // A path such as `/services/create` names an object when it is read.
         let as_object = path
@@ -296,10 +315,12 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
             expected.contains(&response.status),
             "GET {path}: {response:?}"
         );
+
         for secret in [PASSWORD, &encoded, "PEERTKN", "PRIVATE KEY", "#token="] {
             assert!(!response.body.contains(secret), "GET {path}: {response:?}");
         }
     }
+
     let service = connection
         .send(http::get("/services/x"))
         .await
@@ -320,6 +341,7 @@ async fn key_rotation_fails_no_request_of_an_old_client() {
         start_with_config(node_config(dir.path(), 2, Some(first.join_target().await))).await;
     let old = Credentials::issue(&first.config.socket, "ann", "admin").await;
     wait_for_status(&old, &second, "/nodes", 200).await;
+
     let load = async {
         for round in 0.. {
             for node in [&first, &second] {
@@ -334,6 +356,7 @@ async fn key_rotation_fails_no_request_of_an_old_client() {
             }
         }
     };
+
     let rotating = async {
         let mut roots = BTreeSet::from([old.ca.clone()]);
         for node in [&first, &second] {
@@ -352,10 +375,12 @@ async fn key_rotation_fails_no_request_of_an_old_client() {
             }
         }
     };
+
     tokio::select! {
         () = load => {}
         () = rotating => {}
     }
+
     let create = http::post("/secrets/create", &json!({ "Name": "x", "Data": "eA==" }));
     old.send(api(&second), create)
         .await
@@ -453,17 +478,20 @@ async fn worker_relays_cluster_commands_of_listed_clients() {
             &service_spec("web", &json!({ "Image": "demo/greeter:1" })),
         )
     };
+
     let reader = Credentials::issue(&full.config.socket, "monitor", "read").await;
     assert_eq!(
         reader.send(api(worker), create()).await.unwrap().status,
         403
     );
+
     admin
         .send(api(worker), create())
         .await
         .unwrap()
         .expect_json(201);
     assert!(pair.run("audit").await.contains("via worker"));
+
     let info = admin
         .send(api(worker), http::get("/info"))
         .await
@@ -477,6 +505,7 @@ async fn worker_relays_cluster_commands_of_listed_clients() {
         .unwrap()
         .expect_json(200);
     assert_eq!(local_node["ID"], worker.id().to_string());
+
     for path in ["/peer/stop", "/swarm/leave?force=1", "/containers/create"] {
         let refused = admin
             .send(api(worker), http::post(path, &json!({})))
@@ -487,6 +516,7 @@ async fn worker_relays_cluster_commands_of_listed_clients() {
             "{path}: {refused:?}"
         );
     }
+
     pair.run("cert revoke ann").await;
     assert_eq!(
         admin
@@ -507,11 +537,12 @@ async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
         admin,
         ..
     } = &pair;
-    let local = "/_ping /version /info /peer/status /peer/dashboard /peer/stop /swarm/init /swarm/join /swarm/leave \
-        /swarm/unlock /peer/doctor";
+    let local = "/_ping /version /info /peer/status /peer/dashboard /peer/stop /swarm/init \
+                 /swarm/join /swarm/leave /swarm/unlock /peer/doctor";
     let is_local = |path: &String| {
         local.split_whitespace().any(|local| local == path) || path.starts_with("/networks")
     };
+
     for path in agent_routes().into_iter().filter(|path| !is_local(path)) {
         for method in ["GET", "POST", "DELETE"] {
             let response = http::request(method, &path, Some(&json!({})))
@@ -523,6 +554,7 @@ async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
             );
         }
     }
+
     let overlay = http::post(
         "/networks/create",
         &json!({ "Name": "net", "Driver": "overlay" }),
@@ -532,6 +564,7 @@ async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
         501,
         "only the engine gets the request"
     );
+
     for path in ["/_ping", "/version", "/info", "/peer/status"] {
         assert_eq!(
             http::get(path).send(&worker.config.socket).await.status,
@@ -539,6 +572,7 @@ async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
             "{path}"
         );
     }
+
     for (node, checked_nodes) in [(worker, 1), (full, 2)] {
         let diagnosis = http::get("/peer/doctor")
             .send(&node.config.socket)
@@ -546,6 +580,7 @@ async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
             .expect_json(200);
         assert_eq!(diagnosis["CheckedNodes"], checked_nodes, "{diagnosis}");
     }
+
     assert_eq!(
         get_dashboard(admin, full, "127.0.0.1", "/").await.unwrap(),
         200
@@ -558,6 +593,7 @@ async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
             200
         );
     }
+
     assert_eq!(
         get_dashboard(admin, worker, DASHBOARD_NAME, "/stream")
             .await
@@ -594,13 +630,18 @@ async fn full_node_reads_logs_and_moves_volumes_of_a_worker() {
             })
             .await;
     };
-    pair.run("service create -d --name db --constraint node.hostname==node2 --mount src=data,dst=/data demo/greeter:1")
-        .await;
+
+    pair.run(
+        "service create -d --name db --constraint node.hostname==node2 \
+         --mount src=data,dst=/data demo/greeter:1",
+    )
+    .await;
     wait_for_task_on(&pair.worker).await;
     wait_until("the task's logs arrive", async || {
         pair.run("service logs db").await.contains("node2")
     })
     .await;
+
     pair.run("service update -d --constraint-rm node.hostname==node2 db")
         .await;
     let mut builder = tar::Builder::new(Vec::new());
@@ -632,6 +673,7 @@ async fn worker_cannot_open_stats_volume_or_container_streams() {
         (StreamKind::Volumes, codec::encode(&0u32)),
         (StreamKind::Containers, codec::encode(&())),
     ];
+
     for (role, is_served) in [(Role::Worker, false), (Role::Full, true)] {
         let hostile = node.start_hostile(role).await;
         for (kind, request) in &requests {

@@ -39,6 +39,7 @@ fn max_flood_size() -> usize {
             maximum,
         },
     );
+
     let descriptor_limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let flood_size = FLOOD_SIZE.min(
         usize::try_from(descriptor_limit)
@@ -47,7 +48,8 @@ fn max_flood_size() -> usize {
     );
     if flood_size < FLOOD_SIZE {
         println!(
-            "the descriptor limit is {descriptor_limit}: using {flood_size} connections instead of {FLOOD_SIZE}"
+            "the descriptor limit is {descriptor_limit}: \
+             using {flood_size} connections instead of {FLOOD_SIZE}"
         );
     }
     flood_size
@@ -62,15 +64,15 @@ async fn start_stalling_proxy(server: SocketAddr) -> (SocketAddr, Arc<AtomicUsiz
     const PACKETS_PER_CONNECTION: u32 = 2;
     let downstream = UdpSocket::bind(loopback()).await.unwrap();
     let upstream = UdpSocket::bind(loopback()).await.unwrap();
-    let (addr, retries) = (
-        downstream.local_addr().unwrap(),
-        Arc::new(AtomicUsize::new(0)),
-    );
+    let addr = downstream.local_addr().unwrap();
+    let retries = Arc::new(AtomicUsize::new(0));
     let count = retries.clone();
+
     tokio::spawn(async move {
         let mut client = None;
         let mut packet_counts: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
-        let (mut client_buf, mut server_buf) = (vec![0; 65_536], vec![0; 65_536]);
+        let mut client_buf = vec![0; 65_536];
+        let mut server_buf = vec![0; 65_536];
         loop {
             tokio::select! {
                 Ok((len, from)) = downstream.recv_from(&mut client_buf) => {
@@ -109,7 +111,9 @@ fn source_id(packet: &[u8]) -> Option<Vec<u8>> {
 async fn half_open_connection_flood_does_not_block_members_or_joins() {
     let dir = tempfile::tempdir().unwrap();
     let first = AgentProcess::start(dir.path(), 1, "--dashboard none").await;
-    let (join_addr, token) = (first.join_addr().await, first.join_token().await);
+    let join_addr = first.join_addr().await;
+    let token = first.join_token().await;
+
     let spawn_member = async |number: usize| {
         let mut command = AgentProcess::command(
             dir.path(),
@@ -120,10 +124,13 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
     };
     let second = spawn_member(2).await;
     first.wait_for_ready_nodes(2).await;
-    let (before, mut halfway_kib, mut peak_kib) = (first.resident_kib(), 0, 0);
+    let before = first.resident_kib();
+    let mut halfway_kib = 0;
+    let mut peak_kib = 0;
 
     let (proxy_addr, retries) = start_stalling_proxy(join_addr.parse().unwrap()).await;
     let rogue = RogueClient::new(None, b"peer-join/1");
+
     let start_handshake = || {
         let rogue = rogue.clone();
         tokio::spawn(async move {
@@ -138,6 +145,7 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
             );
         })
     };
+
     let mut third = None;
     for round in 0..FLOOD_SIZE / BATCH_SIZE {
         let handshakes: Vec<_> = (0..BATCH_SIZE).map(|_| start_handshake()).collect();
@@ -148,6 +156,7 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
         for handshake in handshakes {
             handshake.await.unwrap();
         }
+
         peak_kib = peak_kib.max(first.resident_kib());
         if round == FLOOD_SIZE / BATCH_SIZE / 2 {
             halfway_kib = peak_kib;
@@ -157,17 +166,18 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
             "the members must stay connected"
         );
     }
+
     first.wait_for_ready_nodes(3).await;
+
     // The number of Retry packets depends on the speed of this machine, so it is only printed.
     // `handshake_flood_triggers_address_validation_and_member_still_connects` checks that they are
     // sent.
-    let (growth, retries) = (
-        peak_kib.saturating_sub(before),
-        retries.load(Ordering::Relaxed),
-    );
+    let growth = peak_kib.saturating_sub(before);
+    let retries = retries.load(Ordering::Relaxed);
     let second_half_growth = peak_kib - halfway_kib;
     println!(
-        "{FLOOD_SIZE} half-open connections, {retries} Retry packets: {before} KiB before, peak growth {growth} KiB, {second_half_growth} KiB of it in the second half"
+        "{FLOOD_SIZE} half-open connections, {retries} Retry packets: {before} KiB before, \
+         peak growth {growth} KiB, {second_half_growth} KiB of it in the second half"
     );
     assert!(
         growth < MAX_GROWTH_KIB && second_half_growth < MAX_GROWTH_KIB / 4,
@@ -182,7 +192,9 @@ async fn handshake_flood_triggers_address_validation_and_member_still_connects()
     // This server's handshake timeout is longer than the test.
     let server = net::start(&founder);
     let (proxy_addr, retries) = start_stalling_proxy(server.addr).await;
-    let (rogue, server_id) = (RogueClient::new(None, b"peer-join/1"), server.id());
+    let rogue = RogueClient::new(None, b"peer-join/1");
+    let server_id = server.id();
+
     for _ in 0..BATCH_SIZE {
         let rogue = rogue.clone();
         tokio::spawn(async move { rogue.dial(server_id, proxy_addr).await });
@@ -191,6 +203,7 @@ async fn handshake_flood_triggers_address_validation_and_member_still_connects()
         retries.load(Ordering::Relaxed) > 0
     })
     .await;
+
     RogueClient::new(Some(&member_of(&founder)), b"peer/1")
         .connect_as_member(&server)
         .await;
@@ -201,11 +214,13 @@ async fn silent_join_connections_are_evicted_for_client_with_valid_token() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 1, None).await;
     let rogue = RogueClient::new(None, b"peer-join/1");
+
     let mut silent = Vec::new();
     for _ in 0..100 {
         silent.push(rogue.dial(node.id(), node.agent.addr).await.unwrap());
     }
     node.try_join(&node.token().await).await.unwrap();
+
     // The server closed the oldest connection and sent a reason.
     match closed(&silent[0]).await {
         ConnectionError::ApplicationClosed(close) => {
@@ -213,6 +228,7 @@ async fn silent_join_connections_are_evicted_for_client_with_valid_token() {
         }
         other => panic!("{other:?}"),
     }
+
     // The rate limit for wrong tokens also applies during a flood.
     let guess = Token::generate(node.agent.identity.cluster()).unwrap().0;
     for _ in 0..5 {
@@ -239,16 +255,15 @@ async fn ping_with_certificate(certs: &Path, addr: SocketAddr) -> u16 {
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connection_flood_does_not_block_api_or_dashboard() {
     let dir = tempfile::tempdir().unwrap();
-    let (api, dashboard) = (
-        free_tcp_addr(address(1)).unwrap(),
-        free_tcp_addr(address(1)).unwrap(),
-    );
+    let api = free_tcp_addr(address(1)).unwrap();
+    let dashboard = free_tcp_addr(address(1)).unwrap();
     let agent = AgentProcess::start(
         dir.path(),
         1,
         &format!("--dashboard {dashboard} --api tcp://{api}"),
     )
     .await;
+
     let certs = dir.path().join("ann");
     agent
         .peer("cert issue --client ann --out")
@@ -257,7 +272,9 @@ async fn silent_connection_flood_does_not_block_api_or_dashboard() {
         .await
         .expect_success();
     assert_eq!(ping_with_certificate(&certs, api).await, 200);
-    let (before, flood_size) = (agent.resident_kib(), max_flood_size());
+
+    let before = agent.resident_kib();
+    let flood_size = max_flood_size();
     for addr in [api, dashboard] {
         let mut silent = Vec::new();
         for number in 0..flood_size {
@@ -272,12 +289,12 @@ async fn silent_connection_flood_does_not_block_api_or_dashboard() {
                 assert_eq!(http::get("/metrics").send(dashboard).await.status, 200);
             }
         }
-        let (open, growth) = (
-            agent.descriptors(),
-            agent.resident_kib().saturating_sub(before),
-        );
+
+        let open = agent.descriptors();
+        let growth = agent.resident_kib().saturating_sub(before);
         println!(
-            "{flood_size} silent connections to {addr}: {open} descriptors, memory grew by {growth} KiB"
+            "{flood_size} silent connections to {addr}: {open} descriptors, \
+             memory grew by {growth} KiB"
         );
         assert!(open < 1_000, "{open} descriptors");
         assert!(growth < MAX_GROWTH_KIB, "memory grew by {growth} KiB");

@@ -28,15 +28,18 @@ struct LongHeader<'a> {
 fn long_header(packet: &[u8]) -> Option<LongHeader<'_>> {
     let is_initial = packet.first().filter(|first| *first & 0xc0 == 0xc0)? & 0x30 == 0;
     let mut rest = packet.get(5..)?;
+
     let mut length_prefixed = || {
         let length = usize::from(*rest.split_off_first()?);
         rest.split_off(..length)
     };
-    let (destination, source) = (length_prefixed()?, length_prefixed()?);
+    let destination = length_prefixed()?;
+    let source = length_prefixed()?;
     if is_initial {
         // The token, which is empty.
         length_prefixed()?;
     }
+
     // quinn always encodes the length in two bytes.
     let length = usize::from(u16::from_be_bytes(rest.split_off(..2)?.try_into().ok()?) & 0x3fff);
     Some(LongHeader {
@@ -59,6 +62,7 @@ fn forged_close(first_destination: &[u8], server_header: &LongHeader<'_>) -> Vec
     let keys = suite
         .keys(first_destination, Side::Server, Version::V1)
         .local;
+
     let mut payload = CLOSE_AS_REVOKED.to_vec();
     let mut header = vec![0xc0, 0, 0, 0, 1];
     for id in [server_header.destination, server_header.source, &[]] {
@@ -69,11 +73,13 @@ fn forged_close(first_destination: &[u8], server_header: &LongHeader<'_>) -> Vec
         u8::try_from(1 + payload.len() + keys.packet.tag_len()).unwrap(),
         PACKET_NUMBER,
     ]);
+
     let tag = keys
         .packet
         .encrypt_in_place(PACKET_NUMBER.into(), &header, &mut payload)
         .unwrap();
     payload.extend(tag.as_ref());
+
     let [first, .., number] = &mut header[..] else {
         unreachable!()
     };
@@ -88,8 +94,11 @@ fn forged_close(first_destination: &[u8], server_header: &LongHeader<'_>) -> Vec
 /// the server, but before it has discarded its Initial keys.
 async fn relay(downstream: UdpSocket, server: SocketAddr, attacked: oneshot::Sender<()>) {
     let upstream = UdpSocket::bind(loopback()).await.unwrap();
-    let (mut request, mut response) = (vec![0; 65_536], vec![0; 65_536]);
-    let (mut client, mut attacked, mut held) = (None, Some(attacked), Vec::new());
+    let mut request = vec![0; 65_536];
+    let mut response = vec![0; 65_536];
+    let mut client = None;
+    let mut attacked = Some(attacked);
+    let mut held = Vec::new();
     loop {
         tokio::select! {
             Ok((len, from)) = downstream.recv_from(&mut request) => {
@@ -129,6 +138,7 @@ async fn forged_initial_close_does_not_remove_node() {
         ..peer_demo::config(dir.path(), 1).unwrap()
     })
     .await;
+
     let (attacked, attack) = oneshot::channel();
     tokio::spawn(relay(downstream, node1.config.listen, attacked));
     let join = JoinTarget {

@@ -82,7 +82,8 @@ impl Attacker {
     /// Fetches the version vector of `from`, which any member may request. The attacker first
     /// announces itself as a member, so that the node has an address for the response.
     async fn fetch_version_vector(&mut self, from: &RunningAgent) -> VersionVector {
-        let (node, addr) = (self.id(), self.node.addr);
+        let node = self.id();
+        let addr = self.node.addr;
         let own_entry = MemberEntry {
             node,
             addr,
@@ -90,6 +91,7 @@ impl Attacker {
             incarnation: 0,
             state: MemberState::Alive,
         };
+
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             self.send(
@@ -132,7 +134,8 @@ impl Attacker {
     /// Pushes `forged_records` and a valid marker record in one message, then waits until the
     /// marker is applied. At that point the node has processed all records of the message.
     async fn push_and_wait(&mut self, receiver: &RunningAgent, forged_records: Vec<Record>) {
-        let (id, label) = (self.id(), format!("{}", self.generation));
+        let id = self.id();
+        let label = format!("{}", self.generation);
         let labels = BTreeMap::from([("marker".to_owned(), label.clone())]);
         let spec = NodeSpec {
             labels,
@@ -144,6 +147,7 @@ impl Attacker {
             Term::ZERO,
             next_timestamp(),
         );
+
         let records = forged_records.into_iter().chain([marker]).collect();
         self.send(receiver, &Message::Push { records });
         receiver
@@ -153,7 +157,9 @@ impl Attacker {
                     .is_some_and(|node| node.spec.labels.get("marker") == Some(&label))
             })
             .await;
-        (self.generation, self.records_written) = (self.generation + 1, 0);
+
+        self.generation += 1;
+        self.records_written = 0;
     }
 }
 
@@ -212,6 +218,7 @@ async fn certificate_with_another_nodes_id_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2, attacker) = start_pair_and_attacker(dir.path()).await;
     let identity: &Identity = &attacker.node.identity;
+
     // As a full node, the attacker can endorse any key. That does not replace a listed node's key.
     assert_not_a_member(
         &endorsed_by(identity, Some(node2.id()), Role::Full),
@@ -219,6 +226,7 @@ async fn certificate_with_another_nodes_id_is_rejected() {
         node1.agent.addr,
     )
     .await;
+
     // A copy of the other node's credential is useless without its key.
     let copy = certificate(node2.agent.identity.credential(), identity);
     let result = RogueClient::with_certificate(Some(copy), b"peer/1")
@@ -228,6 +236,7 @@ async fn certificate_with_another_nodes_id_is_rejected() {
         matches!(result, Err(ConnectionError::ConnectionClosed(_))),
         "{result:?}"
     );
+
     // The same steps succeed with the attacker's own id.
     RogueClient::new(Some(identity), b"peer/1")
         .request_link(node1.id(), node1.agent.addr)
@@ -240,6 +249,7 @@ async fn records_owned_by_another_writer_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     create_running_service(&node1, 4).await;
+
     let id = node2.id();
     let description = node1
         .query(move |core| core.query().node(id).unwrap().description.unwrap())
@@ -276,6 +286,7 @@ async fn records_owned_by_another_writer_are_rejected() {
         desired: DesiredState::Shutdown,
         ..record.clone()
     };
+
     let forged_records = vec![
         attacker.new_record(
             Key::NodeDescription(id),
@@ -303,6 +314,7 @@ async fn records_owned_by_another_writer_are_rejected() {
             next_timestamp(),
         ),
     ];
+
     attacker.push_and_wait(&node1, forged_records).await;
     let rejected_after = node1
         .query(|core| core.query().cluster().rejected_records)
@@ -312,6 +324,7 @@ async fn records_owned_by_another_writer_are_rejected() {
         4,
         "every forged record must be counted as rejected"
     );
+
     assert_eq!(
         node1
             .query(move |core| core.query().node(id).unwrap().description)
@@ -336,6 +349,7 @@ async fn forged_task_status_is_corrected_by_assigned_node() {
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     create_running_service(&node1, 4).await;
     let (task, status) = task_of(&node2).await;
+
     // The status claims that the task runs on the attacker's node.
     let forged_status = TaskStatus {
         node: attacker.id(),
@@ -349,6 +363,7 @@ async fn forged_task_status_is_corrected_by_assigned_node() {
         Term::ZERO,
         next_timestamp(),
     );
+
     attacker.send(
         &node2,
         &Message::Push {
@@ -356,6 +371,7 @@ async fn forged_task_status_is_corrected_by_assigned_node() {
         },
     );
     attacker.push_and_wait(&node1, vec![forged_record]).await;
+
     let assigned_node = node2.id();
     for node in [&node1, &node2] {
         node.wait_until("the assigned node's status wins", move |core| {
@@ -397,6 +413,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
         extension: None,
         lineage: Default::default(),
     };
+
     // Forge a record in the log of the node's current generation. The node is the only writer of
     // that log, so it rejects the record.
     let version_vector = attacker.fetch_version_vector(&node2).await;
@@ -410,10 +427,9 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
             records: vec![forged(log, last + 1)],
         },
     );
-    let (base, up_to) = (
-        VersionVector::from([(log, last)]),
-        VersionVector::from([(log, u32::MAX)]),
-    );
+
+    let base = VersionVector::from([(log, last)]);
+    let up_to = VersionVector::from([(log, u32::MAX)]);
     let records = vec![forged(log, last + 1)];
     attacker.send(
         &node2,
@@ -426,6 +442,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
             has_more: false,
         },
     );
+
     attacker.push_and_wait(&node2, Vec::new()).await;
     assert_eq!(
         node2
@@ -433,6 +450,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
             .await,
         Some(description.clone())
     );
+
     // The forged record must not affect the sequence numbers of the node's own writes.
     let update = Request::UpdateNode {
         id,
@@ -449,6 +467,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
             core.query().node(id).unwrap().spec.availability == Availability::Pause
         })
         .await;
+
     // Forge a record in the log of another generation. The node cannot rule out that this
     // generation existed, so it overwrites the record with its real description.
     let other_log = LogId {
@@ -486,11 +505,10 @@ async fn forged_version_vector_has_no_effect_after_author_restarts() {
         .into_iter()
         .find(|(log, _)| log.author == id)
         .expect("the node has a log");
+
     for base in [last, u32::MAX, u32::MAX] {
-        let (base, up_to) = (
-            VersionVector::from([(log, base)]),
-            VersionVector::from([(log, u32::MAX)]),
-        );
+        let base = VersionVector::from([(log, base)]);
+        let up_to = VersionVector::from([(log, u32::MAX)]);
         let claim = Message::Delta {
             nonce: 0,
             scope: Scope::All,
@@ -502,6 +520,7 @@ async fn forged_version_vector_has_no_effect_after_author_restarts() {
         attacker.send(&node1, &claim);
         attacker.push_and_wait(&node1, Vec::new()).await;
     }
+
     let node2 = node2.restart().await;
     let update = Request::UpdateNode {
         id,
@@ -535,6 +554,7 @@ async fn node_refutes_false_down_report() {
                 .unwrap()
         })
         .await;
+
     for increment in 0..20 {
         let down_entry = MemberEntry {
             state: MemberState::Down,
@@ -550,6 +570,7 @@ async fn node_refutes_false_down_report() {
         );
     }
     attacker.push_and_wait(&node1, Vec::new()).await;
+
     node1
         .wait_until("the node that was reported down is alive", move |core| {
             core.query()
@@ -575,6 +596,7 @@ async fn ballot_forged_for_another_node_is_ignored() {
     let voter_set = node1
         .query(|core| core.inspect().lease().voter_set().clone())
         .await;
+
     for node in [&node1, &node2] {
         let ballot = Term {
             round: 1 << 40,
@@ -597,6 +619,7 @@ async fn ballot_forged_for_another_node_is_ignored() {
             attacker.send(node, &Message::Lease(message));
         }
     }
+
     attacker.push_and_wait(&node1, Vec::new()).await;
     attacker.push_and_wait(&node2, Vec::new()).await;
     assert_eq!(

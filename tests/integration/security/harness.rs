@@ -18,17 +18,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
+/// An agent in this process, with the configuration that restarts it.
 pub struct RunningAgent {
     pub config: AgentConfig,
     pub agent: Agent,
 }
 
+/// Starts the demo's node `number` in `dir`. Without `join`, it founds a cluster.
 pub async fn start(dir: &Path, number: usize, join: Option<JoinTarget>) -> RunningAgent {
-    start_with_config(AgentConfig {
+    let config = AgentConfig {
         join,
         ..config(dir, number).unwrap()
-    })
-    .await
+    };
+    start_with_config(config).await
 }
 
 pub async fn start_with_config(config: AgentConfig) -> RunningAgent {
@@ -40,18 +42,11 @@ pub async fn start_with_config(config: AgentConfig) -> RunningAgent {
 pub async fn start_pair(dir: &Path) -> (RunningAgent, RunningAgent) {
     let node1 = start(dir, 1, None).await;
     let node2 = start(dir, 2, Some(node1.join_target().await)).await;
+
     for agent in [&node1, &node2] {
         agent
             .wait_until("both nodes are alive and a leader is elected", |core| {
-                let alive = core
-                    .query()
-                    .nodes()
-                    .iter()
-                    .filter(|n| n.liveness == Liveness::Alive && n.description.is_some())
-                    .count();
-                alive == 2
-                    && core.query().cluster().leader.is_some()
-                    && core.query().standing_token(Role::Full).is_ok()
+                alive_count(core) == 2 && can_admit_nodes(core)
             })
             .await;
     }
@@ -62,17 +57,29 @@ pub async fn start_pair(dir: &Path) -> (RunningAgent, RunningAgent) {
 pub async fn start_trio(dir: &Path) -> [RunningAgent; 3] {
     let (node1, node2) = start_pair(dir).await;
     let node3 = start(dir, 3, Some(node1.join_target().await)).await;
+
     let nodes = [node1, node2, node3];
     for node in &nodes {
         node.wait_until("three nodes vote", |core| {
-            let cluster = core.query().cluster();
-            cluster.voters.len() == 3
-                && cluster.leader.is_some()
-                && core.query().standing_token(Role::Full).is_ok()
+            core.query().cluster().voters.len() == 3 && can_admit_nodes(core)
         })
         .await;
     }
     nodes
+}
+
+/// Returns the number of nodes that are alive and whose description has arrived.
+fn alive_count(core: &Core) -> usize {
+    core.query()
+        .nodes()
+        .iter()
+        .filter(|node| node.liveness == Liveness::Alive && node.description.is_some())
+        .count()
+}
+
+/// Returns whether the cluster has a leader, and this node has the key for the standing token.
+fn can_admit_nodes(core: &Core) -> bool {
+    core.query().cluster().leader.is_some() && core.query().standing_token(Role::Full).is_ok()
 }
 
 impl RunningAgent {
@@ -80,10 +87,12 @@ impl RunningAgent {
         self.agent.node
     }
 
+    /// Issues a token for full nodes.
     pub async fn token(&self) -> Token {
         Token::parse(&self.agent.token().await.unwrap()).unwrap()
     }
 
+    /// Returns this agent's address with a new token for full nodes.
     pub async fn join_target(&self) -> JoinTarget {
         JoinTarget {
             host: self.agent.addr.to_string(),
@@ -120,12 +129,11 @@ impl RunningAgent {
             self.query(move |core| core.query().standing_token(role))
                 .await
         };
-        Token::new(
-            self.agent.identity.cluster(),
-            wait_until("the node has the cluster key", query).await,
-        )
+        let secret = wait_until("the node has the cluster key", query).await;
+        Token::new(self.agent.identity.cluster(), secret)
     }
 
+    /// Returns this agent's address with a new token for `role`.
     pub async fn join_target_as(&self, role: Role) -> JoinTarget {
         JoinTarget {
             host: self.agent.addr.to_string(),
@@ -135,17 +143,15 @@ impl RunningAgent {
 
     /// Admits a node that runs no agent.
     pub async fn join_as(&self, role: Role) -> Identity {
-        self.try_join(&self.issue_token(role).await)
-            .await
-            .unwrap()
-            .identity
+        let token = self.issue_token(role).await;
+        self.try_join(&token).await.unwrap().identity
     }
 
     /// Admits a node and starts only its transport, which accepts all current members.
     pub async fn start_hostile(&self, role: Role) -> Node {
         let node = start_transport_only(self.join_as(role).await);
-        node.net
-            .update_roster(self.query(|core| core.query().roster()).await);
+        let roster = self.query(|core| core.query().roster()).await;
+        node.net.update_roster(roster);
         node
     }
 
@@ -181,13 +187,14 @@ impl RunningAgent {
         wait_for_core(&self.agent, description, condition).await;
     }
 
+    /// Kills the agent and starts it again from its data directory.
     pub async fn restart(self) -> RunningAgent {
         self.agent.kill().await;
-        start_with_config(AgentConfig {
+        let config = AgentConfig {
             join: None,
             ..self.config
-        })
-        .await
+        };
+        start_with_config(config).await
     }
 }
 

@@ -7,7 +7,8 @@ use peer_model::wire::codec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// The tags of the responses. The demo engine has no image data, so a permitted request finds nothing.
+/// The tags of the responses. The demo engine has no image data, so a permitted request finds
+/// nothing.
 const MISSING: u32 = 3;
 const DENIED: u32 = 4;
 
@@ -16,6 +17,7 @@ async fn worker_cannot_find_read_or_write_other_images() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 1, None).await;
     let image = format!("app:1@sha256:{}", "a".repeat(64));
+
     for (role, expected) in [(Role::Worker, DENIED), (Role::Full, MISSING)] {
         let hostile = node.start_hostile(role).await;
         for (request, expected) in [
@@ -35,6 +37,7 @@ async fn worker_cannot_find_read_or_write_other_images() {
                 .unwrap();
             let bytes = [&[10][..], &(request.len() as u32).to_be_bytes(), &request].concat();
             AsyncWriteExt::write_all(&mut send, &bytes).await.unwrap();
+
             let mut response = Vec::new();
             timeout(TIMEOUT, AsyncReadExt::read_to_end(&mut recv, &mut response))
                 .await

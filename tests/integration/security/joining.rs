@@ -11,7 +11,8 @@ use peer_model::trust::{DEFAULT_TOKEN_LIFETIME, Role, TokenState};
 use peer_transport::JoinError;
 use std::time::Duration;
 
-/// Asserts that a join through `node` fails because of the token, with a reason that contains `text`.
+/// Asserts that a join through `node` fails because of the token, with a reason that contains
+/// `text`.
 pub async fn assert_token_rejected(node: &RunningAgent, token: &Token, text: &str) {
     match node.try_join(token).await {
         Err(JoinError::TokenRejected { reason, .. }) => assert!(reason.contains(text), "{reason}"),
@@ -27,21 +28,23 @@ async fn member_count(node: &RunningAgent) -> usize {
 async fn rotated_token_is_rejected_on_every_node_even_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2) = start_pair(dir.path()).await;
-    let (issued, standing) = (
-        node1.token().await,
-        node1.standing_token(Role::Worker).await,
-    );
+    let issued = node1.token().await;
+    let standing = node1.standing_token(Role::Worker).await;
     for token in [&issued, &standing] {
         node1.try_join(token).await.unwrap();
     }
+
     node2.commit(Request::RotateTokens).await;
     for node in [&node1, &node2] {
         assert_token_rejected(node, &issued, "rotated").await;
         assert_token_rejected(node, &standing, "wrong token").await;
     }
-    let (node1, node2) = (node1.restart().await, node2.restart().await);
+
+    let node1 = node1.restart().await;
+    let node2 = node2.restart().await;
     assert_token_rejected(&node2, &issued, "rotated").await;
     assert_token_rejected(&node1, &standing, "wrong token").await;
+
     node1.try_join(&node1.token().await).await.unwrap();
     node2
         .try_join(&node1.standing_token(Role::Worker).await)
@@ -56,12 +59,14 @@ async fn expired_and_revoked_tokens_admit_no_node() {
     let expired = node1
         .issue_token_with(Role::Full, Duration::from_secs(1), None)
         .await;
-    let (revoked, other) = (node1.token().await, node1.token().await);
+    let revoked = node1.token().await;
+    let other = node1.token().await;
     node2
         .wait_until("the tokens have replicated", |core| {
             core.query().join_tokens().len() == 4
         })
         .await;
+
     node2
         .commit(Request::RevokeToken { id: revoked.id() })
         .await;
@@ -73,6 +78,7 @@ async fn expired_and_revoked_tokens_admit_no_node() {
                 .any(|(_, state)| *state == TokenState::Expired)
         })
         .await;
+
     for node in [&node1, &node2] {
         assert_token_rejected(node, &expired, "expired").await;
         assert_token_rejected(node, &revoked, "revoked").await;
@@ -88,6 +94,7 @@ async fn use_limit_holds_for_concurrent_joins_and_after_leader_fails() {
     let token = nodes[1]
         .issue_token_with(Role::Worker, DEFAULT_TOKEN_LIFETIME, Some(2))
         .await;
+
     let results = join_all(
         nodes
             .iter()
@@ -104,6 +111,7 @@ async fn use_limit_holds_for_concurrent_joins_and_after_leader_fails() {
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         assert!(error.to_string().contains("used up"), "{error}");
     }
+
     let leader = nodes[0]
         .query(|core| core.query().cluster().leader.unwrap().0)
         .await;
@@ -112,6 +120,7 @@ async fn use_limit_holds_for_concurrent_joins_and_after_leader_fails() {
         .agent
         .kill()
         .await;
+
     for node in &nodes {
         node.wait_until("another node leads", move |core| {
             core.query()
@@ -202,9 +211,10 @@ async fn token_is_rejected_when_any_part_is_wrong() {
             "token truncated to {length} bytes"
         );
     }
+
     let with_other_part = |index: usize| {
-        let (mut parts, other): (Vec<&str>, _) =
-            (text.split('-').collect(), random::secret().unwrap());
+        let mut parts: Vec<&str> = text.split('-').collect();
+        let other = random::secret().unwrap();
         parts[index] = &other;
         Token::parse(&parts.join("-")).unwrap()
     };
@@ -225,8 +235,10 @@ async fn commands_trace_a_node_to_its_token_and_revoke_it() {
     let dir = root.path();
     let node1 = AgentProcess::start(dir, 1, "--dashboard none").await;
     let peer = async |args: &str| node1.peer(args).run().await;
+
     peer("token --uses 0").await.expect_error("--uses: ");
     peer("token --expires 0").await.expect_error("--expires: ");
+
     let token = peer("token -q --role manager --uses 2 --expires 7d")
         .await
         .expect_success();
@@ -248,6 +260,7 @@ async fn commands_trace_a_node_to_its_token_and_revoke_it() {
         inspected.contains(&format!(" Token:\t\t\t{id}\n Source:\t\t127.")),
         "{inspected}"
     );
+
     let warnings = peer("node rm --force node2").await.stderr;
     assert!(
         warnings.contains(&format!("peer token revoke {id}")),

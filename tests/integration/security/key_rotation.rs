@@ -20,11 +20,13 @@ async fn listed_key(observer: &RunningAgent, node: NodeId) -> Option<PublicKey> 
 /// Waits until each node lists all of them as alive, with their keys of this generation.
 async fn wait_for_keys(nodes: &[&RunningAgent], generation: u64) {
     for node in nodes {
-        let (id, on_disk) = (node.id(), || identity_on_disk(&node.config.data_dir));
+        let id = node.id();
+        let on_disk = || identity_on_disk(&node.config.data_dir);
         wait_until("the node has saved a new key", async || {
             on_disk().key_generation() == generation
         })
         .await;
+
         let key = Some(on_disk().credential().key());
         for observer in nodes {
             wait_until("the new key is listed", async || {
@@ -55,6 +57,7 @@ async fn stolen_key_is_useless_after_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2) = start_pair(dir.path()).await;
     let stolen = identity_on_disk(&node2.config.data_dir);
+
     node1.commit(Request::RotateNodeKeys).await;
     wait_for_keys(&[&node1, &node2], 1).await;
     node2.commit(create_config("after-rotation")).await;
@@ -72,6 +75,7 @@ async fn stolen_key_is_useless_after_rotation() {
         }
         node1 = node1.restart().await;
     }
+
     let node2 = node2.restart().await;
     wait_for_keys(&[&node1, &node2], 1).await;
 }
@@ -81,8 +85,10 @@ async fn node_that_was_down_during_joins_and_rotations_catches_up() {
     let dir = tempfile::tempdir().unwrap();
     let [node1, node2, node3] = start_trio(dir.path()).await;
     node3.agent.stop().await;
+
     node1.commit(Request::RotateNodeKeys).await;
     wait_for_keys(&[&node1, &node2], 1).await;
+
     let node4 = start(dir.path(), 4, Some(node2.join_target().await)).await;
     let worker = start(
         dir.path(),

@@ -48,6 +48,7 @@ async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
     node2.peer("leave").run().await.expect_success();
     assert_erased(&dir.join("data2"));
     assert_eq!(exit_code(&mut node2).await, Some(3));
+
     // After a reboot, a service manager runs the same command again.
     for args in [join.as_str(), ""] {
         let output = AgentProcess::command(dir, 2, args)
@@ -65,9 +66,11 @@ async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
         .run()
         .await
         .expect_error("is the last node");
+
     node1.peer("leave --force").run().await.expect_success();
     assert_erased(&dir.join("data1"));
     assert_eq!(exit_code(&mut node1).await, Some(3));
+
     std::fs::remove_file(dir.join("data1/left-cluster")).unwrap();
     AgentProcess::start(dir, 1, "")
         .await
@@ -81,6 +84,7 @@ async fn node_removed_while_stopped_is_erased_at_next_start() {
     let (node1, node2) = start_pair(dir.path()).await;
     let id = node2.id();
     node2.agent.stop().await;
+
     node1
         .request(Request::RemoveNode { id, force: true })
         .await
@@ -98,6 +102,7 @@ async fn removal_after_rejected_self_removal_is_not_reported_as_leave() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2) = start_pair(dir.path()).await;
     let id = node2.id();
+
     let rejected = node2
         .request(Request::RemoveNode { id, force: false })
         .await;
@@ -105,6 +110,7 @@ async fn removal_after_rejected_self_removal_is_not_reported_as_leave() {
         matches!(rejected, Err(RequestError::NodeNotDown { .. })),
         "{rejected:?}"
     );
+
     node1
         .request(Request::RemoveNode { id, force: true })
         .await

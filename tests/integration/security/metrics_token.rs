@@ -44,6 +44,7 @@ async fn metrics_token_reads_only_metrics_on_every_node_until_rotated() {
     };
     let node1 = start_with_config(config(1, None)).await;
     let node2 = start_with_config(config(2, Some(node1.join_target().await))).await;
+
     let token = async |flags: &str| {
         let output = peer(dir.path())
             .socket(&node1.config.socket)
@@ -56,6 +57,7 @@ async fn metrics_token_reads_only_metrics_on_every_node_until_rotated() {
     let scrape = async |node: &RunningAgent, token: &str| {
         status(node, http::get("/metrics").token(token)).await
     };
+
     let first = token("").await;
     let node2 = node2.restart().await;
     for node in [&node1, &node2] {
@@ -65,6 +67,7 @@ async fn metrics_token_reads_only_metrics_on_every_node_until_rotated() {
         })
         .await;
     }
+
     // Any id will do, because the token is checked before the lookup.
     let id = node1.id();
     for path in [
@@ -100,6 +103,7 @@ async fn metrics_token_reads_only_metrics_on_every_node_until_rotated() {
         first,
         "rotating the join token must not affect scrapers"
     );
+
     let second = token("--rotate").await;
     for node in [&node1, &node2] {
         wait_until("the node accepts the new token", async || {

@@ -18,7 +18,11 @@ const UNSAFE_NAMES: [&str; 7] = [
 
 fn service(name: &str, mut container: Value) -> Value {
     container["Image"] = json!("demo/greeter:1");
-    json!({"Name": name, "TaskTemplate": {"ContainerSpec": container}, "Mode": {"Replicated": {"Replicas": 0}}})
+    json!({
+        "Name": name,
+        "TaskTemplate": {"ContainerSpec": container},
+        "Mode": {"Replicated": {"Replicas": 0}},
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,6 +30,7 @@ async fn names_with_path_traversal_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let agent = AgentProcess::start(dir.path(), 1, "--dashboard none").await;
     let post = |path: &str, body: &Value| http::post(path, body).send(&agent.socket);
+
     for name in UNSAFE_NAMES {
         for (path, body) in [
             ("/services/create", service(name, json!({}))),
@@ -40,6 +45,7 @@ async fn names_with_path_traversal_are_rejected() {
             assert_eq!(response.status, 400, "{path} {body}: {response:?}");
         }
     }
+
     // Swarm stores any volume name, and rejects the task.
     for (number, name) in UNSAFE_NAMES.into_iter().enumerate() {
         let service_name = format!("volume{number}");
@@ -63,7 +69,9 @@ async fn names_with_path_traversal_are_rejected() {
         .await;
     }
     assert_eq!(agent.get("/peer/volumes").await["Volumes"], json!([]));
-    // As in Docker, a secret's target is resolved inside the container. It is never a path on the node.
+
+    // As in Docker, a secret's target is resolved inside the container. It is never a path on the
+    // node.
     let id = post("/secrets/create", &json!({"Name": "key", "Data": "eA=="}))
         .await
         .expect_json(201)["ID"]
@@ -88,6 +96,7 @@ async fn names_with_path_traversal_are_rejected() {
             expected
         );
     }
+
     let bind = service(
         "binds",
         json!({"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}),
@@ -97,6 +106,7 @@ async fn names_with_path_traversal_are_rejected() {
         201,
         "a bind mount may use any path, as in Docker"
     );
+
     for stack in ["../x", "a/b", ".."] {
         agent
             .peer("stack ps")
@@ -105,6 +115,7 @@ async fn names_with_path_traversal_are_rejected() {
             .await
             .expect_error("invalid value");
     }
+
     for client in ["../x", "a/b", "a.b"] {
         agent
             .peer("cert issue --out certs --client")

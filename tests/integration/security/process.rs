@@ -53,6 +53,7 @@ async fn socket_and_data_directory_are_inaccessible_to_other_users() {
             .run()
             .await
     };
+
     let rejected = list_nodes_as(UNPRIVILEGED_ID, UNPRIVILEGED_ID).await;
     rejected.expect_error("permission denied while connecting to the agent");
     let socket = std::fs::metadata(&agent.socket).unwrap();
@@ -60,6 +61,7 @@ async fn socket_and_data_directory_are_inaccessible_to_other_users() {
         (socket.uid(), socket.permissions().mode() & 0o777),
         (0, 0o660)
     );
+
     // The same user has access as a member of the socket's group, so the file mode caused the
     // rejection.
     assert!(
@@ -80,6 +82,7 @@ async fn socket_and_data_directory_are_inaccessible_to_other_users() {
             & 0o777;
         assert_eq!(mode & 0o077, 0, "{} has the mode {mode:o}", path.display());
     }
+
     let mut cat = command("cat", dir.path());
     let read = cat
         .arg(data.join(peer_identity::data_dir::NODE_KEYS))
@@ -97,6 +100,7 @@ async fn token_is_removed_from_command_line_of_running_agent() {
     let join_addr = first.join_addr().await;
     let token = first.join_token().await;
     let secret = token.rsplit('-').next().unwrap();
+
     for (number, token_args) in [
         (2, format!("--token {token}")),
         (3, format!("--token={token}")),
@@ -110,6 +114,7 @@ async fn token_is_removed_from_command_line_of_running_agent() {
                 .unwrap(),
             first.get("/peer/status").await["ClusterID"]
         );
+
         let arguments = std::fs::read_to_string(agent.proc_path("cmdline")).unwrap();
         assert!(
             !arguments.contains(secret) && !arguments.contains("--token"),
@@ -140,6 +145,7 @@ async fn redirected_agent_output_contains_no_tokens() {
     let agent = AgentProcess::spawn(&mut command, dir.path(), 1).await;
     let token = agent.join_token().await;
     let dashboard_token = agent.dashboard_token().await;
+
     let output = wait_until("the instructions to add a node", async || {
         let text = std::fs::read_to_string(&log_path).unwrap();
         if text.contains("peer token") {
@@ -169,6 +175,7 @@ async fn agent_dumps_no_core_and_cannot_be_inspected() {
         command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
         command
     };
+
     // For comparison, report whether this machine dumps core for an ordinary process.
     let baseline = shell("ulimit -c unlimited; kill -ABRT $$")
         .status()
@@ -193,6 +200,7 @@ async fn agent_dumps_no_core_and_cannot_be_inspected() {
     );
     let mut agent = AgentProcess::spawn(&mut shell(&script), &home, 1).await;
     assert_eq!(agent.get("/peer/status").await["Nodes"]["Ready"], 1);
+
     let limits = std::fs::read_to_string(agent.proc_path("limits")).unwrap();
     let core = limits
         .lines()
@@ -202,6 +210,7 @@ async fn agent_dumps_no_core_and_cannot_be_inspected() {
         core.split_whitespace().filter(|word| *word == "0").count() == 2,
         "{core}"
     );
+
     // The kernel makes root the owner of the `/proc` files of a non-dumpable process.
     assert_eq!(
         std::fs::metadata(agent.proc_path("environ")).unwrap().uid(),
@@ -215,6 +224,7 @@ async fn agent_dumps_no_core_and_cannot_be_inspected() {
         !cat.run().await.success(),
         "the agent's own user must not be able to read its environment"
     );
+
     rustix::process::kill_process(
         rustix::process::Pid::from_child(&agent.child),
         rustix::process::Signal::ABORT,
@@ -235,6 +245,7 @@ async fn metrics_and_dashboard_contain_no_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let dashboard = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let agent = AgentProcess::start(dir.path(), 1, &format!("--dashboard {dashboard}")).await;
+
     let secret = json!({"Name": "key", "Data": "aHVudGVyMi1pbi1hLXNlY3JldA=="});
     let id = http::post("/secrets/create", &secret)
         .send(&agent.socket)
@@ -246,7 +257,11 @@ async fn metrics_and_dashboard_contain_no_secrets() {
         "Image": "demo/greeter:1", "Env": ["PASSWORD=hunter2-of-the-environment"],
         "Secrets": [{"SecretID": id, "SecretName": "key", "File": file}],
     });
-    let spec = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": container}, "Mode": {"Replicated": {"Replicas": 1}}});
+    let spec = json!({
+        "Name": "web",
+        "TaskTemplate": {"ContainerSpec": container},
+        "Mode": {"Replicated": {"Replicas": 1}},
+    });
     http::post("/services/create", &spec)
         .send(&agent.socket)
         .await
@@ -255,6 +270,7 @@ async fn metrics_and_dashboard_contain_no_secrets() {
         agent.get("/services?status=true").await[0]["ServiceStatus"]["RunningTasks"] == 1
     })
     .await;
+
     let token = agent.join_token().await;
     let dashboard_token = agent.dashboard_token().await;
     let keys = private_key_texts(&dir.path().join("data1"));
@@ -266,6 +282,7 @@ async fn metrics_and_dashboard_contain_no_secrets() {
         dashboard_token.as_str(),
     ];
     secrets.extend(keys.iter().map(String::as_str));
+
     for path in [
         "/metrics",
         "/stream",
@@ -281,6 +298,7 @@ async fn metrics_and_dashboard_contain_no_secrets() {
         while let Ok(Some(chunk)) = timeout(Duration::from_secs(3), stream.next_chunk()).await {
             response.extend(chunk);
         }
+
         let response = String::from_utf8_lossy(&response);
         for secret in &secrets {
             assert!(

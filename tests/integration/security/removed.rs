@@ -79,7 +79,8 @@ fn drain_message(node: NodeId, author: NodeId) -> Vec<u8> {
     })
 }
 
-/// Returns the secrets in `records` whose cluster key an attacker with `identity` can get from them.
+/// Returns the secrets in `records` whose cluster key an attacker with `identity` can get from
+/// them.
 fn readable_secrets(identity: &Identity, records: &[Record]) -> Vec<String> {
     let encryption_key = identity.secrets().unwrap().encryption_key;
     let mut keyring = Keyring::default();
@@ -89,11 +90,13 @@ fn readable_secrets(identity: &Identity, records: &[Record]) -> Vec<String> {
             (Key::KeyGrant(id, _), Some(Value::KeyGrant(grant))) => (*id, vec![grant]),
             _ => continue,
         };
-        let keys = grants
-            .into_iter()
-            .filter_map(|grant| ClusterSecret::from_grant(id, grant, &encryption_key).ok());
-        keys.for_each(|key| keyring.insert(key));
+        for grant in grants {
+            if let Ok(key) = ClusterSecret::from_grant(id, grant, &encryption_key) {
+                keyring.insert(key);
+            }
+        }
     }
+
     let readable = |record: &Record| match &record.value {
         Some(Value::Object(object)) => keyring
             .data_key(b"", &object.data)
@@ -125,15 +128,18 @@ async fn disk_of_removed_node_gives_no_link_identity_token_write_or_new_secret()
         })
         .await
     };
+
     node3.commit(create_secret("old")).await;
     // The attacker has everything that the node can derive from its disk.
     let tokens = [
         node3.standing_token(Role::Full).await,
         node3.standing_token(Role::Worker).await,
     ];
-    let (id, mut records) = (node3.id(), records_of(&node3).await);
+    let id = node3.id();
+    let mut records = records_of(&node3).await;
     node3.agent.stop().await;
     let stolen = identity_on_disk(&node3.config.data_dir);
+
     // Before the removal, the node is accepted, and so is a key that it endorses.
     let minted = endorsed_by(&stolen, None, Role::Full);
     let early = RogueClient::new(Some(&minted), b"peer/1")
@@ -148,6 +154,7 @@ async fn disk_of_removed_node_gives_no_link_identity_token_write_or_new_secret()
             core.query().is_removed(id)
         })
         .await;
+
         assert_sends_removal_record(&stolen, node).await;
         let new_key = endorsed_by(&stolen, Some(node2.id()), Role::Full);
         for forged in [&minted, &endorsed_by(&minted, None, Role::Full), &new_key] {
@@ -164,6 +171,7 @@ async fn disk_of_removed_node_gives_no_link_identity_token_write_or_new_secret()
         false,
     );
     attacker.removal_record().await;
+
     node1.commit(create_secret("new")).await;
     let target = node2.id();
     let availability = node1
@@ -187,6 +195,7 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
     let joined = node1.try_join(&node1.token().await).await.unwrap();
     let mut removed_node = start_transport_only(joined.identity.clone());
     let id = removed_node.id();
+
     removed_node
         .net
         .send(node1.id(), node1.agent.addr, drain_message(id, id), false);
@@ -197,6 +206,7 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
                 .is_some_and(|node| node.spec.availability == Availability::Drain)
         })
         .await;
+
     let remove_request = Request::RemoveNode {
         id: removed_node.id(),
         force: true,
@@ -210,6 +220,7 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
         .await;
         assert_sends_removal_record(&joined.identity, node).await;
     }
+
     let node2 = node2.restart().await;
     assert_sends_removal_record(&joined.identity, &node2).await;
     // The restarted node does not connect to the removed node either.
@@ -218,7 +229,8 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_of_another_cluster_is_rejected() {
-    let (local_dir, foreign_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let local_dir = tempfile::tempdir().unwrap();
+    let foreign_dir = tempfile::tempdir().unwrap();
     let node1 = start(local_dir.path(), 1, None).await;
     let foreign = start(foreign_dir.path(), 2, None).await;
     assert_rejected(&foreign.agent.identity, node1.id(), node1.agent.addr).await;

@@ -25,14 +25,15 @@ struct RecordingProxy {
 async fn start_recording_proxy(server: SocketAddr) -> RecordingProxy {
     let downstream = Arc::new(UdpSocket::bind(loopback()).await.unwrap());
     let upstream = Arc::new(UdpSocket::bind(loopback()).await.unwrap());
-    let (addr, recorded) = (
-        downstream.local_addr().unwrap(),
-        Arc::new(Mutex::new(Vec::new())),
-    );
-    let (recording, server_side) = (recorded.clone(), upstream.clone());
+    let addr = downstream.local_addr().unwrap();
+    let recorded = Arc::new(Mutex::new(Vec::new()));
+
+    let recording = recorded.clone();
+    let server_side = upstream.clone();
     tokio::spawn(async move {
         let mut client = None;
-        let (mut client_buf, mut server_buf) = (vec![0; 65_536], vec![0; 65_536]);
+        let mut client_buf = vec![0; 65_536];
+        let mut server_buf = vec![0; 65_536];
         loop {
             tokio::select! {
                 Ok((len, from)) = downstream.recv_from(&mut client_buf) => {
@@ -48,6 +49,7 @@ async fn start_recording_proxy(server: SocketAddr) -> RecordingProxy {
             }
         }
     });
+
     RecordingProxy {
         addr,
         upstream,
@@ -58,12 +60,11 @@ async fn start_recording_proxy(server: SocketAddr) -> RecordingProxy {
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_datagrams_deliver_no_duplicate_messages() {
     let founder = founder();
-    let (mut server, sender, other_member) = (
-        start(&founder),
-        start(&member_of(&founder)),
-        start(&member_of(&founder)),
-    );
+    let mut server = start(&founder);
+    let sender = start(&member_of(&founder));
+    let other_member = start(&member_of(&founder));
     let proxy = start_recording_proxy(server.addr).await;
+
     sender
         .net
         .send(server.id(), proxy.addr, b"on a stream".to_vec(), false);
@@ -72,11 +73,13 @@ async fn replayed_datagrams_deliver_no_duplicate_messages() {
         .net
         .send(server.id(), proxy.addr, b"in a datagram".to_vec(), true);
     assert_eq!(server.text_from(&sender).await, "in a datagram");
+
     let recorded = proxy.recorded.lock().unwrap().clone();
     assert!(
         recorded.len() >= 4,
         "expected a recorded handshake and two messages"
     );
+
     // Replay from the original address and from another one, in both forward and reverse order.
     let other_socket = UdpSocket::bind(loopback()).await.unwrap();
     for socket in [&*proxy.upstream, &other_socket] {
@@ -84,6 +87,7 @@ async fn replayed_datagrams_deliver_no_duplicate_messages() {
             socket.send_to(datagram, server.addr).await.unwrap();
         }
     }
+
     // No message is delivered twice, no second connection appears, and the original connection
     // still works.
     loop {
@@ -98,6 +102,7 @@ async fn replayed_datagrams_deliver_no_duplicate_messages() {
         }
     }
     assert_eq!(server.net.connection_count(sender.id()), 1);
+
     sender
         .net
         .send(server.id(), proxy.addr, b"new".to_vec(), false);
@@ -122,19 +127,23 @@ async fn replayed_datagrams_open_no_connection_after_server_restart() {
     let (node_runtime, mut server) = start_killable(&identity, loopback());
     let sender = start(&founder);
     let proxy = start_recording_proxy(server.addr).await;
+
     sender
         .net
         .send(server.id(), proxy.addr, b"before".to_vec(), false);
     assert_eq!(server.text_from(&sender).await, "before");
     let recorded = proxy.recorded.lock().unwrap().clone();
+
     let addr = server.addr;
     sender.net.close().await;
     drop((node_runtime, server));
     let (_node_runtime, mut server) = start_killable(&identity, addr);
+
     let attacker = UdpSocket::bind(loopback()).await.unwrap();
     for datagram in &recorded {
         attacker.send_to(datagram, addr).await.unwrap();
     }
+
     let other_member = start(&member_of(&founder));
     server.assert_receives_only_from(&other_member).await;
     assert_eq!(server.net.connection_count(sender.id()), 0);
@@ -179,7 +188,8 @@ async fn replayed_message_does_not_undo_later_write() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2) = start_pair(dir.path()).await;
     let member = start_transport_only(node1.try_join(&node1.token().await).await.unwrap().identity);
-    let (id, hlc) = (node2.id(), Hlc::new(peer_io_util::clock::wall(), 0));
+    let id = node2.id();
+    let hlc = Hlc::new(peer_io_util::clock::wall(), 0);
     let first = Message::Push {
         records: vec![node_spec_record(
             id,
@@ -194,12 +204,14 @@ async fn replayed_message_does_not_undo_later_write() {
             .net
             .send(node1.id(), node1.agent.addr, codec::encode(message), false)
     };
+
     send(&first);
     node1
         .wait_until("the record is applied", move |core| {
             core.query().node(id).unwrap().spec.availability == Availability::Drain
         })
         .await;
+
     let update = Request::UpdateNode {
         id,
         version: None,
@@ -209,10 +221,12 @@ async fn replayed_message_does_not_undo_later_write() {
         role: None,
     };
     node1.request(update).await.unwrap();
+
     let records = node1.query(|core| core.query().cluster().records).await;
     for _ in 0..20 {
         send(&first);
     }
+
     // Send the old record again with a new marker record. Once the marker is applied, the replay
     // has been processed.
     let marker = node_spec_record(
@@ -236,6 +250,7 @@ async fn replayed_message_does_not_undo_later_write() {
                 .is_some_and(|n| n.spec.availability == Availability::Pause)
         })
         .await;
+
     assert_eq!(availability(id, &node1).await, Availability::Active);
     assert_eq!(
         node1.query(|core| core.query().cluster().records).await,

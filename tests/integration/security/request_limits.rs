@@ -28,10 +28,12 @@ fn send_endless_request(agent: &AgentProcess, head: &str, chunk: &[u8]) -> (usiz
     const MAX_BYTES: usize = 256 * 1024 * 1024;
     let mut stream = connect(agent);
     stream.write_all(head.as_bytes()).unwrap();
+
     let mut bytes_sent = 0;
     while !chunk.is_empty() && bytes_sent < MAX_BYTES && stream.write_all(chunk).is_ok() {
         bytes_sent += chunk.len();
     }
+
     let mut response = Vec::new();
     // The read may fail, because the agent can close the connection with unread data.
     let _ = stream.read_to_end(&mut response);
@@ -118,6 +120,7 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
     let conn = RogueClient::new(Some(&identity), b"peer/1")
         .dial_as_member(node.id(), node.agent.addr)
         .await;
+
     let mut streams = Vec::new();
     for kind in 0..=255u8 {
         // This stream never sends a header. QUIC opens it on the agent as soon as a later stream
@@ -131,6 +134,7 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
             streams.push((kind, send, recv));
         }
     }
+
     // The open streams must not block messages from other members.
     let other = start_transport_only(node.try_join(&node.token().await).await.unwrap().identity);
     let rejected_before = node
@@ -151,6 +155,7 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
             .await,
         rejected_before
     );
+
     for (kind, _send, mut recv) in streams {
         let read = timeout(TIMEOUT, recv.read_to_end(1_000));
         let result = read
@@ -162,6 +167,7 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
             "kind {kind}"
         );
     }
+
     assert!(
         timeout(Duration::from_millis(1), conn.closed())
             .await

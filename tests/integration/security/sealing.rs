@@ -49,6 +49,7 @@ async fn deploy(node: &RunningAgent, name: &str, target: NodeId) -> TaskId {
         r#"hunter-config {{env "A"}}"#,
     )
     .await;
+
     let file = |name: &str| json!({"Name": name, "UID": "0", "GID": "0", "Mode": 292});
     let container = json!({
         "Image": "demo/greeter:1",
@@ -68,6 +69,7 @@ async fn deploy(node: &RunningAgent, name: &str, target: NodeId) -> TaskId {
     })
     .await
     .unwrap();
+
     let name = name.to_owned();
     let find = move |core: &Core| {
         let mut tasks = core.query().tasks().into_iter();
@@ -109,21 +111,23 @@ async fn wait_until_running(node: &RunningAgent, task: TaskId) {
 
 /// Returns true if a file below `dir` contains `text`.
 fn contains(dir: &Path, text: &str) -> bool {
-    std::fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .any(|path| {
-            let has_text = |bytes: Vec<u8>| {
-                bytes
-                    .windows(text.len())
-                    .any(|window| window == text.as_bytes())
-            };
-            if path.is_dir() {
-                contains(&path, text)
-            } else {
-                path.is_file() && has_text(std::fs::read(path).unwrap())
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() && contains(&path, text) {
+            return true;
+        }
+
+        if path.is_file() {
+            let bytes = std::fs::read(path).unwrap();
+            if bytes
+                .windows(text.len())
+                .any(|window| window == text.as_bytes())
+            {
+                return true;
             }
-        })
+        }
+    }
+    false
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -142,7 +146,9 @@ async fn removed_nodes_keys_open_old_secrets_but_no_new_one() {
             core.query().keyring().derive(b"").is_ok()
         })
         .await;
-    let (stolen, removed) = (node2.query(|core| core.query().keyring()).await, node2.id());
+
+    let stolen = node2.query(|core| core.query().keyring()).await;
+    let removed = node2.id();
     node2.agent.kill().await;
     node1
         .request(Request::RemoveNode {
@@ -151,6 +157,7 @@ async fn removed_nodes_keys_open_old_secrets_but_no_new_one() {
         })
         .await
         .unwrap();
+
     let new = create_object(
         &node1,
         ObjectKind::Secret,
@@ -159,6 +166,7 @@ async fn removed_nodes_keys_open_old_secrets_but_no_new_one() {
     )
     .await;
     assert_eq!(node1.query(|core| core.query().key_generation()).await, 2);
+
     let open_with_stolen_keys = async |id: &str| {
         let id: ObjectId = id.parse().unwrap();
         let sealed = node1
@@ -197,11 +205,10 @@ async fn removed_nodes_keys_open_old_secrets_but_no_new_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_runs_its_task_but_stores_no_value_and_keeps_container_without_full_node() {
     let dir = tempfile::tempdir().unwrap();
-    let (founder, engine) = (
-        start(dir.path(), 1, None).await,
-        DemoEngine::new().on_host("node2"),
-    );
+    let founder = start(dir.path(), 1, None).await;
+    let engine = DemoEngine::new().on_host("node2");
     let worker = start_on(&engine, worker_config(dir.path(), &founder).await).await;
+
     let task = deploy(&founder, "visible-name", worker.id()).await;
     wait_until_running(&founder, task).await;
     assert_eq!(engine.file(task, "/secret").unwrap(), b"hunter-secret");
@@ -209,11 +216,13 @@ async fn worker_runs_its_task_but_stores_no_value_and_keeps_container_without_fu
         engine.file(task, "/config").unwrap(),
         b"hunter-config hunter-env"
     );
+
     assert!(
         worker
             .query(|core| core.query().keyring().ids().is_empty())
             .await
     );
+
     let token = founder
         .query(|core| core.query().metrics_token())
         .await
@@ -233,6 +242,7 @@ async fn worker_runs_its_task_but_stores_no_value_and_keeps_container_without_fu
     let before = engine.containers(owner);
     founder.agent.kill().await;
     worker.agent.kill().await;
+
     assert!(
         contains(&worker.config.data_dir, "visible-name"),
         "the search must be able to find a record"
@@ -255,6 +265,7 @@ async fn worker_runs_its_task_but_stores_no_value_and_keeps_container_without_fu
         .await;
     assert!(matches!(before[0].state, ContainerState::Running { .. }));
     assert_eq!(engine.containers(owner), before);
+
     assert!(engine.kill(task));
     let shows_reason = move |core: &Core| {
         core.inspect()
@@ -265,8 +276,10 @@ async fn worker_runs_its_task_but_stores_no_value_and_keeps_container_without_fu
     worker
         .wait_until("the next attempt waits for its keys", shows_reason)
         .await;
+
     let _founder = start_with_config(founder.config).await;
-    // The founder may have crashed before it stored the worker's address. It then replaces the task.
+    // The founder may have crashed before it stored the worker's address. It then replaces the
+    // task.
     let running = || {
         let containers = engine.containers(owner).into_iter();
         containers
@@ -292,22 +305,21 @@ async fn hostile_worker_gets_only_the_keys_of_its_own_tasks() {
         worker_config(dir.path(), &founder).await,
     )
     .await;
-    let (own, other) = (
-        deploy(&founder, "own", worker.id()).await,
-        deploy(&founder, "other", founder.id()).await,
-    );
+
+    let own = deploy(&founder, "own", worker.id()).await;
+    let other = deploy(&founder, "other", founder.id()).await;
     wait_until_running(&founder, own).await;
+
     // A graceful stop keeps the task assigned while the attacker uses the worker's identity.
-    let (identity, members) = (
-        worker.agent.identity.clone(),
-        founder.query(|core| core.query().roster()).await,
-    );
+    let identity = worker.agent.identity.clone();
+    let members = founder.query(|core| core.query().roster()).await;
     worker.agent.stop().await;
     let mut hostile = net::start_with(
         &identity,
         |config| config.members = members,
         net::reject_all_joins(),
     );
+
     let send = |message: Message| {
         hostile.net.send(
             founder.id(),
@@ -321,6 +333,7 @@ async fn hostile_worker_gets_only_the_keys_of_its_own_tasks() {
     send(Message::DataKeyRequest {
         tasks: vec![other, own, other],
     });
+
     let data_keys = |event| match event {
         NetEvent::Message { bytes, .. } => match codec::decode(&bytes, bytes.len() * 64).ok()? {
             Message::DataKeys { keys } => Some(keys),
@@ -331,6 +344,7 @@ async fn hostile_worker_gets_only_the_keys_of_its_own_tasks() {
     let keys = hostile
         .wait("the keys of the worker's own task", data_keys)
         .await;
+
     let (secrets, grants) = founder
         .query(|core| {
             let store = core.inspect().store();

@@ -32,7 +32,9 @@ async fn start_with_hostile_worker(dir: &Path) -> ([RunningAgent; 3], HostileWor
     let (node1, node2) = start_pair(dir).await;
     let worker = start(dir, 3, Some(node1.join_target_as(Role::Worker).await)).await;
     let node = node1.start_hostile(Role::Worker).await;
-    let (agents, id) = ([node1, node2, worker], node.id());
+
+    let agents = [node1, node2, worker];
+    let id = node.id();
     for agent in &agents {
         let is_ready = move |core: &peer_core::Core| {
             let alive = core
@@ -45,6 +47,7 @@ async fn start_with_hostile_worker(dir: &Path) -> ([RunningAgent; 3], HostileWor
         };
         agent.wait_until("all nodes are known", is_ready).await;
     }
+
     (
         agents,
         HostileWorker {
@@ -86,16 +89,16 @@ impl HostileWorker {
 
     /// Builds a description of this worker, which it may write. Its boot id identifies it.
     async fn marker(&mut self, receiver: &RunningAgent) -> Record {
-        let (id, other) = (self.node.id(), receiver.id());
+        let id = self.node.id();
+        let other = receiver.id();
         let template = receiver
             .query(move |core| core.query().node(other)?.description)
             .await
             .unwrap();
-        let (signing_key, boot_id) = (
-            self.node.identity.roster_entry().key,
-            u64::from(self.generation) + 1,
-        );
-        let (hostname, addr) = ("hostile".to_owned(), self.node.addr);
+        let signing_key = self.node.identity.roster_entry().key;
+        let boot_id = u64::from(self.generation) + 1;
+        let hostname = "hostile".to_owned();
+        let addr = self.node.addr;
         let description = NodeDescription {
             id,
             hostname,
@@ -115,9 +118,10 @@ impl HostileWorker {
     /// Sends `messages` until the receiver has stored `marker`, which one of them contains.
     async fn deliver(&self, receiver: &RunningAgent, messages: &[Message], marker: &Record) {
         wait_until("the marker is stored", async || {
-            messages
-                .iter()
-                .for_each(|message| self.send(receiver, message));
+            for message in messages {
+                self.send(receiver, message);
+            }
+
             let marker = marker.clone();
             receiver
                 .query(move |core| core.inspect().store().record(&marker.key) == Some(&marker))
@@ -126,7 +130,8 @@ impl HostileWorker {
         .await;
     }
 
-    /// Sends `messages` in several rounds. Streams are not ordered, but each round takes a round trip.
+    /// Sends `messages` in several rounds. Streams are not ordered, but each round takes a round
+    /// trip.
     async fn repeat(&mut self, receiver: &RunningAgent, messages: &[Message]) {
         for _ in 0..3 {
             let marker = self.marker(receiver).await;
@@ -140,7 +145,10 @@ impl HostileWorker {
 }
 
 async fn start_task(agent: &RunningAgent, name: &str, constraint: &str) -> Task {
-    let template = json!({"ContainerSpec": {"Image": "demo/greeter:1"}, "Placement": {"Constraints": [constraint]}});
+    let template = json!({
+        "ContainerSpec": {"Image": "demo/greeter:1"},
+        "Placement": {"Constraints": [constraint]},
+    });
     let spec_json = json!({"Name": name, "TaskTemplate": template}).to_string();
     agent
         .commit(Request::CreateService {
@@ -163,7 +171,9 @@ async fn start_task(agent: &RunningAgent, name: &str, constraint: &str) -> Task 
 async fn forged_and_relayed_records_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (agents, mut hostile) = start_with_hostile_worker(dir.path()).await;
-    let (me, leader, victim) = (hostile.node.id(), agents[0].id(), agents[2].id());
+    let me = hostile.node.id();
+    let leader = agents[0].id();
+    let victim = agents[2].id();
     let task = start_task(&agents[0], "web", "node.hostname==node3").await;
     let admission = agents[0]
         .query(move |core| core.query().admission(me))
@@ -173,6 +183,7 @@ async fn forged_and_relayed_records_are_refused() {
         .query(|core| core.query().cluster().leader)
         .await
         .unwrap();
+
     let own_term = Term {
         round: term.round + 1,
         node: me,
@@ -199,6 +210,7 @@ async fn forged_and_relayed_records_are_refused() {
         labels: [("trusted".to_owned(), "yes".to_owned())].into(),
         ..NodeSpec::new(me)
     };
+
     let forged = [
         (me, own_term, Key::Task(task.id), None),
         (
@@ -252,6 +264,7 @@ async fn forged_and_relayed_records_are_refused() {
         ),
     ];
     let forged = forged.map(|(author, term, key, value)| hostile.forge(author, term, key, value));
+
     for agent in &agents {
         let marker = hostile.marker(agent).await;
         let records = [&forged[..], std::slice::from_ref(&marker)].concat();
@@ -302,6 +315,7 @@ async fn forged_and_relayed_records_are_refused() {
             .await;
         assert_eq!((role, nodes), (Role::Worker, 4));
     }
+
     start_task(&agents[1], "later", "node.hostname==node3").await;
     let is_unchanged = move |core: &peer_core::Core| {
         core.query()
@@ -316,7 +330,9 @@ async fn forged_and_relayed_records_are_refused() {
 async fn worker_cannot_vote_lead_or_change_members() {
     let dir = tempfile::tempdir().unwrap();
     let (agents, mut hostile) = start_with_hostile_worker(dir.path()).await;
-    let (me, addr) = (hostile.node.id(), hostile.node.addr);
+    let me = hostile.node.id();
+    let addr = hostile.node.addr;
+
     let ballot = Term {
         round: 1_000,
         node: me,
@@ -342,6 +358,7 @@ async fn worker_cannot_vote_lead_or_change_members() {
         LeaseMessage::StaleVoterSet { voter_set },
     ];
     let mut messages = Vec::from(lease_messages.map(Message::Lease));
+
     let invented = NodeId::from_u128(77);
     for state in [MemberState::Down, MemberState::Alive] {
         let lie = |node| MemberEntry {
@@ -362,9 +379,11 @@ async fn worker_cannot_vote_lead_or_change_members() {
             reply_requested: false,
         });
     }
+
     for agent in &agents {
         hostile.repeat(agent, &messages).await;
     }
+
     for agent in &agents {
         let (cluster, table) = agent
             .query(|core| (core.query().cluster(), core.query().member_table()))
@@ -403,6 +422,7 @@ async fn nodes_are_promoted_and_demoted() {
     let node2 = AgentProcess::start(dir.path(), 2, &join).await;
     let node3 = AgentProcess::start(dir.path(), 3, &join).await;
     node1.wait_for_ready_nodes(3).await;
+
     let workers = "node ls --filter role=worker --format {{.Hostname}}{{.ManagerStatus}}";
     assert_eq!(
         node1.peer(workers).run().await.expect_success(),
@@ -418,6 +438,7 @@ async fn nodes_are_promoted_and_demoted() {
     );
     assert_eq!(node1.get("/info").await["Swarm"]["Managers"], 1);
     assert_eq!(node2.get("/info").await["Swarm"]["ControlAvailable"], false);
+
     node1
         .peer("node demote node1")
         .run()
@@ -434,7 +455,8 @@ async fn nodes_are_promoted_and_demoted() {
         .await
         .expect_failure();
 
-    let create = "service create --name web --replicas 2 --constraint node.role==manager --env A=b demo/greeter:1";
+    let create = "service create --name web --replicas 2 --constraint node.role==manager \
+                  --env A=b demo/greeter:1";
     node1.peer(create).run().await.expect_success();
     let running_on = "service ps web --filter desired-state=running --format {{.Node}}";
     assert_eq!(
@@ -448,6 +470,7 @@ async fn nodes_are_promoted_and_demoted() {
         .await
         .expect_success();
     wait_for_output(&mut node2.peer(workers), |output| output == "node3\n").await;
+
     node1.peer("node demote node1").run().await.expect_success();
     let leader = "node ls --filter role=manager --format {{.Hostname}}{{.ManagerStatus}}";
     wait_for_output(&mut node2.peer(leader), |output| output == "node2Leader\n").await;
@@ -455,6 +478,7 @@ async fn nodes_are_promoted_and_demoted() {
         output == "node2\nnode2\n"
     })
     .await;
+
     node1.peer("service ls").run().await.expect_failure();
     node2
         .peer("service update --env-add A=c web")
