@@ -6,18 +6,39 @@ use crate::support::TIMEOUT;
 use crate::support::net::{
     Node, NodeRuntime, ban_of, founder, loopback, member_of, start_killable,
 };
+use peer_identity::Identity;
 use peer_transport::NetEvent;
-use tokio::runtime::Runtime;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::runtime::{EnterGuard, Runtime};
 use tokio::time::timeout;
 
 /// Three nodes on loopback. Each has its own runtime, so that a test can kill it.
 struct LoopbackCluster {
-    nodes: Vec<(Option<NodeRuntime>, Node)>,
+    members: Vec<Member>,
+    /// Runs the test's own waits.
     runtime: Runtime,
 }
 
-fn as_running((node_runtime, node): (NodeRuntime, Node)) -> (Option<NodeRuntime>, Node) {
-    (Some(node_runtime), node)
+struct Member {
+    /// `None` after the node was killed.
+    runtime: Option<NodeRuntime>,
+    node: Node,
+}
+
+impl Member {
+    fn start(identity: &Arc<Identity>, listen: SocketAddr) -> Self {
+        let (runtime, node) = start_killable(identity, listen);
+        Self {
+            runtime: Some(runtime),
+            node,
+        }
+    }
+
+    /// Enters the node's runtime, so that the tasks of a call are killed with the node.
+    fn enter(&self) -> EnterGuard<'_> {
+        self.runtime.as_ref().expect("the node is running").enter()
+    }
 }
 
 impl LoopbackCluster {
@@ -28,42 +49,42 @@ impl LoopbackCluster {
             .enable_all()
             .build()
             .unwrap();
-        Self {
-            nodes: identities
-                .iter()
-                .map(|id| as_running(start_killable(id, loopback())))
-                .collect(),
-            runtime,
-        }
+        let members = identities
+            .iter()
+            .map(|identity| Member::start(identity, loopback()))
+            .collect();
+        Self { members, runtime }
     }
 
     fn index_of(&self, id: peer_model::ids::NodeId) -> usize {
-        self.nodes
+        self.members
             .iter()
-            .position(|(_, node)| node.id() == id)
+            .position(|member| member.node.id() == id)
             .expect("the id belongs to a test node")
     }
 }
 
 impl NetDriver for LoopbackCluster {
     fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: &[u8]) {
-        let (to, (node_runtime, node)) = (&self.nodes[to].1, &self.nodes[from]);
-        let _runtime_guard = node_runtime
-            .as_ref()
-            .expect("the sending node is running")
-            .enter();
-        node.net.send(to.id(), to.addr, bytes.to_vec(), datagram);
+        let sender = &self.members[from];
+        let to = &self.members[to].node;
+        let _runtime_guard = sender.enter();
+        sender
+            .node
+            .net
+            .send(to.id(), to.addr, bytes.to_vec(), datagram);
     }
 
     fn next(&mut self, receiver: usize) -> LinkEvent {
         loop {
+            let events = &mut self.members[receiver].node.events;
             let event = self
                 .runtime
-                .block_on(async { timeout(TIMEOUT, self.nodes[receiver].1.events.recv()).await });
-            match event
+                .block_on(async { timeout(TIMEOUT, events.recv()).await })
                 .unwrap_or_else(|_| panic!("node {receiver} received no event"))
-                .expect("the transport is running")
-            {
+                .expect("the transport is running");
+
+            match event {
                 NetEvent::Message { from, bytes } => {
                     return LinkEvent::Message {
                         from: self.index_of(from),
@@ -82,31 +103,26 @@ impl NetDriver for LoopbackCluster {
     }
 
     fn close(&mut self, node: usize) {
-        self.runtime.block_on(self.nodes[node].1.net.close());
+        self.runtime.block_on(self.members[node].node.net.close());
     }
 
     fn kill(&mut self, node: usize) {
-        self.nodes[node].0 = None;
+        self.members[node].runtime = None;
     }
 
     fn start(&mut self, node: usize) {
-        let (_, old) = self.nodes.remove(node);
-        let (identity, addr) = (old.identity.clone(), old.addr);
+        let old = self.members.remove(node).node;
+        let identity = old.identity.clone();
+        let addr = old.addr;
         drop(old);
-        self.nodes
-            .insert(node, as_running(start_killable(&identity, addr)));
+
+        self.members.insert(node, Member::start(&identity, addr));
     }
 
     fn ban(&mut self, banning_node: usize, node: usize) {
-        let _runtime_guard = self.nodes[banning_node]
-            .0
-            .as_ref()
-            .expect("the banning node is running")
-            .enter();
-        self.nodes[banning_node]
-            .1
-            .net
-            .ban(ban_of(self.nodes[node].1.id()));
+        let banning = &self.members[banning_node];
+        let _runtime_guard = banning.enter();
+        banning.node.net.ban(ban_of(self.members[node].node.id()));
     }
 }
 

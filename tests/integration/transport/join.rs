@@ -28,9 +28,12 @@ struct JoinServer {
 fn start_join_server() -> JoinServer {
     let identity = founder();
     let (token, secret) = Token::generate(identity.cluster()).unwrap();
-    let (cluster, key) = (token.cluster(), identity.credential().key());
+    let cluster = token.cluster();
+    let key = identity.credential().key();
     let attempts = Arc::new(Mutex::new(Vec::new()));
-    let (recorded, local_id) = (attempts.clone(), identity.node());
+    let recorded = attempts.clone();
+    let local_id = identity.node();
+
     let service: JoinService = Arc::new(move |attempt: JoinAttempt| {
         let secret_matches = attempt.token == secret.public_key(cluster);
         // For this hostname, the server accepts any token, as an impostor would.
@@ -38,6 +41,7 @@ fn start_join_server() -> JoinServer {
         let is_duplicate = attempt.hostname == "twin";
         let commit_time = Duration::from_secs(u64::from(attempt.hostname == "slow"));
         recorded.lock().unwrap().push(attempt);
+
         let member = MemberEntry {
             node: local_id,
             addr: SocketAddr::from(([10, 0, 0, 1], 7373)),
@@ -62,6 +66,7 @@ fn start_join_server() -> JoinServer {
             }
         })
     });
+
     JoinServer {
         node: start_with(&identity, |_| {}, service),
         token,
@@ -98,6 +103,7 @@ async fn valid_token_admits_node() {
         assert_eq!(attempts[0].hostname, "box");
         assert_eq!(attempts[0].source, server.node.addr.ip());
     }
+
     // The identity can be saved and loaded, and can connect as a member.
     let root = tempfile::tempdir().unwrap();
     let dir = DataDir::open(root.path().join("data")).unwrap();
@@ -148,7 +154,10 @@ async fn server_that_does_not_know_the_token_cannot_admit_node() {
         .await
         .unwrap_err();
     assert!(
-        matches!(&error, JoinError::InvalidResponse { reason, .. } if reason.contains("did not prove")),
+        matches!(
+            &error,
+            JoinError::InvalidResponse { reason, .. } if reason.contains("did not prove")
+        ),
         "{error}"
     );
 }
@@ -191,6 +200,7 @@ async fn repeated_wrong_tokens_block_even_correct_token() {
             .unwrap_err();
         assert!(error.to_string().contains("wrong token"), "{error}");
     }
+
     let error = join_as("box", server.node.addr, &server.token)
         .await
         .unwrap_err();
@@ -208,6 +218,7 @@ async fn unreachable_address_is_skipped_unless_it_is_the_last() {
     let silent_addr = silent_socket.local_addr().unwrap();
     let params = JoinParams::new(&server.token, "box");
     let addrs = [silent_addr, server.node.addr];
+
     let (with_fallback, without_fallback) = tokio::join!(
         join(&addrs, params, wall()),
         join(&addrs[..1], params, wall()),
@@ -218,6 +229,7 @@ async fn unreachable_address_is_skipped_unless_it_is_the_last() {
         matches!(&error, JoinError::Unreachable { addr, .. } if *addr == silent_addr),
         "{error}"
     );
+
     drop(silent_socket);
     let closed_port_error = join(&addrs[..1], params, wall()).await.unwrap_err();
     assert!(
@@ -226,6 +238,7 @@ async fn unreachable_address_is_skipped_unless_it_is_the_last() {
             .contains("no agent is listening"),
         "{closed_port_error}"
     );
+
     let no_address_error = join(&[], params, wall()).await.unwrap_err();
     assert_eq!(no_address_error, JoinError::NoAddress);
 }
@@ -235,10 +248,12 @@ async fn concurrent_joins_get_distinct_node_ids() {
     let server = start_join_server();
     let joins: Vec<_> = (0..20)
         .map(|n| {
-            let (addr, token) = (server.node.addr, server.token.clone());
+            let addr = server.node.addr;
+            let token = server.token.clone();
             tokio::spawn(async move { join_as(&format!("box-{n}"), addr, &token).await })
         })
         .collect();
+
     let mut nodes: Vec<NodeId> = Vec::new();
     for join in joins {
         nodes.push(join.await.unwrap().unwrap().identity.node());
@@ -266,11 +281,13 @@ async fn joins_from_one_address_do_not_evict_admissions_in_progress() {
 async fn join_server_rejects_messages_and_malformed_or_oversized_requests() {
     let mut server = start_join_server();
     let rogue = RogueClient::new(None, ALPN_JOIN);
+
     // Messages and datagrams are ignored on a join connection.
     let conn = rogue.connect(&server.node).await.unwrap();
     let mut stream = conn.open_uni().await.unwrap();
     let _ = stream.write_all(b"a message").await;
     let _ = conn.send_datagram("a datagram".into());
+
     // A malformed request is rejected with a reason.
     let (mut send, mut recv) = conn.open_bi().await.unwrap();
     send.write_all(b"garbage").await.unwrap();
@@ -284,6 +301,7 @@ async fn join_server_rejects_messages_and_malformed_or_oversized_requests() {
         "{response:?}"
     );
     conn.close(0u32.into(), b"");
+
     // An oversized request is not read completely.
     let conn = rogue.connect(&server.node).await.unwrap();
     let (mut send, _recv) = conn.open_bi().await.unwrap();
@@ -295,6 +313,7 @@ async fn join_server_rejects_messages_and_malformed_or_oversized_requests() {
         ConnectionError::ApplicationClosed(_)
     ));
     assert!(server.attempts.lock().unwrap().is_empty());
+
     let member = start(&member_of(&server.node.identity));
     server.node.assert_receives_only_from(&member).await;
 }

@@ -29,16 +29,19 @@ async fn messages_of_all_sizes_are_delivered_in_both_directions() {
     assert_eq!(b.text_from(&a).await, "hello");
     b.send(&a, "hello yourself", true);
     assert_eq!(a.text_from(&b).await, "hello yourself");
+
     // The first round uses a new link, and the second a link whose path MTU is known.
     for _ in 0..2 {
         let large = "x".repeat(MAX_MESSAGE_BYTES);
         a.send(&b, &large, false);
         assert!(b.text_from(&a).await == large);
+
         // This is too large for a datagram, so it is sent on a stream.
         let medium = "y".repeat(20_000);
         b.send(&a, &medium, true);
         assert!(a.text_from(&b).await == medium);
     }
+
     assert!(a.net.rtt(b.id()).is_some() && b.net.is_connected(a.id()));
     assert_eq!(a.net.remote_addr(b.id()), Some(b.addr));
 }
@@ -59,8 +62,10 @@ async fn simultaneous_dial_loses_no_message_and_keeps_one_connection() {
             a.send(&b, &n.to_string(), n % 2 == 0);
             b.send(&a, &n.to_string(), n % 2 == 0);
         }
+
         let all: BTreeSet<String> = (0..20).map(|n: i32| n.to_string()).collect();
-        let (a_id, b_id) = (a.id(), b.id());
+        let a_id = a.id();
+        let b_id = b.id();
         for (to, from) in [(&mut a, b_id), (&mut b, a_id)] {
             let mut received = BTreeSet::new();
             while received.len() < all.len() {
@@ -75,6 +80,7 @@ async fn simultaneous_dial_loses_no_message_and_keeps_one_connection() {
             }
             assert_eq!(received, all);
         }
+
         wait_until("one connection is left", async || {
             a.net.connection_count(b.id()) == 1 && b.net.connection_count(a.id()) == 1
         })
@@ -90,10 +96,12 @@ async fn graceful_close_flushes_messages_and_reports_link_lost() {
     let (a, mut b) = pair();
     a.send(&b, "first", false);
     assert_eq!(b.text_from(&a).await, "first");
+
     for n in 0..50 {
         a.send(&b, &n.to_string(), false);
     }
     a.net.close().await;
+
     let mut received = BTreeSet::new();
     while received.len() < 50 {
         received.insert(b.text_from(&a).await);
@@ -110,9 +118,11 @@ async fn restart_after_crash_is_detected_before_idle_timeout() {
     let (runtime, mut b) = start_killable(&identity, loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
+
     let addr = b.addr;
     drop((runtime, b));
     let (_runtime, mut b) = start_killable(&identity, addr);
+
     // Any packet on the old connection makes the restarted agent send a stateless reset.
     a.send(&b, "lost in the old connection", true);
     a.link_lost(b.id()).await;
@@ -130,6 +140,7 @@ async fn dial_from_restarted_node_replaces_old_connection() {
     let (runtime, mut b) = start_killable(&identity, loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
+
     drop((runtime, b));
     // Restart on another port, so that the old address sends no stateless reset.
     let (_runtime, mut b) = start_killable(&identity, loopback());
@@ -148,12 +159,14 @@ async fn restart_on_new_address_is_admitted_when_old_address_is_silent() {
     let (runtime, b) = start_killable(&identity, loopback());
     b.send(&a, "before", false);
     assert_eq!(a.text_from(&b).await, "before");
+
     let addr = b.addr;
     drop((runtime, b));
     let _silent = wait_until("the old port can be bound", async || {
         std::net::UdpSocket::bind(addr)
     })
     .await;
+
     let b = start(&identity);
     b.send(&a, "moved", false);
     assert_eq!(a.text_from(&b).await, "moved");
@@ -165,10 +178,12 @@ async fn older_agent_keeps_identity_whichever_connects_first() {
     for copy_is_first in [false, true] {
         let founder = founder();
         let identity = member_of(&founder);
-        let (mut a, original) = (start(&founder), start(&identity));
+        let mut a = start(&founder);
+        let original = start(&identity);
         // The uptimes must differ by more than the delay of a hello on a busy machine.
         tokio::time::sleep(Duration::from_millis(500)).await;
         let copy = start(&identity);
+
         for node in if copy_is_first {
             vec![&copy, &original]
         } else {
@@ -177,6 +192,7 @@ async fn older_agent_keeps_identity_whichever_connects_first() {
             node.send(&a, "hello", false);
             assert_eq!(a.text_from(node).await, "hello");
         }
+
         let refusal = wait_until("the copy is refused", async || {
             copy.net.introduce([(a.id(), a.addr)]).await;
             copy.net.refusal().ok_or("no refusal")
@@ -195,7 +211,8 @@ async fn older_agent_keeps_identity_whichever_connects_first() {
 async fn refusal_by_a_worker_does_not_stop_an_agent() {
     let founder = founder();
     let identity = Arc::new(endorsed_by(&founder, None, Role::Worker));
-    let (mut worker, original) = (start(&identity), start(&founder));
+    let mut worker = start(&identity);
+    let original = start(&founder);
     // The uptimes must differ by more than the delay of a hello on a busy machine.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let mut victim = start(&founder);
@@ -203,8 +220,10 @@ async fn refusal_by_a_worker_does_not_stop_an_agent() {
         node.net
             .update_roster([(identity.node(), identity.roster_entry())].into());
     }
+
     original.send(&worker, "hello", false);
     assert_eq!(worker.text_from(&original).await, "hello");
+
     victim.send(&worker, "hello", false);
     let (by, reason) = victim.refused().await;
     assert!(
@@ -222,6 +241,7 @@ async fn new_address_is_dialed_while_old_link_looks_alive() {
     let (runtime, mut b) = start_killable(&identity, loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
+
     drop((runtime, b));
     let (_runtime, mut b) = start_killable(&identity, loopback());
     wait_until("node a connects to the new address of node b", async || {
@@ -239,10 +259,13 @@ async fn killed_agent_on_running_host_is_detected_before_idle_timeout() {
     let (runtime, mut b) = start_killable(&member_of(&founder), loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
-    let (id, addr) = (b.id(), b.addr);
+
+    let id = b.id();
+    let addr = b.addr;
     drop((runtime, b));
     a.net.send(id, addr, b"ping".to_vec(), true);
     a.link_lost(id).await;
+
     // A new dial also fails before the handshake timeout, because the host reports the closed port.
     let error = a.net.open_tunnel(id, addr).await.unwrap_err();
     assert!(error.reason.contains("no agent is listening"), "{error}");
@@ -259,8 +282,11 @@ async fn silent_peer_is_detected_by_idle_timeout() {
     let (runtime, mut b) = start_killable(&member_of(&founder), loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
-    let (id, addr) = (b.id(), b.addr);
+
+    let id = b.id();
+    let addr = b.addr;
     drop((runtime, b));
+
     // Keep the port open, so that the host sends no ICMP error.
     let mut silent_socket = Err(std::io::ErrorKind::NotFound.into());
     wait_until("the dead node's port can be bound", async || {
@@ -279,6 +305,7 @@ async fn node_of_other_cluster_is_rejected_by_both_sides() {
     let (by, reason) = outsider.refused().await;
     assert_eq!(by, a.id());
     assert!(reason.contains("another cluster"), "{reason}");
+
     // The server also rejects a client that does not verify the server's certificate.
     let rogue = RogueClient::new(Some(&outsider.identity), ALPN_MEMBER);
     let error = match rogue.connect(&a).await {
@@ -301,6 +328,7 @@ async fn key_that_no_member_endorsed_is_rejected_by_both_sides() {
     for identity in [&forger, &*forged.identity] {
         assert_not_a_member(identity, a.id(), a.addr).await;
     }
+
     a.send(&forged, "for members only", false);
     let (_, reason) = a.refused().await;
     assert!(reason.contains("not in the list of members"), "{reason}");
@@ -313,6 +341,7 @@ async fn worker_gets_a_link_only_when_listed_and_endorses_no_node() {
     let mut a = start(&founder);
     let worker = Arc::new(endorsed_by(&founder, None, Role::Worker));
     assert_not_a_member(&worker, a.id(), a.addr).await;
+
     a.net
         .update_roster([(worker.node(), worker.roster_entry())].into());
     assert_not_a_member(&member_of(&worker), a.id(), a.addr).await;
@@ -326,6 +355,7 @@ async fn client_without_certificate_is_rejected_with_reason() {
         .connect(&a)
         .await
         .unwrap();
+
     // Data that is sent before the rejection must not be delivered.
     let early_write = async {
         let mut stream = conn.open_uni().await.ok()?;
@@ -336,6 +366,7 @@ async fn client_without_certificate_is_rejected_with_reason() {
         .await
         .expect("the write timed out");
     let _ = conn.send_datagram("psst".into());
+
     match closed(&conn).await {
         ConnectionError::ApplicationClosed(close) => {
             assert_eq!(close.error_code, VarInt::from_u32(2));
@@ -366,15 +397,15 @@ async fn unknown_alpn_is_rejected_in_handshake() {
 #[tokio::test]
 async fn banned_node_is_disconnected_and_cannot_reconnect() {
     let founder = founder();
-    let (mut a, mut b, member) = (
-        start(&founder),
-        start(&member_of(&founder)),
-        start(&member_of(&founder)),
-    );
+    let mut a = start(&founder);
+    let mut b = start(&member_of(&founder));
+    let member = start(&member_of(&founder));
     b.send(&a, "hello", false);
     assert_eq!(a.text_from(&b).await, "hello");
+
     let rogue = RogueClient::new(Some(&b.identity), ALPN_MEMBER);
     let rogue_conn = rogue.connect_as_member(&a).await;
+
     a.net.ban(ban_of(b.id()));
     a.link_lost(b.id()).await;
     b.link_lost(a.id()).await;
@@ -382,9 +413,11 @@ async fn banned_node_is_disconnected_and_cannot_reconnect() {
         closed(&rogue_conn).await,
         ConnectionError::ApplicationClosed(_)
     ));
+
     // The banned node receives its removal record when it reconnects.
     b.send(&a, "hello?", false);
     assert_eq!(b.removal_record().await, (a.id(), REMOVAL_RECORD.to_vec()));
+
     // Reuse the client configuration that succeeded before. Session resumption must not bypass the
     // ban.
     assert!(
@@ -392,6 +425,7 @@ async fn banned_node_is_disconnected_and_cannot_reconnect() {
             .await
             .ends_with(REMOVAL_RECORD)
     );
+
     // The banning node does not dial the banned node either.
     a.send(&b, "gone", false);
     a.send(&b, "gone", true);
@@ -412,7 +446,8 @@ async fn banned_node_is_disconnected_and_cannot_reconnect() {
 #[tokio::test]
 async fn banned_node_fetches_removal_record_when_its_link_is_closed() {
     let founder = founder();
-    let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
+    let mut a = start(&founder);
+    let mut b = start(&member_of(&founder));
     b.send(&a, "hello", false);
     assert_eq!(a.text_from(&b).await, "hello");
     a.net.ban(ban_of(b.id()));
@@ -430,6 +465,7 @@ async fn node_banned_at_startup_cannot_connect() {
         |config| config.banned = ban_of(id),
         reject_all_joins(),
     );
+
     b.send(&a, "hello", false);
     assert_eq!(b.removal_record().await.0, a.id());
     assert!(!a.net.is_connected(id));
@@ -438,7 +474,8 @@ async fn node_banned_at_startup_cannot_connect() {
 #[tokio::test]
 async fn unexpected_node_at_address_is_rejected() {
     let founder = founder();
-    let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
+    let mut a = start(&founder);
+    let mut b = start(&member_of(&founder));
     let expected_node = member_of(&founder);
     a.net.send(
         expected_node.node(),
@@ -446,12 +483,14 @@ async fn unexpected_node_at_address_is_rejected() {
         b"for you alone".to_vec(),
         false,
     );
+
     let (by, reason) = a.refused().await;
     assert_eq!(by, expected_node.node());
     assert!(
         reason.contains("different node") && reason.contains(&b.id().to_string()),
         "{reason}"
     );
+
     let error = a
         .net
         .open_tunnel(expected_node.node(), b.addr)
@@ -465,16 +504,20 @@ async fn unexpected_node_at_address_is_rejected() {
 async fn rotated_key_is_accepted_at_once_and_old_key_until_new_one_is_listed() {
     let founder = founder();
     let old = member_of(&founder);
-    let (mut a, mut b) = (start(&founder), start(&old));
+    let mut a = start(&founder);
+    let mut b = start(&old);
     a.net
         .update_roster([(old.node(), old.roster_entry())].into());
+
     let rotated = Arc::new(old.rotated(1).unwrap());
     b.net.replace_identity(rotated.clone()).unwrap();
     a.assert_receives_only_from(&b).await;
+
     a.net
         .update_roster([(rotated.node(), rotated.roster_entry())].into());
     assert_not_a_member(&old, a.id(), a.addr).await;
     a.assert_receives_only_from(&b).await;
+
     // The new key is also used for incoming connections.
     let c = start(&member_of(&founder));
     c.net
@@ -489,6 +532,7 @@ async fn oversized_stream_is_stopped_and_link_stays_open() {
     let conn = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER)
         .connect_as_member(&a)
         .await;
+
     let mut stream = conn.open_uni().await.unwrap();
     let flood = vec![0; 4 * MAX_MESSAGE_BYTES];
     let error = timeout(TIMEOUT, stream.write_all(&flood))
@@ -496,6 +540,7 @@ async fn oversized_stream_is_stopped_and_link_stays_open() {
         .expect("timed out waiting for the stream to be stopped")
         .unwrap_err();
     assert_eq!(error, quinn::WriteError::Stopped(VarInt::from_u32(1)));
+
     // A message that is one byte too large may arrive completely before it is stopped. It must
     // still be dropped.
     send_uni(&conn, &flood[..=MAX_MESSAGE_BYTES]).await;
@@ -512,10 +557,12 @@ async fn slow_stream_is_stopped_without_blocking_other_messages() {
     let conn = RogueClient::new(Some(&member_of(&founder)), ALPN_MEMBER)
         .connect_as_member(&a)
         .await;
+
     let mut slow = conn.open_uni().await.unwrap();
     slow.write_all(b"and then").await.unwrap();
     send_uni(&conn, b"quick").await;
     assert_eq!(a.message().await.1, b"quick");
+
     let code = timeout(TIMEOUT, slow.stopped())
         .await
         .expect("timed out waiting for the stream to be stopped")
@@ -537,6 +584,7 @@ async fn malformed_packets_and_hellos_do_not_affect_other_links() {
         let initial = [&[0xc3, 0, 0, 0, 1, 8], bytes.as_slice()].concat();
         socket.send_to(&initial, a.addr).unwrap();
     }
+
     let rogue = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER);
     for hello in [
         &b""[..],
@@ -551,7 +599,10 @@ async fn malformed_packets_and_hellos_do_not_affect_other_links() {
         let _ = stream.finish();
         let error = closed(&conn).await;
         assert!(
-            matches!(&error, ConnectionError::ApplicationClosed(c) if c.error_code == VarInt::from_u32(6)),
+            matches!(
+                &error,
+                ConnectionError::ApplicationClosed(c) if c.error_code == VarInt::from_u32(6)
+            ),
             "{error:?}"
         );
     }
@@ -575,7 +626,8 @@ async fn member_without_hello_is_disconnected() {
 #[tokio::test]
 async fn tunnel_is_bidirectional_and_identifies_its_opener() {
     let (a, mut b) = pair();
-    let (to, addr) = (b.id(), b.addr);
+    let to = b.id();
+    let addr = b.addr;
     let net = a.net.clone();
     let opened = tokio::spawn(async move {
         let (mut send, mut recv) = net.open_tunnel(to, addr).await.unwrap();
@@ -583,6 +635,7 @@ async fn tunnel_is_bidirectional_and_identifies_its_opener() {
         send.finish().unwrap();
         recv.read_to_end(100).await.unwrap()
     });
+
     let (from, mut send, mut recv) = b
         .wait("a tunnel", |event| match event {
             NetEvent::Tunnel { from, send, recv } => Some((from, send, recv)),
@@ -591,6 +644,7 @@ async fn tunnel_is_bidirectional_and_identifies_its_opener() {
         .await;
     assert_eq!(from, a.id());
     assert_eq!(recv.read_to_end(100).await.unwrap(), b"ping");
+
     send.write_all(b"pong").await.unwrap();
     send.finish().unwrap();
     assert_eq!(
@@ -614,23 +668,27 @@ async fn unused_link_is_closed_unless_it_is_kept_or_has_a_tunnel() {
     let [mut a, mut kept, mut tunneled, mut unused] = nodes_without_idle_links();
     a.net.keep_links(BTreeSet::from([kept.id()]));
     kept.assert_receives_only_from(&a).await;
+
     let tunnel = a
         .net
         .open_tunnel(tunneled.id(), tunneled.addr)
         .await
         .unwrap();
     unused.assert_receives_only_from(&a).await;
+
     wait_until("the unused link is closed", async || {
         a.net.link_count() + unused.net.link_count() == 2
     })
     .await;
     assert!(a.net.is_connected(kept.id()) && a.net.is_connected(tunneled.id()));
+
     drop(tunnel);
     wait_until("the tunnel's link is closed", async || {
         while tunneled.events.try_recv().is_ok() {}
         a.net.link_count() == 1
     })
     .await;
+
     // Neither side reports a lost link, and the next message opens a new link.
     unused.assert_receives_only_from(&a).await;
     while let Ok(event) = a.events.try_recv() {
@@ -641,7 +699,9 @@ async fn unused_link_is_closed_unless_it_is_kept_or_has_a_tunnel() {
 #[tokio::test]
 async fn closing_unused_links_loses_no_message() {
     let [a, b] = nodes_without_idle_links();
-    let (mut nodes, mut links_opened) = ([a, b], 0);
+    let mut nodes = [a, b];
+    let mut links_opened = 0;
+
     let exchange = async {
         for n in 0.. {
             nodes[0].send(&nodes[1], &n.to_string(), false);
@@ -663,6 +723,7 @@ async fn closing_unused_links_loses_no_message() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
+
     timeout(2 * TIMEOUT, exchange)
         .await
         .expect("timed out waiting for links to be replaced");
@@ -702,6 +763,7 @@ async fn unreachable_node_fails_tunnel_and_drops_messages_silently() {
     let absent = member_of(&founder).node();
     let silent = UdpSocket::bind(loopback()).unwrap();
     let addr = silent.local_addr().unwrap();
+
     for _ in 0..10_000 {
         a.net.send(absent, addr, vec![0; 10_000], false);
     }

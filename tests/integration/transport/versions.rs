@@ -19,10 +19,9 @@ fn start_later(identity: &Arc<Identity>, min: u16) -> Node {
 #[tokio::test]
 async fn nodes_with_overlapping_versions_connect() {
     let founder = founder();
-    let (mut old, mut new) = (
-        start(&founder),
-        start_later(&member_of(&founder), VersionRange::CURRENT.max),
-    );
+    let mut old = start(&founder);
+    let mut new = start_later(&member_of(&founder), VersionRange::CURRENT.max);
+
     old.send(&new, "request", false);
     assert_eq!(new.text_from(&old).await, "request");
     new.send(&old, "response", false);
@@ -32,13 +31,16 @@ async fn nodes_with_overlapping_versions_connect() {
 #[tokio::test]
 async fn nodes_without_common_version_name_the_node_to_upgrade() {
     let founder = founder();
-    let (mut old, mut new) = (start(&founder), start_later(&member_of(&founder), 8));
+    let mut old = start(&founder);
+    let mut new = start_later(&member_of(&founder), 8);
+
     old.send(&new, "request", false);
     let (_, reason) = old.refused().await;
     assert!(
         reason.ends_with("versions 8 to 9: upgrade peer on this node"),
         "{reason}"
     );
+
     new.send(&old, "request", false);
     let (_, reason) = new.refused().await;
     assert!(
