@@ -49,8 +49,12 @@ async fn get(socket: &Path, path: &str) -> Value {
 
 fn spec(name: &str, replicas: usize) -> Value {
     json!({
-        "Name": name, "Labels": { "tier": "load" }, "Mode": { "Replicated": { "Replicas": replicas } },
-        "TaskTemplate": { "ContainerSpec": { "Image": "demo/greeter:1", "Env": ["GREETING=hello"] } },
+        "Name": name,
+        "Labels": { "tier": "load" },
+        "Mode": { "Replicated": { "Replicas": replicas } },
+        "TaskTemplate": {
+            "ContainerSpec": { "Image": "demo/greeter:1", "Env": ["GREETING=hello"] },
+        },
     })
 }
 
@@ -154,7 +158,8 @@ impl Load {
     /// fail with "out of sequence".
     async fn write(&self, n: usize) {
         let service = n % SERVICES;
-        let (socket, id) = (self.socket_for_updates(service), &self.ids[service]);
+        let socket = self.socket_for_updates(service);
+        let id = &self.ids[service];
         let mut round = 0;
         while self.is_running() {
             round += 1;
@@ -163,6 +168,7 @@ impl Load {
             let mut spec = service_json["Spec"].clone();
             spec["Labels"]["written"] = json!(format!("{n}.{round}"));
             let path = format!("/services/{id}/update?version={version}");
+
             // The second attempt reuses the version, so it is always stale.
             for (attempt, may_succeed) in [(spec.clone(), true), (spec, false)] {
                 let response = http::post(&path, &attempt).send(socket).await;
@@ -177,6 +183,7 @@ impl Load {
                         "{id}: two updates of version {version} were accepted"
                     );
                     self.counts.accepted.fetch_add(1, Ordering::Relaxed);
+
                     let new_version =
                         get(socket, &format!("/services/{id}")).await["Version"]["Index"]
                             .as_u64()
@@ -205,6 +212,7 @@ impl Load {
                 .stream(&self.sockets[n % self.sockets.len()])
                 .await;
             assert_eq!(response.status, 200);
+
             let bytes = response
                 .next_chunk()
                 .await
@@ -213,6 +221,7 @@ impl Load {
                 bytes[0] <= 3 && bytes[1..4] == [0, 0, 0],
                 "expected a Docker stream frame: {bytes:?}"
             );
+
             // Follow briefly, then drop the connection without a clean shutdown, as real clients
             // do.
             let _ = timeout(Duration::from_millis(200), response.next_chunk()).await;
@@ -223,12 +232,14 @@ impl Load {
     async fn abort_connections(&self, n: usize) {
         let payloads: [&[u8]; 6] = [
             b"GET /serv",
-            b"POST /services/create HTTP/1.1\r\nHost: docker\r\nContent-Length: 1000\r\n\r\n{\"Name\":",
+            b"POST /services/create HTTP/1.1\r\nHost: docker\r\nContent-Length: 1000\r\n\r\n\
+             {\"Name\":",
             b"\x16\x03\x01\x00garbage\r\n\r\n",
             b"GET /services HTTP/1.1\r\nHost: docker\r\n\r\n",
             b"GET /events HTTP/1.1\r\nHost: docker\r\n\r\n",
             b"",
         ];
+
         let mut round = n;
         while self.is_running() {
             round += 1;
@@ -270,6 +281,7 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
     for n in 0..SERVICES {
         ids.push(create(&sockets[0], &format!("s{n}"), 1).await);
     }
+
     for socket in &sockets {
         wait_until("the node reports all services as running", async || {
             get(socket, "/services?status=true")
@@ -284,6 +296,7 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
         })
         .await;
     }
+
     let before = usage();
     let duration = Duration::from_secs(env_number("PEER_LOAD_SECONDS", 10) as u64);
     let load = Arc::new(Load {
@@ -293,6 +306,7 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
         counts: Counts::default(),
         accepted: Mutex::default(),
     });
+
     let mut clients = JoinSet::new();
     for n in 0..READERS + WRITERS + FOLLOWERS + ABORTERS {
         let load = load.clone();
@@ -305,11 +319,13 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
             }
         });
     }
+
     let mut peak_bytes = before.bytes;
     while let Some(result) = clients.join_next().await {
         result.unwrap();
         peak_bytes = peak_bytes.max(usage().bytes);
     }
+
     let Counts {
         reads,
         accepted,
@@ -319,13 +335,15 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
     } = &load.counts;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     println!(
-        "in {duration:?}: {} reads, {} updates accepted and {} rejected as stale, {} logs followed, {} connections aborted",
+        "in {duration:?}: {} reads, {} updates accepted and {} rejected as stale, \
+         {} logs followed, {} connections aborted",
         count(reads),
         count(accepted),
         count(stale),
         count(followed),
         count(aborted)
     );
+
     for (kind, counter) in [
         ("reads", reads),
         ("updates", accepted),
@@ -351,6 +369,7 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
         "before {before:?}, peak {} MiB, after {after:?}",
         peak_bytes >> 20
     );
+
     let growth = peak_bytes.max(after.bytes).saturating_sub(before.bytes);
     assert!(
         growth < MAX_GROWTH_BYTES,
@@ -394,6 +413,7 @@ async fn service_list_is_fast_with_many_services() {
     );
     let demo = start_cluster(1).await;
     let socket = demo.socket(0);
+
     let mut creations = JoinSet::new();
     for n in 0..count {
         let socket = socket.clone();
@@ -405,6 +425,7 @@ async fn service_list_is_fast_with_many_services() {
     while let Some(result) = creations.join_next().await {
         result.unwrap();
     }
+
     let peer_latencies = measure_latencies(&socket, "/services", count).await;
     println!(
         "GET /services with {count}: p50 {:?}, p99 {:?}",
@@ -417,12 +438,11 @@ async fn service_list_is_fast_with_many_services() {
         percentile(&peer_latencies, 50) < Duration::from_secs(1),
         "{peer_latencies:?}"
     );
+
     if let Some(docker) = env_var("PEER_DOCKER_SOCKET").map(PathBuf::from) {
         let docker_latencies = measure_docker_latencies(&docker, count).await;
-        let (peer_p99, docker_p99) = (
-            percentile(&peer_latencies, 99),
-            percentile(&docker_latencies, 99),
-        );
+        let peer_p99 = percentile(&peer_latencies, 99);
+        let docker_p99 = percentile(&docker_latencies, 99);
         println!(
             "GET /containers/json of dockerd with {count}: p50 {:?}, p99 {docker_p99:?}",
             percentile(&docker_latencies, 50)
@@ -449,8 +469,10 @@ async fn measure_docker_latencies(socket: &Path, count: usize) -> Vec<Duration> 
             .expect_json(201);
         container_ids.push(response["Id"].as_str().unwrap().to_owned());
     }
+
     let path = "/containers/json?all=1&filters=%7B%22label%22%3A%5B%22peer.load%3D1%22%5D%7D";
     let latencies = measure_latencies(socket, path, count).await;
+
     for id in container_ids {
         http::request("DELETE", &format!("/containers/{id}"), None)
             .send(socket)

@@ -49,10 +49,22 @@ impl TestCluster {
     fn spec(&self, image: &str, replicas: u32, overrides: serde_json::Value) -> String {
         let mut spec = serde_json::json!({
             "Name": "greeters",
-            "TaskTemplate": {"ContainerSpec": {"Image": image}, "RestartPolicy": {"Delay": 100_000_000u64}},
+            "TaskTemplate": {
+                "ContainerSpec": {"Image": image},
+                "RestartPolicy": {"Delay": 100_000_000u64},
+            },
             "Mode": {"Replicated": {"Replicas": replicas}},
             "UpdateConfig": {"Parallelism": 1, "Monitor": 300_000_000u64, "FailureAction": "pause"},
-            "EndpointSpec": {"Ports": [{"Protocol": "tcp", "TargetPort": 5000, "PublishedPort": self.port, "PublishMode": "ingress"}]},
+            "EndpointSpec": {
+                "Ports": [
+                    {
+                        "Protocol": "tcp",
+                        "TargetPort": 5000,
+                        "PublishedPort": self.port,
+                        "PublishMode": "ingress",
+                    },
+                ],
+            },
         });
         for (key, value) in overrides.as_object().into_iter().flatten() {
             spec[key] = value.clone();
@@ -99,13 +111,8 @@ impl TestCluster {
         node: usize,
         query_fn: impl FnOnce(&Core) -> T + Send + 'static,
     ) -> T {
-        self.demo
-            .agent(node)
-            .unwrap()
-            .handle
-            .query(query_fn)
-            .await
-            .unwrap()
+        let agent = self.demo.agent(node).unwrap();
+        agent.handle.query(query_fn).await.unwrap()
     }
 
     /// Waits until the node's core satisfies the predicate.
@@ -118,28 +125,20 @@ impl TestCluster {
         wait_for_core(self.demo.agent(node).unwrap(), description, predicate).await;
     }
 
+    async fn wait_for_three_voters(&self) {
+        self.wait_until(0, "three voters", |core| {
+            core.query().cluster().voters.len() == 3
+        })
+        .await;
+    }
+
     async fn wait_until_serving(&self, node: usize, image: &'static str, replicas: usize) {
-        self.wait_until(
-            node,
-            &format!("exactly {replicas} tasks run, all with {image}"),
-            move |core| {
-                let live: Vec<_> = core
-                    .query()
-                    .tasks()
-                    .into_iter()
-                    .filter(|t| t.task.desired.is_live())
-                    .collect();
-                live.len() == replicas
-                    && live.iter().all(|t| {
-                        t.status
-                            .as_ref()
-                            .is_some_and(|s| s.phase == TaskPhase::Running)
-                            && t.spec
-                                .as_ref()
-                                .is_some_and(|s| s.task.container.image == image)
-                    })
-            },
-        )
+        let description = format!("exactly {replicas} tasks run, all with {image}");
+        self.wait_until(node, &description, move |core| {
+            let mut live = core.query().tasks();
+            live.retain(|view| view.task.desired.is_live());
+            live.len() == replicas && live.iter().all(|view| is_running_image(view, image))
+        })
         .await;
     }
 
@@ -212,7 +211,8 @@ impl TestCluster {
     fn start_load_on(&self, port: u16, nodes: &[usize]) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let clients = nodes.iter().map(|node| {
-            let (ip, stop) = (self.demo.configs[*node].publish_on, stop.clone());
+            let ip = self.demo.configs[*node].publish_on;
+            let stop = stop.clone();
             tokio::spawn(async move {
                 let mut response_counts: BTreeMap<String, u32> = BTreeMap::new();
                 while !stop.load(Ordering::Relaxed) {
@@ -229,6 +229,18 @@ impl TestCluster {
             stop,
         }
     }
+}
+
+fn is_running_image(view: &TaskView, image: &str) -> bool {
+    let is_running = view
+        .status
+        .as_ref()
+        .is_some_and(|status| status.phase == TaskPhase::Running);
+    let has_image = view
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.task.container.image == image);
+    is_running && has_image
 }
 
 struct Load {
@@ -260,6 +272,7 @@ async fn get(ip: IpAddr, port: u16) -> anyhow::Result<String> {
         connection.closed().await?;
         anyhow::Ok(response)
     };
+
     let response = timeout(REQUEST_TIMEOUT, exchange).await??;
     let words: Vec<&str> = response.body.split_whitespace().skip(2).take(2).collect();
     ensure!(
@@ -284,6 +297,7 @@ async fn service_survives_scale_update_rollback_and_drain() {
             "at node {node}"
         );
     }
+
     cluster.update(1, id, "demo/greeter:1", 5).await;
     cluster.wait_until_serving(3, "demo/greeter:1", 5).await;
 
@@ -318,6 +332,7 @@ async fn service_survives_scale_update_rollback_and_drain() {
             })
         })
         .await;
+
     cluster
         .request(
             3,
@@ -341,6 +356,7 @@ async fn service_survives_scale_update_rollback_and_drain() {
             })
         })
         .await;
+
     cluster.set_availability(0, 1, Availability::Drain).await;
     cluster.set_availability(0, 2, Availability::Drain).await;
     wait_until("all tasks move to the last node", async || {
@@ -352,6 +368,7 @@ async fn service_survives_scale_update_rollback_and_drain() {
     })
     .await;
     cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
+
     let response_counts = load.finish().await;
     assert_eq!(
         response_counts
@@ -368,14 +385,16 @@ async fn service_survives_scale_update_rollback_and_drain() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_survives_update_with_closed_and_late_ports() {
     let cluster = TestCluster::start(2).await;
-    let (closed_port, late_port, ip) =
-        (free_port(), free_port(), cluster.demo.configs[1].publish_on);
+    let closed_port = free_port();
+    let late_port = free_port();
+    let ip = cluster.demo.configs[1].publish_on;
     let dir = tempfile::tempdir().unwrap();
     let peer = |args: &str| {
         let mut command = crate::support::cli::peer(dir.path());
         command.socket(&cluster.demo.socket(0)).words(args);
         command
     };
+
     let ports = format!(
         "--publish {closed_port}:4000 --publish {}:5000",
         cluster.port
@@ -383,6 +402,7 @@ async fn service_survives_update_with_closed_and_late_ports() {
     let create = format!(
         "service create --name web --replicas 2 --env LATE_PORT=6000 {ports} demo/greeter:1"
     );
+
     peer(&create).run().await.expect_success();
     assert_eq!(get(ip, cluster.port).await.unwrap(), "greeter 1");
     wait_for_output(&mut peer("service ps web"), |text| {
@@ -409,6 +429,7 @@ async fn service_survives_update_with_closed_and_late_ports() {
             })
             .await;
     }
+
     wait_until("the added port is served", async || {
         get(ip, late_port).await
     })
@@ -427,6 +448,7 @@ async fn service_survives_update_with_closed_and_late_ports() {
         .run()
         .await
         .expect_success();
+
     // The last old task stops only when the first new task serves the late port.
     cluster
         .wait_until(1, "the update is complete", |core| {
@@ -451,6 +473,7 @@ async fn service_survives_update_with_closed_and_late_ports() {
                 && tasks.len() == 4
         })
         .await;
+
     for load in loads {
         let response_counts = load.finish().await;
         assert_eq!(
@@ -467,7 +490,11 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
     let cluster = TestCluster::start(2).await;
     let id = cluster.create("demo/greeter:1", 2).await;
     cluster.wait_until_serving(1, "demo/greeter:1", 2).await;
-    let task = serde_json::json!({"ContainerSpec": {"Image": "demo/greeter:1"}, "Placement": {"Constraints": ["node.labels.zone==mars"]}});
+
+    let task = serde_json::json!({
+        "ContainerSpec": {"Image": "demo/greeter:1"},
+        "Placement": {"Constraints": ["node.labels.zone==mars"]},
+    });
     let spec_json = cluster.spec(
         "demo/greeter:1",
         2,
@@ -496,6 +523,7 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
                 .is_some_and(|r| is_waiting(&r.message))
         })
         .await;
+
     let (running, updated) = cluster
         .query(0, move |core| {
             let updated = core
@@ -508,6 +536,7 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
         })
         .await;
     assert_eq!((running, updated), (2, 0));
+
     cluster
         .request(
             0,
@@ -568,9 +597,11 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
         .id
         .parse()
         .unwrap();
+
     for node in 0..3 {
         cluster.wait_until_serving(node, "demo/greeter:1", 3).await;
     }
+
     let stop = Arc::new(AtomicBool::new(false));
     let clients = [0, 1, 2].map(|node| {
         tokio::spawn(run_keep_alive_client(
@@ -579,6 +610,7 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
             stop.clone(),
         ))
     });
+
     // This container is killed without being deregistered first.
     let task = *cluster.tasks_on(0, 1).await.first().unwrap();
     let attempt = move |core: &Core| {
@@ -597,6 +629,7 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
         })
         .await;
     cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
+
     let spec_json = spec("demo/greeter:2");
     cluster
         .request(
@@ -611,6 +644,7 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
         .await
         .unwrap();
     cluster.wait_until_serving(0, "demo/greeter:2", 3).await;
+
     stop.store(true, Ordering::Relaxed);
     for client in clients {
         let response_count = client.await.unwrap().unwrap();
@@ -624,11 +658,8 @@ async fn update_completes_when_leader_crashes() {
     let mut cluster = TestCluster::start(4).await;
     let id = cluster.create("demo/greeter:1", 4).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 4).await;
-    cluster
-        .wait_until(0, "three voters", |core| {
-            core.query().cluster().voters.len() == 3
-        })
-        .await;
+    cluster.wait_for_three_voters().await;
+
     let leader = cluster.leader().await;
     let other = (leader + 1) % 4;
     cluster.update(other, id, "demo/greeter:2", 4).await;
@@ -637,6 +668,7 @@ async fn update_completes_when_leader_crashes() {
             core.query().service(id).and_then(|s| s.rollout).is_some()
         })
         .await;
+
     cluster.demo.kill(leader).await;
     cluster.demo.restart(leader).await.unwrap();
     cluster.wait_until_serving(other, "demo/greeter:2", 4).await;
@@ -658,6 +690,7 @@ async fn connection_is_reset_when_backend_node_crashes() {
     let mut cluster = TestCluster::start(3).await;
     cluster.create("demo/greeter:1", 1).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
+
     let mut victim = 0;
     while cluster.tasks_on(0, victim).await.is_empty() {
         victim += 1;
@@ -666,6 +699,7 @@ async fn connection_is_reset_when_backend_node_crashes() {
     cluster.wait_until_serving(other, "demo/greeter:1", 1).await;
     let ip = cluster.demo.configs[other].publish_on;
     let mut client = TcpStream::connect((ip, cluster.port)).await.unwrap();
+
     // The response to the first request proves that the connection is established. The second
     // request is left incomplete.
     client
@@ -681,6 +715,7 @@ async fn connection_is_reset_when_backend_node_crashes() {
             > 0
     );
     client.write_all(b"GET / HT").await.unwrap();
+
     cluster.demo.kill(victim).await;
     let read_to_end = timeout(REACTION_TIMEOUT, async {
         while client.read(&mut buffer).await? > 0 {}
@@ -700,6 +735,7 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     let tasks_before: Vec<BTreeSet<TaskId>> =
         vec![cluster.tasks_on(0, 0).await, cluster.tasks_on(0, 1).await];
+
     cluster.demo.kill(2).await;
     cluster
         .wait_until(0, "the third node is down", |core| {
@@ -710,6 +746,7 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
         })
         .await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+
     cluster.demo.restart(2).await.unwrap();
     cluster
         .wait_until(0, "the third node is back", |core| {
@@ -720,6 +757,7 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
         })
         .await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+
     assert!(
         cluster.tasks_on(0, 2).await.is_empty(),
         "the old tasks of the node should be abandoned\n{}",
@@ -757,6 +795,7 @@ async fn survivor_of_two_nodes_serves_until_leader_returns() {
     let mut cluster = cluster_with_replicas_on_first_node(2, 2).await;
     assert_eq!(cluster.leader().await, 0);
     cluster.demo.kill(0).await;
+
     let mut ps = crate::support::cli::peer(cluster.demo.dir());
     ps.socket(&cluster.demo.socket(1))
         .words("service ps greeters");
@@ -774,6 +813,7 @@ async fn survivor_of_two_nodes_serves_until_leader_returns() {
             .iter()
             .all(|t| !t.task.is_provisional || !t.task.desired.is_live())
     };
+
     cluster
         .wait_until(
             1,
@@ -822,6 +862,7 @@ async fn rebalance_command_evens_out_tasks_without_failed_request() {
     for (node, expected) in [2, 1, 1].into_iter().enumerate() {
         assert_eq!(cluster.tasks_on(2, node).await.len(), expected);
     }
+
     assert_eq!(
         peer("service rebalance greeters").await.stderr,
         "greeters is already balanced\n"
@@ -846,11 +887,8 @@ async fn rebalance_command_evens_out_tasks_without_failed_request() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
     let cluster = TestCluster::start(3).await;
-    cluster
-        .wait_until(0, "three voters", |core| {
-            core.query().cluster().voters.len() == 3
-        })
-        .await;
+    cluster.wait_for_three_voters().await;
+
     let id = cluster.create("demo/greeter:1", 0).await;
     let mut version = cluster
         .query(0, move |core| core.query().service(id).unwrap().index)
@@ -864,6 +902,7 @@ async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
                 .wait_until(node, "the node has the acknowledged version", has_version)
                 .await;
         }
+
         let update = |node: usize| {
             let labels = serde_json::json!({"Labels": {"writer": format!("{round}-{node}")}});
             let spec_json = cluster.spec("demo/greeter:1", 0, labels);
@@ -877,6 +916,7 @@ async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
                 },
             )
         };
+
         version = match tokio::join!(update(nodes[0]), update(nodes[1])) {
             (Ok(receipt), Err(RequestError::OutOfSequence))
             | (Err(RequestError::OutOfSequence), Ok(receipt)) => {
@@ -894,11 +934,8 @@ async fn write_without_quorum_is_pending_and_applied_later() {
     let mut cluster = TestCluster::start(3).await;
     let id = cluster.create("demo/greeter:1", 3).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
-    cluster
-        .wait_until(0, "three voters", |core| {
-            core.query().cluster().voters.len() == 3
-        })
-        .await;
+    cluster.wait_for_three_voters().await;
+
     let local_tasks = cluster.tasks_on(0, 0).await;
     cluster.demo.kill(1).await;
     cluster.demo.kill(2).await;
@@ -912,12 +949,14 @@ async fn write_without_quorum_is_pending_and_applied_later() {
                 == 2
         })
         .await;
+
     // The leader can still make and apply decisions until its lease expires.
     cluster
         .wait_until(0, "the cluster has no leader", |core| {
             core.query().nodes().iter().all(|n| !n.is_leader)
         })
         .await;
+
     let receipt = cluster.update(0, id, "demo/greeter:2", 3).await;
     assert!(
         receipt
@@ -932,6 +971,7 @@ async fn write_without_quorum_is_pending_and_applied_later() {
                 .is_some_and(|s| s.pending.is_some())
         })
         .await;
+
     // The node restarts a crashed container without a leader, and the port still responds.
     let task = *local_tasks.first().unwrap();
     assert!(cluster.demo.engine.kill(task));
@@ -948,6 +988,7 @@ async fn write_without_quorum_is_pending_and_applied_later() {
             .unwrap(),
         "greeter 1"
     );
+
     cluster.demo.restart(1).await.unwrap();
     cluster.demo.restart(2).await.unwrap();
     cluster.wait_until_serving(1, "demo/greeter:2", 3).await;
@@ -958,6 +999,7 @@ async fn write_without_quorum_is_pending_and_applied_later() {
                 .is_some_and(|s| s.pending.is_none())
         })
         .await;
+
     // After a restart, the node has no record yet of which peers store its write. The write was
     // applied, so it must not be reported as pending.
     cluster.demo.kill(0).await;
@@ -974,11 +1016,8 @@ async fn write_without_quorum_is_pending_and_applied_later() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_most_once_task_stops_when_node_is_isolated() {
     let mut cluster = TestCluster::start(3).await;
-    cluster
-        .wait_until(0, "three voters", |core| {
-            core.query().cluster().voters.len() == 3
-        })
-        .await;
+    cluster.wait_for_three_voters().await;
+
     let at_most_once = serde_json::json!({"Labels": {"peer.stop-after-disconnect": "10s"}});
     let spec_json = cluster.spec("demo/greeter:1", 1, at_most_once);
     cluster
@@ -992,6 +1031,7 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
         .await
         .unwrap();
     cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
+
     let mut task_node = 0;
     while cluster.tasks_on(0, task_node).await.is_empty() {
         task_node += 1;
@@ -1000,6 +1040,7 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
     for node in &others {
         cluster.demo.kill(*node).await;
     }
+
     let isolated_at = Instant::now();
     cluster
         .wait_until(
@@ -1016,6 +1057,7 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
             },
         )
         .await;
+
     // The permit lasts 10 s, and it was last requested at most 2.5 s before the disconnect.
     assert!(
         isolated_at.elapsed() > Duration::from_secs(5),
@@ -1027,6 +1069,7 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
             .await
             .is_err()
     );
+
     for node in &others {
         cluster.demo.restart(*node).await.unwrap();
     }
@@ -1041,14 +1084,12 @@ async fn graceful_restart_moves_no_task() {
     let mut cluster = TestCluster::start(3).await;
     cluster.create("demo/greeter:1", 6).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
-    cluster
-        .wait_until(0, "three voters", |core| {
-            core.query().cluster().voters.len() == 3
-        })
-        .await;
+    cluster.wait_for_three_voters().await;
+
     for node in 0..3 {
         let observer = (node + 1) % 3;
         let before = cluster.tasks_on(observer, node).await;
+
         cluster.demo.stop(node).await;
         cluster.demo.restart(node).await.unwrap();
         cluster
@@ -1062,6 +1103,7 @@ async fn graceful_restart_moves_no_task() {
         cluster
             .wait_until_serving(observer, "demo/greeter:1", 6)
             .await;
+
         assert_eq!(
             cluster.tasks_on(observer, node).await,
             before,
@@ -1087,17 +1129,15 @@ async fn removed_node_stops_and_cannot_rejoin() {
     cluster.create("demo/greeter:1", 6).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     // With only two voters, a quorum needs both.
-    cluster
-        .wait_until(0, "three voters", |core| {
-            core.query().cluster().voters.len() == 3
-        })
-        .await;
+    cluster.wait_for_three_voters().await;
+
     let removed = cluster.demo.agent(2).unwrap().node;
     let owner = ContainerOwner {
         cluster: cluster.demo.agent(2).unwrap().identity.cluster(),
         node: removed,
     };
     assert!(!cluster.demo.engine.containers(owner).is_empty());
+
     let result = cluster
         .request(
             0,
@@ -1111,6 +1151,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
         matches!(result, Err(RequestError::NodeNotDown { .. })),
         "{result:?}"
     );
+
     cluster
         .request(
             0,
@@ -1121,6 +1162,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
         )
         .await
         .unwrap();
+
     let mut removed_agent = cluster.demo.agents[2].take().unwrap();
     let exit_reason = timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit())
         .await
@@ -1131,6 +1173,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
         [],
         "a removed node should remove its containers"
     );
+
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     cluster
         .wait_until(0, "no task of the removed node is listed", move |core| {
@@ -1145,6 +1188,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
             core.query().nodes().len() == 2
         })
         .await;
+
     let error = cluster.demo.restart(2).await.unwrap_err();
     assert!(
         error.to_string().contains("its keys and state were erased"),
@@ -1159,6 +1203,7 @@ async fn two_node_cluster_survives_removal_of_only_voter() {
     let mut cluster = TestCluster::start(2).await;
     let id = cluster.create("demo/greeter:1", 2).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 2).await;
+
     let voter = cluster.leader().await;
     let survivor = 1 - voter;
     let removed = cluster.demo.agent(voter).unwrap().node;
@@ -1176,6 +1221,7 @@ async fn two_node_cluster_survives_removal_of_only_voter() {
     timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit())
         .await
         .expect("the removed agent should exit");
+
     // The remaining node becomes the leader, runs the service and accepts new writes.
     cluster
         .wait_until_serving(survivor, "demo/greeter:1", 2)

@@ -22,6 +22,7 @@ async fn cluster_and_copy() -> (DemoCluster, AgentConfig) {
     };
     wait_for_core(demo.agent(2).unwrap(), "all tasks run", all_run).await;
     demo.stop(2).await;
+
     let config = AgentConfig {
         hostname: "node3".to_owned(),
         ..peer_demo::config(demo.dir(), 4).unwrap()
@@ -58,7 +59,8 @@ async fn containers(agent: &Agent, engine: &AnyEngine) -> Vec<ContainerState> {
 }
 
 async fn wait_for_address(demo: &DemoCluster, agent: &Agent) {
-    let (node, addr) = (agent.node, agent.addr);
+    let node = agent.node;
+    let addr = agent.addr;
     for observer in 0..2 {
         wait_for_core(
             demo.agent(observer).unwrap(),
@@ -114,6 +116,7 @@ async fn copy_of_running_node_is_refused_and_named_everywhere() {
         message.contains("--join") && !message.contains("recover"),
         "{message}"
     );
+
     for node in 0..3 {
         let warnings = wait_until("the status names the copy", async || {
             let warnings = status(&demo, node).await["Warnings"].to_string();
@@ -129,6 +132,7 @@ async fn copy_of_running_node_is_refused_and_named_everywhere() {
             "{warnings}"
         );
     }
+
     // The copy must not be able to remove the original, or to take over while it restarts.
     http::request("POST", "/swarm/leave?force=1", None)
         .send(&config.socket)
@@ -159,6 +163,7 @@ async fn moved_node_is_admitted_and_its_old_machine_is_refused() {
         )
     })
     .await;
+
     demo.restart(2).await.unwrap();
     assert!(
         wait_for_refusal(&demo.socket(2))
@@ -175,6 +180,7 @@ async fn copy_that_is_refused_late_stops_its_containers() {
     demo.stop(0).await;
     demo.stop(1).await;
     demo.restart(2).await.unwrap();
+
     // The original must have been running clearly longer than the copy.
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     let (copy, engine) = start_copy(&config).await;
@@ -189,6 +195,7 @@ async fn copy_that_is_refused_late_stops_its_containers() {
         async || is_running().await,
     )
     .await;
+
     demo.restart(0).await.unwrap();
     demo.restart(1).await.unwrap();
     wait_for_refusal(&config.socket).await;

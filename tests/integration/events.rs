@@ -83,6 +83,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         "filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D",
     )
     .await;
+
     let id = deploy(&demo, 2).await;
     let is_task_started = |event: &Value| {
         is_event(event, "task", "update") && attribute_of(event, "state.new") == "running"
@@ -99,6 +100,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
     );
     assert_eq!(attribute_of(&created, "by"), "node1");
     let change = attribute_of(&created, "change").to_owned();
+
     let running = stream.wait_for("a running task", is_task_started).await;
     assert_eq!(
         attribute_of(&running, "com.docker.swarm.service.name"),
@@ -111,6 +113,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
     );
     assert!(attribute_of(&running, "name").starts_with("greeters."));
     assert!(!attribute_of(&running, "node.name").is_empty());
+
     if stream.count(is_task_started) < 2 {
         stream
             .wait_for("the second running task", is_task_started)
@@ -130,6 +133,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         auth: None,
     };
     demo.agent(1).unwrap().handle.request(update).await.unwrap();
+
     let updated = stream
         .wait_for("the update", |event| is_event(event, "service", "update"))
         .await;
@@ -147,6 +151,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         ),
         ("demo/greeter:1", "demo/greeter:2")
     );
+
     let completed = stream
         .wait_for("the completed rollout", |event| {
             is_event(event, "rollout", "completed")
@@ -159,6 +164,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         ),
         (attribute_of(&updated, "change"), "0")
     );
+
     let is_docker_completion_event = |event: &Value| {
         is_event(event, "service", "update")
             && attribute_of(event, "updatestate.new") == "completed"
@@ -197,6 +203,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         attribute_of(&stream.wait_for("the crash", is_node_down).await, "name"),
         "node2"
     );
+
     let remove = Request::RemoveService {
         id: id.parse().unwrap(),
     };
@@ -211,6 +218,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
             is_event(event, "task", "remove")
         })
         .await;
+
     let times: Vec<u64> = stream
         .events
         .iter()
@@ -277,6 +285,7 @@ async fn restarted_node_emits_only_new_events() {
         is_event(event, "task", "update") && attribute_of(event, "state.new") == "running"
     };
     stream.wait_for("a running task", is_task_started).await;
+
     demo.kill(1).await;
     // The stopped node receives this write only after its restart. By then the write is old and
     // must not produce an event.
@@ -286,6 +295,7 @@ async fn restarted_node_emits_only_new_events() {
     demo.agent(0).unwrap().handle.request(remove).await.unwrap();
     demo.restart(1).await.unwrap();
     demo.wait_formed(2).await.unwrap();
+
     let mut restarted_stream = EventStream::open(&demo.socket(1), "since=1").await;
     let node2 = demo.agent(1).unwrap().node;
     let availability = Some(Availability::Pause);
@@ -301,6 +311,7 @@ async fn restarted_node_emits_only_new_events() {
     restarted_stream
         .wait_for("a new event", |event| is_event(event, "node", "update"))
         .await;
+
     let is_stale = |event: &Value| {
         event["Type"] == "service"
             || is_event(event, "task", "create")
@@ -313,6 +324,7 @@ async fn restarted_node_emits_only_new_events() {
         "{:#?}",
         restarted_stream.events
     );
+
     // All nodes report the same lease start time, even if they were down when it was acquired.
     wait_until("both nodes report the same lease", async || {
         let leases = (leader_info(&demo, 0).await, leader_info(&demo, 1).await);
@@ -358,11 +370,13 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
             .await
             .unwrap()
     };
+
     // Wait for three voters. If the only voter crashes, no other node can acquire the lease.
     wait_for_core(demo.agent(1).unwrap(), "three voters", |core| {
         core.query().cluster().voters.len() >= 3
     })
     .await;
+
     let mut leader = 0;
     while !is_leader(leader).await {
         leader = (leader + 1) % 3;
@@ -370,12 +384,14 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
     let other = (leader + 1) % 3;
     let mut stream = EventStream::open(&demo.socket(other), "").await;
     let old_leader_id = demo.agent(leader).unwrap().node;
+
     demo.kill(leader).await;
     stream
         .wait_for("the next leader", |event| {
             is_event(event, "lease", "acquire")
         })
         .await;
+
     // A voter emits that event when it grants the lease. The time of the leader change is that of
     // the new leader's first record, so wait until that time has passed.
     let leader_has_changed = async || {
@@ -391,6 +407,7 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
         })
     };
     wait_until("the new leader's first record", leader_has_changed).await;
+
     demo.restart(leader).await.unwrap();
     wait_until("both nodes report the same leader", async || {
         let leaders = (
@@ -404,15 +421,15 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
         }
     })
     .await;
-    let (restarted_since, other_since) = (
-        leader_info(&demo, leader).await.1.unwrap(),
-        leader_info(&demo, other).await.1.unwrap(),
-    );
+
+    let restarted_since = leader_info(&demo, leader).await.1.unwrap();
+    let other_since = leader_info(&demo, other).await.1.unwrap();
     assert!(
         restarted_since == other_since
             || (!restarted_since.is_exact && restarted_since.at >= other_since.at),
         "{restarted_since:?}, and {other_since:?}"
     );
+
     let mut restarted_stream = EventStream::open(&demo.socket(leader), "since=0").await;
     let id = demo.agent(other).unwrap().node;
     let pause = Request::UpdateNode {
@@ -434,6 +451,7 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
             is_event(event, "node", "update") && attribute_of(event, "availability.new") == "pause"
         })
         .await;
+
     assert_eq!(
         restarted_stream.count(|event| is_event(event, "lease", "acquire")),
         0,
@@ -469,6 +487,7 @@ async fn task_failure_event_precedes_rollout_pause_event() {
         .await
         .unwrap()
         .unwrap();
+
     let mut stream = EventStream::open(&demo.socket(0), "").await;
     let mut spec: Value = serde_json::from_str(&service.spec_json).unwrap();
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("demo/greeter:bad");
@@ -482,6 +501,7 @@ async fn task_failure_event_precedes_rollout_pause_event() {
     stream
         .wait_for("the pause", |event| is_event(event, "rollout", "paused"))
         .await;
+
     let rollout_started = stream
         .events
         .iter()

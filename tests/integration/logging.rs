@@ -54,7 +54,8 @@ impl Agent {
 async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let first = Agent::start(dir.path(), 1, None).await;
-    let (socket, token) = (&first.process.socket, first.process.join_token().await);
+    let socket = &first.process.socket;
+    let token = first.process.join_token().await;
     let second = Agent::start(
         dir.path(),
         2,
@@ -62,18 +63,29 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
     )
     .await;
     first.process.wait_for_ready_nodes(2).await;
+
     let secret = json!({"Name": "s", "Data": SECRET_BASE64});
     let secret = http::post("/secrets/create", &secret)
         .send(socket)
         .await
         .expect_json(201)["ID"]
         .take();
+
     let spec = json!({
         "Name": "web",
-        "TaskTemplate": {"ContainerSpec": {
-            "Image": "demo/greeter:1", "Env": [format!("PASSWORD={ENV_SECRET}")],
-            "Secrets": [{"SecretID": secret, "SecretName": "s", "File": {"Name": "s", "UID": "0", "GID": "0", "Mode": 292}}],
-        }},
+        "TaskTemplate": {
+            "ContainerSpec": {
+                "Image": "demo/greeter:1",
+                "Env": [format!("PASSWORD={ENV_SECRET}")],
+                "Secrets": [
+                    {
+                        "SecretID": secret,
+                        "SecretName": "s",
+                        "File": {"Name": "s", "UID": "0", "GID": "0", "Mode": 292},
+                    },
+                ],
+            },
+        },
         "Mode": {"Replicated": {"Replicas": 2}},
     });
     let create = http::post("/services/create", &spec).header("x-registry-auth", REGISTRY_AUTH);
@@ -82,6 +94,7 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
         .send(socket)
         .await
         .expect_json(201);
+
     let history = first.process.get("/peer/services/web/history").await;
     let change = history[0]["Change"].as_str().unwrap().to_owned();
     let find_change_line = |agent: &Agent, message: &str| {
@@ -97,6 +110,7 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
                 && line["phase"] == "running"
         })
     };
+
     wait_until("the first node's task runs", async || {
         has_running_task(&first)
     })
@@ -105,11 +119,13 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
         has_running_task(&second)
     })
     .await;
+
     // Every log line of the request carries the client's request id. Once the change is accepted,
     // the lines also carry the change id, which is the same on every node.
     let accepted =
         find_change_line(&first, "change accepted").expect("a log line for the accepted change");
     assert_eq!(accepted["service"], "web");
+
     let task_line = find_change_line(&second, "task").unwrap();
     let task_name = &task_line["names"][task_line["task"].as_str().unwrap()];
     assert!(
@@ -118,6 +134,7 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
             .is_some_and(|name| name.starts_with("web.")),
         "{task_line}"
     );
+
     let span = &accepted["spans"][0];
     assert_eq!(
         (&span["name"], &span["request"], &span["method"]),
@@ -127,6 +144,7 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
         (&span["path"], &span["change"]),
         (&json!("/services/create"), &json!(change))
     );
+
     let response_line = first
         .lines()
         .into_iter()
@@ -135,6 +153,7 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
         response_line.expect("a log line for the API response")["status"],
         201
     );
+
     // The agent generates a request id if the client sends none.
     let is_secret_request =
         |line: &Value| line["message"] == "api" && line["spans"][0]["path"] == "/secrets/create";
@@ -149,6 +168,7 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
             .is_some_and(|id| id.len() == 16 && id.bytes().all(|b| b.is_ascii_hexdigit())),
         "{id}"
     );
+
     // Engine calls on the other node are logged in spans that carry the change id.
     let started = second
         .lines()
@@ -178,6 +198,7 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
     secrets.extend(crate::support::agent_process::private_key_texts(
         &dir.path().join("data1"),
     ));
+
     for agent in [&first, &second] {
         let text = std::fs::read_to_string(&agent.log).unwrap();
         assert!(text.lines().count() > 100, "the log is unexpectedly short");
@@ -199,16 +220,19 @@ fn readability_problem(line: &str) -> Option<&'static str> {
     };
     let is_bare_id =
         |word: &str| word.parse::<NodeId>().is_ok() && !line.contains(&format!("{word} ("));
-    if words().any(|word| is_constructor(word) || word == "None")
+
+    let has_debug_syntax = words().any(|word| is_constructor(word) || word == "None")
         || line.contains(" { ")
-        || line.contains("=[")
-    {
-        Some("debug syntax")
-    } else if words().any(|word| is_bare_id(word.trim_end_matches([':', ';']))) {
-        Some("an id without a name")
-    } else {
-        line.contains("=\"\"").then_some("an empty field")
+        || line.contains("=[");
+    if has_debug_syntax {
+        return Some("debug syntax");
     }
+
+    if words().any(|word| is_bare_id(word.trim_end_matches([':', ';']))) {
+        return Some("an id without a name");
+    }
+
+    line.contains("=\"\"").then_some("an empty field")
 }
 
 #[test]
@@ -252,31 +276,37 @@ async fn default_logs_name_all_ids_and_contain_no_debug_syntax() {
         )
         .await
     };
+
     let first = start(1, "").await;
     let join = format!(
         "--join {} --token {}",
         first.join_addr().await,
         first.join_token().await
     );
-    let (second, third) = (start(2, &join).await, start(3, &join).await);
+    let second = start(2, &join).await;
+    let third = start(3, &join).await;
     wait_until("all nodes vote", async || {
         first.get("/peer/status").await["Voters"][2].is_object()
     })
     .await;
+
     let run = async |args: &str| {
         let output = first.peer(args).output().await.unwrap();
         assert!(output.status.success(), "{args}: {output:?}");
     };
     run("service create -q --name web --replicas 3 --update-monitor 100ms demo/greeter:1").await;
     run("service update -q --update-parallelism 3 --env-add A=1 web").await;
+
     drop(third);
     wait_until("the third node is down", async || {
         log(1).contains("node is down")
     })
     .await;
+
     // A socket on loopback cannot send to this address, which makes the UDP library log a warning.
     let third = start(3, "--advertise-addr 192.0.2.1").await;
     first.wait_for_ready_nodes(3).await;
+
     drop(third);
     run("node rm --force node3").await;
     run("service rm web").await;

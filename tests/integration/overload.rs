@@ -56,13 +56,15 @@ async fn flood(server: impl Into<Server> + Clone, path: &str, successes: Arc<Ato
 async fn flooded_leader_keeps_lease_and_is_not_suspected() {
     const CLIENTS_OF_EACH_KIND: usize = 200;
     const PENDING_TASKS: usize = 2_000;
+
     let dir = tempfile::tempdir().unwrap();
     let dashboards = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
     let mut command =
         AgentProcess::command(dir.path(), 1, &format!("--dashboard {}", dashboards[0]));
     // The load must saturate the handlers' threads on a large machine too.
     let leader = AgentProcess::spawn(command.env("TOKIO_WORKER_THREADS", "2"), dir.path(), 1).await;
-    let (join_addr, token) = (leader.join_addr().await, leader.join_token().await);
+    let join_addr = leader.join_addr().await;
+    let token = leader.join_token().await;
     let mut followers = Vec::new();
     for number in [2, 3] {
         let args = format!("--dashboard {} --join {join_addr}", dashboards[number - 1]);
@@ -70,6 +72,7 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
         followers
             .push(AgentProcess::spawn(command.env("PEER_TOKEN", &token), dir.path(), number).await);
     }
+
     let published = SocketAddr::new(peer_demo::address(1), free_port());
     for args in [
         format!(
@@ -86,6 +89,7 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
             .await
             .expect_success();
     }
+
     for agent in &followers {
         wait_until("the follower has all tasks and three voters", async || {
             let status = agent.get("/peer/status").await;
@@ -102,11 +106,13 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
     let successes = [(); 3].map(|()| Arc::new(AtomicUsize::new(0)));
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS_OF_EACH_KIND {
-        let (socket, task_lists) = (leader.socket.clone(), successes[0].clone());
+        let socket = leader.socket.clone();
+        let task_lists = successes[0].clone();
         clients.spawn(async move { flood(&socket, "/tasks", task_lists).await });
         clients.spawn(flood(dashboards[0], "/metrics", successes[1].clone()));
         clients.spawn(flood(published, "/", successes[2].clone()));
     }
+
     tokio::time::sleep(LOAD_DURATION).await;
     wait_until("each kind of request succeeds", async || {
         successes.iter().all(|n| n.load(Ordering::Relaxed) > 0)
@@ -128,6 +134,7 @@ async fn blocked_handlers_cause_no_suspicion_and_no_election() {
         })
         .await;
     }
+
     let observe = async || {
         let mut observations = Vec::new();
         for agent in &agents {
@@ -141,6 +148,7 @@ async fn blocked_handlers_cause_no_suspicion_and_no_election() {
         }
         observations
     };
+
     let before = observe().await;
     std::thread::sleep(LOAD_DURATION);
     // A query runs no timers. After a write, the nodes have reacted to the time that has passed.
@@ -156,11 +164,14 @@ async fn slow_queries_do_not_take_every_other_turn_of_event_loop() {
     const TASKS: usize = 200;
     const QUERY_DURATION: Duration = Duration::from_millis(50);
     let demo = start_cluster(1).await;
-    let (agent, queries) = (demo.agent(0).unwrap(), Arc::new(AtomicUsize::new(0)));
+    let agent = demo.agent(0).unwrap();
+    let queries = Arc::new(AtomicUsize::new(0));
     deploy(&demo, TASKS as u32).await;
+
     let mut clients = JoinSet::new();
     for _ in 0..4 {
-        let (handle, queries) = (agent.handle.clone(), queries.clone());
+        let handle = agent.handle.clone();
+        let queries = queries.clone();
         clients.spawn(async move {
             while handle
                 .query(|_| std::thread::sleep(QUERY_DURATION))
@@ -171,6 +182,7 @@ async fn slow_queries_do_not_take_every_other_turn_of_event_loop() {
             }
         });
     }
+
     wait_for_core(agent, "all tasks run", |core| {
         let statuses = core
             .query()
@@ -184,6 +196,7 @@ async fn slow_queries_do_not_take_every_other_turn_of_event_loop() {
     })
     .await;
     clients.shutdown().await;
+
     let queries = queries.load(Ordering::Relaxed);
     println!("{queries} queries");
     assert!(
