@@ -20,7 +20,8 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     let first = AgentProcess::start(dir, 1, "").await;
-    let (addr, token) = (first.join_addr().await, first.join_token().await);
+    let addr = first.join_addr().await;
+    let token = first.join_token().await;
     let api = format!("tcp://127.0.0.1:{}", free_port());
     let second = AgentProcess::start(
         dir,
@@ -43,6 +44,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
         .run()
         .await
         .expect_error("already exists");
+
     let as_ann = |args: &str| {
         let mut command = peer(dir);
         command.words(&format!(
@@ -61,6 +63,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
         &*format!("{user}|node1|service.create|web|1|applied"),
         "ann|node2|service.update|web|2|applied",
     ];
+
     for agent in [&first, &second] {
         wait_for_entries(agent, "web", &web).await;
     }
@@ -78,6 +81,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
     )
     .await;
     wait_for_entries(&first, "--since 2200-01-01T00:00:00Z", &[]).await;
+
     first
         .peer("audit --filter colour=red")
         .run()
@@ -106,6 +110,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
         }
     })
     .await;
+
     let join = log
         .as_array()
         .unwrap()
@@ -117,6 +122,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
         join["Client"].as_str().unwrap().starts_with("token "),
         "{join}"
     );
+
     wait_for_entries(&first, "web", &web).await;
     for value in [
         "content-of-the-secret",

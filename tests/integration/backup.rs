@@ -95,6 +95,7 @@ async fn decrypted_backup(agent: &AgentProcess, key: &Identity, file: &Path) -> 
         )],
     )
     .await;
+
     let mut plaintext: Value =
         serde_json::from_slice(&age::decrypt(key, &fs::read(file).unwrap()).unwrap()).unwrap();
     plaintext["backup"]
@@ -107,10 +108,12 @@ async fn decrypted_backup(agent: &AgentProcess, key: &Identity, file: &Path) -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (old, new) = (old.path(), new.path());
+    let old = old.path();
+    let new = new.path();
     let first = AgentProcess::start(old, 1, "").await;
     let second = join(old, 2, &first).await;
     first.wait_for_ready_nodes(2).await;
+
     fs::write(old.join("secret"), SECRET).unwrap();
     fs::write(old.join("config"), CONFIG).unwrap();
     let web = format!(
@@ -126,16 +129,19 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
             "node update --label-add disk=ssd node2",
             &format!("service create -d --name web {web}"),
             "service update -d --image demo/greeter:2 web",
-            "service create -d --name db --constraint node.labels.disk==ssd --mount src=data,dst=/data demo/greeter:1",
+            "service create -d --name db --constraint node.labels.disk==ssd \
+             --mount src=data,dst=/data demo/greeter:1",
         ],
     )
     .await;
+
     wait_for_replicas(&first, "db=1/1 web=1/1").await;
     wait_for_output(
         &mut first.peer("service inspect -f {{.UpdateStatus.State}} web"),
         |s| s.contains("completed"),
     )
     .await;
+
     run_all(
         &first,
         &[
@@ -145,20 +151,24 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     )
     .await;
 
-    let (key, file) = (new_key(new, "key"), new.join("backup.age"));
+    let key = new_key(new, "key");
+    let file = new.join("backup.age");
     let plaintext = decrypted_backup(&first, &key, &file).await;
     assert!(plaintext.to_string().contains(ENV_VALUE));
     assert_eq!(
         fs::metadata(&file).unwrap().permissions().mode() & 0o777,
         0o600
     );
+
     let audit = first
         .peer("audit --filter action=cluster.backup -q")
         .run()
         .await
         .expect_success();
     assert_eq!(audit.lines().count(), 1);
-    let (defined, old_token) = (definitions(&first).await, first.join_token().await);
+
+    let defined = definitions(&first).await;
+    let old_token = first.join_token().await;
     drop((first, second));
 
     let restore = "--restore backup.age --restore-identity key";
@@ -169,6 +179,7 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
         .run()
         .await
         .expect_error("token");
+
     let second = join(new, 2, &first).await;
     let mut nodes =
         first.peer("node inspect -f {{.Spec.Availability}}{{.Spec.Labels}} node1 node2");
@@ -177,11 +188,13 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     })
     .await;
     wait_for_replicas(&second, "db=0/1 web=1/1").await;
+
     assert_eq!(definitions(&second).await, defined);
     assert_eq!(
         decrypted_backup(&second, &key, &new.join("second.age")).await,
         plaintext
     );
+
     let state = fs::read(new.join("data1/state.redb")).unwrap();
     let state = String::from_utf8_lossy(&state);
     assert!(
@@ -204,6 +217,7 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
             .expect_success()
             .contains("former node2")
     );
+
     first
         .peer("volume move --no-copy data node2")
         .run()
@@ -217,6 +231,7 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
         )],
     )
     .await;
+
     run_all(
         &first,
         &["service rollback -d web", "secret create later key"],
@@ -226,9 +241,9 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
 
     // A service manager repeats the flags after the files are gone.
     stop(first).await;
-    [file, new.join("key")]
-        .iter()
-        .for_each(|path| fs::remove_file(path).unwrap());
+    for path in [file, new.join("key")] {
+        fs::remove_file(path).unwrap();
+    }
     let first = AgentProcess::start(new, 1, restore).await;
     assert!(
         first
@@ -245,7 +260,9 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     let agent = AgentProcess::start(dir, 1, "").await;
-    let (key, _) = (new_key(dir, "key"), new_key(dir, "other-key"));
+    let key = new_key(dir, "key");
+    new_key(dir, "other-key");
+
     fs::write(dir.join("passphrase"), "correct horse\n").unwrap();
     fs::write(dir.join("other-passphrase"), "wrong horse\n").unwrap();
     run_all(
@@ -257,6 +274,7 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
         ],
     )
     .await;
+
     let file = fs::read(dir.join("key.age")).unwrap();
     agent
         .peer("cluster backup -o key.age -r age1x")
@@ -282,6 +300,7 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
     .unwrap();
     fs::write(dir.join("invalid.age"), changed("password", "../x")).unwrap();
     fs::write(dir.join("cut.age"), &file[..file.len() - 1]).unwrap();
+
     let fail = async |number, args: &str| {
         let mut command = AgentProcess::command(dir, number, args);
         command
@@ -291,6 +310,7 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
             .await
             .expect_failure()
     };
+
     for (args, expected) in [
         ("cut.age --restore-identity key", "truncated or damaged"),
         ("key --restore-identity key", "not a backup"),
@@ -313,6 +333,7 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
         );
         assert!(!dir.join("data2").exists(), "{args}");
     }
+
     let state = fs::read(dir.join("data1/state.redb")).unwrap();
     assert!(
         fail(1, "--restore key.age --restore-identity key")

@@ -8,7 +8,8 @@ use peer_core::Core;
 use serde_json::Value;
 use std::net::SocketAddr;
 
-const FAST: &str = "--update-monitor 100ms --rollback-monitor 100ms --update-parallelism 0 --update-order start-first";
+const FAST: &str = "--update-monitor 100ms --rollback-monitor 100ms --update-parallelism 0 \
+                    --update-order start-first";
 
 /// A cluster with the service `web`, which has two replicas and an HTTP port.
 struct Cluster {
@@ -22,7 +23,8 @@ impl Cluster {
     }
 
     async fn start_with(nodes: usize, flags: &str) -> Self {
-        let (cli, port) = (CliHarness::start(PEER, nodes).await, free_port());
+        let cli = CliHarness::start(PEER, nodes).await;
+        let port = free_port();
         let publish = format!("--publish published={port},target=5000,protocol=http {flags}");
         cli.run(
             0,
@@ -103,6 +105,7 @@ async fn release_with_errors_is_rolled_back_and_fails_the_command() {
             "stable revision: 0 of ",
         ],
     );
+
     let release = cluster.release(0).await;
     assert_eq!(
         (&release["State"], &release["Verdict"]),
@@ -115,6 +118,7 @@ async fn release_with_errors_is_rolled_back_and_fails_the_command() {
             "error: the canary release of web was rolled back: {summary}"
         )],
     );
+
     let note = format!("canary rolled back: {summary}");
     cluster
         .cli
@@ -149,6 +153,7 @@ async fn result_names_a_task_error_and_a_missing_verdict() {
         )
         .await;
     output.expect_error("failure (non-zero exit (1)) of canary task");
+
     let output = cli
         .try_run(
             0,
@@ -165,6 +170,7 @@ async fn result_names_a_task_error_and_a_missing_verdict() {
 async fn manual_steps_advance_once_for_each_promotion() {
     let cluster = Cluster::start().await;
     let cli = &cluster.cli;
+
     let output = cli
         .try_run(
             0,
@@ -179,6 +185,7 @@ async fn manual_steps_advance_once_for_each_promotion() {
         &output.expect_success(),
         &["step 1 of 3, 10% of the traffic, waiting for promotion"],
     );
+
     cluster.wait_for_split(cluster.port, 2).await;
     assert_contains(&cli.run(0, "service ls").await, &["3/2 (canary 10%)"]);
     assert_eq!(
@@ -192,6 +199,7 @@ async fn manual_steps_advance_once_for_each_promotion() {
         &cli.run(0, "service inspect --pretty web").await,
         &["10% until promoted, 50% until promoted"],
     );
+
     cli.run(0, "service scale web=3").await;
     cli.wait_for_running("web", 4).await;
 
@@ -219,6 +227,7 @@ async fn manual_steps_advance_once_for_each_promotion() {
         &["canary: promoted", "converged"],
     );
     assert_eq!(cli.running_images("web", 3).await, ["demo/greeter:2"; 3]);
+
     cli.try_run(1, "service promote web")
         .await
         .expect_error("web has no canary release in progress");
@@ -232,6 +241,7 @@ async fn manual_steps_advance_once_for_each_promotion() {
 async fn abort_returns_the_traffic_and_fails_the_waiting_update() {
     let cluster = Cluster::start().await;
     let cli = &cluster.cli;
+
     let mut update = RunningCommand::spawn(&mut cli.command(
         0,
         "service update --canary 50:1h --image demo/greeter:2 web",
@@ -242,6 +252,7 @@ async fn abort_returns_the_traffic_and_fails_the_waiting_update() {
         })
         .await;
     cluster.wait_for_split(cluster.port, 10).await;
+
     cli.run(1, "service abort web").await;
     cluster.wait_for_split(cluster.port, 0).await;
     update
@@ -249,6 +260,7 @@ async fn abort_returns_the_traffic_and_fails_the_waiting_update() {
         .await;
     assert_eq!(update.child.wait().await.unwrap().code(), Some(1));
     assert_eq!(cli.running_images("web", 2).await, ["demo/greeter:1"; 2]);
+
     cli.try_run(1, "service promote web")
         .await
         .expect_error("already aborted");
@@ -261,6 +273,7 @@ async fn second_update_fails_the_first_command_and_stable_secret_stays_in_use() 
     cli.write_file("key", "one");
     cli.run(0, "secret create key key").await;
     cli.run(0, "service update -q --secret-add key web").await;
+
     let args = "service update --canary 50:1h --secret-rm key --image demo/greeter:2 web";
     let mut update = RunningCommand::spawn(&mut cli.command(0, args));
     update
@@ -268,6 +281,7 @@ async fn second_update_fails_the_first_command_and_stable_secret_stays_in_use() 
             line.contains("50% of the traffic for")
         })
         .await;
+
     cli.try_run(0, "secret rm key")
         .await
         .expect_error("in use by the following service: web");
@@ -302,6 +316,7 @@ async fn abort_without_quorum_is_pending_but_returns_the_traffic() {
         )
         .await;
     cluster.wait_for_split(cluster.port, 10).await;
+
     let has_three_voters = |core: &Core| core.query().nodes().iter().all(|node| node.is_voter);
     wait_for_core(
         cluster.cli.demo.agent(1).unwrap(),
@@ -309,6 +324,7 @@ async fn abort_without_quorum_is_pending_but_returns_the_traffic() {
         has_three_voters,
     )
     .await;
+
     for node in [0, 2] {
         cluster.cli.demo.kill(node).await;
     }
@@ -321,7 +337,8 @@ async fn abort_without_quorum_is_pending_but_returns_the_traffic() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
-    let (cluster, preview) = (Cluster::start().await, free_port());
+    let cluster = Cluster::start().await;
+    let preview = free_port();
     let cli = &cluster.cli;
     cli.run(
         0,
@@ -340,6 +357,7 @@ async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
         .await
         .expect_json(200);
     assert_eq!(tasks.as_array().unwrap().len(), 1);
+
     require_program("docker");
     let mut waiting = RunningCommand::spawn(
         docker(cli.dir.path())
@@ -370,6 +388,7 @@ async fn stack_file_label_sets_the_policy() {
         );
         cli.try_run(0, "stack deploy shop").await
     };
+
     assert_contains(
         &deploy("demo/greeter:1", "50:1s").await.text(),
         &["has no HTTP port", "shop_web: converged"],
@@ -386,6 +405,7 @@ async fn stack_file_label_sets_the_policy() {
     let output = deploy("demo/greeter:1", "50:manual").await;
     assert_contains(&output.stderr, &["peer service promote shop_web"]);
     assert_contains(&output.expect_success(), &["waiting for promotion"]);
+
     // A second update supersedes the release. Its task fails, which always causes a rollback.
     deploy("demo/missing:1", "50:manual")
         .await
@@ -404,6 +424,7 @@ async fn service_that_cannot_run_twice_is_refused() {
         assert_eq!(output.code, Some(2));
         output.expect_error(expected);
     };
+
     refused(
         "service create --canary 110 demo/greeter:1",
         "from 0 to 100",
@@ -414,6 +435,7 @@ async fn service_that_cannot_run_twice_is_refused() {
         "runs at most once",
     )
     .await;
+
     cli.run(
         0,
         &format!(
@@ -431,6 +453,7 @@ async fn service_that_cannot_run_twice_is_refused() {
         "the running revision writes to a volume",
     )
     .await;
+
     cli.try_run(0, "service abort db")
         .await
         .expect_error("db has no canary release in progress");

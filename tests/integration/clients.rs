@@ -17,6 +17,7 @@ async fn run_module(args: &str) {
     let dir = tempfile::tempdir().unwrap();
     let agent = AgentProcess::start(dir.path(), 1, "").await;
     agent.wait_for_ready_nodes(1).await;
+
     let mut python = command(Path::new(&venv).join("bin/python"), dir.path());
     python.arg("-m").words(args).current_dir(CLIENTS_DIR);
     python
@@ -26,7 +27,9 @@ async fn run_module(args: &str) {
         .env("ANSIBLE_HOME", dir.path())
         .env("ANSIBLE_REMOTE_TMP", dir.path())
         .env("ANSIBLE_PIPELINING", "1");
-    // Ansible can need more than the usual timeout on a busy machine. nextest ends a test that hangs.
+
+    // Ansible can need more than the usual timeout on a busy machine. nextest ends a test that
+    // hangs.
     let output = python.output().await.unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");

@@ -35,8 +35,10 @@ fn missing_socket_url(dir: &Path) -> String {
 #[tokio::test]
 async fn first_start_without_engine_fails_and_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, engine) = (dir.path().join("deep/data"), missing_socket_url(dir.path()));
+    let data = dir.path().join("deep/data");
+    let engine = missing_socket_url(dir.path());
     let data = data.to_str().unwrap();
+
     for standby in ["--standby=false", "--standby"] {
         let args = [
             "start",
@@ -66,6 +68,7 @@ async fn first_start_without_engine_fails_and_leaves_no_files() {
             "{standby}"
         );
     }
+
     let Output {
         code,
         stderr: demo_err,
@@ -105,6 +108,7 @@ async fn failed_join_leaves_no_files() {
         "none",
         "--join",
     ];
+
     let Output {
         code, stderr: err, ..
     } = peer(dir.path())
@@ -112,6 +116,7 @@ async fn failed_join_leaves_no_files() {
         .run()
         .await;
     assert_eq!(code, Some(1), "{err}");
+
     let Output {
         code, stderr: err, ..
     } = peer(dir.path())
@@ -124,6 +129,7 @@ async fn failed_join_leaves_no_files() {
         "{err}"
     );
     assert!(err.contains("peer token"), "{err}");
+
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
@@ -212,6 +218,7 @@ async fn missing_command_prints_help_regardless_of_environment() {
         assert_eq!(output.code, Some(2));
         output.stderr
     };
+
     let help = run_without_command(Some("unix:///a")).await;
     assert!(
         help.contains("Usage: peer ") && !help.contains("greeter"),
@@ -226,6 +233,7 @@ async fn demo_on_busy_port_names_the_flag() {
     let dir = tempfile::tempdir().unwrap();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port().to_string();
+
     let Output {
         code, stderr: err, ..
     } = peer(dir.path())
@@ -284,6 +292,7 @@ async fn agent_keeps_running_when_stdout_and_stderr_are_closed() {
         1,
     )
     .await;
+
     wait_for_output(&mut agent.peer("node ls"), |nodes| nodes.contains("node1")).await;
     kill_process(Pid::from_child(&agent.child), Signal::TERM).unwrap();
     assert_eq!(agent.child.wait().unwrap().code(), Some(0));

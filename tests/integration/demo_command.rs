@@ -32,6 +32,7 @@ async fn interrupt_and_check_cleanup(mut demo: RunningCommand, dir: &Path) {
             "only the owner may access the demo's files"
         );
     }
+
     kill_process(
         Pid::from_raw(demo.child.id().unwrap().cast_signed()).unwrap(),
         Signal::INT,
@@ -41,6 +42,7 @@ async fn interrupt_and_check_cleanup(mut demo: RunningCommand, dir: &Path) {
         .await;
     let status = demo.child.wait().await.unwrap();
     assert!(status.success(), "{status}");
+
     let leftovers: Vec<_> = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
@@ -57,6 +59,7 @@ async fn tour_runs_all_steps() {
         line.contains(&format!("http://{dashboard_addr}/#token="))
     })
     .await;
+
     demo.wait_for_line("the scale command", |line| {
         line.ends_with("peer service scale greeters=5")
     })
@@ -67,6 +70,7 @@ async fn tour_runs_all_steps() {
         })
         .await;
     assert!(summary.ends_with("; 0 failed."), "{summary}");
+
     demo.wait_for_line("the update to the broken image", |line| {
         line.contains("greeter:bad")
     })
@@ -75,16 +79,19 @@ async fn tour_runs_all_steps() {
         line.ends_with("peer service rollback greeters")
     })
     .await;
+
     demo.wait_for_line("the canary release", |line| line.contains("--canary 10,50"))
         .await;
     demo.wait_for_line("the verdict", |line| {
         line.contains("rolled back") && line.contains('%')
     })
     .await;
+
     demo.wait_for_line("the drain", |line| {
         line.ends_with("peer node update --availability drain node3")
     })
     .await;
+
     demo.wait_for_line("the crash", |line| line.starts_with("$ kill -9 "))
         .await;
     demo.wait_for_line("a node list that shows node2 as down", |line| {
@@ -95,6 +102,7 @@ async fn tour_runs_all_steps() {
         line.starts_with("node2 is back")
     })
     .await;
+
     demo.wait_for_line("the end of the tour", |line| {
         line.contains("The tour is complete")
     })
@@ -108,6 +116,7 @@ async fn chaos_recovers_killed_and_frozen_nodes() {
     let mut demo = start_demo(dir.path(), "--chaos --dashboard none");
     demo.wait_for_line("the warning", |line| line.contains("at random"))
         .await;
+
     for _ in 0..2 {
         demo.wait_for_line("an injected fault", |line| line.starts_with("chaos: node"))
             .await;
@@ -118,6 +127,7 @@ async fn chaos_recovers_killed_and_frozen_nodes() {
             .await;
         assert!(!recovery_line.contains("node1"), "{recovery_line}");
     }
+
     assert!(
         !demo.output.iter().any(|line| line.contains("#token=")),
         "the dashboard must be disabled"

@@ -59,6 +59,7 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
             "the service references no secret"
         );
     }
+
     // No node stores the secret in plain text or base64.
     for index in 0..3 {
         let state = cli.demo.configs[index].data_dir.join("state.redb");
@@ -80,6 +81,7 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
     );
     assert!(cli.run(1, "stack ps st").await.contains("st_web.3"));
     assert!(cli.run(1, "stack ls").await.contains("st"));
+
     for (kind, name) in [
         ("secret", "st_token"),
         ("config", "st_motd"),
@@ -107,6 +109,7 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
     )
     .await;
     assert_eq!(cli.running_images("st_web", 3).await, ["demo/greeter:2"; 3]);
+
     cli.run(1, "service rollback st_web").await;
     assert_eq!(cli.running_images("st_web", 3).await, ["demo/greeter:1"; 3]);
 
@@ -119,6 +122,7 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
         names == "ingress\n"
     })
     .await;
+
     // The name of a removed secret can be reused with different content.
     cli.write_file("token", "another");
     cli.run(1, "secret create st_token token").await;
@@ -129,13 +133,20 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
 async fn job_completes_once_and_reruns_on_update() {
     let cli = start(3).await;
     // The CLI waits for completion, using the counts in the service and its tasks.
-    let output =
-        cli.run(0, "service create --mode replicated-job --replicas 5 --max-concurrent 2 --name five demo/job:1").await;
+    let output = cli
+        .run(
+            0,
+            "service create --mode replicated-job --replicas 5 --max-concurrent 2 \
+             --name five demo/job:1",
+        )
+        .await;
     assert!(output.contains("job complete"), "{output}");
+
     let output = cli
         .run(1, "service create --mode global-job --name each demo/job:1")
         .await;
     assert!(output.contains("job complete"), "{output}");
+
     let list_command = "service ls --format {{.Name}}|{{.Mode}}|{{.Replicas}}";
     cli.wait_for_output(2, list_command, |text| {
         text.contains("five|replicated job|0/2 (5/5 completed)")
@@ -160,12 +171,14 @@ async fn job_completes_once_and_reruns_on_update() {
             .map(str::to_owned)
             .collect::<std::collections::BTreeSet<_>>()
     };
+
     let first = task_ids("five").await;
     assert_eq!(first.len(), 5, "{first:?}");
     assert!(
         first.iter().all(|task| task.ends_with("|Complete")),
         "{first:?}"
     );
+
     // As in Swarm, every update runs the job again, even one that changes nothing.
     let output = cli.run(2, "service update --label-rm nothing five").await;
     assert!(output.contains("job complete"), "{output}");
@@ -174,6 +187,7 @@ async fn job_completes_once_and_reruns_on_update() {
         second.len() == 10 && second.is_superset(&first),
         "{first:?} {second:?}"
     );
+
     let output = cli.run(2, "service rollback five").await;
     assert!(output.contains("job complete"), "{output}");
     cli.run(0, "service rm five each").await;
@@ -183,6 +197,7 @@ async fn job_completes_once_and_reruns_on_update() {
 async fn service_references_must_exist_and_block_removal() {
     let cli = start(1).await;
     cli.write_file("x", "x");
+
     let error = cli
         .run_failing(0, "service create --secret nothing demo/greeter:1")
         .await;
@@ -191,12 +206,14 @@ async fn service_references_must_exist_and_block_removal() {
         .run_failing(0, "service create --network nothing demo/greeter:1")
         .await;
     assert!(error.contains("network nothing not found"), "{error}");
+
     cli.run(
         0,
         "service create -d --name bridged --network bridge demo/greeter:1",
     )
     .await;
     cli.run(0, "service rm bridged").await;
+
     // As in Swarm, a secret is free once the spec drops it, even if the update does not complete.
     cli.run(0, "secret create x x").await;
     cli.run(
@@ -209,6 +226,7 @@ async fn service_references_must_exist_and_block_removal() {
             .await
             .contains("in use by the following service: web")
     );
+
     cli.run(
         0,
         "service update -d --secret-rm x --image demo/greeter:bad web",
@@ -232,6 +250,7 @@ async fn registry_auth_update_restarts_no_task() {
             format!(r#"{{"auths": {{"https://index.docker.io/v1/": {{"auth": "{password}"}}}}}}"#);
         cli.write_file("config.json", &login);
     };
+
     login("YW5uOm9sZA==");
     let flags = "-q --update-monitor 50ms --with-registry-auth";
     cli.run(
@@ -240,6 +259,7 @@ async fn registry_auth_update_restarts_no_task() {
     )
     .await;
     let before = cli.wait_for_running("web", 1).await[0].task.id;
+
     let auth = |core: &Core| {
         let service = core
             .query()
@@ -256,6 +276,7 @@ async fn registry_auth_update_restarts_no_task() {
             .collect::<Vec<_>>()
     };
     let old = cli.query(0, auth).await;
+
     login("YW5uOm5ldw==");
     cli.run(0, "service update -q --with-registry-auth web")
         .await;
@@ -286,6 +307,7 @@ async fn service_logs_merge_all_nodes_and_skip_down_node() {
             .count();
         assert_eq!(listening, 3, "from node {node}: {text}");
     }
+
     let timestamped = cli.run(1, "service logs --timestamps --raw web").await;
     let times: Vec<&str> = timestamped
         .lines()
@@ -306,6 +328,7 @@ async fn service_logs_merge_all_nodes_and_skip_down_node() {
             })
             .await;
     }
+
     cli.run(0, "service update -q --image demo/greeter:2 web")
         .await;
     follower
@@ -344,6 +367,7 @@ async fn service_logs_merge_all_nodes_and_skip_down_node() {
 async fn secret_and_config_templates_are_rendered_per_task() {
     let cli = start(2).await;
     cli.write_file("token", "hush");
+
     cli.write_file(
         "url",
         r#"pg://{{secret "token"}}@db/{{.Service.Name}}{{.Task.Slot}}"#,
@@ -353,10 +377,12 @@ async fn secret_and_config_templates_are_rendered_per_task() {
         r#"node {{.Node.Hostname}} level {{env "LEVEL"}}{{if eq .Task.Slot "1"}} first{{end}}"#,
     );
     cli.write_file("wrong", "{{.Task.Solt}}");
+
     let flags = "--template-driver golang";
     cli.run(0, "secret create token token").await;
     cli.run(0, &format!("secret create {flags} url url")).await;
     cli.run(0, &format!("config create {flags} app app")).await;
+
     // As in Swarm, an invalid template is accepted, and fails the tasks that use it.
     cli.run(0, &format!("config create {flags} wrong wrong"))
         .await;
@@ -370,10 +396,12 @@ async fn secret_and_config_templates_are_rendered_per_task() {
         .wait_for_output(0, errors, |text| text.contains("unknown template"))
         .await;
     assert!(error.contains(".Task.Slot"), "{error}");
+
     let driver = cli
         .run(1, "config inspect --format {{.Spec.Templating.Name}} app")
         .await;
     assert_eq!(driver, "golang\n");
+
     // The template cannot be rendered unless the service also references the `token` secret. The
     // task reports this error.
     let service =
@@ -402,6 +430,7 @@ async fn secret_and_config_templates_are_rendered_per_task() {
         ),
     )
     .await;
+
     let mut files = Vec::new();
     for task in cli.wait_for_running("web", 2).await {
         let file = |target: &str| {
@@ -420,6 +449,7 @@ async fn secret_and_config_templates_are_rendered_per_task() {
         ));
     }
     files.sort();
+
     let hostname = |n: usize| cli.demo.configs[n].hostname.clone();
     let urls: Vec<&str> = files.iter().map(|(url, _, _)| url.as_str()).collect();
     assert_eq!(urls, ["pg://hush@db/web1", "pg://hush@db/web2"]);

@@ -19,9 +19,11 @@ fn render_differences() -> String {
     let list: toml::Table = include_str!("../differences.toml").parse().unwrap();
     let entries = list["difference"].as_array().unwrap();
     let mut text = String::from(
-        "\nThese differences are intended. This section is generated from `tests/differences.toml`.\n",
+        "\nThese differences are intended. This section is generated from \
+         `tests/differences.toml`.\n",
     );
     let mut ids = BTreeSet::new();
+
     for (area, title) in [
         ("api", "API"),
         ("runtime", "Tasks and networks"),
@@ -45,6 +47,7 @@ fn render_differences() -> String {
             .unwrap();
         }
     }
+
     assert_eq!(
         ids.len(),
         entries.len(),
@@ -61,6 +64,7 @@ fn differences_section_matches_the_list() {
     let (before, rest) = page.split_once(HEADING).unwrap();
     let (_, after) = rest.split_once("\n## ").unwrap();
     let current = format!("{before}{HEADING}{}\n## {after}", render_differences());
+
     if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
         std::fs::write(&path, &current).unwrap();
     } else {
@@ -106,6 +110,7 @@ async fn every_swarm_command_flag_is_documented() {
     let documented = documented_flags();
     let mut missing = Vec::new();
     let mut flag_count = 0;
+
     for noun in ["swarm", "node", "service", "stack", "secret", "config"] {
         let help = help(noun).await;
         let listed = help
@@ -123,6 +128,7 @@ async fn every_swarm_command_flag_is_documented() {
                 missing.push(command);
                 continue;
             };
+
             let help = self::help(&command).await;
             let flags = parse_flags(&help);
             flag_count += flags.len();
@@ -134,6 +140,7 @@ async fn every_swarm_command_flag_is_documented() {
             );
         }
     }
+
     assert!(
         flag_count > 200,
         "failed to parse the CLI's help: found only {flag_count} flags"
@@ -185,10 +192,12 @@ async fn documented_examples_have_the_documented_result() {
         "failed to parse the table: found only {} rows",
         rows.len()
     );
+
     let cli = CliHarness::start("docker", 2).await;
     cli.write_file("token", "content");
     cli.write_file("bad-template", "{{.Service.Nmae}}");
     cli.write_file("compose.yml", STACK);
+
     let mut failures = Vec::new();
     for (args, should_succeed, expected_output) in rows {
         let output = cli.try_run(0, args).await;
@@ -199,6 +208,7 @@ async fn documented_examples_have_the_documented_result() {
             ));
         }
     }
+
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     cli.demo.shutdown().await;
 }

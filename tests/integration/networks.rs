@@ -34,11 +34,24 @@ async fn created_network_has_its_subnet_at_once_and_can_be_removed() {
             "{network}"
         );
     }
-    cli.run(0, "network create --subnet 10.9.0.0/24 --gateway 10.9.0.9 --aux-address printer=10.9.0.5 back").await;
+
+    cli.run(
+        0,
+        "network create --subnet 10.9.0.0/24 --gateway 10.9.0.9 \
+         --aux-address printer=10.9.0.5 back",
+    )
+    .await;
     assert_eq!(
         inspect(&cli, 0, "network inspect back").await["IPAM"]["Config"],
-        json!([{ "Subnet": "10.9.0.0/24", "Gateway": "10.9.0.9", "AuxiliaryAddresses": { "printer": "10.9.0.5" } }])
+        json!([
+            {
+                "Subnet": "10.9.0.0/24",
+                "Gateway": "10.9.0.9",
+                "AuxiliaryAddresses": { "printer": "10.9.0.5" },
+            },
+        ])
     );
+
     let list = cli.run(0, "network ls").await;
     let back: Vec<&str> = list
         .lines()
@@ -53,6 +66,7 @@ async fn created_network_has_its_subnet_at_once_and_can_be_removed() {
     cli.try_run(0, "network create --subnet 10.9.0.0/16 other")
         .await
         .expect_error("of network back");
+
     cli.run(0, "network create -d macvlan --config-from conf lan")
         .await;
     let lan = inspect(&cli, 0, "network inspect lan").await;
@@ -61,10 +75,12 @@ async fn created_network_has_its_subnet_at_once_and_can_be_removed() {
         (&json!("macvlan"), &json!("conf"))
     );
     assert_eq!(lan["IPAM"]["Config"], json!([]));
+
     assert_eq!(cli.run(0, "network rm ingress").await, "ingress\n");
     cli.try_run(0, "service create -d -p 18080:80 demo/greeter:1")
         .await
         .expect_error("no ingress network");
+
     assert_eq!(cli.run(0, "network rm back").await, "back\n");
     cli.try_run(0, "network rm back")
         .await
@@ -95,6 +111,7 @@ networks:
         output.success() && output.stderr.matches("warning:").count() == 1,
         "{output:?}"
     );
+
     let pretty = cli
         .wait_for_output(0, "service inspect --pretty st_web", |text| {
             text.contains("Virtual IPs")
@@ -104,6 +121,7 @@ networks:
         pretty.contains("Virtual IPs:\n ingress = 10.") && pretty.contains(" st_front = 10.9.0."),
         "{pretty}"
     );
+
     let network = inspect(&cli, 0, "network inspect st_front").await;
     assert_eq!(network["Internal"], true);
     let local = inspect(&cli, 0, "network inspect st_local").await;
@@ -111,6 +129,7 @@ networks:
         (&local["Driver"], &local["Scope"]),
         (&json!("bridge"), &json!("swarm"))
     );
+
     let endpoint = inspect(&cli, 0, "service inspect st_web").await["Endpoint"].take();
     assert_eq!(
         (
@@ -148,10 +167,13 @@ async fn changed_settings_apply_to_new_networks_on_every_node() {
     cli.try_run(0, "network settings --default-addr-pool 10.64.0.0/26")
         .await
         .expect_error("--default-addr-pool: ");
+
     cli.run(0, "network settings --encryption off").await;
-    let expected = "Encryption:     off (VXLAN)\nDirect ports:   off\nAddress pools:  10.64.0.0/16\nMask length:    26\n";
+    let expected = "Encryption:     off (VXLAN)\nDirect ports:   off\n\
+                    Address pools:  10.64.0.0/16\nMask length:    26\n";
     cli.wait_for_output(1, "network settings", |text| text == expected)
         .await;
+
     let created = cli.try_run(1, "network create --opt encrypted front").await;
     assert!(
         created.success() && created.stderr.contains("--encryption on"),
@@ -177,6 +199,7 @@ async fn check_and_status_without_routers_give_the_reason() {
         output.stdout == format!("The cluster network is unavailable on node1, node2: {reason}.\n")
     })
     .await;
+
     let output = cli.try_run(0, "network check --format json").await;
     let check: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(
@@ -187,6 +210,7 @@ async fn check_and_status_without_routers_give_the_reason() {
         ),
         (Some(1), &json!(false), &json!(reason))
     );
+
     assert!(
         cli.run(0, "status")
             .await

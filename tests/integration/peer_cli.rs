@@ -27,6 +27,7 @@ async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str
             .await
             .stdout
     };
+
     let mut expected = run_docker().await;
     loop {
         let actual = cli
@@ -38,7 +39,9 @@ async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str
         if actual == expected {
             return;
         }
-        // Ages such as "1 second ago" can change between two commands. Only that excuses a difference.
+
+        // Ages such as "1 second ago" can change between two commands. Only that excuses a
+        // difference.
         let earlier = std::mem::replace(&mut expected, run_docker().await);
         if earlier == expected {
             assert_eq!(actual, expected, "{args} {format_args:?}");
@@ -75,9 +78,12 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         .run(0, "secret create --label tier=front token token")
         .await;
     assert_eq!(id.trim().len(), 25, "{id}");
+
     let duplicate_error = cli.run_failing(0, "secret create token token").await;
-    let expected = "error: secret token already exists\nhint: to change its content: peer secret update token FILE\n";
+    let expected = "error: secret token already exists\n\
+                    hint: to change its content: peer secret update token FILE\n";
     assert_eq!(duplicate_error, expected);
+
     cli.run(1, "config create motd motd").await;
     for args in [
         "secret ls",
@@ -90,6 +96,7 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     ] {
         assert_matches_docker(&cli, args, None).await;
     }
+
     for (args, format) in [
         ("secret ls", r"table {{.ID}}\t{{.Name}}"),
         ("config ls", r"table {{.Name}}\t{{.ID}}"),
@@ -100,7 +107,10 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         ),
         (
             "node ls",
-            r#"{{lower .Hostname}}|{{json .Status}}|{{printf "%-8s" .Availability}}|{{if eq .Status "Ready"}}up{{end}}"#,
+            concat!(
+                r#"{{lower .Hostname}}|{{json .Status}}|{{printf "%-8s" .Availability}}|"#,
+                r#"{{if eq .Status "Ready"}}up{{end}}"#
+            ),
         ),
         (
             "secret ls",
@@ -108,11 +118,15 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         ),
         (
             "secret inspect token",
-            r#"{{range $k, $v := .Spec.Labels}}{{$k}}={{$v}} {{end}}{{.Spec.Labels}} {{index .Spec.Labels "no"}}"#,
+            concat!(
+                "{{range $k, $v := .Spec.Labels}}{{$k}}={{$v}} {{end}}",
+                r#"{{.Spec.Labels}} {{index .Spec.Labels "no"}}"#
+            ),
         ),
     ] {
         assert_matches_docker(&cli, args, Some(format)).await;
     }
+
     assert!(
         cli.run_failing(0, "secret inspect nothing")
             .await
@@ -120,7 +134,14 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     );
 
     let flags = "-q --update-monitor 100ms --update-order start-first";
-    cli.run(0, &format!("service create {flags} --name web --replicas 2 --secret token --config source=motd,target=/etc/motd demo/greeter:1")).await;
+    cli.run(
+        0,
+        &format!(
+            "service create {flags} --name web --replicas 2 --secret token \
+             --config source=motd,target=/etc/motd demo/greeter:1"
+        ),
+    )
+    .await;
     cli.run(
         1,
         &format!(
@@ -149,6 +170,7 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         cli.wait_for_running("other", 1).await[0].task.id,
         other_task
     );
+
     let in_use_error = cli.run_failing(0, "secret rm token.v2").await;
     assert!(
         in_use_error.contains("in use by the following services: ")
@@ -173,12 +195,14 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
             .count(),
         3
     );
+
     cli.run(0, "service rollback -q web").await;
     assert_eq!(
         file_contents(&cli, "web", 2, "/run/secrets/token").await,
         ["two", "two"],
         "the older version should still exist"
     );
+
     // The update also applies to services that still use an older version.
     cli.write_file("token", "four");
     cli.run(0, "secret update -q token token").await;
@@ -194,6 +218,7 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         file_contents(&cli, "web", 2, "/etc/motd").await,
         ["bye\n", "bye\n"]
     );
+
     cli.write_file("empty", "");
     assert!(
         cli.run_failing(0, "secret update token empty")
@@ -213,21 +238,22 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         "token.v4\n",
         "the newest version already has this content"
     );
+
     cli.write_file("token", "five");
     assert_eq!(
         cli.run(0, "secret update -q token token").await,
         "token.v5\n",
         "an update should work after the first version is removed"
     );
+
     cli.run(0, "secret rm token.v2 token.v3 token.v4 token.v5")
         .await;
     cli.run(0, "config rm motd motd.v2").await;
     cli.demo.shutdown().await;
 }
 
-const NO_CHANGES: &str = "\
-    warning: services.worker.build: not supported: nothing is built, and the nodes pull services.worker.image from the registry\n\
-    no changes\n";
+const NO_CHANGES: &str = "warning: services.worker.build: not supported: nothing is built, \
+    and the nodes pull services.worker.image from the registry\nno changes\n";
 
 const STACK: &str = r"
 services:
@@ -258,8 +284,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     let deploy = "stack deploy --resolve-image never -c compose.yml st";
     assert_eq!(
         cli.run(1, "stack diff -c compose.yml st").await,
-        "+ network st_front\n+ network st_default\n+ secret st_token\n+ config st_motd\n+ service st_worker\n+ service st_web\n"
+        "+ network st_front\n+ network st_default\n+ secret st_token\n+ config st_motd\n\
+         + service st_worker\n+ service st_web\n"
     );
+
     let Output {
         code,
         stdout,
@@ -274,6 +302,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         network_warnings, 1,
         "the warning should be printed once for all networks: {stderr}"
     );
+
     let position = |needle: &str| {
         stdout
             .find(needle)
@@ -284,6 +313,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         "the dependency of web should be deployed first: {stdout}"
     );
     assert!(position("Creating service st_web") < position("st_web: converged"));
+
     assert_eq!(
         file_contents(&cli, "st_web", 2, "/run/secrets/token").await,
         ["one", "one"]
@@ -292,6 +322,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         file_contents(&cli, "st_web", 2, "/etc/motd").await,
         ["hello", "hello"]
     );
+
     for args in ["stack ls", "stack services st", "stack services -q st"] {
         assert_matches_docker(&cli, args, None).await;
     }
@@ -317,6 +348,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         (Some(0), "", NO_CHANGES),
         "an empty diff should write only to stderr"
     );
+
     let output = cli.run(1, deploy).await;
     assert!(
         output.contains("Unchanged service st_web")
@@ -346,12 +378,14 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
             && !diff.contains("worker"),
         "{diff}"
     );
+
     cli.run(1, deploy).await;
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:2"; 2]);
     assert_eq!(
         file_contents(&cli, "st_web", 2, "/run/secrets/token").await,
         ["two", "two"]
     );
+
     cli.run(0, "stack rollback st").await;
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
     assert_eq!(
@@ -377,8 +411,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         paused.contains("service update paused") && paused.contains("hint: see task errors"),
         "{paused}"
     );
+
     cli.run(1, "stack rollback -q st").await;
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+
     // A second rollback does not return to the failed revision.
     let Output {
         code,
@@ -414,6 +450,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         "{stdout}"
     );
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+
     cli.write_file(
         "typo.yml",
         &STACK.replace(
@@ -431,6 +468,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         code != Some(0) && !stdout.contains("Rolling back"),
         "a deploy that changed nothing should not roll back: {stdout}"
     );
+
     let Output { stderr, .. } = cli
         .try_run(
             0,
@@ -447,6 +485,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
             && removal_output.contains("Removing network other_front"),
         "{removal_output}"
     );
+
     cli.write_file(
         "unknown.yml",
         &STACK.replace("image:", "imagge: x\n    image:"),
@@ -460,6 +499,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
             "{unknown_key_error}"
         );
     }
+
     // Errors from the server also refer to the keys of the Compose file.
     let bad = "deploy: {placement: {constraints: [nonsense]}, mode";
     cli.write_file("refused.yml", &STACK.replace("deploy: {mode", bad));
@@ -484,9 +524,11 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
             .await
             .contains("- service st_worker")
     );
+
     cli.run(0, "stack deploy -q --resolve-image never -c less.yml st")
         .await;
     assert_eq!(cli.wait_for_running("st_worker", 2).await.len(), 2);
+
     cli.write_file(
         "typo.yml",
         &without_worker.replace(
@@ -504,6 +546,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         2,
         "a failed deploy must not prune services"
     );
+
     let output = cli
         .run(
             0,
@@ -535,6 +578,7 @@ async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
         &format!("service create -q {flags} --name web --replicas 2 demo/greeter:1"),
     )
     .await;
+
     for image in ["bad", "none"] {
         let paused = cli
             .run_failing(
@@ -549,12 +593,14 @@ async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
         // The slot with the failed task runs the old version again.
         cli.wait_for_running("web", 2).await;
     }
+
     let failed = cli.run_failing(1, "service rollback --to 2 web").await;
     assert!(
         failed.contains("service rollback paused")
             && failed.contains("peer service rollback --to 1 web"),
         "{failed}"
     );
+
     let history = cli
         .run(
             1,
@@ -565,6 +611,7 @@ async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
         history, "3|image|rolled back\n2|image|current, rollback paused\n1||still serving\n",
         "the history should show which revision still runs"
     );
+
     let output = cli.run(1, "service rollback --to 1 web").await;
     assert!(
         output.contains("2 out of 2 tasks") && output.contains("converged"),
@@ -596,6 +643,7 @@ async fn tasks_on_down_node_are_not_counted_and_show_reason() {
         .filter(|t| t.task.node == Some(third_node))
         .count();
     assert!(lost > 0);
+
     cli.demo.kill(2).await;
     let down_suffix = format!(", {lost} on nodes that are down");
     wait_until("the lost tasks are replaced", async || {
@@ -612,6 +660,7 @@ async fn tasks_on_down_node_are_not_counted_and_show_reason() {
         }
     })
     .await;
+
     let tasks = cli
         .run(
             1,
@@ -654,6 +703,7 @@ async fn completions(cli: &CliHarness, node: usize, typed: &str) -> Vec<String> 
         "PEER_HOST",
         format!("unix://{}", cli.demo.socket(node).display()),
     );
+
     let output = shell.run().await;
     assert!(output.stderr.is_empty(), "{typed}: {}", output.stderr);
     output.stdout.lines().map(str::to_owned).collect()
@@ -671,6 +721,7 @@ async fn shell_completion_offers_existing_names() {
         )
         .await;
     }
+
     for (typed, names) in [
         ("peer service update w", &["web", "worker"][..]),
         ("peer service update --image x w", &["web", "worker"]),
@@ -696,6 +747,7 @@ async fn shell_completion_offers_existing_names() {
         let actual = completions(&cli, 0, typed).await;
         assert_eq!(actual, names, "{typed}");
     }
+
     let nodes = completions(&cli, 1, "peer node inspect ").await;
     let listed = cli.run(0, "node ls --format {{.Hostname}}").await;
     assert_eq!(nodes, listed.lines().collect::<Vec<_>>());

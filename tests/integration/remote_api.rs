@@ -31,6 +31,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
         token: agent1.token().await.unwrap(),
     };
     let (config2, agent2) = start(dir.path(), 2, Some(join)).await;
+
     let local = async |node: &AgentConfig, args: &str| {
         peer(dir.path())
             .socket(&node.socket)
@@ -38,6 +39,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
             .run()
             .await
     };
+
     // `certs` is the directory with `ca.pem`, `cert.pem` and `key.pem`, or `None` for no TLS.
     let remote =
         async |program: &str, node: &AgentConfig, certs: Option<&str>, args: &str| -> Output {
@@ -53,6 +55,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
                 .run()
                 .await
         };
+
     let issued = local(&config1, "cert issue --client ann --out ann").await;
     assert!(
         issued.success() && issued.text().contains("ann/key.pem"),
@@ -63,6 +66,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
         std::os::unix::fs::PermissionsExt::mode(&key.permissions()) & 0o777,
         0o600
     );
+
     assert!(
         !local(&config1, "cert issue --client ann --out ann")
             .await
@@ -92,6 +96,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
         })
         .await;
     }
+
     remote(
         "docker",
         &config2,
@@ -113,6 +118,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
             .expect_success()
             .contains("web")
     );
+
     // Streamed responses also work.
     remote(PEER, &config2, Some("ann"), "service logs --tail 1 web")
         .await
@@ -129,6 +135,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
     remote("docker", &config1, None, "node ls")
         .await
         .expect_failure();
+
     let make_cert_dir = |to: &str, cert: &Path, key: &Path| {
         let to = dir.path().join(to);
         std::fs::create_dir_all(&to).unwrap();
@@ -136,6 +143,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
         std::fs::copy(cert, to.join("cert.pem")).unwrap();
         std::fs::copy(key, to.join("key.pem")).unwrap();
     };
+
     let foreign_dir = tempfile::tempdir().unwrap();
     let (foreign_config, foreign_agent) = start(foreign_dir.path(), 3, None).await;
     local(&foreign_config, "cert issue --client ann --out foreign")
@@ -147,6 +155,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
         &foreign_certs.join("cert.pem"),
         &foreign_certs.join("key.pem"),
     );
+
     remote("docker", &config1, Some("mixed"), "node ls")
         .await
         .expect_failure();
@@ -187,6 +196,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
             .text()
             .contains("ann:admin\nmonitor:read")
     );
+
     for program in ["docker", PEER] {
         for args in [
             "node ls",
@@ -220,18 +230,21 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
             .await
             .expect_error("was revoked");
     }
+
     local(&config2, "cert issue --client ann --out again")
         .await
         .expect_success();
     remote("docker", &config2, Some("again"), "node ls")
         .await
         .expect_success();
+
     // The revoked certificate is still rejected after the node restarts.
     agent1.stop().await;
     let agent1 = start_agent(&config1).await;
     remote("docker", &config1, Some("ann"), "node ls")
         .await
         .expect_failure();
+
     for agent in [agent1, agent2, foreign_agent] {
         agent.kill().await;
     }

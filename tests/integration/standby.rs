@@ -39,6 +39,7 @@ impl Node {
             Box::pin(stop.clone().cancelled_owned()),
         ));
         let mut node = Self { config, stop, task };
+
         wait_until("the agent responds", async || {
             assert!(
                 !node.task.is_finished(),
@@ -97,6 +98,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     let dir = tempfile::tempdir().unwrap();
     let node1 = Node::start(standby_config(dir.path(), 1)).await;
     let node2 = Node::start(standby_config(dir.path(), 2)).await;
+
     assert!(
         node1
             .expect_success("info")
@@ -104,6 +106,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
             .contains("Swarm: inactive")
     );
     assert!(node1.expect_success("version").await.contains("peer"));
+
     node1
         .expect_failure(
             "node ls",
@@ -119,6 +122,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     node1
         .expect_failure("swarm leave", "This node is not part of a swarm")
         .await;
+
     node1
         .expect_failure(
             "swarm init --external-ca protocol=cfssl,url=https://ca",
@@ -134,6 +138,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
             "invalid advertise address",
         )
         .await;
+
     node1
         .expect_failure(
             "swarm join --token SWMTKN-1-a-b 127.0.0.1",
@@ -143,6 +148,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     node1
         .expect_failure("swarm join --token nonsense 127.0.0.1", "token")
         .await;
+
     // The address does not belong to this machine. The failed attempt must leave no state behind.
     node1
         .expect_failure("swarm init --listen-addr 192.0.2.7:7373", "192.0.2.7")
@@ -161,6 +167,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     node1
         .expect_failure("swarm init --default-addr-pool 10.20.0.0/24", "too small")
         .await;
+
     let settings = "--default-addr-pool 10.20.0.0/16 --snapshot-interval 77 --task-history-limit 3";
     let init = format!(
         "swarm init {settings} --advertise-addr {}",
@@ -170,6 +177,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     assert!(output.contains("is now a manager"), "{output}");
     let (token, addr) = parse_join_command(&output);
     assert_eq!(addr, node1.config.listen.to_string());
+
     node1.expect_failure("swarm init", "already part of").await;
     node2
         .expect_failure(&format!("swarm join --token {token}x {addr}"), "token")
@@ -181,6 +189,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
             .trim(),
         token
     );
+
     let manager_token = node1
         .expect_success("swarm join-token -q manager")
         .await
@@ -201,12 +210,15 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     .await;
 
     // A cluster that was created through the API survives a restart of its agents.
-    let (node1, node2) = (node1.stop().await, node2.stop().await);
-    let (node1, node2) = (Node::start(node1).await, Node::start(node2).await);
+    let node1 = node1.stop().await;
+    let node2 = node2.stop().await;
+    let node1 = Node::start(node1).await;
+    let node2 = Node::start(node2).await;
     wait_for_output(&mut node1.docker("node ls"), |text| {
         text.matches("Ready").count() == 2 && text.contains("Leader")
     })
     .await;
+
     let pools = "info --format {{.Swarm.Cluster.DefaultAddrPool}}{{.Swarm.Cluster.SubnetSize}}";
     wait_for_output(&mut node2.docker(pools), |text| {
         text.trim() == "[10.20.0.0/16]24"
@@ -227,6 +239,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
             .contains("Swarm: inactive")
     );
     wait_for_output(&mut node1.docker("node ls"), |text| !text.contains("node2")).await;
+
     // It was a full node and knew Docker's tokens, so they have changed.
     node2
         .expect_failure(
@@ -234,6 +247,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
             "wrong token",
         )
         .await;
+
     let (token, _) = parse_join_command(&node1.expect_success("swarm join-token worker").await);
     let output = node2
         .expect_success(&format!("swarm join --token {token} {addr}"))
@@ -254,6 +268,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
         text.contains("Swarm: inactive")
     })
     .await;
+
     node1.expect_success("swarm leave --force").await;
     let (new_token, _) = parse_join_command(&node1.expect_success("swarm init").await);
     assert_ne!(

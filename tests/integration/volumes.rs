@@ -44,6 +44,7 @@ async fn start_with_db(nodes: usize, volumes: &[&str]) -> CliHarness {
     )
     .await;
     wait_for_db(&cli, 0, "node2").await;
+
     cli.run(
         0,
         "service update -d --constraint-rm node.hostname==node2 db",
@@ -56,9 +57,10 @@ async fn start_with_db(nodes: usize, volumes: &[&str]) -> CliHarness {
         .await;
         wait_for_db(&cli, node, "node2").await;
     }
-    volumes
-        .iter()
-        .for_each(|name| engine(&cli, 1).set_volume(name, &archive(1)));
+
+    for name in volumes {
+        engine(&cli, 1).set_volume(name, &archive(1));
+    }
     cli
 }
 
@@ -109,6 +111,7 @@ async fn assert_move_can_be_repeated(cli: &CliHarness) {
     cli.demo.engine.set_volume_reads_paused(false);
     wait_for_db(cli, 0, "node2").await;
     assert!(has_archive(cli, 1, "data", 1));
+
     let is_ready = |text: &str| text.matches(" Ready ").count() == 3;
     cli.wait_for_output(0, "node ls", is_ready).await;
     engine(cli, 1).set_volume("data", &archive(2));
@@ -120,6 +123,7 @@ async fn assert_move_can_be_repeated(cli: &CliHarness) {
 #[tokio::test(flavor = "multi_thread")]
 async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
     let cli = start_with_db(3, &["data", "wal"]).await;
+
     let output = cli.try_run(0, "volume move data node3").await;
     assert!(
         output.stderr.contains("wal: copied 3.001MiB to node3")
@@ -133,6 +137,7 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
             && has_archive(&cli, 2, "wal", 1)
             && has_archive(&cli, 1, "data", 1)
     );
+
     let list = cli.run(0, "volume ls").await;
     let rows: Vec<String> = list
         .lines()
@@ -159,6 +164,7 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
         "service update -d --constraint-add node.hostname!=node1 db",
     )
     .await;
+
     cli.try_run(0, "volume move data node1")
         .await
         .expect_error("node1 cannot run the tasks of volume data");
@@ -168,6 +174,7 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
     cli.try_run(0, "volume move other node9")
         .await
         .expect_error("no such volume: other");
+
     for args in [
         "volume move --replace data",
         "volume release",
@@ -180,6 +187,7 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
             .await
             .expect_error("a value is required");
     }
+
     cli.try_run(0, "volume release data")
         .await
         .expect_error("is on node2, which is available");
@@ -206,6 +214,7 @@ async fn kill_agent_during_move(node: usize) {
     let mut cli = start_with_db(3, &["data"]).await;
     wait_for_three_voters(&cli).await;
     let moving = start_paused_move(&cli).await;
+
     cli.demo.kill(node).await;
     if node == 0 {
         // The task resumes although the coordinator stays down.
@@ -254,15 +263,18 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     let path = |name: &str| cli.dir.path().join(name);
     std::fs::write(path("one.tar"), archive(1)).unwrap();
     cli.run(0, "volume import --node node3 data one.tar").await;
+
     cli.run(
         0,
         "service create -d --name db --mount src=data,dst=/data demo/greeter:1",
     )
     .await;
     wait_for_db(&cli, 0, "node3").await;
+
     let first_task = cli.wait_for_running("db", 1).await[0].task.id;
     assert!(cli.run(0, "volume export --live data").await.as_bytes() == archive(1));
     assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, first_task);
+
     cli.run(0, "volume export -o out.tar data").await;
     assert!(std::fs::read(path("out.tar")).unwrap() == archive(1));
     assert_ne!(cli.wait_for_running("db", 1).await[0].task.id, first_task);
@@ -299,11 +311,13 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
             .await
             .expect_error(expected);
     }
+
     cli.try_run(0, "volume import --replace data .")
         .await
         .expect_error("is a directory");
     assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
     assert!(has_archive(&cli, 2, "data", 1));
+
     engine(&cli, 2).set_volume("data", &archive(2)[..2 << 20]);
     cli.try_run(0, "volume export -o out.tar data")
         .await
@@ -332,6 +346,7 @@ async fn task_does_not_start_without_volume_after_killed_import() {
     wait_for_three_voters(&cli).await;
     std::fs::write(cli.dir.path().join("two.tar"), archive(2)).unwrap();
     std::fs::write(cli.dir.path().join("cut.tar"), &archive(2)[..1 << 20]).unwrap();
+
     cli.demo.engine.set_volume_reads_paused(true);
     let importing = cli
         .command(0, "volume import --replace data two.tar")
@@ -344,10 +359,12 @@ async fn task_does_not_start_without_volume_after_killed_import() {
             .is_none_or(|data| data.len() < 1 << 20)
     })
     .await;
+
     cli.demo.kill(1).await;
     // This is the state after a crash between removing the old volume and creating the new one.
     engine(&cli, 1).delete_volume("data");
     cli.demo.engine.set_volume_reads_paused(false);
+
     cli.demo.restart(1).await.unwrap();
     assert!(!importing.wait_with_output().await.unwrap().status.success());
     cli.wait_for_output(0, "service ps --no-trunc db", |text| {
@@ -362,6 +379,7 @@ async fn task_does_not_start_without_volume_after_killed_import() {
         .await
         .expect_error("is an incomplete copy");
     assert_eq!(engine(&cli, 1).volume("data"), None);
+
     cli.run(0, "volume import --replace data two.tar").await;
     wait_for_db(&cli, 0, "node2").await;
     assert!(
@@ -378,11 +396,13 @@ async fn old_copy_is_used_only_on_request_after_volume_node_is_lost() {
     cli.try_run(0, "volume move data node3")
         .await
         .expect_error("`peer volume move --no-copy data node3`");
+
     cli.demo.kill(1).await;
     cli.wait_for_output(0, "status --format json", |text| {
         text.contains("on node2, which is unavailable: data, wal")
     })
     .await;
+
     cli.try_run(0, "volume release data")
         .await
         .expect_error("volume data also exists on node3");
@@ -398,9 +418,11 @@ async fn old_copy_is_used_only_on_request_after_volume_node_is_lost() {
                 .contains("volume wal is on node2, which was removed"),
         "{removal:?}"
     );
+
     cli.try_run(0, "volume move data node1")
         .await
         .expect_error("which was removed from the cluster");
+
     engine(&cli, 2).set_volume("wal", &archive(3));
     cli.run(0, "volume move --no-copy data node3").await;
     wait_for_db(&cli, 0, "node3").await;
@@ -419,9 +441,11 @@ async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
     wait_for_three_voters(&cli).await;
     cli.run(0, "volume export -o backup.tar data").await;
     wait_for_db(&cli, 0, "node2").await;
+
     cli.demo.kill(1).await;
     cli.wait_for_output(0, "volume ls", |text| text.contains("Unavailable"))
         .await;
+
     let link = cli.run(0, "dashboard").await;
     let addr: std::net::SocketAddr = link.split('/').nth(2).unwrap().parse().unwrap();
     let metrics = http::get("/metrics").send(addr).await.body;
@@ -429,12 +453,14 @@ async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
         metrics.contains("peer_volume_unavailable{volume=\"data\",node=\"node2\"} 1\n"),
         "{metrics}"
     );
+
     cli.try_run(0, "volume move data node3")
         .await
         .expect_error("node2");
     cli.try_run(0, "volume import --replace data backup.tar")
         .await
         .expect_error("with --node NODE");
+
     cli.run(0, "volume import --replace --node node3 data backup.tar")
         .await;
     wait_for_db(&cli, 0, "node3").await;
@@ -455,6 +481,7 @@ async fn drain_names_bound_volume_and_release_starts_task_empty() {
                 .contains("volume data is bound to node2, so db cannot run"),
         "{drain:?}"
     );
+
     cli.wait_for_output(0, "service ps --no-trunc db", |text| {
         text.contains("peer volume move data")
     })
@@ -465,6 +492,7 @@ async fn drain_names_bound_volume_and_release_starts_task_empty() {
             .stderr
             .contains("on node2, which is drained: data; move them")
     );
+
     // The export stops the task, which must then resume on the drained node.
     cli.run(0, "volume export -o data.tar data").await;
     wait_for_db(&cli, 0, "node2").await;
@@ -486,6 +514,7 @@ async fn drain_with_move_volumes_moves_data_to_suitable_node() {
     cli.try_run(0, "node update --label-add a=b --move-volumes node2")
         .await
         .expect_error("requires --availability drain");
+
     cli.run(0, "node update --availability pause node1").await;
     engine(&cli, 2).set_volume("wal", &archive(2));
     let drain = "node update --availability drain --move-volumes node2";
@@ -509,7 +538,8 @@ async fn drain_with_move_volumes_moves_data_to_suitable_node() {
 async fn changed_volume_options_fail_deploy_and_name_node_and_volume() {
     let cli = CliHarness::start(PEER, 2).await;
     let deploy = async |device: &str| {
-        let service = "db: {image: 'demo/greeter:1', volumes: ['data:/data'], deploy: {placement: {constraints: [node.hostname==node2]}, update_config: {monitor: 100ms}}}";
+        let service = "db: {image: 'demo/greeter:1', volumes: ['data:/data'], deploy: {placement: \
+                       {constraints: [node.hostname==node2]}, update_config: {monitor: 100ms}}}";
         let volume = format!("data: {{driver_opts: {{type: none, o: bind, device: {device}}}}}");
         cli.write_file(
             "stack.yml",
@@ -518,6 +548,7 @@ async fn changed_volume_options_fail_deploy_and_name_node_and_volume() {
         cli.try_run(0, "stack deploy --resolve-image never -c stack.yml st")
             .await
     };
+
     deploy("/srv/old").await.expect_success();
     let output = deploy("/srv/new").await;
     let expected = "volume st_data already exists on node2 with other options (device)";

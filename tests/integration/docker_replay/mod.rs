@@ -98,12 +98,14 @@ impl Replayer {
         let (status, response) = self
             .send(expected["method"].as_str().unwrap(), path, request.as_ref())
             .await;
+
         if status != expected["status"] {
             self.mismatches.push(format!(
                 "{command} {path}: expected status {}, got {status}: {response}",
                 expected["status"]
             ));
         }
+
         compare(&expected["response"], &response, "", &mut |mismatch| {
             self.mismatches
                 .push(format!("{command} {path}: {mismatch}"))
@@ -123,14 +125,15 @@ fn json_type(value: &Value) -> &'static str {
     }
 }
 
+/// Reports each recorded field that `actual` lacks or has with another type.
 fn compare(expected: &Value, actual: &Value, json_path: &str, report: &mut impl FnMut(String)) {
-    if OMITTED_FIELDS
+    let is_omitted = OMITTED_FIELDS
         .iter()
-        .any(|(omitted, _)| json_path.contains(omitted))
-        || expected.is_null()
-    {
+        .any(|(omitted, _)| json_path.contains(omitted));
+    if is_omitted || expected.is_null() {
         return;
     }
+
     match (expected, actual) {
         (Value::Object(expected), Value::Object(actual)) => {
             for (key, value) in expected {
@@ -139,6 +142,7 @@ fn compare(expected: &Value, actual: &Value, json_path: &str, report: &mut impl 
                 } else {
                     format!("{json_path}.{key}")
                 };
+
                 // The keys of these maps are user data, not schema fields, so they may be missing.
                 let is_map_entry = ["Labels", "Options", "Sysctls"]
                     .iter()
@@ -186,6 +190,7 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
         let request = replayer.find_recorded(command, path)["request"].clone();
         replayer.replay(command, path, path, Some(request)).await;
     }
+
     let rich = "36-service-create-rich";
     let network = replayer
         .replay(rich, "/networks/net1", "/networks/net1?scope=swarm", None)
@@ -221,6 +226,7 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
     spec["Mode"]["Replicated"]["Replicas"] = json!(1);
     spec["UpdateConfig"]["Order"] = json!("stop-first");
     spec["UpdateConfig"]["Monitor"] = json!(100_000_000);
+
     replayer
         .replay(
             rich,
@@ -229,6 +235,7 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
             Some(spec.clone()),
         )
         .await;
+
     let tasks = "/tasks?filters=%7B%22service%22%3A%7B%22rich%22%3Atrue%7D%7D";
     wait_until("the service runs", async || {
         let running = |task: &Value| task["Status"]["State"] == "running";
@@ -239,6 +246,7 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
         if all_run { Ok(()) } else { Err(response) }
     })
     .await;
+
     let service = replayer
         .replay(
             "37-service-inspect-rich",
@@ -277,8 +285,9 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
         }
     })
     .await;
-    let expected =
-        replayer.find_recorded("10-service-update-image", "/services/greeters")["response"]["UpdateStatus"].clone();
+
+    let recorded = replayer.find_recorded("10-service-update-image", "/services/greeters");
+    let expected = recorded["response"]["UpdateStatus"].clone();
     compare(
         &expected,
         &actual["UpdateStatus"],
@@ -297,6 +306,7 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
     replayer
         .replay("61-swarm-join-token", "/swarm", "/swarm", None)
         .await;
+
     for (command, path) in [("02-info", "/info"), ("01-version", "/version")] {
         let expected = replayer.find_recorded(command, path)["response"].clone();
         let (status, actual) = replayer.send("GET", path, None).await;

@@ -25,6 +25,7 @@ const SUBNET: &str = "10.9.0.0/24";
 async fn agent_on_golden_data_dir_runs_its_service() {
     let mut cli = CliHarness::start(PEER, 1).await;
     cli.demo.stop(0).await;
+
     let data_dir = cli.demo.configs[0].data_dir.clone();
     fs::remove_dir_all(&data_dir).unwrap();
     let archive = File::open(peer_golden::path(ARCHIVE)).unwrap();
@@ -35,6 +36,7 @@ async fn agent_on_golden_data_dir_runs_its_service() {
         .restart(0)
         .await
         .expect("the agent must open the data directory of an earlier build");
+
     // A record that cannot be decoded does not prevent the start.
     assert_eq!(
         cli.query(0, |core| core.inspect().store().unknown_count())
@@ -56,6 +58,7 @@ async fn agent_on_golden_data_dir_runs_its_service() {
             .await
             .contains("NAME=value")
     );
+
     // The engine starts empty, so the agent must decrypt the secret and create a new container.
     wait_for_containers(&cli, 1).await;
     // A write needs a leader, which needs the stored lease state.
@@ -70,6 +73,7 @@ async fn regenerate_data_dir() {
     let mut cli = CliHarness::start(PEER, 1).await;
     cli.write_file("token", SECRET);
     cli.write_file("motd", CONFIG);
+
     cli.run(0, "secret create token token").await;
     cli.run(0, "config create motd motd").await;
     cli.run(0, &format!("network create --subnet {SUBNET} back"))
@@ -81,6 +85,7 @@ async fn regenerate_data_dir() {
     )
     .await;
     cli.wait_for_running("web", 1).await;
+
     cli.demo.stop(0).await;
     fs::write(
         peer_golden::path(ARCHIVE),
@@ -122,6 +127,7 @@ fn pack(dir: &Path) -> Vec<u8> {
         .map(|entry| entry.unwrap().path())
         .collect();
     paths.sort();
+
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::best()));
     for path in paths.iter().filter(|path| path.is_file()) {
         let content = fs::read(path).unwrap();

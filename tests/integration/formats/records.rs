@@ -98,6 +98,7 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         spec_json: r#"{"Name":"default"}"#.into(),
         data_path_port: 4_790,
     };
+
     let hold = VolumeHold {
         node: OTHER_NODE,
         boot_id: 3_001,
@@ -109,6 +110,7 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         hold: Some(hold),
         is_automatic: true,
     };
+
     let version = |id: &str, size| ImageVersion {
         id: id.into(),
         size,
@@ -117,15 +119,14 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         pushed: wall(21),
         nodes: [NODE, OTHER_NODE].into(),
     };
-    let (current, previous) = (
-        version("sha256:02", 3_014),
-        vec![version("sha256:01", 3_015)],
-    );
+    let current = version("sha256:02", 3_014);
+    let previous = vec![version("sha256:01", 3_015)];
     let image = PushedImage {
         name: "app:1".into(),
         current,
         previous,
     };
+
     vec![
         (Key::Cluster, Value::Cluster(cluster)),
         (Key::VoterSet, Value::VoterSet(voter_set())),
@@ -169,6 +170,7 @@ fn node_samples() -> Vec<(Key, Value)> {
             routes: vec!["192.0.2.0/24".parse().unwrap()],
         }),
     };
+
     let spec = NodeSpec {
         id: NODE,
         availability: Availability::Drain,
@@ -179,6 +181,7 @@ fn node_samples() -> Vec<(Key, Value)> {
         hlc: hlc(31),
         author: NODE,
     };
+
     vec![
         (
             Key::NodeDescription(NODE),
@@ -233,6 +236,7 @@ fn service_samples() -> Vec<(Key, Value)> {
             mode: PublishMode::Host,
         }],
     };
+
     let current = Revision {
         service: SERVICE,
         service_public_id: PublicId::from_u128(id(0xc2)),
@@ -248,6 +252,7 @@ fn service_samples() -> Vec<(Key, Value)> {
         moves: [(TASK, NODE)].into(),
         is_automatic: true,
     };
+
     vec![
         (Key::Service(SERVICE), Value::Service(service)),
         (
@@ -280,6 +285,7 @@ fn canary_samples() -> Vec<(Key, Value)> {
         stable: summary(3_031),
         canary: summary(3_034),
     };
+
     let report = CanaryReport {
         service: SERVICE,
         canary: revision(44),
@@ -297,6 +303,7 @@ fn canary_samples() -> Vec<(Key, Value)> {
         promoted_steps: 2,
         abort: true,
     };
+
     vec![
         (Key::CanaryCommand(SERVICE), Value::CanaryCommand(command)),
         (
@@ -322,6 +329,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         message: "replaced".into(),
         addresses: [(NETWORK, ip(50))].into(),
     };
+
     let status = TaskStatus {
         task: TASK,
         node: NODE,
@@ -347,6 +355,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         closed_ports: [8_443].into(),
         chosen_ports: vec![30_001, 30_000],
     };
+
     vec![
         (Key::Task(TASK), Value::Task(task)),
         (Key::TaskStatus(TASK), Value::TaskStatus(status)),
@@ -360,6 +369,7 @@ fn network_samples() -> Vec<(Key, Value)> {
         encrypted: true,
         direct_ports: false,
     };
+
     let subnet = Subnet {
         network: NETWORK,
         name: "back".into(),
@@ -372,6 +382,7 @@ fn network_samples() -> Vec<(Key, Value)> {
         internal: true,
         attachable: false,
     };
+
     let virtual_ips = VirtualIps {
         service: SERVICE,
         addresses: [(NETWORK, ip(5))].into(),
@@ -389,6 +400,7 @@ fn network_samples() -> Vec<(Key, Value)> {
         networks: [NETWORK].into(),
         containers: vec![container],
     };
+
     vec![
         (Key::NetworkSettings, Value::NetworkSettings(settings)),
         (
@@ -416,6 +428,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
         source: Some(ip(70).into()),
         admitted: wall(70),
     };
+
     let token = JoinToken {
         public_key: PublicKey([3; 32]),
         server_key: Sealed(b"server key".to_vec()),
@@ -427,6 +440,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
         used_by: [NODE].into(),
         is_revoked: true,
     };
+
     let certificate = ClientCertificate {
         fingerprint: [4; 32],
         role: ClientRole::Admin,
@@ -443,6 +457,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
         cross_signed_pem: vec!["crossed".into()],
         key: Sealed(b"key".to_vec()),
     };
+
     let entry = AuditEntry {
         id: WriteId {
             hlc: hlc(76),
@@ -463,6 +478,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
             },
         )],
     };
+
     let former = FormerNode {
         hostname: "node0".into(),
         was_worker: true,
@@ -471,6 +487,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
         labels: labels(),
         is_settled: false,
     };
+
     vec![
         (Key::Admission(NODE), Value::Admission(admission)),
         (Key::JoinToken(token.id()), Value::JoinToken(token)),
@@ -495,6 +512,7 @@ fn key_samples() -> Vec<(Key, Value)> {
         hash: [5; 32],
         token: Sealed(b"token".to_vec()),
     };
+
     vec![
         (Key::ClusterKey(id), Value::ClusterKey(key)),
         (
@@ -524,6 +542,7 @@ fn every_record_kind_matches_golden_bytes() {
         key_samples(),
     ]
     .concat();
+
     peer_golden::check("records.txt", |golden| {
         for (kind, name) in KINDS {
             let sample = samples.iter().find(|(key, _)| key.kind() == *kind).cloned();
@@ -531,6 +550,7 @@ fn every_record_kind_matches_golden_bytes() {
                 .unwrap_or_else(|| panic!("the kind {name} has no sample: add one to this test"));
             golden.value(name, &record(key, Some(value)));
         }
+
         let canary = Canary {
             id: revision(42),
             step: 1,
@@ -562,6 +582,7 @@ fn every_form_of_envelope_matches_golden_bytes() {
         kind: 255,
         bytes: vec![1, 2, 3],
     }));
+
     peer_golden::check("envelopes.txt", |golden| {
         golden.value("tombstone", &record(Key::Task(TASK), None));
         golden.value(

@@ -30,6 +30,7 @@ fn trace() -> Registry {
     macro_rules! trace_enums {
         ($($name:ty),+) => { $(tracer.trace_simple_type::<$name>().unwrap();)+ };
     }
+
     // The tracer finds structs by itself, but it visits all variants only of the listed enums.
     trace_enums!(
         SocketAddr,
@@ -65,6 +66,7 @@ fn trace() -> Registry {
         TaskPhase,
         Value
     );
+
     let mut registry = tracer
         .registry()
         .expect("every enum must be listed in this function");

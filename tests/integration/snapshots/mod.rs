@@ -9,7 +9,11 @@ use std::path::Path;
 
 /// Compares `text` with the file `{name}.snap` in this directory.
 fn assert_snapshot(name: &str, text: &str) {
-    insta::with_settings!({ snapshot_path => ".", prepend_module_to_snapshot => false, omit_expression => true }, {
+    insta::with_settings!({
+        snapshot_path => ".",
+        prepend_module_to_snapshot => false,
+        omit_expression => true,
+    }, {
         insta::assert_snapshot!(name, text);
     });
 }
@@ -48,6 +52,7 @@ async fn collect_help(command: &str, pages: &mut Vec<(String, String)>) {
         .await
         .stdout;
     pages.push((format!("peer {command}").trim().to_owned(), help.clone()));
+
     let listing = help
         .lines()
         .skip_while(|line| *line != "Commands:")
@@ -78,6 +83,7 @@ async fn help_matches_snapshot() {
 async fn cli_reference_matches_help() {
     let mut pages = Vec::new();
     collect_help("", &mut pages).await;
+
     let mut reference = String::from(
         "# CLI reference\n\nThis page is generated from the `--help` of each command.\n",
     );
@@ -90,6 +96,7 @@ async fn cli_reference_matches_help() {
             .join("\n");
         write!(reference, "\n{heading} {command}\n\n```text\n{help}\n```\n").unwrap();
     }
+
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/cli.md");
     if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
         std::fs::write(&path, &reference).unwrap();
@@ -116,6 +123,7 @@ async fn errors_without_agent_match_snapshot() {
         "services:\n  web:\n    image: ${IMAGE:?set it}\n",
     )
     .unwrap();
+
     let commands = [
         "status",
         "-H tcp://127.0.0.1:2375 status",
@@ -152,12 +160,11 @@ async fn errors_without_agent_match_snapshot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_from_agent_match_snapshot() {
     let demo = start_cluster(1).await;
-    let (dir, host) = (
-        tempfile::tempdir().unwrap(),
-        format!("unix://{}", demo.socket(0).display()),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let host = format!("unix://{}", demo.socket(0).display());
     std::fs::write(dir.path().join("password"), "secret").unwrap();
     std::fs::write(dir.path().join("empty"), "").unwrap();
+
     let commands = [
         "secret create password password",
         "secret create password password",
@@ -165,7 +172,8 @@ async fn errors_from_agent_match_snapshot() {
         "secret create bad/name password",
         "secret rm missing",
         "config inspect missing",
-        "service create -d -q --name web --replicas 0 --publish 18080:80 --secret password greeter:1",
+        "service create -d -q --name web --replicas 0 --publish 18080:80 \
+         --secret password greeter:1",
         "service create -d --name web greeter:1",
         "service create -d --name other --publish 18080:80 greeter:1",
         "service create -d --name bad.name! greeter:1",
@@ -193,6 +201,7 @@ async fn errors_from_agent_match_snapshot() {
         "stack rollback missing",
         "cert revoke missing",
     ];
+
     let text = transcript(dir.path(), &host, &commands).await;
     insta::with_settings!({ filters => vec![(r"\b[0-9a-z]{25}\b", "[id]")] }, {
         assert_snapshot("errors_from_agent", &text);
