@@ -46,20 +46,16 @@ impl Lab {
                 .args(["--join", &address(1)])
                 .env("PEER_TOKEN", token);
         }
-        self.run_agent(node, command, || {
-            self.peer(node, &["status"])
-                .is_ok_and(|o| o.status.success())
-        })
+
+        self.run_agent(node, command, || self.reports_status(node))
     }
 
     /// Starts a member's agent with its API on TCP port 2376.
     pub fn start_agent_with_tcp_api(&self, node: usize) -> Result<()> {
         let mut command = self.agent_command(node)?;
         command.args(["--api", &format!("tcp://{}:2376", address(node))]);
-        self.run_agent(node, command, || {
-            self.peer(node, &["status"])
-                .is_ok_and(|o| o.status.success())
-        })
+
+        self.run_agent(node, command, || self.reports_status(node))
     }
 
     /// Starts an agent that creates a cluster from a backup with the passphrase in a file.
@@ -75,18 +71,17 @@ impl Lab {
             .arg(backup)
             .arg("--restore-passphrase-file")
             .arg(passphrase);
-        self.run_agent(node, command, || {
-            self.peer(node, &["status"])
-                .is_ok_and(|o| o.status.success())
-        })
+
+        self.run_agent(node, command, || self.reports_status(node))
     }
 
-    /// Turns a node into a fresh machine: kills its agent and its network daemon, and deletes its data
-    /// directory, containers, networks and volumes. The engine keeps its images.
+    /// Turns a node into a fresh machine: kills its agent and its network daemon, and deletes its
+    /// data directory, containers, networks and volumes. The engine keeps its images.
     pub fn wipe(&self, node: usize) -> Result<()> {
         self.kill_agent(node)?;
         self.kill_network_daemon(node)?;
         fs::remove_dir_all(self.agent_data_dir(node))?;
+
         let script = "docker ps -aq | xargs -r docker rm -f && docker network prune -f \
             && docker volume ls -q | xargs -r docker volume rm";
         let output = self.exec(node, &["sh", "-c", script].map(str::to_owned))?;
@@ -103,6 +98,7 @@ impl Lab {
     pub fn start_agent_on_standby(&self, node: usize) -> Result<()> {
         let mut command = self.agent_command(node)?;
         command.arg("--standby");
+
         self.run_agent(node, command, || {
             request(&self.socket(node), "GET", "/_ping", None).is_ok()
         })
@@ -112,10 +108,14 @@ impl Lab {
     pub fn start_agent_with_detected_address(&self, node: usize) -> Result<()> {
         let command = self.agent_command_without_address(node)?;
         fs::remove_file(self.agent_data_dir(node).join("settings.json"))?;
-        self.run_agent(node, command, || {
-            self.peer(node, &["status"])
-                .is_ok_and(|o| o.status.success())
-        })
+
+        self.run_agent(node, command, || self.reports_status(node))
+    }
+
+    /// Returns true if `peer status` succeeds against the node's agent.
+    fn reports_status(&self, node: usize) -> bool {
+        self.peer(node, &["status"])
+            .is_ok_and(|output| output.status.success())
     }
 
     /// Builds the command that starts an agent. Its output goes to [`Lab::log_file`].
@@ -127,13 +127,15 @@ impl Lab {
 
     fn agent_command_without_address(&self, node: usize) -> Result<Command> {
         let peer = self.agent_binary(node)?;
-        if running_pid(&self.agent_pid_file(node)).is_some() {
+        if self.is_agent_running(node) {
             bail!("the agent of node {node} is already running");
         }
+
         let log = fs::OpenOptions::new()
             .create(true)
             .append(true)
             .open(self.log_file(node))?;
+
         let mut command = self.marked_command("ip");
         command
             .args(["netns", "exec", &namespace(node), "setsid"])
@@ -148,6 +150,7 @@ impl Lab {
             .arg("--engine")
             .arg(format!("unix://{}", self.engine_socket(node).display()));
         command.args(["--hostname", &format!("node{node}")]);
+
         // The agent persists this setting, so a later start without the flag keeps the setting.
         if let Some(mesh) = &self.agents.mesh {
             command.args(["--mesh", mesh]);
@@ -158,6 +161,7 @@ impl Lab {
         if self.agents.adjustable_clocks {
             command.envs(self.clock_env(node));
         }
+
         command.stdout(log.try_clone()?).stderr(log);
         Ok(command)
     }
@@ -197,14 +201,17 @@ impl Lab {
         self.add_to_cpu_group(node, child.id())
     }
 
+    /// Starts an agent and waits until `responds` returns true. Fails if the agent exits.
     fn run_agent(&self, node: usize, command: Command, responds: impl Fn() -> bool) -> Result<()> {
         self.spawn_agent_process(node, command)?;
+
         wait_until(
             &format!("the agent of node {node} responds"),
             STARTUP_TIMEOUT,
-            || responds() || running_pid(&self.agent_pid_file(node)).is_none(),
+            || responds() || !self.is_agent_running(node),
         )?;
-        if running_pid(&self.agent_pid_file(node)).is_none() {
+
+        if !self.is_agent_running(node) {
             let log = fs::read_to_string(self.log_file(node)).unwrap_or_default();
             bail!(
                 "the agent of node {node} exited: {}",
@@ -247,14 +254,10 @@ impl Lab {
     /// detaches from the agent, so the lab finds it by its network namespace.
     pub fn network_daemon_pid(&self, node: usize) -> Option<u32> {
         let output = shell(&format!("ip netns pids {}", namespace(node))).ok()?;
-        let is_daemon = |pid: &u32| {
-            let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            arguments.split(|byte| *byte == 0).nth(1) == Some(b"net")
-        };
         String::from_utf8_lossy(&output.stdout)
             .lines()
             .filter_map(|line| line.parse().ok())
-            .find(is_daemon)
+            .find(|pid| is_network_daemon(*pid))
     }
 
     /// Sends SIGKILL to the node's network daemon, if it is running, and waits for it to exit. A
@@ -263,6 +266,7 @@ impl Lab {
         let Some(pid) = self.network_daemon_pid(node) else {
             return Ok(());
         };
+
         sh(&format!("kill -KILL {pid}"))?;
         wait_until(
             &format!("process {pid} has exited"),
@@ -273,17 +277,17 @@ impl Lab {
 
     /// Returns the pids of the node's agent and network daemon, if they are running.
     pub(super) fn peer_pids(&self, node: usize) -> Vec<u32> {
-        running_pid(&self.agent_pid_file(node))
-            .into_iter()
-            .chain(self.network_daemon_pid(node))
-            .collect()
+        let agent = running_pid(&self.agent_pid_file(node));
+        let daemon = self.network_daemon_pid(node);
+        [agent, daemon].into_iter().flatten().collect()
     }
 
     /// Simulates a power cut: takes the link down and kills the agent, the network daemon, the
     /// engine and the containers.
     pub fn power_off(&self, node: usize) -> Result<()> {
         self.set_link(node, false)?;
-        if running_pid(&self.agent_pid_file(node)).is_some() {
+
+        if self.is_agent_running(node) {
             self.kill_agent(node)?;
         }
         self.kill_network_daemon(node)?;
@@ -296,10 +300,9 @@ impl Lab {
         self.set_link(node, true)?;
         self.start_engine(node)?;
         if self.config.peer.is_some() {
-            self.start_agent(node, None)
-        } else {
-            Ok(())
+            self.start_agent(node, None)?;
         }
+        Ok(())
     }
 
     /// Returns true if the node's agent process is running.
@@ -335,6 +338,7 @@ impl Lab {
             .as_ref()
             .context("this lab has no agents")?;
         let host = format!("unix://{}", self.socket(node).display());
+
         Ok(Command::new(peer)
             .args(["-H", &host])
             .args(args)
@@ -350,6 +354,7 @@ impl Lab {
             .as_ref()
             .context("this lab has no agents")?;
         let host = format!("unix://{}", self.socket(node).display());
+
         let mut command = Command::new("timeout");
         command
             .args(["-s", "KILL", &seconds.to_string()])
@@ -362,16 +367,15 @@ impl Lab {
     /// Like [`Lab::peer`], but returns stdout and fails on a non-zero exit status.
     pub fn peer_ok(&self, node: usize, args: &[&str]) -> Result<String> {
         let output = self.peer(node, args)?;
-        let (out, err) = (
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr),
-        );
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+
         ensure!(
             output.status.success(),
-            "peer {} on node {node}: {out}{err}",
+            "peer {} on node {node}: {stdout}{stderr}",
             args.join(" ")
         );
-        Ok(out.into_owned())
+        Ok(stdout.into_owned())
     }
 
     /// Runs a command in a node's network namespace. `PEER_HOST` points to the node's agent and
@@ -386,18 +390,15 @@ impl Lab {
         process
             .args(["netns", "exec", &namespace(node)])
             .args(command);
-        let binary_dir = self
-            .config
-            .peer
-            .as_ref()
-            .and_then(|p| p.parent())
-            .map(Path::display);
-        process.env(
-            "PATH",
-            binary_dir.map_or(search_path(), |binary_dir| {
-                format!("{binary_dir}:{}", search_path())
-            }),
-        );
+
+        // With the binary's directory first, the command `peer` runs the lab's binary.
+        let binary_dir = self.config.peer.as_deref().and_then(Path::parent);
+        let path = match binary_dir {
+            Some(binary_dir) => format!("{}:{}", binary_dir.display(), search_path()),
+            None => search_path(),
+        };
+        process.env("PATH", path);
+
         process.env(
             "PEER_HOST",
             format!("unix://{}", self.socket(node).display()),
@@ -414,6 +415,7 @@ impl Lab {
         let pid = self.agent_pid(node)?;
         let resident_mib = super::bench::memory_kib(pid, "Rss")? / 1024;
         let open_files = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
+
         Ok(AgentUsage {
             resident_mib,
             open_files,
@@ -423,22 +425,29 @@ impl Lab {
 
     /// Returns one line per node with the state of its engine, agent and link.
     pub fn status(&self) -> String {
-        let describe = |pid: Result<u32>| {
-            pid.map_or("is not running".to_owned(), |pid| {
-                format!("is running (pid {pid})")
-            })
-        };
-        let line = |node: usize| {
-            let (engine, agent) = (
-                describe(self.engine_pid(node)),
-                describe(self.agent_pid(node)),
-            );
+        let mut text = String::new();
+        for node in 1..=self.config.nodes {
+            let engine = describe_process(self.engine_pid(node).ok());
+            let agent = describe_process(self.agent_pid(node).ok());
             let link_state = if self.is_link_up(node) { "up" } else { "down" };
-            format!(
+            text += &format!(
                 "node {node} {}: engine {engine}, agent {agent}, link {link_state}\n",
                 address(node)
-            )
-        };
-        (1..=self.config.nodes).map(line).collect()
+            );
+        }
+        text
+    }
+}
+
+/// Returns true if the process's first argument is `net`, as in `peer net`.
+fn is_network_daemon(pid: u32) -> bool {
+    let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    arguments.split(|byte| *byte == 0).nth(1) == Some(b"net")
+}
+
+fn describe_process(pid: Option<u32>) -> String {
+    match pid {
+        Some(pid) => format!("is running (pid {pid})"),
+        None => "is not running".to_owned(),
     }
 }

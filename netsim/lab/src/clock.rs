@@ -19,8 +19,11 @@ impl Lab {
             "cd {} && rustc --edition 2024 -O --crate-type cdylib -o libclock.so clock.rs",
             build.display()
         ))?;
-        (1..=self.config.nodes)
-            .try_for_each(|node| Ok(fs::write(self.clock_file(node), 0_i64.to_ne_bytes())?))
+
+        for node in 1..=self.config.nodes {
+            fs::write(self.clock_file(node), 0_i64.to_ne_bytes())?;
+        }
+        Ok(())
     }
 
     /// Returns the environment variables that enable the library in a node's agent.
@@ -46,6 +49,7 @@ impl Lab {
                 file.display()
             )
         })?;
+
         // Overwrite in place, because the agent has the file memory-mapped.
         Ok(handle.write_all_at(&offset_secs.to_ne_bytes(), 0)?)
     }

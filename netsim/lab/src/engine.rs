@@ -7,12 +7,13 @@
 //! - Two paths under `/run` are hard-coded, so each gets a private tmpfs.
 //! - tini runs as pid 1, so that one SIGKILL stops the engine and all of its containers.
 
-use super::process::{kill, running_pid, search_path, sh, sh_ok, write_pid_file};
+use super::process::{has_exited, kill, running_pid, search_path, sh, sh_ok, write_pid_file};
 use super::wait_until;
 use super::{CGROUP, Lab, STARTUP_TIMEOUT, SUBNET, http, namespace};
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 /// An engine that is busy but not hung responds within this time.
@@ -28,6 +29,10 @@ fn cpu_group(node: usize) -> PathBuf {
         .join(node.to_string())
 }
 
+fn is_dockerd(pid: &str) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim() == "dockerd")
+}
+
 impl Lab {
     /// Starts a node's engine and waits until it responds.
     pub fn start_engine(&self, node: usize) -> Result<()> {
@@ -35,68 +40,85 @@ impl Lab {
         self.await_engine(node)
     }
 
+    /// Starts a node's engine and writes its pid file, without waiting until it responds.
     pub(super) fn spawn_engine(&self, node: usize) -> Result<()> {
-        if running_pid(&self.engine_pid_file(node)).is_some() {
+        if self.is_engine_running(node) {
             bail!("the engine of node {node} is already running");
         }
-        let (node_dir, root) = (
-            self.node_dir(node).display().to_string(),
-            self.config.dir.display().to_string(),
-        );
         fs::create_dir_all(self.node_dir(node).join("data"))?;
-        let pid_file = self.node_dir(node).join("engine.init");
-        // Remove the pid file of a previous start, so that it is not mistaken for the new one.
-        let _ = fs::remove_file(&pid_file);
-        // The shell reads its pid before it mounts the new /proc, so it gets the pid in the host's
-        // namespace. tini inherits that pid.
-        let group = cpu_group(node).display().to_string();
-        let script = format!(
-            "set -e; if [ -d {CPU_GROUPS} ]; then mkdir -p {group}; echo 0 > {group}/cgroup.procs; fi; hostname node{node}; read -r pid _ < /proc/self/stat; mount -t proc proc /proc; \
-             mkdir -p /run/docker /run/containerd; mount -t tmpfs lab /run/docker; mount -t tmpfs lab /run/containerd; \
-             mount -t sysfs sysfs /sys; mount --rbind {root}/cg /sys/fs/cgroup; rm -rf {node_dir}/exec {node_dir}/dockerd.pid {node_dir}/docker.sock; \
-             echo $pid > {node_dir}/engine.init; \
-             exec tini -s -- dockerd --data-root {node_dir}/data --exec-root {node_dir}/exec --pidfile {node_dir}/dockerd.pid \
-             -H unix://{node_dir}/docker.sock --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
-        );
-        let log = fs::File::create(self.engine_log(node))?;
-        let other_engine = std::env::var(OTHER_ENGINE_ENV)
-            .ok()
-            .filter(|_| node.is_multiple_of(2));
+
+        // The start script writes the pid to this file. Remove the file of a previous start, so
+        // that it is not mistaken for the new one.
+        let init_file = self.node_dir(node).join("engine.init");
+        let _ = fs::remove_file(&init_file);
+
         let mut launcher = self
-            .marked_command("setsid")
-            .envs(other_engine.map(|dirs| ("PATH", format!("{dirs}:{}", search_path()))))
-            .args([
-                "nsenter",
-                &format!("--net=/var/run/netns/{}", namespace(node)),
-            ])
-            .args([
-                "unshare",
-                "-m",
-                "-u",
-                "-i",
-                "-p",
-                "-f",
-                "--kill-child",
-                "--propagation",
-                "private",
-            ])
-            .args(["bash", "-c", &script])
-            .stdout(log.try_clone()?)
-            .stderr(log)
+            .engine_command(node)?
             .spawn()
             .context("starting dockerd")?;
+
         // Record the pid first, so that a teardown can find the process.
         wait_until(
             &format!("the engine of node {node} has a process"),
             STARTUP_TIMEOUT,
             || {
-                fs::read_to_string(&pid_file).is_ok_and(|text| text.ends_with('\n'))
-                    || launcher.try_wait().is_ok_and(|s| s.is_some())
+                let has_pid = fs::read_to_string(&init_file).is_ok_and(|text| text.ends_with('\n'));
+                has_pid || has_exited(&mut launcher)
             },
         )?;
-        let pid = fs::read_to_string(&pid_file).map_err(|_| self.engine_exit_error(node))?;
+        let pid = fs::read_to_string(&init_file).map_err(|_| self.engine_exit_error(node))?;
         write_pid_file(&self.engine_pid_file(node), pid.trim().parse()?)
             .map_err(|_| self.engine_exit_error(node))
+    }
+
+    /// Builds the command that runs the start script in the node's network namespace, and in new
+    /// mount, UTS, IPC and pid namespaces. Its output goes to [`Lab::engine_log`].
+    fn engine_command(&self, node: usize) -> Result<Command> {
+        let log = fs::File::create(self.engine_log(node))?;
+
+        let mut command = self.marked_command("setsid");
+        if let Ok(dirs) = std::env::var(OTHER_ENGINE_ENV)
+            && node.is_multiple_of(2)
+        {
+            command.env("PATH", format!("{dirs}:{}", search_path()));
+        }
+
+        command
+            .arg("nsenter")
+            .arg(format!("--net=/var/run/netns/{}", namespace(node)))
+            .args(["unshare", "-m", "-u", "-i", "-p", "-f", "--kill-child"])
+            .args(["--propagation", "private"])
+            .args(["bash", "-c", &self.engine_script(node)])
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        Ok(command)
+    }
+
+    /// Returns the start script, which applies this module's workarounds and runs dockerd.
+    fn engine_script(&self, node: usize) -> String {
+        let node_dir = self.node_dir(node).display().to_string();
+        let root = self.config.dir.display();
+        let group = cpu_group(node).display().to_string();
+
+        // The shell reads its pid before it mounts the new /proc, so it gets the pid in the host's
+        // namespace. tini inherits that pid.
+        format!(
+            "set -e; \
+             if [ -d {CPU_GROUPS} ]; then mkdir -p {group}; echo 0 > {group}/cgroup.procs; fi; \
+             hostname node{node}; \
+             read -r pid _ < /proc/self/stat; \
+             mount -t proc proc /proc; \
+             mkdir -p /run/docker /run/containerd; \
+             mount -t tmpfs lab /run/docker; \
+             mount -t tmpfs lab /run/containerd; \
+             mount -t sysfs sysfs /sys; \
+             mount --rbind {root}/cg /sys/fs/cgroup; \
+             rm -rf {node_dir}/exec {node_dir}/dockerd.pid {node_dir}/docker.sock; \
+             echo $pid > {node_dir}/engine.init; \
+             exec tini -s -- dockerd --data-root {node_dir}/data --exec-root {node_dir}/exec \
+             --pidfile {node_dir}/dockerd.pid -H unix://{node_dir}/docker.sock \
+             --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
+        )
     }
 
     /// Adds a process to its node's CPU accounting group. Does nothing without cgroup v1. An engine
@@ -106,6 +128,7 @@ impl Lab {
         if fs::metadata(CPU_GROUPS).is_err() {
             return Ok(());
         }
+
         fs::create_dir_all(&group)?;
         // This moves all of the process's threads. Ignore errors: the process may already have
         // exited.
@@ -120,6 +143,7 @@ impl Lab {
         Some(nanoseconds.trim().parse::<f64>().ok()? / 1e9)
     }
 
+    /// Waits until a started engine responds. Fails if it exits.
     pub(super) fn await_engine(&self, node: usize) -> Result<()> {
         let ping = format!(
             "curl -sf -m 2 --unix-socket {} http://docker/_ping",
@@ -128,9 +152,10 @@ impl Lab {
         wait_until(
             &format!("the engine of node {node} responds"),
             STARTUP_TIMEOUT,
-            || sh_ok(&ping) || running_pid(&self.engine_pid_file(node)).is_none(),
+            || sh_ok(&ping) || !self.is_engine_running(node),
         )?;
-        if running_pid(&self.engine_pid_file(node)).is_none() {
+
+        if !self.is_engine_running(node) {
             return Err(self.engine_exit_error(node));
         }
         Ok(())
@@ -139,11 +164,9 @@ impl Lab {
     /// Builds an error that quotes the end of the engine's log, because teardown deletes the log.
     fn engine_exit_error(&self, node: usize) -> anyhow::Error {
         let log = fs::read_to_string(self.engine_log(node)).unwrap_or_default();
-        let last: Vec<&str> = log.lines().rev().take(5).collect();
-        anyhow::anyhow!(
-            "the engine of node {node} exited: {}",
-            last.into_iter().rev().collect::<Vec<_>>().join("\n")
-        )
+        let lines: Vec<&str> = log.lines().collect();
+        let tail = lines[lines.len().saturating_sub(5)..].join("\n");
+        anyhow::anyhow!("the engine of node {node} exited: {tail}")
     }
 
     /// Stops the engine with SIGTERM, as an upgrade would. Its containers stop too.
@@ -163,61 +186,55 @@ impl Lab {
     pub fn signal_engine(&self, node: usize, signal: &str) -> Result<()> {
         let init = self.engine_pid(node)?;
         let children = fs::read_to_string(format!("/proc/{init}/task/{init}/children"))?;
-        let is_dockerd = |pid: &&str| {
-            fs::read_to_string(format!("/proc/{pid}/comm"))
-                .is_ok_and(|name| name.trim() == "dockerd")
-        };
-        let dockerd = children.split_whitespace().find(is_dockerd);
-        sh(&format!(
-            "kill -{signal} {}",
-            dockerd.with_context(|| format!("node {node} has no dockerd"))?
-        ))
+        let dockerd = children
+            .split_whitespace()
+            .find(|pid| is_dockerd(pid))
+            .with_context(|| format!("node {node} has no dockerd"))?;
+
+        sh(&format!("kill -{signal} {dockerd}"))
     }
 
     /// Saves the goroutine stacks of a hung engine in a file that survives a restart, and returns
     /// its path. Returns `None` if the engine responds.
     pub fn dump_stacks_if_hung(&self, node: usize) -> Result<Option<PathBuf>> {
-        if http::request_with_timeout(
-            RESPONSE_TIMEOUT,
-            &self.engine_socket(node),
-            "GET",
-            "/info",
-            None,
-        )
-        .is_ok()
-        {
+        let socket = self.engine_socket(node);
+        let response = http::request_with_timeout(RESPONSE_TIMEOUT, &socket, "GET", "/info", None);
+        if response.is_ok() {
             return Ok(None);
         }
+
+        // On SIGUSR1, dockerd writes its stacks to a file and logs the path.
         self.signal_engine(node, "USR1")?;
-        let dump_path = || {
-            let log = fs::read_to_string(self.engine_log(node)).ok()?;
-            let path = log
-                .lines()
-                .rev()
-                .find_map(|line| line.split_once("goroutine stacks written to "))?
-                .1;
-            Some(PathBuf::from(path.trim_end_matches('"')))
-        };
         wait_until(
             &format!("the engine of node {node} has written its stack dump"),
             STARTUP_TIMEOUT,
-            || dump_path().is_some(),
+            || self.stack_dump_path(node).is_some(),
         )?;
+
         let saved = self.node_dir(node).join("engine-stacks.log");
-        fs::copy(
-            dump_path().context("the engine's log no longer names the stack dump")?,
-            &saved,
-        )?;
+        let dump = self
+            .stack_dump_path(node)
+            .context("the engine's log no longer names the stack dump")?;
+        fs::copy(dump, &saved)?;
         Ok(Some(saved))
+    }
+
+    /// Returns the path of the latest stack dump that the engine's log names.
+    fn stack_dump_path(&self, node: usize) -> Option<PathBuf> {
+        let log = fs::read_to_string(self.engine_log(node)).ok()?;
+        let (_, path) = log
+            .lines()
+            .rev()
+            .find_map(|line| line.split_once("goroutine stacks written to "))?;
+        Some(PathBuf::from(path.trim_end_matches('"')))
     }
 
     /// Renames the engine's socket so that clients cannot find it, or restores it if `hidden` is
     /// false.
     pub fn set_socket_hidden(&self, node: usize, hidden: bool) -> Result<()> {
-        let (normal_path, hidden_path) = (
-            self.engine_socket(node),
-            self.node_dir(node).join("docker.sock.away"),
-        );
+        let normal_path = self.engine_socket(node);
+        let hidden_path = self.node_dir(node).join("docker.sock.away");
+
         let (from, to) = if hidden {
             (normal_path, hidden_path)
         } else {

@@ -47,7 +47,7 @@ pub use images::{busybox_image, image};
 pub use wait::wait_until;
 
 use anyhow::{Result, bail, ensure};
-use process::{MARKER_ENV, search_path, sh_ok};
+use process::{MARKER_ENV, is_installed, search_path, sh_ok};
 use state::LabState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -77,6 +77,35 @@ pub struct LabConfig {
     pub dir: PathBuf,
     /// Path of the `peer` binary. With `None`, the lab has no agents.
     pub peer: Option<PathBuf>,
+}
+
+impl LabConfig {
+    /// Fails if the number of nodes is out of range or the directory cannot be used.
+    fn validate(&self) -> Result<()> {
+        ensure!(
+            (1..=NODES_MAX).contains(&self.nodes),
+            "--nodes {}: must be 1 to {NODES_MAX}",
+            self.nodes
+        );
+
+        // The path is inserted into shell commands without quoting.
+        let dir = self.dir.display();
+        let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+        ensure!(
+            self.dir.is_absolute() && dir.to_string().chars().all(is_shell_safe),
+            "--dir {dir}: must be an absolute path with only letters, digits and /._-"
+        );
+
+        ensure!(
+            self.dir.as_os_str().len() < MAX_DIR_LEN,
+            "--dir {dir}: too long for the Unix socket paths inside it"
+        );
+        ensure!(
+            !self.dir.exists(),
+            "{dir} exists: is a lab up already? Stop it with: lab down"
+        );
+        Ok(())
+    }
 }
 
 /// Options for starting a lab's agents.
@@ -112,6 +141,7 @@ impl Lab {
         if !sh_ok("test \"$(id -u)\" = 0") {
             return Some("it needs root".to_owned());
         }
+
         let tools = [
             "dockerd",
             "ip",
@@ -125,14 +155,18 @@ impl Lab {
             "docker-registry",
             "rustc",
         ];
-        if let Some(tool) = tools
-            .iter()
-            .find(|tool| !sh_ok(&format!("command -v {tool} >/dev/null")))
-        {
-            return Some(format!("{tool} is not installed"));
+        for tool in tools {
+            if !is_installed(tool) {
+                return Some(format!("{tool} is not installed"));
+            }
         }
+
         let is_static = sh_ok("path=$(command -v busybox) && ! ldd $path");
-        (!is_static).then(|| "a statically linked busybox is not installed".to_owned())
+        if !is_static {
+            return Some("a statically linked busybox is not installed".to_owned());
+        }
+
+        None
     }
 
     /// Starts a lab with default agent options.
@@ -175,28 +209,11 @@ impl Lab {
         if let Some(reason) = Self::missing_prerequisite() {
             bail!("the lab cannot run here: {reason}");
         }
-        ensure!(
-            (1..=NODES_MAX).contains(&config.nodes),
-            "--nodes {}: must be 1 to {NODES_MAX}",
-            config.nodes
-        );
-        let dir = config.dir.display();
-        // The path is inserted into shell commands without quoting.
-        let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-        ensure!(
-            config.dir.is_absolute() && dir.to_string().chars().all(is_shell_safe),
-            "--dir {dir}: must be an absolute path with only letters, digits and /._-"
-        );
-        ensure!(
-            config.dir.as_os_str().len() < MAX_DIR_LEN,
-            "--dir {dir}: too long for the Unix socket paths inside it"
-        );
-        ensure!(
-            !config.dir.exists(),
-            "{dir} exists: is a lab up already? Stop it with: lab down"
-        );
+        config.validate()?;
+
         Self::remove_orphaned_labs()?;
         Self::check_names_unused(config.nodes)?;
+
         let resources = Self::resource_names(config.nodes).collect();
         fs::create_dir_all(&config.dir)?;
         let state = LabState {
@@ -205,6 +222,8 @@ impl Lab {
             resources,
         };
         state.save(&config.dir)?;
+
+        // Create the handle first, so that its drop cleans up if the watchdog cannot start.
         let mut lab = Self {
             config,
             agents,
@@ -242,30 +261,47 @@ impl Lab {
         }
     }
 
+    /// Creates the network, the engines, the images and the agents of a reserved lab.
     fn build(&self) -> Result<()> {
-        let dir = self.config.dir.display();
         self.create_bridge()?;
+
+        // The engines mount this copy of the cgroups. The module `engine` explains why.
+        let dir = self.config.dir.display();
         self.sh(&format!(
-            "mkdir -p {dir}/cg && mount --rbind /sys/fs/cgroup {dir}/cg && mount --make-rprivate {dir}/cg"
+            "mkdir -p {dir}/cg && mount --rbind /sys/fs/cgroup {dir}/cg \
+             && mount --make-rprivate {dir}/cg"
         ))?;
-        let nodes = 1..=self.config.nodes;
-        for node in nodes.clone() {
+
+        for node in 1..=self.config.nodes {
             self.create_node_network(node)?;
             self.spawn_engine(node)?;
         }
+
+        // These two steps need no engine, so they run while the engines start.
         images::start_registry(self)?;
         images::compile_greeter(self)?;
-        nodes.clone().try_for_each(|node| self.await_engine(node))?;
+
+        for node in 1..=self.config.nodes {
+            self.await_engine(node)?;
+        }
         images::build_and_push(self)?;
+
         if self.agents.adjustable_clocks {
             self.set_up_clocks()?;
         }
         if self.config.peer.is_some() && !self.agents.manual_start {
-            self.start_agent(1, None)?;
-            let token = self.peer_ok(1, &["token", "-q"])?;
-            nodes
-                .skip(1)
-                .try_for_each(|node| self.start_agent(node, Some(token.trim())))?;
+            self.form_cluster()?;
+        }
+        Ok(())
+    }
+
+    /// Starts all agents. Node 1 creates the cluster, and the others join it one at a time.
+    fn form_cluster(&self) -> Result<()> {
+        self.start_agent(1, None)?;
+
+        let token = self.peer_ok(1, &["token", "-q"])?;
+        for node in 2..=self.config.nodes {
+            self.start_agent(node, Some(token.trim()))?;
         }
         Ok(())
     }
@@ -294,6 +330,7 @@ impl Lab {
     /// Runs a shell command with the lab's marker. Fails on a non-zero exit status.
     fn sh(&self, command: &str) -> Result<()> {
         let output = self.marked_command("bash").args(["-c", command]).output()?;
+
         ensure!(
             output.status.success(),
             "{command}: {}",
@@ -309,9 +346,11 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        if self.owned
-            && let Err(error) = self.down()
-        {
+        if !self.owned {
+            return;
+        }
+
+        if let Err(error) = self.down() {
             eprintln!("lab: {error:#}");
         }
     }

@@ -8,7 +8,9 @@
 //! A machine's pid 1 carries the lab's marker, and its mounts are in a private namespace. The lab's
 //! teardown and watchdog therefore remove machines too.
 
-use super::process::{kill, running_pid, search_path, sh_ok, shell, write_pid_file};
+use super::process::{
+    has_exited, is_installed, kill, running_pid, search_path, shell, write_pid_file,
+};
 use super::{AgentOptions, Lab, LabConfig, STARTUP_TIMEOUT, images, namespace, wait_until};
 use anyhow::{Context, Result, ensure};
 use std::fs;
@@ -32,11 +34,13 @@ pub struct Machines {
 impl Machines {
     /// Returns the first prerequisite that this host lacks, or `None` if machines can run here.
     pub fn missing_prerequisite() -> Option<String> {
-        let is_missing = |tool: &&str| !sh_ok(&format!("command -v {tool} >/dev/null"));
-        let tool = ["systemd-nspawn", "mmdebstrap", "ssh"]
-            .into_iter()
-            .find(is_missing);
-        Lab::missing_prerequisite().or(tool.map(|tool| format!("{tool} is not installed")))
+        if let Some(reason) = Lab::missing_prerequisite() {
+            return Some(reason);
+        }
+
+        let tools = ["systemd-nspawn", "mmdebstrap", "ssh"];
+        let missing = tools.into_iter().find(|tool| !is_installed(tool))?;
+        Some(format!("{missing} is not installed"))
     }
 
     /// Boots `count` machines and fills the lab's registry. The first call downloads Debian.
@@ -44,6 +48,7 @@ impl Machines {
         if let Some(reason) = Self::missing_prerequisite() {
             anyhow::bail!("machines cannot run here: {reason}");
         }
+
         let built = shell(&format!("'{SCRIPT}' build"))?;
         ensure!(
             built.status.success(),
@@ -61,26 +66,32 @@ impl Machines {
             lab: Lab::reserve(config, AgentOptions::default())?,
         };
         let lab = &machines.lab;
+
         lab.create_bridge()?;
-        let launch = |node| {
-            lab.create_node_network(node)
-                .and_then(|()| machines.launch(node))
-        };
-        let launchers = (1..=count).map(launch).collect::<Result<Vec<Child>>>()?;
+        let mut launchers = Vec::new();
+        for node in 1..=count {
+            lab.create_node_network(node)?;
+            launchers.push(machines.launch(node)?);
+        }
+
+        // These steps need no machine, so they run while the machines boot.
         machines.write_ssh_wrapper(&root)?;
         images::start_registry(lab)?;
         images::compile_greeter(lab)?;
-        (1..)
-            .zip(launchers)
-            .try_for_each(|(node, launcher)| machines.await_boot(node, launcher))?;
+
+        for (node, launcher) in (1..).zip(launchers) {
+            machines.await_boot(node, launcher)?;
+        }
         images::build_and_push(lab)?;
         Ok(machines)
     }
 
+    /// Starts to boot a machine. Returns the launcher, whose child is the machine's systemd.
     fn launch(&self, node: usize) -> Result<Child> {
         let dir = self.lab.node_dir(node);
         fs::create_dir_all(&dir)?;
         let log = fs::File::create(dir.join("console.log"))?;
+
         let mut command = self.lab.marked_command("setsid");
         command
             .args([SCRIPT, "boot", &node.to_string()])
@@ -93,38 +104,26 @@ impl Machines {
             .context("starting systemd-nspawn")
     }
 
+    /// Waits until a launched machine runs Docker and sshd. Writes its pid file, and makes its
+    /// engine reachable at [`Lab::engine_socket`].
     fn await_boot(&self, node: usize, mut launcher: Child) -> Result<()> {
-        let children = format!("/proc/{0}/task/{0}/children", launcher.id());
-        let is_init = |pid: &u32| {
-            fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "systemd\n")
-        };
-        let find_init = || {
-            fs::read_to_string(&children)
-                .ok()?
-                .split_whitespace()
-                .filter_map(|pid| pid.parse().ok())
-                .find(is_init)
-        };
-        let console = || {
-            let log =
-                fs::read_to_string(self.lab.node_dir(node).join("console.log")).unwrap_or_default();
-            format!("machine {node} did not boot:\n{log}")
-        };
+        let boot_failure = || self.describe_boot_failure(node);
+
         wait_until("systemd runs", STARTUP_TIMEOUT, || {
-            find_init().is_some() || launcher.try_wait().is_ok_and(|status| status.is_some())
+            find_systemd(&launcher).is_some() || has_exited(&mut launcher)
         })
-        .with_context(console)?;
-        write_pid_file(
-            &pid_file(&self.lab, node),
-            find_init().with_context(console)?,
-        )?;
+        .with_context(boot_failure)?;
+        let systemd = find_systemd(&launcher).with_context(boot_failure)?;
+        write_pid_file(&pid_file(&self.lab, node), systemd)?;
+
         wait_until("Docker and sshd run", STARTUP_TIMEOUT, || {
             let check =
                 "systemctl is-active docker && systemctl is-active ssh && test ! -e /run/nologin";
             self.try_run(node, check)
                 .is_ok_and(|output| output.status.success())
         })
-        .with_context(console)?;
+        .with_context(boot_failure)?;
+
         // The link exists already after a previous boot.
         let _ = fs::remove_file(self.lab.engine_socket(node));
         Ok(symlink(
@@ -133,14 +132,24 @@ impl Machines {
         )?)
     }
 
+    fn describe_boot_failure(&self, node: usize) -> String {
+        let console = self.lab.node_dir(node).join("console.log");
+        let log = fs::read_to_string(console).unwrap_or_default();
+        format!("machine {node} did not boot:\n{log}")
+    }
+
     /// Writes an `ssh` that uses the machines' key and ignores the host's configuration.
     fn write_ssh_wrapper(&self, root: &Path) -> Result<()> {
         let ssh = String::from_utf8(shell("command -v ssh")?.stdout)?;
-        let (ssh, root) = (ssh.trim(), root.display());
+        let ssh = ssh.trim();
+        let root = root.display();
         let script = format!(
-            "#!/bin/sh\nexec {ssh} -F none -i '{root}/root/.ssh/id_ed25519' -o IdentitiesOnly=yes \
-             -o UserKnownHostsFile=/dev/null -o 'GlobalKnownHostsFile={root}/etc/ssh/ssh_known_hosts' \"$@\"\n"
+            "#!/bin/sh\n\
+             exec {ssh} -F none -i '{root}/root/.ssh/id_ed25519' -o IdentitiesOnly=yes \
+             -o UserKnownHostsFile=/dev/null \
+             -o 'GlobalKnownHostsFile={root}/etc/ssh/ssh_known_hosts' \"$@\"\n"
         );
+
         let bin = self.lab.config.dir.join("bin");
         fs::create_dir(&bin)?;
         fs::write(bin.join("ssh"), script)?;
@@ -182,6 +191,7 @@ impl Machines {
     /// Cuts a machine's power and boots it again from its disk.
     pub fn reboot(&self, node: usize) -> Result<()> {
         kill(&pid_file(&self.lab, node), "KILL")?;
+
         // The network namespace outlives the machine. A real reboot would lose all of its state.
         self.lab.sh(&format!(
             "ip link del {} && ip netns del {}",
@@ -189,6 +199,7 @@ impl Machines {
             namespace(node)
         ))?;
         self.lab.create_node_network(node)?;
+
         self.await_boot(node, self.launch(node)?)
     }
 }
@@ -197,12 +208,27 @@ impl Machines {
 /// running machine.
 pub(super) fn enter(lab: &Lab, node: usize) -> Option<Command> {
     let pid = running_pid(&pid_file(lab, node))?;
+
     let mut command = Command::new("nsenter");
     command.args(["--all", "--root", "--wd", "--target", &pid.to_string()]);
     command
         .args(["/usr/bin/env", "-i", "-C", "/root"])
         .args(ENVIRONMENT);
     Some(command)
+}
+
+/// Returns the pid of the launcher's child that runs systemd, if there is one yet.
+fn find_systemd(launcher: &Child) -> Option<u32> {
+    let children =
+        fs::read_to_string(format!("/proc/{0}/task/{0}/children", launcher.id())).ok()?;
+    children
+        .split_whitespace()
+        .filter_map(|pid| pid.parse().ok())
+        .find(|pid| is_systemd(*pid))
+}
+
+fn is_systemd(pid: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "systemd\n")
 }
 
 fn pid_file(lab: &Lab, node: usize) -> PathBuf {

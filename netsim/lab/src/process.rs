@@ -7,7 +7,7 @@ use super::wait_until;
 use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,6 +35,7 @@ pub fn running_pid(file: &Path) -> Option<u32> {
         pid: pid.parse().ok()?,
         start_ticks: ticks.parse().ok()?,
     };
+
     (start_time(process.pid) == Some(process.start_ticks)).then_some(process.pid)
 }
 
@@ -44,21 +45,30 @@ pub fn kill(file: &Path, signal: &str) -> Result<()> {
     let pid = running_pid(file)
         .with_context(|| format!("{}: the process is not running", file.display()))?;
     sh(&format!("kill -{signal} {pid}"))?;
+
     wait_until(&format!("process {pid} has exited"), EXIT_TIMEOUT, || {
         running_pid(file).is_none()
     })
 }
 
+/// Returns true if a child process has exited.
+pub fn has_exited(child: &mut Child) -> bool {
+    child.try_wait().is_ok_and(|status| status.is_some())
+}
+
 /// Returns the start time of a process, or `None` if it does not exist or is a zombie.
 fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+
     // Skip the command name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit(") ").next()?.split_whitespace().collect();
-    if fields.first() == Some(&"Z") {
-        None
-    } else {
-        fields.get(19)?.parse().ok()
+    let is_zombie = fields.first() == Some(&"Z");
+    if is_zombie {
+        return None;
     }
+
+    // `starttime` is field 22 in proc(5), and `fields` starts with field 3.
+    fields.get(19)?.parse().ok()
 }
 
 /// Environment variable that marks every process of a lab, including descendants. Its value is the
@@ -79,6 +89,7 @@ pub fn has_processes(dir: &Path) -> bool {
 /// Kills every process with the lab's marker, including those that have no pid file yet.
 pub fn kill_marked(dir: &Path) -> Result<()> {
     let marker = format!("{MARKER_ENV}={}", dir.display());
+
     // A process may fork during a scan, so two consecutive scans must find nothing.
     let mut empty_scans = 0;
     wait_until(
@@ -90,26 +101,36 @@ pub fn kill_marked(dir: &Path) -> Result<()> {
                 // Ignore errors: the process may already have exited.
                 sh_ok(&format!("kill -KILL {pid}"));
             }
+
             empty_scans = if pids.is_empty() { empty_scans + 1 } else { 0 };
             empty_scans == 2
         },
     )
 }
 
+/// Returns the processes whose environment contains `marker`, which has the form `NAME=VALUE`.
 fn marked_pids(marker: &str) -> Vec<u32> {
     let Ok(processes) = fs::read_dir("/proc") else {
         return Vec::new();
     };
-    let pids = processes
+
+    processes
         .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let has_marker = |pid: &u32| {
-        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environment
-            .split(|byte| *byte == 0)
-            .any(|entry| entry == marker.as_bytes())
-    };
-    pids.filter(has_marker).collect()
+        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
+        .filter(|pid| has_marker(*pid, marker))
+        .collect()
+}
+
+fn has_marker(pid: u32, marker: &str) -> bool {
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    environment
+        .split(|byte| *byte == 0)
+        .any(|entry| entry == marker.as_bytes())
+}
+
+/// Returns true if a program is on the [`search_path`].
+pub fn is_installed(tool: &str) -> bool {
+    sh_ok(&format!("command -v {tool} >/dev/null"))
 }
 
 /// Returns `PATH` plus the `sbin` directories, which contain `dockerd` and `ip`.

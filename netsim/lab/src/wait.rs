@@ -33,5 +33,6 @@ pub fn poll(
         }
         std::thread::sleep(interval(waited));
     }
+
     Ok(Some(started_at.elapsed()))
 }

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// Handle to a running watchdog process.
-pub struct Watchdog(Child);
+pub struct Watchdog {
+    process: Child,
+}
 
 impl Watchdog {
     /// Starts a watchdog for the lab in `dir`. The watchdog waits until it is dismissed or this
@@ -18,8 +20,9 @@ impl Watchdog {
     pub fn spawn(dir: &Path) -> Result<Self> {
         let lab =
             lab_program().context("the lab program is not built: cargo build -p netsim-lab")?;
+
         // Use a new session, so that Ctrl-C in the terminal does not reach the watchdog.
-        let child = Command::new("setsid")
+        let process = Command::new("setsid")
             .arg(lab)
             .arg("--dir")
             .arg(dir)
@@ -30,16 +33,16 @@ impl Watchdog {
             .stdout(Stdio::null())
             .spawn()
             .context("starting the lab's watchdog")?;
-        Ok(Self(child))
+        Ok(Self { process })
     }
 
     /// Stops the watchdog without a teardown. Used when the lab is detached or already removed.
     pub fn dismiss(&mut self) {
         // Ignore errors: the watchdog may already have exited.
-        if let Some(mut pipe) = self.0.stdin.take() {
+        if let Some(mut pipe) = self.process.stdin.take() {
             let _ = pipe.write_all(b"dismissed\n");
         }
-        let _ = self.0.wait();
+        let _ = self.process.wait();
     }
 }
 
