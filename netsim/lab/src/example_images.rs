@@ -25,13 +25,14 @@ pub fn build(programs: &[&str]) -> Result<()> {
 
 /// Imports built images into the engines of `nodes`.
 pub fn import(lab: &Lab, nodes: &[usize], programs: &[&str]) -> Result<()> {
-    nodes.iter().try_for_each(|node| {
+    for node in nodes {
         let socket = lab.engine_socket(*node);
         lab.sh(&format!(
             "DOCKER_HOST=unix://{} '{SCRIPT}' import {} {}",
             socket.display(),
             prefix(),
             programs.join(" ")
-        ))
-    })
+        ))?;
+    }
+    Ok(())
 }

@@ -13,18 +13,50 @@ use std::time::Duration;
 pub const PORT: u16 = 5555;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Tag, greeter arguments and extra Dockerfile lines of each test image.
-const IMAGES: [(&str, &[&str], &str); 6] = [
-    ("1", &["1"], ""),
-    ("2", &["2"], ""),
-    ("crash", &["crash", "crash"], ""),
-    ("exit", &["1", "exit"], ""),
-    ("slow-stop", &["1", "slow"], ""),
-    (
-        "sick",
-        &["sick"],
-        "HEALTHCHECK --interval=500ms --timeout=2s --retries=2 CMD [\"/greeter\", \"--sick\"]\n",
-    ),
+/// An image that contains only the greeter.
+struct GreeterImage {
+    tag: &'static str,
+    /// The greeter's arguments: its version, and optionally its mode.
+    args: &'static [&'static str],
+    /// Further lines of the Dockerfile.
+    extra_lines: &'static str,
+}
+
+impl GreeterImage {
+    const fn new(tag: &'static str, args: &'static [&'static str]) -> Self {
+        Self {
+            tag,
+            args,
+            extra_lines: "",
+        }
+    }
+
+    fn dockerfile(&self) -> String {
+        let quoted: Vec<String> = self.args.iter().map(|arg| format!("\"{arg}\"")).collect();
+        let args = quoted.join(",");
+        let extra_lines = self.extra_lines;
+
+        format!(
+            "FROM scratch\n\
+             COPY greeter /greeter\n\
+             {extra_lines}\
+             ENTRYPOINT [\"/greeter\",{args}]\n"
+        )
+    }
+}
+
+const IMAGES: [GreeterImage; 6] = [
+    GreeterImage::new("1", &["1"]),
+    GreeterImage::new("2", &["2"]),
+    GreeterImage::new("crash", &["crash", "crash"]),
+    GreeterImage::new("exit", &["1", "exit"]),
+    GreeterImage::new("slow-stop", &["1", "slow"]),
+    GreeterImage {
+        tag: "sick",
+        args: &["sick"],
+        extra_lines: "HEALTHCHECK --interval=500ms --timeout=2s --retries=2 \
+                      CMD [\"/greeter\", \"--sick\"]\n",
+    },
 ];
 
 /// Returns the full name of the greeter image with this tag.
@@ -40,17 +72,20 @@ pub fn busybox_image() -> String {
 /// Starts the registry and waits until it responds. Its pid is saved in the lab's directory,
 /// because the registry may outlive this process.
 pub fn start_registry(lab: &Lab) -> Result<()> {
-    let (addr, dir) = (
-        format!("{SUBNET}.254:{PORT}"),
-        lab.config.dir.join("registry"),
-    );
+    let addr = format!("{SUBNET}.254:{PORT}");
+    let dir = lab.config.dir.join("registry");
     fs::create_dir_all(&dir)?;
+
     let config = format!(
-        "version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: {}\nhttp:\n  addr: {addr}\n",
+        "version: 0.1\n\
+         log:\n  level: error\n\
+         storage:\n  filesystem:\n    rootdirectory: {}\n\
+         http:\n  addr: {addr}\n",
         dir.display()
     );
     let file = dir.join("config.yml");
     fs::write(&file, config)?;
+
     let log = fs::File::create(dir.join("log"))?;
     let process = lab
         .marked_command("setsid")
@@ -61,6 +96,7 @@ pub fn start_registry(lab: &Lab) -> Result<()> {
         .spawn()
         .context("starting docker-registry")?;
     write_pid_file(&pid_file(lab), process.id())?;
+
     let ping = format!("curl -sf -m 2 http://{addr}/v2/");
     wait_until("the registry responds", STARTUP_TIMEOUT, || sh_ok(&ping))
 }
@@ -84,7 +120,9 @@ pub fn compile_greeter(lab: &Lab) -> Result<()> {
         build.join("greeter.rs"),
         include_str!("../images/greeter.rs"),
     )?;
-    let rustc = "rustc --edition 2021 -O -C target-feature=+crt-static -C strip=symbols -o greeter greeter.rs";
+
+    let rustc = "rustc --edition 2021 -O -C target-feature=+crt-static -C strip=symbols \
+                 -o greeter greeter.rs";
     lab.sh(&format!("cd {} && {rustc}", build.display()))
 }
 
@@ -93,28 +131,26 @@ pub fn build_and_push(lab: &Lab) -> Result<()> {
     let build = lab.config.dir.join("image");
     let context_dir = build.display();
     let docker = format!("docker -H unix://{}", lab.engine_socket(1).display());
-    for (tag, args, extra_lines) in IMAGES {
-        let args = args
-            .iter()
-            .map(|a| format!("\"{a}\""))
-            .collect::<Vec<_>>()
-            .join(",");
-        fs::write(
-            build.join("Dockerfile"),
-            format!(
-                "FROM scratch\nCOPY greeter /greeter\n{extra_lines}ENTRYPOINT [\"/greeter\",{args}]\n"
-            ),
-        )?;
-        let image = image(tag);
-        lab.sh(&format!("DOCKER_BUILDKIT=0 {docker} build -q -t {image} {context_dir} && {docker} push -q {image}"))?;
+
+    for greeter in IMAGES {
+        fs::write(build.join("Dockerfile"), greeter.dockerfile())?;
+        let image = image(greeter.tag);
+        lab.sh(&format!(
+            "DOCKER_BUILDKIT=0 {docker} build -q -t {image} {context_dir} \
+             && {docker} push -q {image}"
+        ))?;
     }
+
     let busybox = busybox_image();
     lab.sh(&format!(
-        "set -e -o pipefail; cd {context_dir}; mkdir -p root/bin; mkdir -m 1777 root/tmp; cp greeter root; \
-         cp $(command -v busybox) root/bin; \
+        "set -e -o pipefail; cd {context_dir}; \
+         mkdir -p root/bin; mkdir -m 1777 root/tmp; \
+         cp greeter root; cp $(command -v busybox) root/bin; \
          busybox --list | grep -vx busybox | xargs -I NAME busybox ln -s busybox root/bin/NAME; \
-         tar -C root -c . | {docker} import -c 'CMD [\"/greeter\", \"1\"]' - {busybox}; {docker} push -q {busybox}"
+         tar -C root -c . | {docker} import -c 'CMD [\"/greeter\", \"1\"]' - {busybox}; \
+         {docker} push -q {busybox}"
     ))?;
+
     remove_from_engines(lab)
 }
 
@@ -123,6 +159,7 @@ pub fn remove_from_engines(lab: &Lab) -> Result<()> {
     for node in 1..=lab.config.nodes {
         let docker = format!("docker -H unix://{}", lab.engine_socket(node).display());
         lab.sh(&format!("{docker} image prune -af"))?;
+
         let has_images = sh_ok(&format!("test -n \"$({docker} image ls -q)\""));
         ensure!(!has_images, "node {node} still has images that are in use");
     }

@@ -38,7 +38,8 @@ impl Lab {
             let exists = Self::find_resource(&name).is_some();
             ensure!(
                 !exists,
-                "{name} exists: another lab is up (stop it with: lab down), or another program created it"
+                "{name} exists: another lab is up (stop it with: lab down), \
+                 or another program created it"
             );
         }
         Ok(())
@@ -47,42 +48,47 @@ impl Lab {
     /// Removes the remains of labs that died together with their watchdogs, for example when all
     /// processes on the machine were killed. The remains would block every later lab.
     pub fn remove_orphaned_labs() -> Result<()> {
-        let names: Vec<String> = Self::resource_names(NODES_MAX).collect();
-        let owner_dir = |name: &String| {
-            Self::find_resource(name)?
-                .alias?
-                .strip_prefix(ALIAS_PREFIX)
-                .map(PathBuf::from)
-        };
-        let dirs: BTreeSet<PathBuf> = names.iter().filter_map(owner_dir).collect();
-        for dir in dirs.into_iter().filter(|dir| !has_processes(dir)) {
-            if let Ok(mut orphan) = Self::attach(dir.clone()) {
-                orphan.down()?;
-            } else {
-                // The state file is gone. Remove only the network resources that carry this lab's
-                // alias.
-                let resources = names
-                    .iter()
-                    .filter(|name| owner_dir(name).as_ref() == Some(&dir))
-                    .cloned()
-                    .collect();
-                let config = LabConfig {
-                    nodes: 0,
-                    dir,
-                    peer: None,
-                };
-                let agents = AgentOptions::default();
-                Self {
-                    config,
-                    agents,
-                    resources,
-                    owned: false,
-                    watchdog: None,
-                }
-                .remove_network()?;
+        let dirs: BTreeSet<PathBuf> = Self::resource_names(NODES_MAX)
+            .filter_map(|name| Self::owner_dir(&name))
+            .collect();
+
+        for dir in dirs {
+            if has_processes(&dir) {
+                continue;
+            }
+
+            match Self::attach(dir.clone()) {
+                Ok(mut orphan) => orphan.down()?,
+                Err(_) => Self::remove_network_without_state(dir)?,
             }
         }
         Ok(())
+    }
+
+    /// Removes the namespaces and links that carry the alias of a lab whose state file is gone.
+    fn remove_network_without_state(dir: PathBuf) -> Result<()> {
+        let resources = Self::resource_names(NODES_MAX)
+            .filter(|name| Self::owner_dir(name).as_ref() == Some(&dir))
+            .collect();
+
+        let orphan = Self {
+            config: LabConfig {
+                nodes: 0,
+                dir,
+                peer: None,
+            },
+            agents: AgentOptions::default(),
+            resources,
+            owned: false,
+            watchdog: None,
+        };
+        orphan.remove_network()
+    }
+
+    /// Returns the directory of the lab whose alias a namespace or link carries.
+    fn owner_dir(name: &str) -> Option<PathBuf> {
+        let alias = Self::find_resource(name)?.alias?;
+        alias.strip_prefix(ALIAS_PREFIX).map(PathBuf::from)
     }
 
     /// Looks up a namespace or link by name.
@@ -94,12 +100,16 @@ impl Lab {
             format!("ip link show {name}")
         };
         let output = shell(&command).ok()?;
+        if !is_namespace && !output.status.success() {
+            return None;
+        }
+
         let text = String::from_utf8_lossy(&output.stdout);
         let alias = text
             .lines()
             .find_map(|line| line.trim().strip_prefix("alias "))
             .map(str::to_owned);
-        (is_namespace || output.status.success()).then_some(NetworkResource {
+        Some(NetworkResource {
             is_namespace,
             alias,
         })
@@ -118,12 +128,19 @@ impl Lab {
     }
 
     pub(super) fn create_node_network(&self, node: usize) -> Result<()> {
-        let (ns, veth, alias) = (namespace(node), veth_name(node), self.alias());
+        let ns = namespace(node);
+        let veth = veth_name(node);
+        let alias = self.alias();
+
         self.sh(&format!(
-            "ip netns add {ns} && ip -n {ns} link set lo alias '{alias}' up \
-             && ip link add {veth} type veth peer name eth0 netns {ns} && ip link set {veth} alias '{alias}' \
-             && ip link set {veth} master {BRIDGE} up && ip -n {ns} addr add {}/24 dev eth0 \
-             && ip -n {ns} link set eth0 up && ip -n {ns} route add default via {SUBNET}.254",
+            "ip netns add {ns} \
+             && ip -n {ns} link set lo alias '{alias}' up \
+             && ip link add {veth} type veth peer name eth0 netns {ns} \
+             && ip link set {veth} alias '{alias}' \
+             && ip link set {veth} master {BRIDGE} up \
+             && ip -n {ns} addr add {}/24 dev eth0 \
+             && ip -n {ns} link set eth0 up \
+             && ip -n {ns} route add default via {SUBNET}.254",
             address(node)
         ))
     }
@@ -139,16 +156,19 @@ impl Lab {
             else {
                 continue;
             };
+
             // A missing alias means that the creating process died before it could set the alias.
             ensure!(
                 alias.as_ref().is_none_or(|alias| *alias == self.alias()),
                 "{name} belongs to another lab: {alias:?}"
             );
-            sh_ok(&if is_namespace {
+
+            let command = if is_namespace {
                 format!("ip netns del {name}")
             } else {
                 format!("ip link del {name}")
-            });
+            };
+            sh_ok(&command);
         }
         Ok(())
     }
@@ -172,6 +192,7 @@ impl Lab {
                 namespace(sender)
             ))?;
         }
+
         self.sh(&format!("ip link set {} mtu {mtu}", veth_name(node)))
     }
 
@@ -193,10 +214,12 @@ impl Lab {
         self.drop_rule("-D", node, from)
     }
 
+    /// Inserts (`-I`) or deletes (`-D`) the iptables rules that drop the packets of `from`.
     fn drop_rule(&self, operation: &str, node: usize, from: usize) -> Result<()> {
         let rule = format!("-s {} -m comment --comment peerlab -j DROP", address(from));
         self.sh(&format!(
-            "for chain in INPUT FORWARD; do ip netns exec {} iptables -w {operation} $chain {rule} || exit 1; done",
+            "for chain in INPUT FORWARD; do \
+             ip netns exec {} iptables -w {operation} $chain {rule} || exit 1; done",
             namespace(node)
         ))
     }
@@ -205,17 +228,21 @@ impl Lab {
     /// loss.
     pub fn set_packet_loss(&self, node: usize, percent: u32) -> Result<()> {
         let nft = format!("ip netns exec {} nft", namespace(node));
+
+        // Remove the previous rules. Adding the table first lets the deletion succeed without any.
         self.sh(&format!(
             "{nft} add table ip {LOSS_TABLE} && {nft} delete table ip {LOSS_TABLE}"
         ))?;
         if percent == 0 {
             return Ok(());
         }
+
         // Drop before connection tracking and forwarding. Clients use the bridge's address and are
         // exempt.
         let rules = format!(
             "table ip {LOSS_TABLE} {{ chain losses {{ type filter hook prerouting priority -350; \
-             ip saddr {SUBNET}.0/24 ip saddr != {SUBNET}.254 numgen random mod 100 < {percent} drop; }}; }}"
+             ip saddr {SUBNET}.0/24 ip saddr != {SUBNET}.254 \
+             numgen random mod 100 < {percent} drop; }}; }}"
         );
         self.sh(&format!("{nft} '{rules}'"))
     }
@@ -223,11 +250,15 @@ impl Lab {
     /// Removes all partitions and packet loss, and brings all links up.
     pub fn heal(&self) -> Result<()> {
         for node in 1..=self.config.nodes {
-            let ns = namespace(node);
             self.set_packet_loss(node, 0)?;
+
+            // List the rules with the lab's comment, and turn each into the command to delete it.
+            let ns = namespace(node);
             self.sh(&format!(
-                "ip netns exec {ns} iptables -w -S | grep -- '--comment peerlab' | sed 's/^-A/-D/' | \
-                 while read -r rule; do ip netns exec {ns} iptables -w $rule; done; ip link set {} up",
+                "ip netns exec {ns} iptables -w -S | grep -- '--comment peerlab' \
+                 | sed 's/^-A/-D/' \
+                 | while read -r rule; do ip netns exec {ns} iptables -w $rule; done; \
+                 ip link set {} up",
                 veth_name(node)
             ))?;
         }
@@ -236,14 +267,7 @@ impl Lab {
 
     /// Returns the total bytes sent and received on a node's link.
     pub(super) fn link_bytes(&self, node: usize) -> Result<u64> {
-        let count = |name: &str| -> Result<u64> {
-            let text = std::fs::read_to_string(format!(
-                "/sys/class/net/{}/statistics/{name}",
-                veth_name(node)
-            ))?;
-            Ok(text.trim().parse()?)
-        };
-        Ok(count("rx_bytes")? + count("tx_bytes")?)
+        Ok(link_statistic(node, "rx_bytes")? + link_statistic(node, "tx_bytes")?)
     }
 
     pub(super) fn is_link_up(&self, node: usize) -> bool {
@@ -252,4 +276,10 @@ impl Lab {
             veth_name(node)
         ))
     }
+}
+
+/// Reads a counter of the host side of a node's link.
+fn link_statistic(node: usize, name: &str) -> Result<u64> {
+    let path = format!("/sys/class/net/{}/statistics/{name}", veth_name(node));
+    Ok(std::fs::read_to_string(path)?.trim().parse()?)
 }

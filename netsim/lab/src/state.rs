@@ -39,30 +39,32 @@ impl LabState {
             version == VERSION,
             "unsupported version {version}; this program supports {VERSION}"
         );
+
         let nodes = value["nodes"].as_u64().context("no nodes")?.try_into()?;
-        let resources = value["resources"]
+        let names = value["resources"]
             .as_array()
-            .context("no list of resources")?
-            .iter();
-        let resources: Result<_> = resources
-            .map(|name| {
-                name.as_str()
-                    .map(str::to_owned)
-                    .context("a resource name is not a string")
-            })
-            .collect();
+            .context("no list of resources")?;
+        let mut resources = BTreeSet::new();
+        for name in names {
+            let name = name.as_str().context("a resource name is not a string")?;
+            resources.insert(name.to_owned());
+        }
+
         Ok(Self {
             nodes,
             peer: value["peer"].as_str().map(PathBuf::from),
-            resources: resources?,
+            resources,
         })
     }
 
     fn to_json(&self) -> String {
-        format!(
-            "{:#}\n",
-            json!({"version": VERSION, "nodes": self.nodes, "peer": self.peer, "resources": self.resources})
-        )
+        let value = json!({
+            "version": VERSION,
+            "nodes": self.nodes,
+            "peer": self.peer,
+            "resources": self.resources,
+        });
+        format!("{value:#}\n")
     }
 
     /// Writes the state file atomically. A crash leaves the previous file intact.
