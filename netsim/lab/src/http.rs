@@ -129,6 +129,7 @@ pub fn connect(target: SocketAddr, timeout: Duration) -> Result<TcpStream, Reque
         };
         RequestError::new(kind, error)
     })?;
+
     let configured = stream
         .set_nodelay(true)
         .and_then(|()| stream.set_write_timeout(Some(timeout)));
@@ -171,6 +172,7 @@ pub fn request_with_timeout(
 ) -> Result<String> {
     let body = body.map(Value::to_string).unwrap_or_default();
     let Response { status, body, .. } = send(timeout, socket, method, path, &body)?;
+
     if !(200..300).contains(&status) {
         bail!("{method} {path}: {status} {}", body.trim());
     }
@@ -186,9 +188,15 @@ pub fn send(
     body: &str,
 ) -> Result<Response> {
     let request = format!(
-        "{method} {path} HTTP/1.0\r\nHost: lab\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+        "{method} {path} HTTP/1.0\r\n\
+         Host: lab\r\n\
+         Content-Type: application/json\r\n\
+         Content-Length: {}\r\n\
+         \r\n\
+         {body}",
         body.len()
     );
+
     let describe = || format!("{method} {path} at {}", socket.display());
     let mut stream = UnixStream::connect(socket).with_context(describe)?;
     round_trip(&mut stream, &request, timeout).with_context(describe)
@@ -237,6 +245,7 @@ impl Socket for UnixStream {
     }
 }
 
+/// Sends a request and reads its response.
 fn round_trip(
     stream: &mut impl Socket,
     request: &str,
@@ -249,66 +258,100 @@ fn round_trip(
     read_response(stream, deadline)
 }
 
+/// Where a response's head and body end.
+#[derive(Clone, Copy)]
+struct Framing {
+    /// The length of the status line and the headers, including the blank line after them.
+    head_len: usize,
+    /// The value of `Content-Length`. Without it, the body ends when the connection closes.
+    body_len: Option<usize>,
+}
+
+impl Framing {
+    /// Parses the start of a response. Returns `None` if the head is not complete yet.
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let head_len = bytes.windows(4).position(|four| four == b"\r\n\r\n")? + 4;
+
+        let head = String::from_utf8_lossy(&bytes[..head_len]).to_ascii_lowercase();
+        let body_len = head
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
+        Some(Self { head_len, body_len })
+    }
+
+    /// Returns true if `received` bytes contain the head and a body of the announced length.
+    fn is_complete(self, received: usize) -> bool {
+        self.body_len
+            .is_some_and(|body_len| received >= self.head_len + body_len)
+    }
+}
+
 /// Reads one response. Without `Content-Length`, the body ends when the connection closes.
 fn read_response(stream: &mut impl Socket, deadline: Instant) -> Result<Response, RequestError> {
     let mut bytes = Vec::new();
-    // The length of the head and the `Content-Length`, once the head is complete.
-    let mut expected: Option<(usize, Option<usize>)> = None;
-    loop {
-        if let Some((head, Some(length))) = expected
-            && bytes.len() >= head + length
-        {
-            break;
-        }
+    let mut framing: Option<Framing> = None;
+
+    while !framing.is_some_and(|framing| framing.is_complete(bytes.len())) {
         let mut buffer = [0; 16 * 1024];
-        let count = match read(stream, &mut buffer, deadline) {
-            Ok(count) => count,
-            Err(error) if bytes.is_empty() || classify(&error) == FailureKind::TimedOut => {
-                return Err(RequestError::new(classify(&error), error));
+        let count =
+            read(stream, &mut buffer, deadline).map_err(|error| read_error(error, bytes.len()))?;
+
+        // The server has closed the connection.
+        if count == 0 {
+            let ends_at_close = framing.is_some_and(|framing| framing.body_len.is_none());
+            if ends_at_close {
+                break;
             }
-            Err(error) => return Err(RequestError::new(FailureKind::Truncated, error)),
-        };
-        match (count, expected) {
-            (0, Some((_, None))) => break,
-            (0, _) if bytes.is_empty() => {
-                return Err(RequestError::new(
-                    FailureKind::Reset,
-                    "connection closed without a response",
-                ));
-            }
-            (0, _) => {
-                return Err(RequestError::new(
-                    FailureKind::Truncated,
-                    format!("connection closed after {} bytes", bytes.len()),
-                ));
-            }
-            (count, _) => bytes.extend(buffer.get(..count).unwrap_or_default()),
+            return Err(early_close_error(bytes.len()));
         }
+
+        bytes.extend(&buffer[..count]);
         if bytes.len() > MAX_RESPONSE_BYTES {
             return Err(RequestError::new(
                 FailureKind::WrongResponse,
                 "response too large",
             ));
         }
-        if expected.is_none()
-            && let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n")
-        {
-            let head = String::from_utf8_lossy(bytes.get(..end + 4).unwrap_or_default())
-                .to_ascii_lowercase();
-            let length = head
-                .lines()
-                .find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
-            expected = Some((end + 4, length));
+
+        if framing.is_none() {
+            framing = Framing::parse(&bytes);
         }
     }
-    let body_start = expected.map_or(0, |(head, _)| head);
-    let body = bytes.split_off(body_start.min(bytes.len()));
+
+    parse_response(bytes, framing.map_or(0, |framing| framing.head_len))
+}
+
+/// Returns the error for a read that failed after `received` bytes of the response.
+fn read_error(error: io::Error, received: usize) -> RequestError {
+    let kind = match classify(&error) {
+        FailureKind::Reset if received > 0 => FailureKind::Truncated,
+        kind => kind,
+    };
+    RequestError::new(kind, error)
+}
+
+/// Returns the error for a connection that closed after `received` bytes of an incomplete response.
+fn early_close_error(received: usize) -> RequestError {
+    if received == 0 {
+        RequestError::new(FailureKind::Reset, "connection closed without a response")
+    } else {
+        RequestError::new(
+            FailureKind::Truncated,
+            format!("connection closed after {received} bytes"),
+        )
+    }
+}
+
+/// Splits a complete response into its head and body, and parses the status code.
+fn parse_response(mut bytes: Vec<u8>, head_len: usize) -> Result<Response, RequestError> {
+    let body = bytes.split_off(head_len);
     let head = String::from_utf8_lossy(&bytes).into_owned();
+
     let status = head
         .strip_prefix("HTTP/1.")
-        .and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
-    let status = status
+        .and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok())
         .ok_or_else(|| RequestError::new(FailureKind::WrongResponse, "no HTTP status line"))?;
+
     Ok(Response {
         status,
         head,
@@ -316,17 +359,19 @@ fn read_response(stream: &mut impl Socket, deadline: Instant) -> Result<Response
     })
 }
 
+/// Reads once from the stream. Fails with `TimedOut` at the deadline.
 fn read(stream: &mut impl Socket, buffer: &mut [u8], deadline: Instant) -> io::Result<usize> {
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
             return Err(ErrorKind::TimedOut.into());
         }
+
         stream.apply_read_timeout(remaining)?;
         match stream.read(buffer) {
             // A signal to this process, such as SIGSTOP and SIGCONT, is not a server failure.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            read => return read,
+            result => return result,
         }
     }
 }
