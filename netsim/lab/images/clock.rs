@@ -3,6 +3,7 @@
 //! The offset, in seconds, is a native-endian `i64` in the file named by `PEERLAB_CLOCK`. A change
 //! to the file takes effect at the next clock reading. The library is needed because all nodes
 //! share the kernel's wall clock, and time namespaces shift only the monotonic and boot clocks.
+
 use std::ffi::{c_char, c_int, c_long, c_void};
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -13,6 +14,7 @@ const REALTIME: c_int = 0;
 const REALTIME_COARSE: c_int = 5;
 const PROT_READ: c_int = 1;
 const MAP_SHARED: c_int = 1;
+const MAP_FAILED: isize = -1;
 /// `RTLD_NEXT`: finds the next definition of a symbol, which is the one in the C library.
 const RTLD_NEXT: *mut c_void = -1_isize as *mut c_void;
 
@@ -52,8 +54,14 @@ fn offset_secs() -> Option<&'static AtomicI64> {
     static OFFSET: OnceLock<Option<&AtomicI64>> = OnceLock::new();
     *OFFSET.get_or_init(|| {
         let file = File::open(std::env::var_os("PEERLAB_CLOCK")?).ok()?;
-        let mapped = unsafe { mmap(std::ptr::null_mut(), 8, PROT_READ, MAP_SHARED, file.as_raw_fd(), 0) };
-        (mapped as isize != -1).then(|| unsafe { &*mapped.cast::<AtomicI64>() })
+        let fd = file.as_raw_fd();
+
+        let mapped = unsafe { mmap(std::ptr::null_mut(), 8, PROT_READ, MAP_SHARED, fd, 0) };
+        if mapped as isize == MAP_FAILED {
+            return None;
+        }
+
+        Some(unsafe { &*mapped.cast::<AtomicI64>() })
     })
 }
 
@@ -65,10 +73,12 @@ fn offset_secs() -> Option<&'static AtomicI64> {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
     let status = unsafe { libc_clock_gettime()(clock, time) };
-    if status == 0
-        && matches!(clock, REALTIME | REALTIME_COARSE)
-        && let Some(offset) = offset_secs()
-    {
+    if status != 0 {
+        return status;
+    }
+
+    let is_wall_clock = matches!(clock, REALTIME | REALTIME_COARSE);
+    if is_wall_clock && let Some(offset) = offset_secs() {
         unsafe { (*time).seconds += offset.load(Ordering::Relaxed) };
     }
     status
