@@ -11,7 +11,8 @@ use crate::{Lab, http};
 use anyhow::{Result, bail};
 use netsim::invariants::node_state::NodeState;
 use peer_model::ids::TaskId;
-use peer_model::spec::{self, Mode};
+use peer_model::service::Service;
+use peer_model::spec::{self, Mode, ServiceSpec};
 use peer_model::task::Task;
 use std::collections::BTreeSet;
 use std::thread;
@@ -22,164 +23,237 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(240);
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A condition of convergence that does not hold yet.
+struct UnmetCondition {
+    /// The invariant's id in `docs/internals/invariants.md`.
+    invariant: &'static str,
+    reason: String,
+}
+
+impl UnmetCondition {
+    fn new(invariant: &'static str, reason: String) -> Self {
+        Self { invariant, reason }
+    }
+}
+
 /// Waits until the cluster has been converged and unchanged for `QUIET_PERIOD`. Returns the time
 /// until that period began.
 pub fn wait_for_convergence(lab: &Lab, traces: &mut [TraceReader]) -> Result<Duration> {
     let started_at = Instant::now();
     let mut quiet_since = started_at;
+
     loop {
         let mut changed = false;
         for trace in traces.iter_mut() {
             changed |= trace.read_new()?;
         }
-        let unmet = first_unmet_condition(lab, traces);
+
+        let unmet = check_converged(lab, traces).err();
         let now = Instant::now();
         if changed || unmet.is_some() {
             quiet_since = now;
         }
+
         if now - quiet_since >= QUIET_PERIOD {
             return Ok(quiet_since - started_at);
         }
+
         if now - started_at >= CONVERGENCE_TIMEOUT {
-            let (invariant, reason) = unmet.unwrap_or(("P7", "records keep changing".to_owned()));
+            let UnmetCondition { invariant, reason } = unmet.unwrap_or(UnmetCondition::new(
+                "P7",
+                "records keep changing".to_owned(),
+            ));
             bail!(
                 "{invariant}: not converged {} s after the faults: {reason}",
                 CONVERGENCE_TIMEOUT.as_secs()
             );
         }
+
         thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Returns the invariant id and a description of the first condition that is not met yet.
-fn first_unmet_condition(lab: &Lab, traces: &[TraceReader]) -> Option<(&'static str, String)> {
+/// Checks all conditions of convergence, and returns the first that is not met. `traces` has one
+/// reader per node, in the order of the nodes.
+fn check_converged(lab: &Lab, traces: &[TraceReader]) -> Result<(), UnmetCondition> {
+    check_one_leader(traces)?;
+    check_all_nodes_ready(lab)?;
+    check_equal_stores(traces)?;
+
+    // The stores are equal, so the state of the first node stands for all.
+    let state = &traces[0].state;
+    let mut desired_tasks = BTreeSet::new();
+    for service in state.services() {
+        desired_tasks.extend(check_service(state, service, traces.len())?);
+    }
+
+    check_containers(lab, traces, state, &desired_tasks)
+}
+
+fn check_one_leader(traces: &[TraceReader]) -> Result<(), UnmetCondition> {
     let now = wall_ms();
     let leaders = traces
         .iter()
-        .filter(|t| t.state.lease.is_some_and(|lease| lease.until_wall > now))
+        .filter_map(|trace| trace.state.lease)
+        .filter(|lease| lease.until_wall > now)
         .count();
+
     if leaders != 1 {
-        return Some(("L5", format!("{leaders} nodes hold the lease")));
+        let reason = format!("{leaders} nodes hold the lease");
+        return Err(UnmetCondition::new("L5", reason));
     }
-    let nodes = lab.config.nodes;
-    for n in 1..=nodes {
-        let ready = http::request_json(&lab.socket(n), "GET", "/nodes", None)
-            .ok()
-            .and_then(|list| {
-                Some(
-                    list.as_array()?
-                        .iter()
-                        .filter(|node| node["Status"]["State"] == "ready")
-                        .count(),
-                )
-            });
-        if ready != Some(nodes) {
-            return Some(("M5", format!("n{n} sees {ready:?} of {nodes} nodes ready")));
-        }
-    }
-    let first = &traces.first()?.state;
-    if let Some((n, key)) = traces
-        .iter()
-        .enumerate()
-        .find_map(|(n, t)| Some((n + 1, first.first_difference(&t.state)?)))
-    {
-        return Some(("S1", format!("n1 and n{n} differ in {key:?}")));
-    }
-    first_unmet_service_condition(lab, traces, first)
+    Ok(())
 }
 
-fn first_unmet_service_condition(
+fn check_all_nodes_ready(lab: &Lab) -> Result<(), UnmetCondition> {
+    let nodes = lab.config.nodes;
+    for node in 1..=nodes {
+        let ready = count_ready(lab, node);
+        if ready != Some(nodes) {
+            let reason = format!("n{node} sees {ready:?} of {nodes} nodes ready");
+            return Err(UnmetCondition::new("M5", reason));
+        }
+    }
+    Ok(())
+}
+
+/// Returns how many nodes the agent of `node` lists as ready, or `None` if it does not respond.
+fn count_ready(lab: &Lab, node: usize) -> Option<usize> {
+    let list = http::request_json(&lab.socket(node), "GET", "/nodes", None).ok()?;
+    let ready = list
+        .as_array()?
+        .iter()
+        .filter(|listed| listed["Status"]["State"] == "ready");
+    Some(ready.count())
+}
+
+fn check_equal_stores(traces: &[TraceReader]) -> Result<(), UnmetCondition> {
+    let first = &traces[0].state;
+    for (node, trace) in (1..).zip(traces) {
+        if let Some(key) = first.first_difference(&trace.state) {
+            let reason = format!("n1 and n{node} differ in {key:?}");
+            return Err(UnmetCondition::new("S1", reason));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the service has the desired number of tasks, and that all of them are up to date and
+/// reported as running. Returns those tasks.
+fn check_service(
+    state: &NodeState,
+    service: &Service,
+    nodes: usize,
+) -> Result<Vec<TaskId>, UnmetCondition> {
+    let name = &service.name;
+    let desired_spec = settled_spec(state, service)?;
+    let replicas = match desired_spec.mode {
+        Mode::Replicated(replicas) => replicas as usize,
+        Mode::Global => nodes,
+        // Chaos runs create no jobs.
+        Mode::ReplicatedJob { .. } | Mode::GlobalJob => return Ok(Vec::new()),
+    };
+
+    let mut live = Vec::new();
+    for task in state.tasks() {
+        if task.service != service.id || !task.desired.is_live() {
+            continue;
+        }
+
+        if !is_up_to_date(state, task, &desired_spec) {
+            let reason = format!("service {name}: {:?} runs an outdated spec", task.id);
+            return Err(UnmetCondition::new("U4", reason));
+        }
+        live.push(task.id);
+    }
+
+    let running = live
+        .iter()
+        .filter(|task| state.is_reported_running(**task))
+        .count();
+    if running != replicas || live.len() != replicas {
+        let reason = format!(
+            "service {name}: {running} of {replicas} replicas run, {} tasks are live",
+            live.len()
+        );
+        return Err(UnmetCondition::new("P6", reason));
+    }
+
+    Ok(live)
+}
+
+/// Returns the spec that the service's tasks should run. Fails while a rollout is active or paused.
+fn settled_spec(state: &NodeState, service: &Service) -> Result<ServiceSpec, UnmetCondition> {
+    let name = &service.name;
+    let rollout = state
+        .rollout(service.id)
+        .filter(|rollout| rollout.to == service.current);
+
+    if let Some(rollout) = rollout
+        && (rollout.state.is_active() || rollout.state.is_paused())
+    {
+        let failure = match rollout.failed_task().and_then(|task| state.status(task)) {
+            Some(status) => format!(" ({status:?})"),
+            None => String::new(),
+        };
+        let reason = format!(
+            "service {name}: {}: {}{failure}",
+            rollout.state.as_str(),
+            rollout.message
+        );
+        return Err(UnmetCondition::new("U4", reason));
+    }
+
+    // After an automatic rollback, the tasks do not run the service's current revision.
+    let revision = match rollout {
+        Some(rollout) => rollout.target(service.rolled_back),
+        None => service.current,
+    };
+    let Some(json) = state.spec_json(service.id, revision) else {
+        let reason = format!("the desired spec of service {name} is missing");
+        return Err(UnmetCondition::new("P6", reason));
+    };
+
+    spec::parse(json).map_err(|error| UnmetCondition::new("U4", format!("service {name}: {error}")))
+}
+
+/// Returns true if the task's spec is known, and `desired_spec` does not require a new task.
+fn is_up_to_date(state: &NodeState, task: &Task, desired_spec: &ServiceSpec) -> bool {
+    let Some(json) = state.spec_json(task.service, task.revision) else {
+        return false;
+    };
+    spec::parse(json).is_ok_and(|task_spec| !desired_spec.needs_replacement(&task_spec))
+}
+
+/// Checks that the engines run one container for each desired task, on its node, and no others.
+fn check_containers(
     lab: &Lab,
     traces: &[TraceReader],
     state: &NodeState,
-) -> Option<(&'static str, String)> {
-    let mut desired_tasks: BTreeSet<TaskId> = BTreeSet::new();
-    for service in state.services() {
-        let name = &service.name;
-        let rollout = state
-            .rollout(service.id)
-            .filter(|r| r.to == service.current);
-        if let Some(rollout) = rollout.filter(|r| r.state.is_active() || r.state.is_paused()) {
-            let failure = rollout.failed_task().and_then(|task| state.status(task));
-            let failure = failure
-                .map(|status| format!(" ({status:?})"))
-                .unwrap_or_default();
-            return Some((
-                "U4",
-                format!(
-                    "service {name}: {}: {}{failure}",
-                    rollout.state.as_str(),
-                    rollout.message
-                ),
-            ));
-        }
-        let effective = rollout.map_or(service.current, |r| r.target(service.rolled_back));
-        let spec_of = |revision| state.spec_json(service.id, revision).map(spec::parse);
-        let desired_spec = match spec_of(effective) {
-            Some(Ok(spec)) => spec,
-            Some(Err(error)) => return Some(("U4", format!("service {name}: {error}"))),
-            None => {
-                return Some((
-                    "P6",
-                    format!("the desired spec of service {name} is missing"),
-                ));
-            }
-        };
-        let replicas = match desired_spec.mode {
-            Mode::Replicated(replicas) => replicas as usize,
-            Mode::Global => traces.len(),
-            // Chaos runs create no jobs.
-            Mode::ReplicatedJob { .. } | Mode::GlobalJob => continue,
-        };
-        let tasks = || {
-            state
-                .tasks()
-                .filter(|t| t.service == service.id && t.desired.is_live())
-        };
-        let is_old = |t: &&Task| !matches!(spec_of(t.revision), Some(Ok(task_spec)) if !desired_spec.needs_replacement(&task_spec));
-        if let Some(old) = tasks().find(is_old) {
-            return Some((
-                "U4",
-                format!("service {name}: {:?} runs an outdated spec", old.id),
-            ));
-        }
-        let live: Vec<TaskId> = tasks().map(|t| t.id).collect();
-        let running = live
-            .iter()
-            .filter(|t| state.is_reported_running(**t))
-            .count();
-        if running != replicas || live.len() != replicas {
-            return Some((
-                "P6",
-                format!(
-                    "service {name}: {running} of {replicas} replicas run, {} tasks are live",
-                    live.len()
-                ),
-            ));
-        }
-        desired_tasks.extend(live);
-    }
+    desired_tasks: &BTreeSet<TaskId>,
+) -> Result<(), UnmetCondition> {
     let mut observed_tasks = BTreeSet::new();
-    for n in 1..=lab.config.nodes {
-        for task in engines::running_tasks(lab, n).unwrap_or_default() {
-            if state.task(task).and_then(|t| t.node) != traces.get(n - 1)?.state.id
-                || !desired_tasks.contains(&task)
-            {
-                return Some((
-                    "P6",
-                    format!(
-                        "n{n} runs a container of {task:?}, which is not a live task of that node"
-                    ),
-                ));
+    for (node, trace) in (1..).zip(traces) {
+        for task in engines::running_tasks(lab, node).unwrap_or_default() {
+            let assigned_node = state.task(task).and_then(|record| record.node);
+            if assigned_node != trace.state.id || !desired_tasks.contains(&task) {
+                let reason = format!(
+                    "n{node} runs a container of {task:?}, which is not a live task of that node"
+                );
+                return Err(UnmetCondition::new("P6", reason));
             }
-            if !observed_tasks.insert(task) {
-                return Some(("P5", format!("n{n} runs a second container of {task:?}")));
+
+            let is_first_container = observed_tasks.insert(task);
+            if !is_first_container {
+                let reason = format!("n{node} runs a second container of {task:?}");
+                return Err(UnmetCondition::new("P5", reason));
             }
         }
     }
-    let missing = desired_tasks.difference(&observed_tasks).next()?;
-    Some((
-        "P6",
-        format!("no engine runs {missing:?}, but its node reports it as running"),
-    ))
+
+    if let Some(missing) = desired_tasks.difference(&observed_tasks).next() {
+        let reason = format!("no engine runs {missing:?}, but its node reports it as running");
+        return Err(UnmetCondition::new("P6", reason));
+    }
+    Ok(())
 }
