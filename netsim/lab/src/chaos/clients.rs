@@ -30,6 +30,18 @@ pub struct Failure {
     pub reason: String,
 }
 
+impl Failure {
+    /// Returns true if the request both started and ended in `span`, in Unix milliseconds.
+    fn is_within(&self, span: &Range<u64>) -> bool {
+        span.contains(&self.started_ms) && span.contains(&self.ended_ms)
+    }
+
+    /// Returns true if the request was in flight at any time in `span`, in Unix milliseconds.
+    pub fn overlaps(&self, span: &Range<u64>) -> bool {
+        self.started_ms < span.end && span.start < self.ended_ms
+    }
+}
+
 /// Results of all clients.
 #[derive(Default)]
 pub struct Clients {
@@ -45,25 +57,29 @@ impl Clients {
             if stop.load(Ordering::Relaxed) {
                 return;
             }
+
             let started_ms = wall_ms();
             match request(node, *port, service) {
-                Ok(()) => drop(self.succeeded.fetch_add(1, Ordering::Relaxed)),
-                Err(error) => {
-                    let reason = error.to_string();
-                    let failure = Failure {
-                        started_ms,
-                        ended_ms: wall_ms(),
-                        node,
-                        port: *port,
-                        reason,
-                    };
-                    let mut failures = locked(&self.failures);
-                    if failures.len() < MAX_RECORDED_FAILURES {
-                        failures.push(failure);
-                    }
+                Ok(()) => {
+                    self.succeeded.fetch_add(1, Ordering::Relaxed);
                 }
+                Err(error) => self.record_failure(Failure {
+                    started_ms,
+                    ended_ms: wall_ms(),
+                    node,
+                    port: *port,
+                    reason: error.to_string(),
+                }),
             }
+
             thread::sleep(REQUEST_INTERVAL);
+        }
+    }
+
+    fn record_failure(&self, failure: Failure) {
+        let mut failures = locked(&self.failures);
+        if failures.len() < MAX_RECORDED_FAILURES {
+            failures.push(failure);
         }
     }
 
@@ -74,14 +90,9 @@ impl Clients {
 
     /// Returns the failed requests that both started and ended within one of `spans`.
     pub fn failures_within(&self, spans: &[Range<u64>]) -> Vec<Failure> {
-        let within = |f: &&Failure| {
-            spans
-                .iter()
-                .any(|s| s.contains(&f.started_ms) && s.contains(&f.ended_ms))
-        };
         locked(&self.failures)
             .iter()
-            .filter(within)
+            .filter(|failure| spans.iter().any(|span| failure.is_within(span)))
             .cloned()
             .collect()
     }
@@ -94,6 +105,7 @@ pub fn request(node: usize, port: u16, service: &str) -> Result<(), RequestError
         .parse()
         .map_err(|error| RequestError::new(FailureKind::Connect, error))?;
     let body = http::get(SocketAddr::new(ip, port), REQUEST_TIMEOUT)?;
+
     if body.starts_with("Hello from greeter ") && body.ends_with(&format!(" of {service}\n")) {
         return Ok(());
     }

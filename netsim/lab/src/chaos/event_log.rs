@@ -27,18 +27,23 @@ impl EventLog {
             self.started_at.elapsed().as_secs_f64(),
             lines.next().unwrap_or_default()
         );
+
+        // Indent further lines, so that they align with the text of the first.
         for line in lines {
             println!("{:21} {line}", "");
         }
     }
 
+    /// Prints an event of one node.
+    pub fn log_node(&self, node: usize, text: &str) {
+        self.log(&format!("n{node}"), text);
+    }
+
     /// Prints and records a violation.
     pub fn record_violation(&self, violation: &Violation) {
-        self.log(
-            "VIOLATION",
-            &format!("{}: {}", violation.invariant, violation.message),
-        );
-        locked(&self.violations).push(format!("{}: {}", violation.invariant, violation.message));
+        let text = format!("{}: {}", violation.invariant, violation.message);
+        self.log("VIOLATION", &text);
+        locked(&self.violations).push(text);
     }
 
     /// Returns the violations recorded so far.

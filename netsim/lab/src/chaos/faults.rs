@@ -9,6 +9,7 @@ use crate::{Lab, http};
 use anyhow::{Context, Result};
 use netsim::invariants::Violation;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::thread;
 use std::time::Instant;
@@ -17,19 +18,20 @@ use std::time::Instant;
 pub struct FaultInjector<'a> {
     lab: &'a Lab,
     events: &'a EventLog,
-    has_fault: Mutex<Vec<bool>>,
-    unavailable: Mutex<Vec<bool>>,
+    /// The nodes that are the target of an active fault.
+    faulty: Mutex<BTreeSet<usize>>,
+    /// The nodes whose agents cannot receive requests.
+    unavailable: Mutex<BTreeSet<usize>>,
 }
 
 impl<'a> FaultInjector<'a> {
     /// Creates an injector with no active faults.
     pub fn new(lab: &'a Lab, events: &'a EventLog) -> Self {
-        let all_false = || Mutex::new(vec![false; lab.config.nodes + 1]);
         Self {
             lab,
             events,
-            has_fault: all_false(),
-            unavailable: all_false(),
+            faulty: Mutex::default(),
+            unavailable: Mutex::default(),
         }
     }
 
@@ -37,19 +39,19 @@ impl<'a> FaultInjector<'a> {
     pub fn available_nodes(&self) -> Vec<usize> {
         let unavailable = locked(&self.unavailable);
         (1..=self.lab.config.nodes)
-            .filter(|n| !unavailable[*n])
+            .filter(|node| !unavailable.contains(node))
             .collect()
     }
 
     /// Excludes a node from [`FaultInjector::available_nodes`] until
     /// [`FaultInjector::mark_available`] is called.
     pub fn mark_unavailable(&self, node: usize) {
-        locked(&self.unavailable)[node] = true;
+        locked(&self.unavailable).insert(node);
     }
 
     /// Reverts [`FaultInjector::mark_unavailable`].
     pub fn mark_available(&self, node: usize) {
-        locked(&self.unavailable)[node] = false;
+        locked(&self.unavailable).remove(&node);
     }
 
     /// Runs the plan and blocks until every fault is reverted. Returns the number of faults
@@ -62,11 +64,14 @@ impl<'a> FaultInjector<'a> {
                 thread::sleep(planned.start.saturating_sub(started_at.elapsed()));
                 faults.push(scope.spawn(|| self.run_fault(planned)));
             }
-            faults
-                .into_iter()
-                .filter_map(|fault| fault.join().ok())
-                .filter(|injected| *injected)
-                .count()
+
+            let mut injected = 0;
+            for fault in faults {
+                if let Ok(true) = fault.join() {
+                    injected += 1;
+                }
+            }
+            injected
         })
     }
 
@@ -74,61 +79,59 @@ impl<'a> FaultInjector<'a> {
     /// skipped, because the target already has a fault or there is no leader.
     fn run_fault(&self, planned: &PlannedFault) -> bool {
         let node = match planned.fault.target() {
-            Some(Target::Node(node)) => Some(*node),
+            Some(Target::Node(node)) => *node,
             Some(Target::Leader) => match self.leader() {
-                Some(node) => Some(node),
+                Some(node) => node,
                 None => return false,
             },
-            None => None,
+            None => return self.inject_and_revert(planned, None),
         };
-        if let Some(node) = node
-            && std::mem::replace(&mut locked(&self.has_fault)[node], true)
-        {
+
+        let is_only_fault = locked(&self.faulty).insert(node);
+        if !is_only_fault {
             return false;
         }
-        if let Some(node) = node.filter(|_| planned.fault.disables_agent()) {
-            locked(&self.unavailable)[node] = true;
+        if planned.fault.disables_agent() {
+            self.mark_unavailable(node);
         }
-        let source = node.map_or("net".to_owned(), |node| format!("n{node}"));
+
+        let injected = self.inject_and_revert(planned, Some(node));
+
+        self.mark_available(node);
+        locked(&self.faulty).remove(&node);
+        injected
+    }
+
+    /// Keeps a fault active for its duration. Returns true if the injection succeeded. `target` is
+    /// `None` for a fault between nodes.
+    fn inject_and_revert(&self, planned: &PlannedFault, target: Option<usize>) -> bool {
         let fault = &planned.fault;
-        self.events.log(
-            &source,
-            &format!("{fault}, for {:.1} s", planned.duration.as_secs_f64()),
-        );
-        let injected = self.inject(fault, node.unwrap_or(0));
+        let source = target.map_or("net".to_owned(), |node| format!("n{node}"));
+        let node = target.unwrap_or(0);
+
+        let event = format!("{fault}, for {:.1} s", planned.duration.as_secs_f64());
+        self.events.log(&source, &event);
+        let injected = self.inject(fault, node);
         if let Err(error) = &injected {
             self.events
                 .log(&source, &format!("(injection failed: {error:#})"));
         }
+
         thread::sleep(planned.duration);
-        match self.revert(fault, node.unwrap_or(0)) {
+
+        match self.revert(fault, node) {
             Ok(()) if matches!(fault, Fault::KillContainer(_)) => {}
             Ok(()) => self.events.log(&source, &format!("reverted: {fault}")),
             Err(error) => {
-                // An agent that cannot restart from its own disk violates the `boot` invariant.
-                // Any other failure also fails the run, because the fault may still be active.
-                let restarts_agent = matches!(
-                    fault,
-                    Fault::KillAgent(_) | Fault::StopAgent(_) | Fault::PowerOff(_)
-                );
-                let invariant = if restarts_agent {
-                    "boot"
-                } else {
-                    "fault-revert"
-                };
-                self.events.record_violation(&Violation::new(
-                    invariant,
-                    format!("{source}: after {fault}: {error:#}"),
-                ))
+                let message = format!("{source}: after {fault}: {error:#}");
+                let violation = Violation::new(invariant_of_failed_revert(fault), message);
+                self.events.record_violation(&violation);
             }
-        }
-        if let Some(node) = node {
-            locked(&self.unavailable)[node] = false;
-            locked(&self.has_fault)[node] = false;
         }
         injected.is_ok()
     }
 
+    /// Injects a fault. A fault between nodes ignores `node`.
     fn inject(&self, fault: &Fault, node: usize) -> Result<()> {
         let lab = self.lab;
         match fault {
@@ -140,7 +143,10 @@ impl<'a> FaultInjector<'a> {
             Fault::KillEngine(_) => lab.kill_engine(node),
             Fault::KillContainer(_) => self.kill_container(node),
             Fault::DropPackets { .. } | Fault::Partition(..) => {
-                blocked_pairs(fault).try_for_each(|(from, to)| lab.block_from(to, from))
+                for (from, to) in blocked_pairs(fault) {
+                    lab.block_from(to, from)?;
+                }
+                Ok(())
             }
         }
     }
@@ -155,7 +161,10 @@ impl<'a> FaultInjector<'a> {
             Fault::KillEngine(_) => lab.start_engine(node),
             Fault::KillContainer(_) => Ok(()),
             Fault::DropPackets { .. } | Fault::Partition(..) => {
-                blocked_pairs(fault).try_for_each(|(from, to)| lab.unblock_from(to, from))
+                for (from, to) in blocked_pairs(fault) {
+                    lab.unblock_from(to, from)?;
+                }
+                Ok(())
             }
         }
     }
@@ -167,43 +176,61 @@ impl<'a> FaultInjector<'a> {
             .as_array()
             .and_then(|all| all.first())
             .context("no container runs on this node")?;
+
         let id = first["Id"].as_str().context("a container without an id")?;
         http::request(&socket, "POST", &format!("/containers/{id}/kill"), None).map(drop)
     }
 
     /// Returns the leader, as reported by the first available node that lists a leader.
     pub fn leader(&self) -> Option<usize> {
-        let number = |node: &Value| {
-            node["Description"]["Hostname"]
-                .as_str()?
-                .strip_prefix("node")?
-                .parse()
-                .ok()
-        };
-        let is_leader = |node: &&Value| node["ManagerStatus"]["Leader"].as_bool() == Some(true);
-        self.available_nodes().into_iter().find_map(|node| {
-            let nodes = http::request_json(&self.lab.socket(node), "GET", "/nodes", None).ok()?;
-            number(nodes.as_array()?.iter().find(is_leader)?)
-        })
+        self.available_nodes()
+            .into_iter()
+            .find_map(|node| self.leader_according_to(node))
+    }
+
+    fn leader_according_to(&self, node: usize) -> Option<usize> {
+        let list = http::request_json(&self.lab.socket(node), "GET", "/nodes", None).ok()?;
+        let is_leader = |listed: &&Value| listed["ManagerStatus"]["Leader"] == true;
+        let leader = list.as_array()?.iter().find(is_leader)?;
+
+        let hostname = leader["Description"]["Hostname"].as_str()?;
+        hostname.strip_prefix("node")?.parse().ok()
+    }
+}
+
+/// Returns the invariant that is violated if the fault cannot be reverted.
+fn invariant_of_failed_revert(fault: &Fault) -> &'static str {
+    match fault {
+        // An agent must be able to restart from its own disk.
+        Fault::KillAgent(_) | Fault::StopAgent(_) | Fault::PowerOff(_) => "boot",
+        // Any other failure also fails the run, because the fault may still be active.
+        _ => "fault-revert",
     }
 }
 
 /// Returns the `(sender, receiver)` pairs whose packets the fault drops.
-fn blocked_pairs(fault: &Fault) -> Box<dyn Iterator<Item = (usize, usize)> + '_> {
+fn blocked_pairs(fault: &Fault) -> Vec<(usize, usize)> {
+    let mut pairs = Vec::new();
     match fault {
         Fault::DropPackets {
             from,
             to,
             bidirectional,
-        } => Box::new(
-            [(*from, *to)]
-                .into_iter()
-                .chain(bidirectional.then_some((*to, *from))),
-        ),
-        Fault::Partition(left, right) => Box::new(
-            left.iter()
-                .flat_map(|a| right.iter().flat_map(move |b| [(*a, *b), (*b, *a)])),
-        ),
-        _ => Box::new(std::iter::empty()),
+        } => {
+            pairs.push((*from, *to));
+            if *bidirectional {
+                pairs.push((*to, *from));
+            }
+        }
+        Fault::Partition(left, right) => {
+            for &left_node in left {
+                for &right_node in right {
+                    pairs.push((left_node, right_node));
+                    pairs.push((right_node, left_node));
+                }
+            }
+        }
+        _ => {}
     }
+    pairs
 }

@@ -59,8 +59,10 @@ pub fn generate(rng: &mut Rng, nodes: usize, phase: Duration) -> Vec<PlannedFaul
     let phase_ms = phase.as_millis() as u64;
     let mut plan = Vec::new();
     let mut start = rng.between(0, 1_000);
+
     while start < phase_ms {
         let fault = random_fault(rng, nodes);
+
         let instantaneous = matches!(fault, Fault::KillContainer(_));
         let random_ms = if rng.permille(600) {
             rng.between(200, 4_000)
@@ -72,6 +74,7 @@ pub fn generate(rng: &mut Rng, nodes: usize, phase: Duration) -> Vec<PlannedFaul
         } else {
             random_ms.min(phase_ms - start)
         };
+
         plan.push(PlannedFault {
             start: Duration::from_millis(start),
             duration: Duration::from_millis(duration),
@@ -79,6 +82,7 @@ pub fn generate(rng: &mut Rng, nodes: usize, phase: Duration) -> Vec<PlannedFaul
         });
         start += rng.between(300, 4_700);
     }
+
     plan
 }
 
@@ -88,12 +92,14 @@ fn random_fault(rng: &mut Rng, nodes: usize) -> Fault {
     } else {
         Target::Node(1 + rng.index(nodes))
     };
+
     match rng.below(100) {
         0..=21 => Fault::KillAgent(target),
         22..=29 => Fault::StopAgent(target),
         30..=43 => Fault::PauseAgent(target),
         44..=55 => Fault::LinkDown(target),
         56..=67 => {
+            // `to` is any node except `from`.
             let from = 1 + rng.index(nodes);
             let to = 1 + (from + rng.index(nodes.max(2) - 1)) % nodes;
             Fault::DropPackets {
@@ -102,18 +108,22 @@ fn random_fault(rng: &mut Rng, nodes: usize) -> Fault {
                 bidirectional: rng.permille(600),
             }
         }
-        68..=73 => {
-            let mut all: Vec<usize> = (1..=nodes).collect();
-            for n in (1..nodes).rev() {
-                all.swap(n, rng.index(n + 1));
-            }
-            let right = all.split_off(nodes / 2);
-            Fault::Partition(all, right)
-        }
+        68..=73 => random_partition(rng, nodes),
         74..=81 => Fault::PowerOff(target),
         82..=89 => Fault::KillEngine(target),
         _ => Fault::KillContainer(target),
     }
+}
+
+/// Shuffles the nodes (Fisher-Yates) and splits them into two halves.
+fn random_partition(rng: &mut Rng, nodes: usize) -> Fault {
+    let mut left: Vec<usize> = (1..=nodes).collect();
+    for index in (1..nodes).rev() {
+        left.swap(index, rng.index(index + 1));
+    }
+
+    let right = left.split_off(nodes / 2);
+    Fault::Partition(left, right)
 }
 
 impl Fault {
@@ -121,13 +131,13 @@ impl Fault {
     /// time.
     pub fn target(&self) -> Option<&Target> {
         match self {
-            Self::KillAgent(t)
-            | Self::StopAgent(t)
-            | Self::PauseAgent(t)
-            | Self::LinkDown(t)
-            | Self::PowerOff(t)
-            | Self::KillEngine(t)
-            | Self::KillContainer(t) => Some(t),
+            Self::KillAgent(target)
+            | Self::StopAgent(target)
+            | Self::PauseAgent(target)
+            | Self::LinkDown(target)
+            | Self::PowerOff(target)
+            | Self::KillEngine(target)
+            | Self::KillContainer(target) => Some(target),
             Self::DropPackets { .. } | Self::Partition(..) => None,
         }
     }

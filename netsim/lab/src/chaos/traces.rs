@@ -3,7 +3,7 @@
 use crate::Lab;
 use anyhow::{Context, Result};
 use netsim::invariants::node_state::NodeState;
-use peer_core::trace::TraceEntry;
+use peer_core::trace::{TraceEntry, TraceEvent};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
@@ -11,6 +11,7 @@ use std::path::PathBuf;
 /// Follows the trace of one node while the agent appends to it.
 pub struct TraceReader {
     path: PathBuf,
+    /// The number of bytes read so far. It is always at the start of a line.
     offset: u64,
     /// The entries read so far.
     pub entries: Vec<TraceEntry>,
@@ -37,33 +38,40 @@ impl TraceReader {
         file.seek(SeekFrom::Start(self.offset))?;
         let mut text = Vec::new();
         file.read_to_end(&mut text)?;
+
         // The last line may be only partly written.
         let complete_len = text
             .iter()
             .rposition(|byte| *byte == b'\n')
             .map_or(0, |end| end + 1);
+
         let mut changed = false;
         for line in text[..complete_len]
             .split(|byte| *byte == b'\n')
             .filter(|line| !line.is_empty())
         {
-            let entry: TraceEntry = match serde_json::from_slice(line) {
-                Ok(entry) => entry,
-                // SIGKILL truncated an entry, and the next generation appended its first entry to
-                // the same line.
-                Err(_) => match parse_after_truncation(line) {
-                    Some(entry) => entry,
-                    None => continue,
-                },
+            let Some(entry) = parse_line(line) else {
+                continue;
             };
+
             for event in &entry.events {
-                changed |= matches!(event, peer_core::trace::TraceEvent::Record { .. });
+                changed |= matches!(event, TraceEvent::Record { .. });
                 self.state.apply(&entry, event);
             }
             self.entries.push(entry);
         }
+
         self.offset += complete_len as u64;
         Ok(changed)
+    }
+}
+
+fn parse_line(line: &[u8]) -> Option<TraceEntry> {
+    match serde_json::from_slice(line) {
+        Ok(entry) => Some(entry),
+        // SIGKILL truncated an entry, and the next generation appended its first entry to the same
+        // line.
+        Err(_) => parse_after_truncation(line),
     }
 }
 
