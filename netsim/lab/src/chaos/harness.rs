@@ -8,7 +8,7 @@ use super::convergence;
 use super::engines::{self, EngineMonitor};
 use super::event_log::{EventLog, locked, wall_ms};
 use super::faults::FaultInjector;
-use super::operators::{self, CommandOutcome, Operators, SERVICES};
+use super::operators::{self, CommandMix, CommandOutcome, Operators, SERVICES};
 use super::traces::TraceReader;
 use crate::agent::AgentUsage;
 use crate::{Lab, http, image, wait_until};
@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::process::Output;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -35,6 +36,8 @@ const STALL_THRESHOLD_MS: u64 = 2_000;
 const LOG_TAIL_LINES: usize = 5;
 /// Name of a container that peer does not manage. It must still exist at the end.
 const UNMANAGED_CONTAINER: &str = "bystander";
+/// Maximum number of failed requests that are reported as violations.
+const MAX_REPORTED_FAILURES: usize = 10;
 
 /// The workload, observers and results of one test run.
 pub struct Harness<'a> {
@@ -89,7 +92,7 @@ impl<'a> Harness<'a> {
             stalls: Vec::new(),
             restored_nodes: BTreeSet::new(),
             traces: (1..=lab.config.nodes)
-                .map(|n| TraceReader::new(lab, n))
+                .map(|node| TraceReader::new(lab, node))
                 .collect(),
             hung_engines: Vec::new(),
         }
@@ -98,87 +101,104 @@ impl<'a> Harness<'a> {
     /// Creates the permanent services and waits until they respond on every node. Also starts an
     /// unmanaged container on every engine.
     pub fn prepare(&self) -> Result<()> {
-        let (lab, nodes) = (self.lab, self.lab.config.nodes);
         self.wait_ready()?;
+
         for ((name, port), order) in SERVICES.into_iter().zip(["stop-first", "start-first"]) {
             let args = operators::create_args(name, port, order);
-            lab.peer_ok(1, &args.iter().map(String::as_str).collect::<Vec<_>>())?;
+            let args: Vec<&str> = args.iter().map(String::as_str).collect();
+            self.lab.peer_ok(1, &args)?;
         }
-        for node in 1..=nodes {
-            let run = [
-                "docker",
-                "run",
-                "-d",
-                "--restart",
-                "always",
-                "--name",
-                UNMANAGED_CONTAINER,
-                &image("1"),
-            ];
-            let output = lab.exec(node, &run.map(str::to_owned))?;
-            ensure!(output.status.success(), "n{node}: {output:?}");
+        for node in 1..=self.lab.config.nodes {
+            self.start_unmanaged_container(node)?;
         }
-        for node in 1..=nodes {
+
+        for node in 1..=self.lab.config.nodes {
             for (name, port) in SERVICES {
-                let responds = || clients::request(node, port, name).is_ok();
-                wait_until(
-                    &format!("n{node} responds on port {port}"),
-                    TIMEOUT,
-                    responds,
-                )?;
+                wait_until(&format!("n{node} responds on port {port}"), TIMEOUT, || {
+                    clients::request(node, port, name).is_ok()
+                })?;
             }
         }
-        let running = |name: &str| {
-            lab.peer_ok(1, &["service", "ls", "--format", "{{.Name}} {{.Replicas}}"])
-                .is_ok_and(|table| table.contains(&format!("{name} 3/3")))
-        };
         wait_until("all replicas run", TIMEOUT, || {
-            SERVICES.iter().all(|(name, _)| running(name))
+            SERVICES
+                .iter()
+                .all(|(name, _)| self.runs_all_replicas(name))
         })
+    }
+
+    fn start_unmanaged_container(&self, node: usize) -> Result<()> {
+        let run = [
+            "docker",
+            "run",
+            "-d",
+            "--restart",
+            "always",
+            "--name",
+            UNMANAGED_CONTAINER,
+            &image("1"),
+        ];
+        let output = self.lab.exec(node, &run.map(str::to_owned))?;
+        ensure!(output.status.success(), "n{node}: {output:?}");
+        Ok(())
+    }
+
+    /// Returns true if node 1 lists the service with three of three replicas.
+    fn runs_all_replicas(&self, name: &str) -> bool {
+        let args = ["service", "ls", "--format", "{{.Name}} {{.Replicas}}"];
+        let table = self.lab.peer_ok(1, &args);
+        table.is_ok_and(|table| table.contains(&format!("{name} 3/3")))
     }
 
     /// Waits until every node sees every node as ready. On timeout, the error includes each node's
     /// log tail and node list.
     pub fn wait_ready(&self) -> Result<()> {
         let nodes = self.lab.config.nodes;
-        let table = |n| self.lab.peer_with_timeout(n, 10, &["node", "ls"]);
         wait_until("all nodes are ready", TIMEOUT, || {
-            (1..=nodes).all(|n| {
-                table(n).is_ok_and(|o| {
-                    String::from_utf8_lossy(&o.stdout)
-                        .matches(" Ready ")
-                        .count()
-                        == nodes
-                })
-            })
+            (1..=nodes).all(|node| self.sees_all_ready(node))
         })
-        .with_context(|| {
-            let outputs = (1..=nodes).map(|n| match table(n) {
-                Ok(o) => [&o.stdout, &o.stderr]
-                    .map(|text| String::from_utf8_lossy(text).into_owned())
-                    .concat(),
+        .with_context(|| self.describe_nodes())
+    }
+
+    fn sees_all_ready(&self, node: usize) -> bool {
+        let Ok(output) = self.list_nodes(node) else {
+            return false;
+        };
+        let table = String::from_utf8_lossy(&output.stdout);
+        table.matches(" Ready ").count() == self.lab.config.nodes
+    }
+
+    /// Returns each node's log tail and its output of `peer node ls`.
+    fn describe_nodes(&self) -> String {
+        let mut text = String::new();
+        for node in 1..=self.lab.config.nodes {
+            let table = match self.list_nodes(node) {
+                Ok(output) => {
+                    let stdout = String::from_utf8_lossy(&output.stdout);
+                    let stderr = String::from_utf8_lossy(&output.stderr);
+                    format!("{stdout}{stderr}")
+                }
                 Err(error) => format!("{error:#}\n"),
-            });
-            (1..=nodes)
-                .zip(outputs)
-                .map(|(n, output)| format!("{}\n{output}", self.log_tail(n)))
-                .collect::<String>()
-        })
+            };
+            text += &format!("{}\n{table}", self.log_tail(node));
+        }
+        text
+    }
+
+    fn list_nodes(&self, node: usize) -> Result<Output> {
+        self.lab.peer_with_timeout(node, 10, &["node", "ls"])
     }
 
     /// Returns the last lines of an agent's log.
     pub fn log_tail(&self, node: usize) -> String {
         let log = fs::read_to_string(self.lab.log_file(node)).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        let last = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-        format!(
-            "n{node}: {}",
-            if last.is_empty() {
-                "(empty log)"
-            } else {
-                &last
-            }
-        )
+        let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+
+        if tail.is_empty() {
+            format!("n{node}: (empty log)")
+        } else {
+            format!("n{node}: {tail}")
+        }
     }
 
     /// Waits until `node` sees exactly `count` nodes as down.
@@ -220,34 +240,43 @@ impl<'a> Harness<'a> {
             .get_mut(node - 1)
             .with_context(|| format!("there is no n{node}"))?;
         trace.read_new()?;
+
         let last = trace
             .entries
             .last()
             .with_context(|| format!("the trace of n{node} is empty"))?;
+
         Ok((last.wall.0 as i64 - wall_ms() as i64) / 1_000)
     }
 
     /// Runs `action` while the clients, the engine monitor and the stall detector run in the
     /// background.
     pub fn with_load<T>(&mut self, action: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
-        let (lab, events, stop) = (self.lab, self.events, AtomicBool::new(false));
-        let (monitor, clients) = (
-            std::mem::take(&mut self.monitor),
-            std::mem::take(&mut self.clients),
-        );
+        let lab = self.lab;
+        let events = self.events;
+        let stop = AtomicBool::new(false);
         let stalls = Mutex::default();
+
+        // `action` borrows the whole harness, so the threads cannot borrow its fields.
+        let monitor = std::mem::take(&mut self.monitor);
+        let clients = std::mem::take(&mut self.clients);
+
         let result = thread::scope(|scope| {
             scope.spawn(|| monitor.run(lab, events, &stop));
             scope.spawn(|| detect_stalls(&stalls, events, &stop));
             for node in self.client_targets.clone() {
-                let (clients, stop) = (&clients, &stop);
+                let clients = &clients;
+                let stop = &stop;
                 scope.spawn(move || clients.run(node, &SERVICES, stop));
             }
+
             let result = action(self);
             stop.store(true, Ordering::Relaxed);
             result
         });
-        (self.monitor, self.clients) = (monitor, clients);
+
+        self.monitor = monitor;
+        self.clients = clients;
         self.stalls.extend(locked(&stalls).drain(..));
         result
     }
@@ -258,31 +287,31 @@ impl<'a> Harness<'a> {
             "all",
             &format!("fault-free phase of {} s starts", duration.as_secs()),
         );
+
         let started_ms = wall_ms();
-        self.with_operators(rng, false, |_| thread::sleep(duration));
+        self.run_operators_for(rng, CommandMix::Planned, duration);
         self.fault_free_periods.push(started_ms..wall_ms());
     }
 
-    /// Runs `action` while operators run commands in the background: any command if `disruptive`,
-    /// and otherwise only planned changes.
+    /// Lets the operators run commands for `duration`.
+    pub fn run_operators_for(&self, rng: &mut Rng, mix: CommandMix, duration: Duration) {
+        self.with_operators(rng, mix, |_| thread::sleep(duration));
+    }
+
+    /// Runs `action` while operators run commands in the background.
     pub fn with_operators<T>(
         &self,
         rng: &mut Rng,
-        disruptive: bool,
+        mix: CommandMix,
         action: impl FnOnce(&Self) -> T,
     ) -> T {
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
             scope.spawn(|| {
-                self.operators.run(
-                    self.lab,
-                    self.events,
-                    &self.injector,
-                    rng,
-                    disruptive,
-                    &stop,
-                )
+                self.operators
+                    .run(self.lab, self.events, &self.injector, rng, mix, &stop)
             });
+
             let result = action(self);
             stop.store(true, Ordering::Relaxed);
             result
@@ -314,38 +343,62 @@ impl<'a> Harness<'a> {
             "all",
             "faults healed; restoring node availability and service specs",
         );
+
         for args in self.operators.restore_commands(self.lab.config.nodes) {
-            wait_until(&format!("{args:?} is acknowledged"), TIMEOUT, || {
-                self.operators.execute(self.lab, self.events, 1, &args) == CommandOutcome::Accepted
-            })?;
+            self.repeat_until_acknowledged(&args)?;
         }
+
         let mut converged = convergence::wait_for_convergence(self.lab, &mut self.traces);
-        if converged.is_err() && self.restart_hung_engines()? {
-            converged = convergence::wait_for_convergence(self.lab, &mut self.traces);
-        }
-        match converged {
-            Ok(elapsed) => {
-                self.events.log(
-                    "all",
-                    &format!("converged after {:.1} s", elapsed.as_secs_f64()),
-                );
-                self.convergence_times.push(elapsed);
-                let usages: Vec<AgentUsage> = (1..=self.lab.config.nodes)
-                    .map(|node| self.lab.agent_usage(node))
-                    .collect::<Result<_>>()?;
-                let lines = usages
-                    .iter()
-                    .zip(1..)
-                    .map(|(usage, node)| format!("n{node}'s agent: {usage}"));
-                self.events
-                    .log("all", &lines.collect::<Vec<_>>().join("\n"));
-                self.agent_usage.push(usages);
+        if converged.is_err() {
+            let restarted_any = self.restart_hung_engines()?;
+            if restarted_any {
+                converged = convergence::wait_for_convergence(self.lab, &mut self.traces);
             }
-            Err(error) => self
-                .events
-                .record_violation(&Violation::new("convergence", format!("{error:#}"))),
+        }
+
+        match converged {
+            Ok(elapsed) => self.record_convergence(elapsed)?,
+            Err(error) => self.record_violation("convergence", format!("{error:#}")),
         }
         Ok(())
+    }
+
+    /// Runs a command through node 1 until it is acknowledged.
+    fn repeat_until_acknowledged(&self, args: &[String]) -> Result<()> {
+        wait_until(&format!("{args:?} is acknowledged"), TIMEOUT, || {
+            let outcome = self.operators.execute(self.lab, self.events, 1, args);
+            outcome == CommandOutcome::Accepted
+        })
+    }
+
+    /// Logs and records how long the cluster took to converge, and each agent's resource use.
+    fn record_convergence(&mut self, elapsed: Duration) -> Result<()> {
+        let event = format!("converged after {:.1} s", elapsed.as_secs_f64());
+        self.events.log("all", &event);
+        self.convergence_times.push(elapsed);
+
+        let mut usages = Vec::new();
+        let mut lines = Vec::new();
+        for node in 1..=self.lab.config.nodes {
+            let usage = self.lab.agent_usage(node)?;
+            lines.push(format!("n{node}'s agent: {usage}"));
+            usages.push(usage);
+        }
+
+        self.events.log("all", &lines.join("\n"));
+        self.agent_usage.push(usages);
+        Ok(())
+    }
+
+    /// Returns the longest time that the cluster needed to converge, or zero if it never did.
+    pub fn slowest_convergence(&self) -> Duration {
+        let slowest = self.convergence_times.iter().max();
+        slowest.copied().unwrap_or_default()
+    }
+
+    fn record_violation(&self, invariant: &'static str, message: String) {
+        self.events
+            .record_violation(&Violation::new(invariant, message));
     }
 
     /// Restarts engines that hung on their own, and returns true if there were any. Such a hang
@@ -357,10 +410,9 @@ impl<'a> Harness<'a> {
             let Some(stacks) = self.lab.dump_stacks_if_hung(node)? else {
                 continue;
             };
-            self.events.log(
-                &format!("n{node}"),
-                "engine is hung; saved its stack dump and restarting it",
-            );
+
+            let event = "engine is hung; saved its stack dump and restarting it";
+            self.events.log_node(node, event);
             self.hung_engines.push((node, stacks));
             self.lab.kill_engine(node)?;
             self.lab.start_engine(node)?;
@@ -371,63 +423,58 @@ impl<'a> Harness<'a> {
     /// Runs the final checks and records violations in the event log. Returns the replay of all
     /// traces.
     pub fn check_invariants(&mut self) -> Result<Replay> {
-        for trace in &mut self.traces {
-            trace.read_new()?;
-        }
-        let entries: Vec<_> = self
-            .traces
-            .iter_mut()
-            .map(|trace| std::mem::take(&mut trace.entries))
-            .collect();
-        let restored_nodes = self.restored_nodes.iter().map(|node| node - 1).collect();
-        let replay = Replay::run_with_restored_disks(
-            &entries,
-            self.fault_free_periods.clone(),
-            restored_nodes,
-        );
-        for (
-            wall,
-            Violation {
-                invariant,
-                message: text,
-            },
-        ) in &replay.violations
-        {
-            self.events.record_violation(&Violation::new(
-                invariant,
-                format!("{text} (at {} ms)", wall % 10_000_000),
-            ));
+        let replay = self.replay_traces()?;
+        for (wall, violation) in &replay.violations {
+            self.record_violation(violation.invariant, with_time(&violation.message, *wall));
         }
         for violation in replay.check_final_state() {
             self.events.record_violation(&violation);
         }
-        for failure in self.unexpected_failures().iter().take(10) {
-            let text = format!(
-                "a request to n{} on port {} failed although no fault was active: {}",
-                failure.node, failure.port, failure.reason
-            );
-            self.events.record_violation(&Violation::new(
-                "E1",
-                format!("{text} (at {} ms)", failure.started_ms % 10_000_000),
-            ));
-        }
+
+        self.check_requests();
         self.check_marker_services()?;
         self.check_unmanaged_containers();
         Ok(replay)
     }
 
+    /// Reads the traces to their ends, and replays them through the simulator's checker. This
+    /// consumes their entries.
+    fn replay_traces(&mut self) -> Result<Replay> {
+        let mut entries = Vec::new();
+        for trace in &mut self.traces {
+            trace.read_new()?;
+            entries.push(std::mem::take(&mut trace.entries));
+        }
+
+        // The checker numbers the nodes from 0.
+        let restored_nodes = self.restored_nodes.iter().map(|node| node - 1).collect();
+        Ok(Replay::run_with_restored_disks(
+            &entries,
+            self.fault_free_periods.clone(),
+            restored_nodes,
+        ))
+    }
+
+    /// Checks invariant E1: no request fails unless a fault is active.
+    fn check_requests(&self) {
+        let failures = self.unexpected_failures();
+        for failure in failures.iter().take(MAX_REPORTED_FAILURES) {
+            let text = format!(
+                "a request to n{} on port {} failed although no fault was active: {}",
+                failure.node, failure.port, failure.reason
+            );
+            self.record_violation("E1", with_time(&text, failure.started_ms));
+        }
+    }
+
     /// Returns the requests that failed when no failure was allowed.
     fn unexpected_failures(&self) -> Vec<clients::Failure> {
-        let mut failed = self
-            .clients
-            .failures_within(&[&self.fault_free_periods[..], &self.no_failure_periods].concat());
-        failed.retain(|failure| {
-            !self
-                .stalls
-                .iter()
-                .any(|stall| failure.started_ms < stall.end && stall.start < failure.ended_ms)
-        });
-        failed
+        let periods = [&self.fault_free_periods[..], &self.no_failure_periods].concat();
+        self.clients
+            .failures_within(&periods)
+            .into_iter()
+            .filter(|failure| !self.stalls.iter().any(|stall| failure.overlaps(stall)))
+            .collect()
     }
 
     /// Counts the requests that failed during a fault or a machine stall.
@@ -443,18 +490,20 @@ impl<'a> Harness<'a> {
             .map_or(0, |period| period.start)
     }
 
-    /// Checks S3 through the CLI: every node lists every marker service that was accepted.
+    /// Checks invariant S3 through the CLI: every node lists every accepted marker service.
     fn check_marker_services(&self) -> Result<()> {
         for node in 1..=self.lab.config.nodes {
             let table = self
                 .lab
                 .peer_ok(node, &["service", "ls", "--format", "{{.Name}}"])?;
-            let lost = |marker: &&String| !table.lines().any(|name| name == marker.as_str());
-            for marker in locked(&self.operators.marker_services).iter().filter(lost) {
-                self.events.record_violation(&Violation::new(
-                    "S3",
-                    format!("n{node} is missing service {marker}, whose creation was accepted"),
-                ));
+
+            for marker in locked(&self.operators.marker_services).iter() {
+                let is_listed = table.lines().any(|name| name == marker.as_str());
+                if !is_listed {
+                    let text =
+                        format!("n{node} is missing service {marker}, whose creation was accepted");
+                    self.record_violation("S3", text);
+                }
             }
         }
         Ok(())
@@ -464,13 +513,9 @@ impl<'a> Harness<'a> {
     fn check_unmanaged_containers(&self) {
         for node in 1..=self.lab.config.nodes {
             let path = format!("/containers/{UNMANAGED_CONTAINER}/json");
-            if let Err(error) =
-                http::request_json(&self.lab.engine_socket(node), "GET", &path, None)
-            {
-                self.events.record_violation(&Violation::new(
-                    "unmanaged container",
-                    format!("n{node}: {error:#}"),
-                ));
+            let inspected = http::request_json(&self.lab.engine_socket(node), "GET", &path, None);
+            if let Err(error) = inspected {
+                self.record_violation("unmanaged container", format!("n{node}: {error:#}"));
             }
         }
     }
@@ -478,19 +523,16 @@ impl<'a> Harness<'a> {
     /// Copies the traces, logs and stack dumps of all nodes to `out`.
     pub fn save_artifacts(&self, out: &Path) -> Result<()> {
         fs::create_dir_all(out)?;
-        let lab = self.lab;
-        let files = |node| {
-            [
-                lab.trace_file(node),
-                lab.log_file(node),
-                lab.engine_log(node),
-            ]
-            .map(|file| (node, file))
-        };
-        for (node, file) in (1..=lab.config.nodes)
-            .flat_map(files)
-            .chain(self.hung_engines.iter().cloned())
-        {
+
+        let mut files = Vec::new();
+        for node in 1..=self.lab.config.nodes {
+            files.push((node, self.lab.trace_file(node)));
+            files.push((node, self.lab.log_file(node)));
+            files.push((node, self.lab.engine_log(node)));
+        }
+        files.extend(self.hung_engines.iter().cloned());
+
+        for (node, file) in files {
             let name = file
                 .file_name()
                 .context("a file without a name")?
@@ -498,6 +540,7 @@ impl<'a> Harness<'a> {
             fs::copy(&file, out.join(format!("n{node}-{name}")))
                 .with_context(|| file.display().to_string())?;
         }
+
         println!(
             "The traces and logs of agents and engines are in {}",
             out.display()
@@ -506,12 +549,18 @@ impl<'a> Harness<'a> {
     }
 }
 
+/// Appends the last seven digits of a time in Unix milliseconds to a message.
+fn with_time(text: &str, wall_ms: u64) -> String {
+    format!("{text} (at {} ms)", wall_ms % 10_000_000)
+}
+
 /// Records the periods in which the whole machine was stalled, until `stop` is set.
 fn detect_stalls(stalls: &Mutex<Vec<Range<u64>>>, events: &EventLog, stop: &AtomicBool) {
     let mut last = wall_ms();
     while !stop.load(Ordering::Relaxed) {
         thread::sleep(Duration::from_millis(100));
         let now = wall_ms();
+
         if now.saturating_sub(last) > STALL_THRESHOLD_MS {
             events.log(
                 "all",

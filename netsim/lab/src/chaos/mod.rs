@@ -19,7 +19,8 @@ pub(super) use self::clients::request;
 pub(super) use self::engines::LIST_RUNNING;
 pub(super) use self::event_log::EventLog;
 pub(super) use self::harness::{Harness, TIMEOUT};
-pub(super) use self::operators::{CommandOutcome, SERVICES};
+pub use self::operators::CommandCounts;
+pub(super) use self::operators::{CommandMix, CommandOutcome, SERVICES, marker_service_args};
 
 use super::agent::AgentUsage;
 use super::{AgentOptions, Lab, LabConfig};
@@ -70,36 +71,37 @@ pub fn run(config: &ChaosConfig) -> Result<ChaosOutcome> {
         "--nodes {}: must be 3 to 9",
         config.nodes
     );
+
     println!(
         "Chaos with seed {} for {} s on {} nodes ...",
         config.seed,
         config.duration.as_secs(),
         config.nodes
     );
-    let peer = Some(config.peer.clone());
+
+    let lab_config = LabConfig {
+        nodes: config.nodes,
+        dir: config.dir.clone(),
+        peer: Some(config.peer.clone()),
+    };
     let agents = AgentOptions {
         traced: true,
         ..AgentOptions::default()
     };
-    let mut lab = Lab::up_with(
-        LabConfig {
-            nodes: config.nodes,
-            dir: config.dir.clone(),
-            peer,
-        },
-        agents,
-    )?;
+    let mut lab = Lab::up_with(lab_config, agents)?;
+
     let events = EventLog::start();
     let mut harness = Harness::new(&lab, &events);
     let outcome = run_and_check(config, &mut harness);
-    if let Some(artifacts_dir) = &config.artifacts_dir
-        && (!harness.hung_engines.is_empty()
-            || outcome
-                .as_ref()
-                .map_or(true, |outcome| !outcome.violations.is_empty()))
-    {
+
+    let passed = outcome
+        .as_ref()
+        .is_ok_and(|outcome| outcome.violations.is_empty());
+    let needs_analysis = !passed || !harness.hung_engines.is_empty();
+    if needs_analysis && let Some(artifacts_dir) = &config.artifacts_dir {
         harness.save_artifacts(artifacts_dir)?;
     }
+
     drop(harness);
     lab.down()?;
     outcome
@@ -109,14 +111,16 @@ fn run_and_check(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<Chao
     harness.prepare()?;
     let fault_count = harness.with_load(|harness| run_rounds(config, harness))?;
     let replay = harness.check_invariants()?;
-    for (wall, n, term) in &replay.terms {
+
+    for (wall, leader_index, term) in &replay.terms {
         let since = wall.saturating_sub(harness.start_ms()) / 1_000;
         println!(
             "          term {} of n{} from about {since} s on",
             term.round,
-            n + 1
+            leader_index + 1
         );
     }
+
     let violations = harness.events.violations();
     let summary = summary(config, harness, &replay, fault_count, violations.is_empty());
     println!("{summary}");
@@ -128,29 +132,32 @@ fn run_and_check(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<Chao
 
 /// Runs all rounds and returns the number of faults injected.
 fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> {
-    let count = config
-        .duration
-        .as_millis()
-        .div_ceil(MAX_ROUND_DURATION.as_millis())
-        .max(1) as u32;
-    let round = config.duration / count;
-    let fault_free_duration = (round / 4).clamp(FAULT_FREE_DURATION.start, FAULT_FREE_DURATION.end);
+    let total_ms = config.duration.as_millis();
+    let rounds = total_ms.div_ceil(MAX_ROUND_DURATION.as_millis()).max(1) as u32;
+    let round_duration = config.duration / rounds;
+    let fault_free_duration =
+        (round_duration / 4).clamp(FAULT_FREE_DURATION.start, FAULT_FREE_DURATION.end);
+    let fault_duration = round_duration.saturating_sub(fault_free_duration);
+
     let mut fault_rng = Rng::for_purpose(config.seed, "lab faults");
     let mut operator_rng = Rng::for_purpose(config.seed, "lab operators");
+
     let mut injected = 0;
-    for _ in 0..count {
+    for _ in 0..rounds {
         harness.run_fault_free_phase(&mut operator_rng, fault_free_duration);
-        let fault_duration = round.saturating_sub(fault_free_duration);
+
         let plan = plan::generate(&mut fault_rng, config.nodes, fault_duration);
         harness.events.log(
             "all",
             &format!("fault phase of {} s starts", fault_duration.as_secs()),
         );
-        injected += harness.with_operators(&mut operator_rng, true, |harness| {
+        injected += harness.with_operators(&mut operator_rng, CommandMix::Disruptive, |harness| {
             harness.injector.run_plan(&plan)
         });
+
         harness.heal_and_converge()?;
     }
+
     harness.run_fault_free_phase(&mut operator_rng, FINAL_FAULT_FREE_DURATION);
     harness.heal_and_converge()?;
     Ok(injected)
@@ -158,23 +165,23 @@ fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> 
 
 /// Describes the peak resource use across all agents at the first and the last convergence.
 fn describe_growth(usage: &[Vec<AgentUsage>]) -> String {
-    let largest = |usage: &Vec<AgentUsage>| {
-        let max_of =
-            |field: fn(&AgentUsage) -> u64| usage.iter().map(field).max().unwrap_or_default();
-        let (resident_mib, open_files) = (max_of(|u| u.resident_mib), max_of(|u| u.open_files));
-        AgentUsage {
-            resident_mib,
-            open_files,
-            disk_kib: max_of(|u| u.disk_kib),
-        }
-    };
     match usage {
         [first, .., last] => format!(
             "; largest agent: {} at the start, {} at the end",
-            largest(first),
-            largest(last)
+            peak_usage(first),
+            peak_usage(last)
         ),
         _ => String::new(),
+    }
+}
+
+/// Returns the maximum of each resource. The maxima may come from different agents.
+fn peak_usage(agents: &[AgentUsage]) -> AgentUsage {
+    let max_of = |field: fn(&AgentUsage) -> u64| agents.iter().map(field).max().unwrap_or_default();
+    AgentUsage {
+        resident_mib: max_of(|usage| usage.resident_mib),
+        open_files: max_of(|usage| usage.open_files),
+        disk_kib: max_of(|usage| usage.disk_kib),
     }
 }
 
@@ -193,33 +200,34 @@ fn summary(
     fault_count: usize,
     passed: bool,
 ) -> String {
-    let (ops, clients) = (&harness.operators, &harness.clients);
-    let slowest = harness
-        .convergence_times
-        .iter()
-        .max()
-        .map_or(0.0, Duration::as_secs_f64);
-    let count = |n: &std::sync::atomic::AtomicU64| n.load(Ordering::Relaxed);
+    let CommandCounts {
+        accepted,
+        pending,
+        rejected,
+    } = harness.operators.counts();
+    let verdict = if passed {
+        "ALL INVARIANTS HELD"
+    } else {
+        "INVARIANTS WERE VIOLATED"
+    };
+
     format!(
-        "seed {}: {} faults in {} s; operators: {} acknowledged, {} pending, {} rejected; clients: {} requests succeeded, {} failed during faults; {} terms; {} engine polls; {} planned stops checked; {} acknowledged writes; converged within {slowest:.1} s{}{}\n{}",
-        config.seed,
-        fault_count,
-        config.duration.as_secs(),
-        count(&ops.accepted),
-        count(&ops.pending),
-        count(&ops.rejected),
-        count(&clients.succeeded),
-        harness.failures_during_faults(),
-        replay.terms.len(),
-        count(&harness.monitor.polls),
-        replay.planned_stops,
-        replay.acknowledged(),
-        describe_growth(&harness.agent_usage),
-        describe_hung_engines(harness.hung_engines.len()),
-        if passed {
-            "ALL INVARIANTS HELD"
-        } else {
-            "INVARIANTS WERE VIOLATED"
-        }
+        "seed {seed}: {fault_count} faults in {seconds} s; \
+         operators: {accepted} acknowledged, {pending} pending, {rejected} rejected; \
+         clients: {succeeded} requests succeeded, {failed} failed during faults; \
+         {terms} terms; {polls} engine polls; {planned_stops} planned stops checked; \
+         {writes} acknowledged writes; converged within {slowest:.1} s{growth}{hung_engines}\n\
+         {verdict}",
+        seed = config.seed,
+        seconds = config.duration.as_secs(),
+        succeeded = harness.clients.succeeded.load(Ordering::Relaxed),
+        failed = harness.failures_during_faults(),
+        terms = replay.terms.len(),
+        polls = harness.monitor.polls.load(Ordering::Relaxed),
+        planned_stops = replay.planned_stops,
+        writes = replay.acknowledged(),
+        slowest = harness.slowest_convergence().as_secs_f64(),
+        growth = describe_growth(&harness.agent_usage),
+        hung_engines = describe_hung_engines(harness.hung_engines.len()),
     )
 }

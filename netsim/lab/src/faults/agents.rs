@@ -1,14 +1,14 @@
 //! Fault scenarios for agents: kills, upgrades, disk rollback, and repeated leaving and joining.
 
-use super::FaultsConfig;
-use crate::chaos::{Harness, TIMEOUT};
+use super::{FaultsConfig, random_other_node};
+use crate::chaos::{CommandMix, Harness, TIMEOUT};
 use crate::wait_until;
 use anyhow::{Context, Result, ensure};
 use netsim::invariants::Violation;
 use netsim::rng::Rng;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
@@ -24,74 +24,91 @@ const CHANGES_BETWEEN_UPGRADES: Duration = Duration::from_secs(2);
 /// Kills and restarts random agents `times` times while operators run commands.
 pub fn kills(harness: &mut Harness<'_>, rng: &mut Rng, times: usize) -> Result<String> {
     let mut operator_rng = Rng::for_purpose(rng.next_u64(), "operators");
-    let nodes = harness.lab.config.nodes;
-    let killed: Result<Vec<usize>> = harness.with_operators(&mut operator_rng, true, |harness| {
-        let mut killed = vec![0; nodes];
-        for iteration in 0..times {
-            if iteration > 0 && iteration % KILLS_IN_A_ROW == 0 {
-                harness.wait_ready()?;
-            }
-            thread::sleep(Duration::from_millis(rng.between(0, MAX_KILL_DELAY_MS)));
-            let node = 1 + rng.index(nodes);
-            // The kill fails if the agent is not running, which means that it could not restart
-            // from its disk.
-            harness
-                .lab
-                .kill_agent(node)
-                .with_context(|| harness.log_tail(node))?;
-            harness.lab.spawn_agent(node)?;
-            killed[node - 1] += 1;
-        }
-        Ok(killed)
-    });
-    let killed = killed?;
+    let killed = harness.with_operators(&mut operator_rng, CommandMix::Disruptive, |harness| {
+        kill_repeatedly(harness, rng, times)
+    })?;
+
     harness.wait_ready()?;
     Ok(format!("{times} kills, per node {killed:?}"))
+}
+
+/// Kills and restarts a random agent `times` times. Returns the number of kills of each node.
+fn kill_repeatedly(harness: &Harness<'_>, rng: &mut Rng, times: usize) -> Result<Vec<usize>> {
+    let lab = harness.lab;
+    let mut killed = vec![0; lab.config.nodes];
+
+    for iteration in 0..times {
+        if iteration > 0 && iteration % KILLS_IN_A_ROW == 0 {
+            harness.wait_ready()?;
+        }
+        thread::sleep(Duration::from_millis(rng.between(0, MAX_KILL_DELAY_MS)));
+
+        // The kill fails if the agent is not running, which means that it could not restart from
+        // its disk.
+        let node = 1 + rng.index(lab.config.nodes);
+        lab.kill_agent(node)
+            .with_context(|| harness.log_tail(node))?;
+        lab.spawn_agent(node)?;
+        killed[node - 1] += 1;
+    }
+
+    Ok(killed)
 }
 
 /// Upgrades the agents one at a time, and then downgrades them. No task may restart and no request
 /// may fail.
 pub fn upgrade(harness: &mut Harness<'_>, rng: &mut Rng, config: &FaultsConfig) -> Result<String> {
-    let nodes = harness.lab.config.nodes;
     let (old, new) = match &config.old_binary {
         Some(old) => (old.clone(), config.peer.clone()),
         None => (config.peer.clone(), write_next_release(config)?),
     };
+
+    let nodes = harness.lab.config.nodes;
     harness.expect_no_failures(|harness| {
         for (binary, step) in [(&new, "upgraded"), (&old, "downgraded")] {
             for node in 1..=nodes {
                 harness.heal_and_converge()?;
-                let (before, daemon) = (
-                    harness.running_tasks(node)?,
-                    harness.lab.network_daemon_pid(node),
-                );
-                harness.lab.stop_agent(node)?;
-                harness.lab.install(node, binary);
-                harness.lab.start_agent(node, None)?;
-                harness.wait_ready()?;
-                let after = harness.running_tasks(node)?;
-                if before != after {
-                    let text = format!(
-                        "n{node} ran {before:?} before its agent was {step}, and {after:?} after"
-                    );
-                    harness.events.record_violation(&Violation::new("P2", text));
-                }
-                let is_replaced =
-                    || daemon.is_none() || harness.lab.network_daemon_pid(node) != daemon;
-                wait_until(
-                    "the other binary has replaced the network daemon",
-                    TIMEOUT,
-                    is_replaced,
-                )?;
-                harness.events.log(&format!("n{node}"), step);
+                replace_binary(harness, node, binary, step)?;
                 harness.run_fault_free_phase(rng, CHANGES_BETWEEN_UPGRADES);
             }
         }
         Ok(())
     })?;
+
     Ok(format!(
         "{nodes} agents upgraded and downgraded one at a time, with changes in between"
     ))
+}
+
+/// Restarts an agent with another binary, and records a violation if the node's tasks change.
+/// `step` names the change in messages: `upgraded` or `downgraded`.
+fn replace_binary(harness: &Harness<'_>, node: usize, binary: &Path, step: &str) -> Result<()> {
+    let lab = harness.lab;
+    let before = harness.running_tasks(node)?;
+    let old_daemon = lab.network_daemon_pid(node);
+
+    lab.stop_agent(node)?;
+    lab.install(node, binary);
+    lab.start_agent(node, None)?;
+    harness.wait_ready()?;
+
+    let after = harness.running_tasks(node)?;
+    if before != after {
+        let text =
+            format!("n{node} ran {before:?} before its agent was {step}, and {after:?} after");
+        harness.events.record_violation(&Violation::new("P2", text));
+    }
+
+    if old_daemon.is_some() {
+        wait_until(
+            "the other binary has replaced the network daemon",
+            TIMEOUT,
+            || lab.network_daemon_pid(node) != old_daemon,
+        )?;
+    }
+
+    harness.events.log_node(node, step);
+    Ok(())
 }
 
 /// Writes a stand-in for the next release, and returns its path. It is a copy of the binary that
@@ -99,9 +116,12 @@ pub fn upgrade(harness: &mut Harness<'_>, rng: &mut Rng, config: &FaultsConfig) 
 /// network daemon.
 fn write_next_release(config: &FaultsConfig) -> Result<PathBuf> {
     let dir = config.dir.join("next-release");
-    let (copy, script) = (dir.join("peer"), dir.join("peer.sh"));
     fs::create_dir_all(&dir)?;
+
+    let copy = dir.join("peer");
     fs::copy(&config.peer, &copy).context("cannot copy the peer binary")?;
+
+    let script = dir.join("peer.sh");
     fs::write(
         &script,
         format!(
@@ -119,29 +139,31 @@ pub fn disk_rollback(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String>
         .injector
         .leader()
         .context("the cluster has no leader")?;
-    let other = 1
-        + (leader - 1 + rng.between(1, harness.lab.config.nodes as u64 - 1) as usize)
-            % harness.lab.config.nodes;
+    let other = random_other_node(rng, harness.lab.config.nodes, leader);
     let snapshot_age = Duration::from_secs(15);
+
     for node in [leader, other] {
         harness.lab.kill_agent(node)?;
         harness.lab.snapshot_disk(node)?;
         harness.lab.start_agent(node, None)?;
-        harness.with_operators(rng, true, |_| thread::sleep(snapshot_age));
+
+        // The restore discards these changes from the node's disk.
+        harness.run_operators_for(rng, CommandMix::Disruptive, snapshot_age);
+
         harness.lab.kill_agent(node)?;
         harness.lab.restore_disk(node)?;
         harness.mark_restored(node);
-        harness.events.log(
-            &format!("n{node}"),
-            &format!(
-                "disk restored from a snapshot taken {} s ago",
-                snapshot_age.as_secs()
-            ),
+        let event = format!(
+            "disk restored from a snapshot taken {} s ago",
+            snapshot_age.as_secs()
         );
+        harness.events.log_node(node, &event);
+
         harness.lab.start_agent(node, None)?;
-        harness.with_operators(rng, true, |_| thread::sleep(snapshot_age / 3));
+        harness.run_operators_for(rng, CommandMix::Disruptive, snapshot_age / 3);
         harness.wait_ready()?;
     }
+
     Ok(format!(
         "disks of n{leader} (the leader) and n{other} rolled back by {} s of changes",
         snapshot_age.as_secs()
@@ -154,32 +176,20 @@ pub fn joins(harness: &mut Harness<'_>, rng: &mut Rng, times: usize) -> Result<S
     let token = harness
         .lab
         .peer_ok(1, &["token", "-q", "--expires", "24h"])?;
+
     let before = harness.lab.agent_usage(1)?;
     let mut operator_rng = Rng::for_purpose(rng.next_u64(), "operators");
+
     harness.injector.mark_unavailable(node);
     harness.expect_no_failures(|harness| {
-        harness.with_operators(&mut operator_rng, false, |harness| {
-            for iteration in 1..=times {
-                harness
-                    .lab
-                    .peer_ok(node, &["leave"])
-                    .with_context(|| format!("leave number {iteration}"))?;
-                wait_until("the agent exits after leaving", TIMEOUT, || {
-                    !harness.lab.is_agent_running(node)
-                })?;
-                harness.lab.wipe_disk(node)?;
-                harness.lab.start_agent(node, Some(token.trim()))?;
-                if iteration % 20 == 0 {
-                    harness
-                        .events
-                        .log(&format!("n{node}"), &format!("joined {iteration} times"));
-                }
-            }
-            Ok(())
+        harness.with_operators(&mut operator_rng, CommandMix::Planned, |harness| {
+            rejoin_repeatedly(harness, node, token.trim(), times)
         })
     })?;
+
     harness.injector.mark_available(node);
     harness.wait_ready()?;
+
     let listed = harness
         .lab
         .peer_ok(1, &["node", "ls", "-q"])?
@@ -189,8 +199,31 @@ pub fn joins(harness: &mut Harness<'_>, rng: &mut Rng, times: usize) -> Result<S
         listed == node,
         "{listed} nodes are listed, but the cluster has {node} members"
     );
+
     let after = harness.lab.agent_usage(1)?;
     Ok(format!(
         "left and joined {times} times; n1's agent: {before} before, {after} after"
     ))
+}
+
+/// Makes `node` leave, lose its data and join again, `times` times.
+fn rejoin_repeatedly(harness: &Harness<'_>, node: usize, token: &str, times: usize) -> Result<()> {
+    let lab = harness.lab;
+    for iteration in 1..=times {
+        lab.peer_ok(node, &["leave"])
+            .with_context(|| format!("leave number {iteration}"))?;
+        wait_until("the agent exits after leaving", TIMEOUT, || {
+            !lab.is_agent_running(node)
+        })?;
+
+        lab.wipe_disk(node)?;
+        lab.start_agent(node, Some(token))?;
+
+        if iteration % 20 == 0 {
+            harness
+                .events
+                .log_node(node, &format!("joined {iteration} times"));
+        }
+    }
+    Ok(())
 }

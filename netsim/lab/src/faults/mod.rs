@@ -8,15 +8,16 @@ mod agents;
 mod machine;
 mod network;
 
-use super::chaos::{EventLog, Harness};
+use super::chaos::{CommandCounts, EventLog, Harness};
 use super::{AgentOptions, Lab, LabConfig};
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use netsim::invariants::Violation;
 use netsim::rng::Rng;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Duration of the planned changes on the healed cluster at the end of each scenario.
@@ -77,8 +78,8 @@ pub struct ScenarioResult {
     pub succeeded: u64,
     /// Number of client requests that failed during a fault.
     pub failed: usize,
-    /// Numbers of acknowledged, pending and rejected operator commands.
-    pub commands: [u64; 3],
+    /// Outcomes of the operators' commands.
+    pub commands: CommandCounts,
     /// The longest time that the cluster needed to converge.
     pub convergence_time: Duration,
     /// One message per invariant violation. Empty if the scenario passed.
@@ -123,56 +124,71 @@ impl Scenario {
     }
 }
 
+/// Returns a random node other than `excluded`. Nodes are numbered from 1 to `nodes`.
+fn random_other_node(rng: &mut Rng, nodes: usize, excluded: usize) -> usize {
+    let distance = rng.between(1, nodes as u64 - 1) as usize;
+    1 + (excluded - 1 + distance) % nodes
+}
+
 /// Runs the scenarios in order. Prints events as they occur and a results table at the end.
 pub fn run(config: &FaultsConfig, scenarios: &[Scenario]) -> Result<Vec<ScenarioResult>> {
-    let results = scenarios.iter().map(|scenario| {
+    let mut results = Vec::new();
+    for scenario in scenarios {
         println!("{} with seed {} ...", scenario.name(), config.seed);
-        run_scenario(config, *scenario).with_context(|| format!("scenario {}", scenario.name()))
-    });
-    let results: Vec<ScenarioResult> = results.collect::<Result<_>>()?;
+        let result = run_scenario(config, *scenario)
+            .with_context(|| format!("scenario {}", scenario.name()))?;
+        results.push(result);
+    }
+
     println!("\n{}", table(&results, config.seed));
     Ok(results)
 }
 
+/// Runs one scenario in a new lab, and tears the lab down.
 fn run_scenario(config: &FaultsConfig, scenario: Scenario) -> Result<ScenarioResult> {
-    let nodes = scenario.nodes();
-    let old_binary = config
-        .old_binary
-        .iter()
-        .filter(|_| scenario == Scenario::Upgrade);
-    let binary_overrides = old_binary
-        .flat_map(|old_binary| (1..=nodes).map(move |node| (node, old_binary.clone())))
-        .collect();
-    let adjustable_clocks = scenario == Scenario::Clock;
-    let agents = AgentOptions {
-        traced: true,
-        adjustable_clocks,
-        binary_overrides: Mutex::new(binary_overrides),
-        ..AgentOptions::default()
+    let lab_config = LabConfig {
+        nodes: scenario.nodes(),
+        dir: config.dir.clone(),
+        peer: Some(config.peer.clone()),
     };
-    let mut lab = Lab::up_with(
-        LabConfig {
-            nodes,
-            dir: config.dir.clone(),
-            peer: Some(config.peer.clone()),
-        },
-        agents,
-    )?;
+    let mut lab = Lab::up_with(lab_config, agent_options(config, scenario))?;
+
     let events = EventLog::start();
     let mut harness = Harness::new(&lab, &events);
     let result = run_and_check(config, scenario, &mut harness);
-    if let Some(artifacts_dir) = &config.artifacts_dir
-        && result
-            .as_ref()
-            .map_or(true, |result| !result.violations.is_empty())
-    {
+
+    let passed = result
+        .as_ref()
+        .is_ok_and(|result| result.violations.is_empty());
+    if !passed && let Some(artifacts_dir) = &config.artifacts_dir {
         harness.save_artifacts(&artifacts_dir.join(scenario.name()))?;
     }
+
     drop(harness);
     lab.down()?;
     result
 }
 
+fn agent_options(config: &FaultsConfig, scenario: Scenario) -> AgentOptions {
+    // An upgrade starts with the old binary on every node.
+    let mut binary_overrides = BTreeMap::new();
+    if scenario == Scenario::Upgrade
+        && let Some(old_binary) = &config.old_binary
+    {
+        for node in 1..=scenario.nodes() {
+            binary_overrides.insert(node, old_binary.clone());
+        }
+    }
+
+    AgentOptions {
+        traced: true,
+        adjustable_clocks: scenario == Scenario::Clock,
+        binary_overrides: Mutex::new(binary_overrides),
+        ..AgentOptions::default()
+    }
+}
+
+/// Injects the scenario's faults under load, heals them, and checks the invariants.
 fn run_and_check(
     config: &FaultsConfig,
     scenario: Scenario,
@@ -184,38 +200,35 @@ fn run_and_check(
         harness.client_targets.pop();
     }
     harness.prepare()?;
+
     let description = harness.with_load(|harness| {
-        let description = scenario
-            .inject(harness, &mut rng, config)
-            .unwrap_or_else(|error| {
-                // Record the error and continue, so that the remaining checks and scenarios still run.
-                harness
-                    .events
-                    .record_violation(&Violation::new("scenario", format!("{error:#}")));
+        let description = match scenario.inject(harness, &mut rng, config) {
+            Ok(description) => description,
+            // Record the error and continue, so that the remaining checks and scenarios still run.
+            Err(error) => {
+                let violation = Violation::new("scenario", format!("{error:#}"));
+                harness.events.record_violation(&violation);
                 "aborted".to_owned()
-            });
+            }
+        };
+
         harness.heal_and_converge()?;
         harness.run_fault_free_phase(&mut rng, FINAL_FAULT_FREE_DURATION);
         harness.heal_and_converge()?;
         Ok(description)
     })?;
+
     let replay = harness.check_invariants()?;
-    let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
-    let operators = &harness.operators;
     let result = ScenarioResult {
         scenario,
         description: format!("{description}; {} terms", replay.terms.len()),
-        succeeded: count(&harness.clients.succeeded),
+        succeeded: harness.clients.succeeded.load(Ordering::Relaxed),
         failed: harness.failures_during_faults(),
-        commands: [&operators.accepted, &operators.pending, &operators.rejected].map(count),
-        convergence_time: harness
-            .convergence_times
-            .iter()
-            .max()
-            .copied()
-            .unwrap_or_default(),
+        commands: harness.operators.counts(),
+        convergence_time: harness.slowest_convergence(),
         violations: harness.events.violations(),
     };
+
     let status = if result.violations.is_empty() {
         "all invariants held"
     } else {
@@ -228,7 +241,9 @@ fn run_and_check(
 /// Renders the results as a Markdown table.
 pub fn table(results: &[ScenarioResult], seed: u64) -> String {
     let mut table = format!(
-        "| scenario (seed {seed}) | description | requests succeeded / failed during faults | commands acknowledged / pending / rejected | converged after | violations |\n|---|---|---|---|---|---|\n"
+        "| scenario (seed {seed}) | description | requests succeeded / failed during faults \
+         | commands acknowledged / pending / rejected | converged after | violations |\n\
+         |---|---|---|---|---|---|\n"
     );
     for result in results {
         table += &table_row(result);
@@ -238,12 +253,17 @@ pub fn table(results: &[ScenarioResult], seed: u64) -> String {
 }
 
 fn table_row(result: &ScenarioResult) -> String {
-    let [accepted, pending, rejected] = result.commands;
+    let CommandCounts {
+        accepted,
+        pending,
+        rejected,
+    } = result.commands;
     let violations = if result.violations.is_empty() {
         "none".to_owned()
     } else {
         result.violations.len().to_string()
     };
+
     format!(
         "| {} | {} | {} / {} | {accepted} / {pending} / {rejected} | {:.1} s | {violations} |",
         result.scenario.name(),
@@ -265,7 +285,11 @@ mod tests {
             description: "the disk of n5 full for 12 s".to_owned(),
             succeeded: 2_003,
             failed: 1,
-            commands: [24, 2, 3],
+            commands: CommandCounts {
+                accepted: 24,
+                pending: 2,
+                rejected: 3,
+            },
             convergence_time: Duration::from_millis(4_240),
             violations: Vec::new(),
         };
