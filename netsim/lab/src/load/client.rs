@@ -1,6 +1,6 @@
 //! One load client, which sends HTTP requests sequentially and classifies failures.
 
-use super::{LoadState, MAX_FAILURE_MESSAGES, Mode};
+use super::{FailureWindow, LoadState, MAX_FAILURE_MESSAGES, Mode};
 use crate::http::{self, RequestError};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
@@ -18,50 +18,57 @@ pub fn run(shared: &LoadState, target: SocketAddr) {
             connection = None;
             shared.report().closed_by_server += 1;
         }
+
         let started_at = Instant::now();
         let outcome = request(shared, target, &mut connection);
         let latency = started_at.elapsed();
-        let failed = outcome.is_err();
-        {
-            let mut report = shared.report();
-            match outcome {
-                Ok(()) => {
-                    report.succeeded += 1;
-                    report
-                        .latencies_us
-                        .push(u32::try_from(latency.as_micros()).unwrap_or(u32::MAX));
-                }
-                Err(RequestError { kind, reason }) => {
-                    *report.failed.entry(kind).or_default() += 1;
-                    let finished_at = shared.started_at.elapsed();
-                    report.last_failure_start = report
-                        .last_failure_start
-                        .max(Some(finished_at.saturating_sub(latency)));
-                    report.failure_window = Some((
-                        report
-                            .failure_window
-                            .map_or(finished_at, |(first, _)| first),
-                        finished_at,
-                    ));
-                    if report.failure_messages.len() < MAX_FAILURE_MESSAGES {
-                        let ms = finished_at.as_millis();
-                        report.failure_messages.push(format!(
-                            "{ms} ms, {target}: {} ({reason}) after {latency:.1?}",
-                            kind.label()
-                        ));
-                    }
-                }
+
+        let pause = match outcome {
+            Ok(()) => {
+                record_success(shared, latency);
+                shared.config.think_time
             }
-        }
+            Err(error) => {
+                record_failure(shared, target, error, latency);
+                connection = None;
+                FAILURE_BACKOFF.max(shared.config.think_time)
+            }
+        };
         shared.completed.fetch_add(1, Ordering::Relaxed);
-        if failed {
-            connection = None;
-        }
-        std::thread::sleep(if failed {
-            FAILURE_BACKOFF.max(shared.config.think_time)
-        } else {
-            shared.config.think_time
-        });
+        std::thread::sleep(pause);
+    }
+}
+
+fn record_success(shared: &LoadState, latency: Duration) {
+    let latency_us = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX);
+
+    let mut report = shared.report();
+    report.succeeded += 1;
+    report.latencies_us.push(latency_us);
+}
+
+fn record_failure(shared: &LoadState, target: SocketAddr, error: RequestError, latency: Duration) {
+    let RequestError { kind, reason } = error;
+    let mut report = shared.report();
+    *report.failed.entry(kind).or_default() += 1;
+
+    // Read the clock under the lock, so that the end of the window never moves back.
+    let finished_at = shared.started_at.elapsed();
+    let started_at = finished_at.saturating_sub(latency);
+    report.last_failure_start = report.last_failure_start.max(Some(started_at));
+    report.failure_window = Some(FailureWindow {
+        first: report
+            .failure_window
+            .map_or(finished_at, |window| window.first),
+        last: finished_at,
+    });
+
+    if report.failure_messages.len() < MAX_FAILURE_MESSAGES {
+        let ms = finished_at.as_millis();
+        report.failure_messages.push(format!(
+            "{ms} ms, {target}: {} ({reason}) after {latency:.1?}",
+            kind.label()
+        ));
     }
 }
 
@@ -71,9 +78,15 @@ pub fn is_open(stream: &TcpStream) -> bool {
         .set_nonblocking(true)
         .and_then(|()| stream.peek(&mut [0]));
     let is_open = matches!(peeked, Err(error) if error.kind() == ErrorKind::WouldBlock);
-    is_open && stream.set_nonblocking(false).is_ok()
+    if !is_open {
+        return false;
+    }
+
+    stream.set_nonblocking(false).is_ok()
 }
 
+/// Sends one request, on `connection` if there is one. Stores the connection there if the next
+/// request can reuse it.
 fn request(
     shared: &LoadState,
     target: SocketAddr,
@@ -84,6 +97,7 @@ fn request(
         Some(stream) => stream,
         None => http::connect(target, config.timeout)?,
     };
+
     let path = if config.mode == Mode::Slow {
         "/slow"
     } else {
@@ -94,6 +108,7 @@ fn request(
     if response.status != 200 || !response.body.starts_with(&config.expected_prefix) {
         return Err(response.into_error());
     }
+
     if keep_alive && !response.closes_connection() {
         *connection = Some(stream);
     }

@@ -4,7 +4,8 @@
 //! fail.
 
 use super::scenarios::{
-    Loads, SERVICE, ScenarioConfig, create_service, is_userspace, wait_ready, wait_replicas,
+    Loads, PortReport, SERVICE, ScenarioConfig, create_service, is_userspace, wait_ready,
+    wait_replicas,
 };
 use super::{LoadReport, Mode, header};
 use crate::Lab;
@@ -69,6 +70,31 @@ impl FaultResult {
         self.last_failure
             .is_none_or(|last| last < self.fault.recovery_goal(self.kernel_mesh))
     }
+
+    /// Prints the result's row of the table, and the first failures below it.
+    fn print(&self) {
+        let name = format!("{:?}", self.fault);
+        let mode = format!("{:?}", self.mode);
+        let last_failure = match self.last_failure {
+            Some(last) => format!("{} ms", last.as_millis()),
+            None => "-".to_owned(),
+        };
+
+        let goal_ms = self.fault.recovery_goal(self.kernel_mesh).as_millis();
+        let verdict = if self.meets_goal() {
+            "reached"
+        } else {
+            "MISSED"
+        };
+        println!(
+            "{name:<9}{:<6}{mode:<11}{}{last_failure:>15}  <= {goal_ms} ms {verdict}",
+            self.port, self.report
+        );
+
+        for line in self.report.failure_messages.iter().take(3) {
+            println!("    {line}");
+        }
+    }
 }
 
 /// Injects the faults one at a time and reverts each. The lab must have agents.
@@ -82,35 +108,16 @@ pub fn run(lab: &Lab, faults: &[Fault], config: &ScenarioConfig) -> Result<Vec<F
         header(),
         "last failure"
     );
+
     let mut results = Vec::new();
     for fault in faults {
-        for result in run_fault(lab, *fault, config).with_context(|| format!("fault {fault:?}"))? {
-            let last_failure = result
-                .last_failure
-                .map_or("-".to_owned(), |last| format!("{} ms", last.as_millis()));
-            let goal = format!(
-                "<= {} ms {}",
-                fault.recovery_goal(result.kernel_mesh).as_millis(),
-                if result.meets_goal() {
-                    "reached"
-                } else {
-                    "MISSED"
-                }
-            );
-            let (name, mode) = (format!("{fault:?}"), format!("{:?}", result.mode));
-            println!(
-                "{name:<9}{:<6}{mode:<11}{}{last_failure:>15}  {goal}",
-                result.port, result.report
-            );
-            result
-                .report
-                .failure_messages
-                .iter()
-                .take(3)
-                .for_each(|line| println!("    {line}"));
-            results.push(result);
+        let batch = run_fault(lab, *fault, config).with_context(|| format!("fault {fault:?}"))?;
+        for result in &batch {
+            result.print();
         }
+        results.extend(batch);
     }
+
     lab.peer_ok(1, &["service", "rm", SERVICE])?;
     Ok(results)
 }
@@ -123,11 +130,14 @@ fn run_fault(lab: &Lab, fault: Fault, config: &ScenarioConfig) -> Result<Vec<Fau
         .filter(|node| *node != TARGET_NODE)
         .collect();
     let kernel_mesh = !is_userspace(lab)?;
+
+    // Send requests to the target node only on the ports that stay open during the fault.
     let targets_for = |protocol: &str| match fault {
         Fault::Replica => &all[..],
         Fault::Agent if kernel_mesh && protocol == "tcp" => &all[..],
         Fault::Agent | Fault::Node => &others[..],
     };
+
     let started_at = Instant::now();
     let loads = Loads::start(targets_for, config)?;
     std::thread::sleep(LOAD_BEFORE_FAULT);
@@ -135,42 +145,45 @@ fn run_fault(lab: &Lab, fault: Fault, config: &ScenarioConfig) -> Result<Vec<Fau
     let injected = inject(lab, fault);
     std::thread::sleep(LOAD_AFTER_FAULT);
     let reports = loads.stop();
-    injected.and_then(|()| revert(lab, fault))?;
-    let result = |(port, mode, report): (&'static str, Mode, LoadReport)| {
+
+    injected?;
+    revert(lab, fault)?;
+
+    let mut results = Vec::new();
+    for PortReport { port, mode, report } in reports {
         let last_failure = report
             .last_failure_start
             .map(|last| last.saturating_sub(fault_at));
-        FaultResult {
+        results.push(FaultResult {
             fault,
             port,
             mode,
             report,
             kernel_mesh,
             last_failure,
-        }
-    };
-    Ok(reports.into_iter().map(result).collect())
+        });
+    }
+    Ok(results)
 }
 
 fn inject(lab: &Lab, fault: Fault) -> Result<()> {
     match fault {
-        Fault::Replica => {
-            let socket = lab.engine_socket(TARGET_NODE);
-            let listed = request_json(&socket, "GET", "/containers/json", None)?;
-            let id = listed[0]["Id"]
-                .as_str()
-                .with_context(|| format!("node {TARGET_NODE} runs no replica"))?;
-            request(
-                &socket,
-                "POST",
-                &format!("/containers/{id}/kill?signal=KILL"),
-                None,
-            )
-            .map(drop)
-        }
+        Fault::Replica => kill_replica(lab),
         Fault::Node => lab.set_link(TARGET_NODE, false),
         Fault::Agent => lab.kill_agent(TARGET_NODE),
     }
+}
+
+fn kill_replica(lab: &Lab) -> Result<()> {
+    let socket = lab.engine_socket(TARGET_NODE);
+    let listed = request_json(&socket, "GET", "/containers/json", None)?;
+    let id = listed[0]["Id"]
+        .as_str()
+        .with_context(|| format!("node {TARGET_NODE} runs no replica"))?;
+
+    let path = format!("/containers/{id}/kill?signal=KILL");
+    request(&socket, "POST", &path, None)?;
+    Ok(())
 }
 
 /// Reverts the fault and redistributes the replicas, so that the target node has a replica for the
@@ -181,6 +194,7 @@ fn revert(lab: &Lab, fault: Fault) -> Result<()> {
         Fault::Node => lab.set_link(TARGET_NODE, true)?,
         Fault::Agent => lab.start_agent(TARGET_NODE, None)?,
     }
+
     wait_ready(lab, 1)?;
     lab.peer_ok(1, &["service", "update", "--force", SERVICE])?;
     wait_replicas(lab, 1, 5)

@@ -7,6 +7,7 @@ mod client;
 pub mod faults;
 pub mod scenarios;
 
+use super::address;
 use super::http::FailureKind;
 use anyhow::{Result, ensure};
 use std::collections::BTreeMap;
@@ -55,6 +56,7 @@ pub struct Load {
     started_at: Instant,
 }
 
+/// The state that the clients of one load share.
 struct LoadState {
     config: LoadConfig,
     started_at: Instant,
@@ -79,10 +81,29 @@ pub struct LoadReport {
     pub latencies_us: Vec<u32>,
     /// How long the load ran.
     pub duration: Duration,
-    /// End times of the first and the last failed request, relative to the start of the load.
-    pub failure_window: Option<(Duration, Duration)>,
+    /// The period in which requests failed, if any did.
+    pub failure_window: Option<FailureWindow>,
     /// Start time of the last failed request, relative to the start of the load.
     pub last_failure_start: Option<Duration>,
+}
+
+/// End times of the first and the last failed request, relative to the start of the load.
+#[derive(Debug, Clone, Copy)]
+pub struct FailureWindow {
+    /// End time of the first failed request.
+    pub first: Duration,
+    /// End time of the last failed request.
+    pub last: Duration,
+}
+
+/// Returns the address of a published port on a node.
+pub(crate) fn target(node: usize, port: u16) -> Result<SocketAddr> {
+    Ok(SocketAddr::new(address(node).parse()?, port))
+}
+
+/// Returns the address of a published port on each of `nodes`.
+pub(crate) fn targets(nodes: &[usize], port: u16) -> Result<Vec<SocketAddr>> {
+    nodes.iter().map(|node| target(*node, port)).collect()
 }
 
 impl Load {
@@ -92,8 +113,8 @@ impl Load {
             !config.targets.is_empty() && config.clients > 0,
             "a load needs at least one target and one client"
         );
+
         let started_at = Instant::now();
-        let (targets, count) = (config.targets.clone(), config.clients);
         let shared = Arc::new(LoadState {
             config,
             started_at,
@@ -101,14 +122,15 @@ impl Load {
             stop: AtomicBool::new(false),
             report: Mutex::default(),
         });
-        let start = |target: SocketAddr| {
-            let shared = shared.clone();
-            std::thread::spawn(move || client::run(&shared, target))
-        };
-        let clients = (0..count)
-            .flat_map(|_| targets.iter().copied())
-            .map(start)
-            .collect();
+
+        let mut clients = Vec::new();
+        for _ in 0..shared.config.clients {
+            for &target in &shared.config.targets {
+                let shared = shared.clone();
+                clients.push(std::thread::spawn(move || client::run(&shared, target)));
+            }
+        }
+
         Ok(Self {
             shared,
             clients,
@@ -125,6 +147,7 @@ impl Load {
     pub fn stop(self) -> LoadReport {
         self.shared.stop.store(true, Ordering::Relaxed);
         let duration = self.started_at.elapsed();
+
         for client in self.clients {
             if client.join().is_err() {
                 self.shared
@@ -133,6 +156,7 @@ impl Load {
                     .push("a client panicked".to_owned());
             }
         }
+
         let mut report = self.shared.report().clone();
         report.duration = duration;
         report.latencies_us.sort_unstable();
@@ -163,28 +187,33 @@ impl LoadReport {
         for (kind, count) in other.failed {
             *self.failed.entry(kind).or_default() += count;
         }
+
         let remaining = MAX_FAILURE_MESSAGES.saturating_sub(self.failure_messages.len());
         self.failure_messages
             .extend(other.failure_messages.into_iter().take(remaining));
         self.closed_by_server += other.closed_by_server;
         self.latencies_us.extend(other.latencies_us);
         self.latencies_us.sort_unstable();
-        self.failure_window = match (self.failure_window, other.failure_window) {
-            (Some((first, _)), Some((_, last))) => Some((first, self.duration + last)),
-            (None, Some((first, last))) => Some((self.duration + first, self.duration + last)),
-            (failure_window, None) => failure_window,
-        };
-        self.last_failure_start = other
-            .last_failure_start
-            .map(|last| self.duration + last)
-            .or(self.last_failure_start);
+
+        // The other load's times are relative to its own start, which is the end of this load.
+        if let Some(later) = other.failure_window {
+            let first = match self.failure_window {
+                Some(earlier) => earlier.first,
+                None => self.duration + later.first,
+            };
+            let last = self.duration + later.last;
+            self.failure_window = Some(FailureWindow { first, last });
+        }
+        if let Some(start) = other.last_failure_start {
+            self.last_failure_start = Some(self.duration + start);
+        }
         self.duration += other.duration;
     }
 
     /// Returns a latency percentile in milliseconds, or 0 if no request succeeded.
     pub fn percentile_ms(&self, percent: usize) -> f64 {
-        let index = (self.latencies_us.len() * percent / 100)
-            .min(self.latencies_us.len().saturating_sub(1));
+        let count = self.latencies_us.len();
+        let index = (count * percent / 100).min(count.saturating_sub(1));
         self.latencies_us
             .get(index)
             .map_or(0.0, |us| f64::from(*us) / 1e3)
@@ -196,6 +225,7 @@ impl fmt::Display for LoadReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let per_second = self.requests() as f64 / self.duration.as_secs_f64().max(f64::EPSILON);
         write!(f, "{:>9}{:>8}", self.requests(), self.failures())?;
+
         for kind in FailureKind::ALL {
             write!(
                 f,
@@ -203,9 +233,11 @@ impl fmt::Display for LoadReport {
                 self.failed.get(&kind).copied().unwrap_or_default()
             )?;
         }
-        let window = self.failure_window.map_or("-".to_owned(), |(first, last)| {
-            format!("{} ms", (last - first).as_millis())
-        });
+
+        let window = match self.failure_window {
+            Some(FailureWindow { first, last }) => format!("{} ms", (last - first).as_millis()),
+            None => "-".to_owned(),
+        };
         write!(
             f,
             "{window:>10}{per_second:>9.0}{:>9.1}{:>9.1}",

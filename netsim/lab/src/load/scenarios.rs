@@ -3,11 +3,10 @@
 //! Clients send requests to a layer 4 port and an HTTP-aware port of one service, on every node. No
 //! request may fail, except in the cases listed in `LoadScenario::allows_failures`.
 
-use super::{Load, LoadConfig, LoadReport, Mode, header};
+use super::{Load, LoadConfig, LoadReport, Mode, header, target, targets};
 use crate::http::{self, request_json};
-use crate::{Lab, address, image, wait_until};
+use crate::{Lab, image, wait_until};
 use anyhow::{Context, Result, ensure};
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 pub(super) const SERVICE: &str = "web";
@@ -48,11 +47,16 @@ impl LoadScenario {
     ];
 
     /// Returns true if failures are unavoidable for this port, mode and image.
-    fn allows_failures(self, http: bool, mode: Mode, exits_immediately: bool) -> bool {
+    fn allows_failures(self, protocol: &str, mode: Mode, image_tag: &str) -> bool {
+        if protocol == "http" || mode != Mode::KeepAlive {
+            return false;
+        }
+
         // A layer 4 proxy cannot see request boundaries. A busy keep-alive connection therefore
         // breaks if the server exits without closing it between requests, or if the agent stops.
-        let connection_is_cut = exits_immediately || matches!(self, Self::Restart | Self::Lease);
-        !http && mode == Mode::KeepAlive && connection_is_cut
+        let exits_immediately = image_tag == "exit";
+        let stops_agent = matches!(self, Self::Restart | Self::Lease);
+        exits_immediately || stops_agent
     }
 }
 
@@ -90,6 +94,25 @@ impl ScenarioResult {
     pub fn has_unexpected_failures(&self) -> bool {
         self.report.failures() > 0 && !self.failures_allowed
     }
+
+    /// Prints the result's row of the table, and the first failures below it.
+    fn print(&self) {
+        let scenario = format!("{:?}", self.scenario);
+        let mode = format!("{:?}", self.mode);
+        let note = if self.failures_allowed && self.report.failures() > 0 {
+            "  (cannot be prevented on this port)"
+        } else {
+            ""
+        };
+        println!(
+            "{scenario:<12}{:<6}{mode:<11}{}{note}",
+            self.port, self.report
+        );
+
+        for line in self.report.failure_messages.iter().take(5) {
+            println!("    {line}");
+        }
+    }
 }
 
 /// Runs the scenarios in order and prints a results table. The lab must have agents.
@@ -100,42 +123,27 @@ pub fn run(
 ) -> Result<Vec<ScenarioResult>> {
     create_service(lab, config)?;
     println!("{:<12}{:<6}{:<11}{}", "scenario", "port", "mode", header());
+
     let mut results = Vec::new();
     for scenario in scenarios {
         let batch = run_scenario(lab, *scenario, config)
             .with_context(|| format!("scenario {scenario:?}"))?;
         for result in &batch {
-            let note = if result.failures_allowed && result.report.failures() > 0 {
-                "  (cannot be prevented on this port)"
-            } else {
-                ""
-            };
-            let (scenario, mode) = (
-                format!("{:?}", result.scenario),
-                format!("{:?}", result.mode),
-            );
-            println!(
-                "{scenario:<12}{:<6}{mode:<11}{}{note}",
-                result.port, result.report
-            );
-            result
-                .report
-                .failure_messages
-                .iter()
-                .take(5)
-                .for_each(|line| println!("    {line}"));
+            result.print();
         }
         results.extend(batch);
     }
+
     lab.peer_ok(1, &["service", "rm", SERVICE])?;
     Ok(results)
 }
 
+/// Creates the service, and waits until it responds on both ports of every node.
 pub(super) fn create_service(lab: &Lab, config: &ScenarioConfig) -> Result<()> {
     let [tcp_port, http_port] =
         PORTS.map(|(port, protocol)| format!("published={port},target=5000,protocol={protocol}"));
     let image = image(&config.tag);
-    let mut args = vec![
+    let args = [
         "service",
         "create",
         "-q",
@@ -145,8 +153,6 @@ pub(super) fn create_service(lab: &Lab, config: &ScenarioConfig) -> Result<()> {
         "5",
         "--publish",
         &tcp_port,
-    ];
-    args.extend([
         "--publish",
         &http_port,
         "--restart-delay",
@@ -154,47 +160,46 @@ pub(super) fn create_service(lab: &Lab, config: &ScenarioConfig) -> Result<()> {
         "--update-monitor",
         "500ms",
         &image,
-    ]);
+    ];
     lab.peer_ok(1, &args)?;
     wait_replicas(lab, 1, 5)?;
-    for (node, (port, _)) in (1..=lab.config.nodes).flat_map(|node| PORTS.map(|port| (node, port)))
-    {
-        let target = target(node, port)?;
-        let responds = || {
-            http::get(target, REQUEST_TIMEOUT)
-                .is_ok_and(|body| body.starts_with("Hello from greeter "))
-        };
-        wait_until(
-            &format!("node {node} responds on port {port}"),
-            TIMEOUT,
-            responds,
-        )?;
+
+    for node in 1..=lab.config.nodes {
+        for (port, _) in PORTS {
+            let target = target(node, port)?;
+            wait_until(
+                &format!("node {node} responds on port {port}"),
+                TIMEOUT,
+                || {
+                    let body = http::get(target, REQUEST_TIMEOUT);
+                    body.is_ok_and(|body| body.starts_with("Hello from greeter "))
+                },
+            )?;
+        }
     }
     Ok(())
 }
 
-fn load_config(
-    targets: Vec<SocketAddr>,
-    mode: Mode,
-    clients: usize,
-    think_time: Duration,
-) -> LoadConfig {
-    LoadConfig {
-        targets,
-        mode,
-        clients,
-        think_time,
-        timeout: REQUEST_TIMEOUT,
-        expected_prefix: "Hello from greeter ".to_owned(),
-    }
-}
-
-fn target(node: usize, port: u16) -> Result<SocketAddr> {
-    Ok(SocketAddr::new(address(node).parse()?, port))
-}
-
 /// One running load for each port and mode.
-pub(super) struct Loads(Vec<(&'static str, Mode, Load)>);
+pub(super) struct Loads {
+    loads: Vec<PortLoad>,
+}
+
+/// The running load of one port and mode.
+struct PortLoad {
+    /// The port's protocol: `tcp` or `http`.
+    port: &'static str,
+    mode: Mode,
+    load: Load,
+}
+
+/// The results of one port and mode.
+pub(super) struct PortReport {
+    /// The port's protocol: `tcp` or `http`.
+    pub port: &'static str,
+    pub mode: Mode,
+    pub report: LoadReport,
+}
 
 impl Loads {
     /// Starts the loads. `nodes` returns the target nodes for a port's protocol.
@@ -205,34 +210,35 @@ impl Loads {
         let mut loads = Vec::new();
         for (port, protocol) in PORTS {
             for mode in [Mode::New, Mode::KeepAlive, Mode::Slow] {
-                let targets = nodes(protocol)
-                    .iter()
-                    .map(|node| target(*node, port))
-                    .collect::<Result<Vec<_>>>()?;
-                loads.push((
-                    protocol,
+                let load = Load::start(LoadConfig {
+                    targets: targets(nodes(protocol), port)?,
                     mode,
-                    Load::start(load_config(
-                        targets,
-                        mode,
-                        config.clients,
-                        config.think_time,
-                    ))?,
-                ));
+                    clients: config.clients,
+                    think_time: config.think_time,
+                    timeout: REQUEST_TIMEOUT,
+                    expected_prefix: "Hello from greeter ".to_owned(),
+                })?;
+                loads.push(PortLoad {
+                    port: protocol,
+                    mode,
+                    load,
+                });
             }
         }
-        Ok(Self(loads))
+        Ok(Self { loads })
     }
 
     fn completed(&self) -> u64 {
-        self.0.iter().map(|(_, _, load)| load.completed()).sum()
+        self.loads.iter().map(|entry| entry.load.completed()).sum()
     }
 
-    pub(super) fn stop(self) -> Vec<(&'static str, Mode, LoadReport)> {
-        self.0
-            .into_iter()
-            .map(|(port, mode, load)| (port, mode, load.stop()))
-            .collect()
+    pub(super) fn stop(self) -> Vec<PortReport> {
+        let mut reports = Vec::new();
+        for PortLoad { port, mode, load } in self.loads {
+            let report = load.stop();
+            reports.push(PortReport { port, mode, report });
+        }
+        reports
     }
 }
 
@@ -241,69 +247,108 @@ fn run_scenario(
     scenario: LoadScenario,
     config: &ScenarioConfig,
 ) -> Result<Vec<ScenarioResult>> {
-    let nodes: Vec<usize> = (1..=lab.config.nodes).collect();
     prepare(lab, scenario)?;
-    let mut reports: Vec<(&'static str, Mode, LoadReport)> = Vec::new();
-    let mut add = |batch: Vec<(&'static str, Mode, LoadReport)>| {
-        for (port, mode, report) in batch {
-            match reports
-                .iter_mut()
-                .find(|(p, m, _)| (*p, *m) == (port, mode))
-            {
-                Some((_, _, sum)) => sum.append(report),
-                None => reports.push((port, mode, report)),
-            }
-        }
+    let reports = match scenario {
+        LoadScenario::Restart | LoadScenario::Lease => restart_under_load(lab, scenario, config)?,
+        _ => operate_under_load(lab, scenario, config)?,
     };
-    let started_at = Instant::now();
-    match scenario {
-        // While an agent is stopped, only the ports that the kernel forwards stay open on its node.
-        // Test the other ports on the other nodes only.
-        LoadScenario::Restart | LoadScenario::Lease => {
-            let kernel_mesh = !is_userspace(lab)?;
-            let stopped = if scenario == LoadScenario::Lease {
-                vec![leader_node(lab)?]
-            } else {
-                nodes.clone()
-            };
-            let share = config.requests / stopped.len() as u64;
-            for node in stopped {
-                let others: Vec<usize> = nodes.iter().copied().filter(|n| *n != node).collect();
-                let targets_for = |protocol: &str| {
-                    if kernel_mesh && protocol == "tcp" {
-                        &nodes[..]
-                    } else {
-                        &others[..]
-                    }
-                };
-                let loads = Loads::start(targets_for, config)?;
-                std::thread::sleep(MARGIN);
-                let outcome = restart(lab, node);
-                finish_load(&loads, share, started_at, config.max_duration);
-                add(loads.stop());
-                outcome?;
-            }
-        }
-        _ => {
-            let loads = Loads::start(|_| &nodes, config)?;
-            std::thread::sleep(MARGIN);
-            let outcome = run_operation(lab, scenario, &loads, config, started_at);
-            finish_load(&loads, config.requests, started_at, config.max_duration);
-            add(loads.stop());
-            outcome?;
-        }
-    }
-    let result = |(port, mode, report)| {
-        let failures_allowed = scenario.allows_failures(port == "http", mode, config.tag == "exit");
-        ScenarioResult {
+
+    let mut results = Vec::new();
+    for PortReport { port, mode, report } in reports {
+        let failures_allowed = scenario.allows_failures(port, mode, &config.tag);
+        results.push(ScenarioResult {
             scenario,
             port,
             mode,
             report,
             failures_allowed,
-        }
+        });
+    }
+    Ok(results)
+}
+
+/// Runs a scenario that stops no agent, with one set of loads on all nodes.
+fn operate_under_load(
+    lab: &Lab,
+    scenario: LoadScenario,
+    config: &ScenarioConfig,
+) -> Result<Vec<PortReport>> {
+    let nodes: Vec<usize> = (1..=lab.config.nodes).collect();
+    let started_at = Instant::now();
+    let loads = Loads::start(|_| &nodes, config)?;
+    std::thread::sleep(MARGIN);
+
+    // Stop the clients even if the operation fails.
+    let outcome = run_operation(lab, scenario, &loads, config, started_at);
+    finish_load(&loads, config.requests, started_at, config.max_duration);
+    let reports = loads.stop();
+    outcome?;
+
+    Ok(reports)
+}
+
+/// Restarts the leader's agent or all agents, each under a new set of loads. Returns the sum of the
+/// results.
+fn restart_under_load(
+    lab: &Lab,
+    scenario: LoadScenario,
+    config: &ScenarioConfig,
+) -> Result<Vec<PortReport>> {
+    let nodes: Vec<usize> = (1..=lab.config.nodes).collect();
+    let started_at = Instant::now();
+    let kernel_mesh = !is_userspace(lab)?;
+    let restarted = if scenario == LoadScenario::Lease {
+        vec![leader_node(lab)?]
+    } else {
+        nodes.clone()
     };
-    Ok(reports.into_iter().map(result).collect())
+    let requests_per_restart = config.requests / restarted.len() as u64;
+
+    let mut totals = Vec::new();
+    for node in restarted {
+        // While an agent is stopped, only the ports that the kernel forwards stay open on its node.
+        // Test the other ports on the other nodes only.
+        let others: Vec<usize> = nodes
+            .iter()
+            .copied()
+            .filter(|other| *other != node)
+            .collect();
+        let targets_for = |protocol: &str| {
+            if kernel_mesh && protocol == "tcp" {
+                &nodes[..]
+            } else {
+                &others[..]
+            }
+        };
+        let loads = Loads::start(targets_for, config)?;
+        std::thread::sleep(MARGIN);
+
+        // Stop the clients even if the restart fails.
+        let outcome = restart(lab, node);
+        finish_load(
+            &loads,
+            requests_per_restart,
+            started_at,
+            config.max_duration,
+        );
+        add_reports(&mut totals, loads.stop());
+        outcome?;
+    }
+
+    Ok(totals)
+}
+
+/// Adds each report to the total of its port and mode.
+fn add_reports(totals: &mut Vec<PortReport>, reports: Vec<PortReport>) {
+    for new in reports {
+        let total = totals
+            .iter_mut()
+            .find(|total| total.port == new.port && total.mode == new.mode);
+        match total {
+            Some(total) => total.report.append(new.report),
+            None => totals.push(new),
+        }
+    }
 }
 
 /// Keeps the load running until it reaches the request count or the time limit.
@@ -314,6 +359,7 @@ fn finish_load(loads: &Loads, requests: u64, started_at: Instant, max_duration: 
     }
 }
 
+/// Gives the service the replica count and update order that the scenario starts with.
 fn prepare(lab: &Lab, scenario: LoadScenario) -> Result<()> {
     let replicas = if scenario == LoadScenario::Scale {
         2
@@ -321,11 +367,13 @@ fn prepare(lab: &Lab, scenario: LoadScenario) -> Result<()> {
         5
     };
     lab.peer_ok(1, &["service", "scale", &format!("{SERVICE}={replicas}")])?;
+
     let order = match scenario {
         LoadScenario::StartFirst => "start-first",
         _ => "stop-first",
     };
     lab.peer_ok(1, &["service", "update", "--update-order", order, SERVICE])?;
+
     wait_replicas(lab, 1, replicas)
 }
 
@@ -347,48 +395,55 @@ fn run_operation(
         LoadScenario::StopFirst | LoadScenario::StartFirst => loop {
             lab.peer_ok(2, &["service", "update", "--force", SERVICE])?;
             wait_replicas(lab, 1, 5)?;
+
             // Repeat the update until the load is complete.
             if loads.completed() >= config.requests || started_at.elapsed() >= config.max_duration {
                 return Ok(());
             }
         },
-        LoadScenario::Drain => {
-            for node in 1..=lab.config.nodes {
-                let (api_node, name) = (node % lab.config.nodes + 1, format!("node{node}"));
-                lab.peer_ok(
-                    api_node,
-                    &["node", "update", "--availability", "drain", &name],
-                )?;
-                wait_until(
-                    &format!("{name} runs no replica and the other nodes run five"),
-                    TIMEOUT,
-                    || {
-                        running_hosts(lab, api_node)
-                            .is_ok_and(|hosts| hosts.len() == 5 && !hosts.contains(&name))
-                    },
-                )?;
-                lab.peer_ok(
-                    api_node,
-                    &["node", "update", "--availability", "active", &name],
-                )?;
-            }
-            // Move some replicas back to the nodes that are now empty.
-            lab.peer_ok(1, &["service", "update", "--force", SERVICE])?;
-            wait_replicas(lab, 1, 5)
-        }
-        // `run_scenario` handles these scenarios, one node at a time.
+        LoadScenario::Drain => drain_each_node(lab),
+        // `restart_under_load` runs these scenarios, one node at a time.
         LoadScenario::Restart | LoadScenario::Lease => Ok(()),
     }
+}
+
+/// Drains and reactivates each node in turn. The commands go through the next node.
+fn drain_each_node(lab: &Lab) -> Result<()> {
+    for node in 1..=lab.config.nodes {
+        let api_node = node % lab.config.nodes + 1;
+        let name = format!("node{node}");
+
+        lab.peer_ok(
+            api_node,
+            &["node", "update", "--availability", "drain", &name],
+        )?;
+        let description = format!("{name} runs no replica and the other nodes run five");
+        wait_until(&description, TIMEOUT, || {
+            let hosts = running_hosts(lab, api_node);
+            hosts.is_ok_and(|hosts| hosts.len() == 5 && !hosts.contains(&name))
+        })?;
+
+        lab.peer_ok(
+            api_node,
+            &["node", "update", "--availability", "active", &name],
+        )?;
+    }
+
+    // Move some replicas back to the nodes that are now empty.
+    lab.peer_ok(1, &["service", "update", "--force", SERVICE])?;
+    wait_replicas(lab, 1, 5)
 }
 
 /// Stops a node's agent gracefully, and restarts it once another node is the leader.
 fn restart(lab: &Lab, node: usize) -> Result<()> {
     lab.stop_agent(node)?;
+
     let other = node % lab.config.nodes + 1;
     let name = format!("node{node}");
     wait_until("another node is the leader", TIMEOUT, || {
         leader_hostname(lab, other).is_ok_and(|leader| !leader.is_empty() && leader != name)
     })?;
+
     lab.start_agent(node, None)?;
     wait_ready(lab, other)?;
     wait_replicas(lab, node, 5)
@@ -396,13 +451,13 @@ fn restart(lab: &Lab, node: usize) -> Result<()> {
 
 /// Waits until `api_node` sees all nodes as ready.
 pub(crate) fn wait_ready(lab: &Lab, api_node: usize) -> Result<()> {
-    let ready = || {
+    wait_until("all nodes are ready", TIMEOUT, || {
         let listed = lab.peer_ok(api_node, &["node", "ls"]);
         listed.is_ok_and(|table| table.matches(" Ready ").count() == lab.config.nodes)
-    };
-    wait_until("all nodes are ready", TIMEOUT, ready)
+    })
 }
 
+/// Returns the leader's hostname, or an empty string if `api_node` lists no leader.
 fn leader_hostname(lab: &Lab, api_node: usize) -> Result<String> {
     let table = lab.peer_ok(
         api_node,
@@ -434,11 +489,16 @@ fn running_hosts(lab: &Lab, api_node: usize) -> Result<Vec<String>> {
         api_node,
         &["service", "ps", "--no-trunc", "--format", format, SERVICE],
     )?;
-    let host_if_running = |line: &str| {
-        let (node, rest) = line.split_once(' ')?;
-        rest.starts_with("Running Running").then(|| node.to_owned())
-    };
-    Ok(table.lines().filter_map(host_if_running).collect())
+
+    let mut hosts = Vec::new();
+    for line in table.lines() {
+        if let Some((host, states)) = line.split_once(' ')
+            && states.starts_with("Running Running")
+        {
+            hosts.push(host.to_owned());
+        }
+    }
+    Ok(hosts)
 }
 
 pub(super) fn wait_replicas(lab: &Lab, api_node: usize, count: usize) -> Result<()> {
@@ -457,6 +517,7 @@ pub fn measure_idle_connections(
     let target = target(node, port)?;
     let pid = lab.agent_pid(node)?;
     let before = rss_kib(pid)?;
+
     let mut connections = Vec::with_capacity(count);
     for number in 0..count {
         let mut stream = http::connect(target, REQUEST_TIMEOUT)?;
@@ -464,6 +525,7 @@ pub fn measure_idle_connections(
             .with_context(|| format!("the request on connection {number}"))?;
         connections.push(stream);
     }
+
     let after = rss_kib(pid)?;
     let alive = connections
         .iter()
