@@ -1,9 +1,12 @@
 //! Command line of the lab.
+//!
+//! The arguments come first, and their doc comments are the help text. [`run`] dispatches to one
+//! function per command.
 
 use super::bench::{self, BenchConfig};
 use super::chaos::{self, ChaosConfig};
-use super::faults::{self as fault_scenarios, FaultsConfig, Scenario};
-use super::load::faults::{self, Fault};
+use super::faults::{self, FaultsConfig, Scenario};
+use super::load::faults::{self as mesh_faults, Fault};
 use super::load::scenarios::{self, LoadScenario, ScenarioConfig};
 use super::load::{self, Load, LoadConfig, Mode};
 use super::machines::{self, Machines};
@@ -12,10 +15,9 @@ use super::network_bench;
 use super::scale::{self, Benchmark, ScaleConfig};
 use super::swarm_bench::{self, SwarmBenchConfig};
 use super::{Lab, LabConfig, address, image};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,7 +27,8 @@ const DEFAULT_DIR: &str = "/tmp/peerlab";
 #[derive(Debug, Parser)]
 #[command(
     name = "lab",
-    about = "Run real nodes on one machine, each with a network namespace, a Docker Engine and a peer agent"
+    about = "Run real nodes on one machine, each with a network namespace, a Docker Engine \
+             and a peer agent"
 )]
 pub struct Cli {
     /// Directory for the lab's files (keep the path short: it contains Unix sockets)
@@ -39,20 +42,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum LabCommand {
     /// Start a lab with N nodes, test images and agents
-    Up {
-        /// Number of nodes
-        #[arg(long, default_value_t = 4)]
-        nodes: usize,
-        /// Start only the engines
-        #[arg(long)]
-        no_agents: bool,
-        /// Data plane of the mesh: kernel or userspace (default: the agents choose)
-        #[arg(long)]
-        mesh: Option<String>,
-        /// Path of the peer binary (default: next to this program)
-        #[arg(long, env = "PEER_BIN")]
-        peer: Option<PathBuf>,
-    },
+    Up(UpArgs),
     /// Start a lab of fresh Debian machines with systemd, sshd and Docker, but without peer
     Machines {
         /// Number of machines
@@ -61,16 +51,7 @@ pub enum LabCommand {
     },
     /// Run a command in a node's network namespace, with PEER_HOST and DOCKER_HOST set to its
     /// agent's socket; on a machine, run it as root in /root
-    Exec {
-        /// Set DOCKER_HOST to the engine's socket instead (always the case in a lab without agents)
-        #[arg(long)]
-        engine: bool,
-        /// Node number
-        node: usize,
-        /// Command and arguments
-        #[arg(trailing_var_arg = true, required = true)]
-        command: Vec<String>,
-    },
+    Exec(ExecArgs),
     /// Check that this machine can run a lab, and report what is missing
     Check,
     /// Tear down the lab if the process that created it dies
@@ -133,194 +114,96 @@ pub enum LabCommand {
     Down,
     /// Measure service creation and idle overhead, or compare with Docker Swarm (starts its own
     /// lab)
-    Bench {
-        /// Compare with another orchestrator on the same engines; writes benchmarks.md and
-        /// benchmarks.json
-        #[arg(long, value_enum, conflicts_with_all = ["nodes", "replicas", "idle", "json"])]
-        against: Option<Competitor>,
-        /// With --against: steps to run (default: all); other rows keep their previous results
-        #[arg(long, requires = "against", value_delimiter = ',', value_parser = PossibleValuesParser::new(swarm_bench::step_names()))]
-        steps: Vec<String>,
-        /// With --against: directory of benchmarks.md and benchmarks.json
-        #[arg(long, requires = "against", default_value = "docs")]
-        docs: PathBuf,
-        /// Number of nodes
-        #[arg(long, default_value_t = 3)]
-        nodes: usize,
-        /// Replicas of the created service
-        #[arg(long, default_value_t = 5)]
-        replicas: usize,
-        /// Number of measured rounds
-        #[arg(long, default_value_t = 7)]
-        rounds: usize,
-        /// Duration of the idle measurement, in seconds
-        #[arg(long, default_value_t = 60)]
-        idle: u64,
-        /// Path of the peer binary (default: next to this program)
-        #[arg(long, env = "PEER_BIN")]
-        peer: Option<PathBuf>,
-        /// Also write the results to this JSON file
-        #[arg(long)]
-        json: Option<PathBuf>,
-    },
+    Bench(BenchArgs),
     /// Measure many real agents on loopback with the built-in engine (needs neither root nor
     /// Docker)
     Scale(ScaleArgs),
     /// Send load to a published port of the running lab, and classify failed requests
-    Load {
-        /// Nodes to send requests to (default: all)
-        #[arg(long, value_delimiter = ',')]
-        nodes: Vec<usize>,
-        /// Published port
-        #[arg(long, default_value_t = 9_000)]
-        port: u16,
-        /// How clients use connections
-        #[arg(long, value_enum, default_value_t = Mode::New)]
-        mode: Mode,
-        /// Concurrent clients per node
-        #[arg(long, default_value_t = 10)]
-        clients: usize,
-        /// Total number of requests
-        #[arg(long, default_value_t = 20_000)]
-        requests: u64,
-        /// Instead, hold this many idle connections through the first node and report its agent's
-        /// memory growth
-        #[arg(long, conflicts_with_all = ["mode", "clients", "requests"])]
-        idle: Option<usize>,
-    },
+    Load(LoadArgs),
     /// Run routine operations under load and check that no request fails (starts its own lab)
-    Scenarios {
-        /// Number of nodes
-        #[arg(long, default_value_t = 3)]
-        nodes: usize,
-        /// Scenarios to run (default: all)
-        #[arg(value_enum)]
-        scenarios: Vec<LoadScenario>,
-        /// Image tag: "1" finishes requests on SIGTERM, "exit" exits immediately
-        #[arg(long, default_value = "1")]
-        tag: String,
-        /// Data plane of the mesh
-        #[arg(long, default_value = "kernel", value_parser = ["kernel", "userspace"])]
-        mesh: String,
-        /// Clients per mode, port and node
-        #[arg(long, default_value_t = 2)]
-        clients: usize,
-        /// Requests per scenario
-        #[arg(long, default_value_t = 200_000)]
-        requests: u64,
-        /// Pause after each response, in milliseconds; with 0 the load uses all available CPU
-        #[arg(long, default_value_t = 0)]
-        think_time: u64,
-        /// Stop a scenario's load after this many seconds, even if --requests is not reached
-        #[arg(long, default_value_t = 1_800)]
-        at_most: u64,
-        /// Path of the peer binary (default: next to this program)
-        #[arg(long, env = "PEER_BIN")]
-        peer: Option<PathBuf>,
-    },
+    Scenarios(ScenariosArgs),
     /// Fail a replica, a node and an agent under load; report how many requests fail and for how
     /// long (starts its own lab)
-    MeshFaults {
-        /// Number of nodes
-        #[arg(long, default_value_t = 3)]
-        nodes: usize,
-        /// Faults to inject (default: all)
-        #[arg(value_enum)]
-        faults: Vec<Fault>,
-        /// Data plane of the mesh
-        #[arg(long, default_value = "kernel", value_parser = ["kernel", "userspace"])]
-        mesh: String,
-        /// Clients per mode, port and node
-        #[arg(long, default_value_t = 2)]
-        clients: usize,
-        /// Pause after each response, in milliseconds
-        #[arg(long, default_value_t = 5)]
-        think_time: u64,
-        /// Path of the peer binary (default: next to this program)
-        #[arg(long, env = "PEER_BIN")]
-        peer: Option<PathBuf>,
-    },
+    MeshFaults(MeshFaultsArgs),
     /// Compare a published port with a direct connection and with Docker's own port (starts its own
     /// labs; needs ab and wrk)
-    MeshBench {
-        /// Data planes to measure, in order
-        #[arg(long, value_delimiter = ',', default_value = "kernel,userspace", value_parser = ["kernel", "userspace"])]
-        mesh: Vec<String>,
-        /// Encryption of the cluster network
-        #[arg(long, default_value = "off", value_parser = ["on", "off"])]
-        encryption: String,
-        /// Forward published ports directly between the nodes (needs --encryption off)
-        #[arg(long, default_value = "off", value_parser = ["on", "off"])]
-        direct_ports: String,
-        /// Number of measured rounds
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        /// Requests per measurement with new connections
-        #[arg(long, default_value_t = 20_000)]
-        requests: u64,
-        /// Duration of each keep-alive and bulk measurement
-        #[arg(long, default_value_t = 5)]
-        seconds: u64,
-        /// Path of the peer binary (default: next to this program)
-        #[arg(long, env = "PEER_BIN")]
-        peer: Option<PathBuf>,
-        /// Also write all rounds to this JSON file
-        #[arg(long)]
-        json: Option<PathBuf>,
-    },
+    MeshBench(MeshBenchArgs),
     /// Compare the cluster network, plain and encrypted, with Swarm's overlay (starts its own lab)
-    NetworkBench {
-        /// Number of measured rounds
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        /// Duration of each throughput measurement
-        #[arg(long, default_value_t = 3)]
-        seconds: u64,
-        /// Path of the peer binary (default: next to this program)
-        #[arg(long, env = "PEER_BIN")]
-        peer: Option<PathBuf>,
-    },
+    NetworkBench(NetworkBenchArgs),
     /// Inject random faults under load, heal them, and check the simulator's invariants (starts its
     /// own lab)
-    Chaos {
-        /// Number of nodes
-        #[arg(long, default_value_t = 5)]
-        nodes: usize,
-        /// Duration of the run, excluding startup and convergence
-        #[arg(long, default_value_t = 5)]
-        minutes: u64,
-        /// Seed for the faults, the operators' commands and their timing
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-        /// Path of the peer binary (default: next to this program)
-        #[arg(long, env = "PEER_BIN")]
-        peer: Option<PathBuf>,
-        /// Save traces and logs in this directory if an invariant is violated
-        #[arg(long)]
-        out: Option<PathBuf>,
-    },
+    Chaos(ChaosArgs),
     /// Run named fault scenarios under load and check the simulator's invariants (starts one lab
     /// per scenario)
-    Faults {
-        /// Scenarios to run (default: all)
-        #[arg(value_enum)]
-        scenarios: Vec<Scenario>,
-        /// Seed for the affected nodes, the timing and the operators' commands
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-        /// Repetitions in the kills and joins scenarios
-        #[arg(long, default_value_t = 200)]
-        times: usize,
-        /// Path of the peer binary to upgrade from (default: upgrade to a simulated next release)
-        #[arg(long, env = "PEER_OLD_BIN")]
-        old: Option<PathBuf>,
-        /// Path of the peer binary (default: next to this program)
-        #[arg(long, env = "PEER_BIN")]
-        peer: Option<PathBuf>,
-        /// Save traces and logs in this directory if an invariant is violated
-        #[arg(long)]
-        out: Option<PathBuf>,
-    },
+    Faults(FaultsArgs),
+}
+
+/// Arguments of `lab up`.
+#[derive(Debug, clap::Args)]
+pub struct UpArgs {
+    /// Number of nodes
+    #[arg(long, default_value_t = 4)]
+    nodes: usize,
+    /// Start only the engines
+    #[arg(long)]
+    no_agents: bool,
+    /// Data plane of the mesh: kernel or userspace (default: the agents choose)
+    #[arg(long)]
+    mesh: Option<String>,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+}
+
+/// Arguments of `lab exec`.
+#[derive(Debug, clap::Args)]
+pub struct ExecArgs {
+    /// Set DOCKER_HOST to the engine's socket instead (always the case in a lab without agents)
+    #[arg(long)]
+    engine: bool,
+    /// Node number
+    node: usize,
+    /// Command and arguments
+    #[arg(trailing_var_arg = true, required = true)]
+    command: Vec<String>,
+}
+
+/// Arguments of `lab bench`.
+#[derive(Debug, clap::Args)]
+pub struct BenchArgs {
+    /// Compare with another orchestrator on the same engines; writes benchmarks.md and
+    /// benchmarks.json
+    #[arg(long, value_enum, conflicts_with_all = ["nodes", "replicas", "idle", "json"])]
+    against: Option<Competitor>,
+    /// With --against: steps to run (default: all); other rows keep their previous results
+    #[arg(
+        long,
+        requires = "against",
+        value_delimiter = ',',
+        value_parser = PossibleValuesParser::new(swarm_bench::step_names())
+    )]
+    steps: Vec<String>,
+    /// With --against: directory of benchmarks.md and benchmarks.json
+    #[arg(long, requires = "against", default_value = "docs")]
+    docs: PathBuf,
+    /// Number of nodes
+    #[arg(long, default_value_t = 3)]
+    nodes: usize,
+    /// Replicas of the created service
+    #[arg(long, default_value_t = 5)]
+    replicas: usize,
+    /// Number of measured rounds
+    #[arg(long, default_value_t = 7)]
+    rounds: usize,
+    /// Duration of the idle measurement, in seconds
+    #[arg(long, default_value_t = 60)]
+    idle: u64,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+    /// Also write the results to this JSON file
+    #[arg(long)]
+    json: Option<PathBuf>,
 }
 
 /// Arguments of `lab scale`.
@@ -339,7 +222,12 @@ pub struct ScaleArgs {
     #[arg(long, value_delimiter = ',', default_value = "2000")]
     services: Vec<usize>,
     /// Cluster sizes for idle and crash
-    #[arg(long, value_delimiter = ',', default_value = "5,25,50,100,250", value_parser = RangedU64ValueParser::<usize>::new().range(3..=1_000))]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "5,25,50,100,250",
+        value_parser = RangedU64ValueParser::<usize>::new().range(3..=1_000)
+    )]
     nodes: Vec<usize>,
     /// Seconds for which a new cluster settles, and for which it is then measured
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
@@ -361,6 +249,176 @@ pub struct ScaleArgs {
     json: Option<PathBuf>,
 }
 
+/// Arguments of `lab load`.
+#[derive(Debug, clap::Args)]
+pub struct LoadArgs {
+    /// Nodes to send requests to (default: all)
+    #[arg(long, value_delimiter = ',')]
+    nodes: Vec<usize>,
+    /// Published port
+    #[arg(long, default_value_t = 9_000)]
+    port: u16,
+    /// How clients use connections
+    #[arg(long, value_enum, default_value_t = Mode::New)]
+    mode: Mode,
+    /// Concurrent clients per node
+    #[arg(long, default_value_t = 10)]
+    clients: usize,
+    /// Total number of requests
+    #[arg(long, default_value_t = 20_000)]
+    requests: u64,
+    /// Instead, hold this many idle connections through the first node and report its agent's
+    /// memory growth
+    #[arg(long, conflicts_with_all = ["mode", "clients", "requests"])]
+    idle: Option<usize>,
+}
+
+/// Arguments of `lab scenarios`.
+#[derive(Debug, clap::Args)]
+pub struct ScenariosArgs {
+    /// Number of nodes
+    #[arg(long, default_value_t = 3)]
+    nodes: usize,
+    /// Scenarios to run (default: all)
+    #[arg(value_enum)]
+    scenarios: Vec<LoadScenario>,
+    /// Image tag: "1" finishes requests on SIGTERM, "exit" exits immediately
+    #[arg(long, default_value = "1")]
+    tag: String,
+    /// Data plane of the mesh
+    #[arg(long, default_value = "kernel", value_parser = ["kernel", "userspace"])]
+    mesh: String,
+    /// Clients per mode, port and node
+    #[arg(long, default_value_t = 2)]
+    clients: usize,
+    /// Requests per scenario
+    #[arg(long, default_value_t = 200_000)]
+    requests: u64,
+    /// Pause after each response, in milliseconds; with 0 the load uses all available CPU
+    #[arg(long, default_value_t = 0)]
+    think_time: u64,
+    /// Stop a scenario's load after this many seconds, even if --requests is not reached
+    #[arg(long, default_value_t = 1_800)]
+    at_most: u64,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+}
+
+/// Arguments of `lab mesh-faults`.
+#[derive(Debug, clap::Args)]
+pub struct MeshFaultsArgs {
+    /// Number of nodes
+    #[arg(long, default_value_t = 3)]
+    nodes: usize,
+    /// Faults to inject (default: all)
+    #[arg(value_enum)]
+    faults: Vec<Fault>,
+    /// Data plane of the mesh
+    #[arg(long, default_value = "kernel", value_parser = ["kernel", "userspace"])]
+    mesh: String,
+    /// Clients per mode, port and node
+    #[arg(long, default_value_t = 2)]
+    clients: usize,
+    /// Pause after each response, in milliseconds
+    #[arg(long, default_value_t = 5)]
+    think_time: u64,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+}
+
+/// Arguments of `lab mesh-bench`.
+#[derive(Debug, clap::Args)]
+pub struct MeshBenchArgs {
+    /// Data planes to measure, in order
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "kernel,userspace",
+        value_parser = ["kernel", "userspace"]
+    )]
+    mesh: Vec<String>,
+    /// Encryption of the cluster network
+    #[arg(long, default_value = "off", value_parser = ["on", "off"])]
+    encryption: String,
+    /// Forward published ports directly between the nodes (needs --encryption off)
+    #[arg(long, default_value = "off", value_parser = ["on", "off"])]
+    direct_ports: String,
+    /// Number of measured rounds
+    #[arg(long, default_value_t = 5)]
+    rounds: usize,
+    /// Requests per measurement with new connections
+    #[arg(long, default_value_t = 20_000)]
+    requests: u64,
+    /// Duration of each keep-alive and bulk measurement
+    #[arg(long, default_value_t = 5)]
+    seconds: u64,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+    /// Also write all rounds to this JSON file
+    #[arg(long)]
+    json: Option<PathBuf>,
+}
+
+/// Arguments of `lab network-bench`.
+#[derive(Debug, clap::Args)]
+pub struct NetworkBenchArgs {
+    /// Number of measured rounds
+    #[arg(long, default_value_t = 5)]
+    rounds: usize,
+    /// Duration of each throughput measurement
+    #[arg(long, default_value_t = 3)]
+    seconds: u64,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+}
+
+/// Arguments of `lab chaos`.
+#[derive(Debug, clap::Args)]
+pub struct ChaosArgs {
+    /// Number of nodes
+    #[arg(long, default_value_t = 5)]
+    nodes: usize,
+    /// Duration of the run, excluding startup and convergence
+    #[arg(long, default_value_t = 5)]
+    minutes: u64,
+    /// Seed for the faults, the operators' commands and their timing
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+    /// Save traces and logs in this directory if an invariant is violated
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
+/// Arguments of `lab faults`.
+#[derive(Debug, clap::Args)]
+pub struct FaultsArgs {
+    /// Scenarios to run (default: all)
+    #[arg(value_enum)]
+    scenarios: Vec<Scenario>,
+    /// Seed for the affected nodes, the timing and the operators' commands
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Repetitions in the kills and joins scenarios
+    #[arg(long, default_value_t = 200)]
+    times: usize,
+    /// Path of the peer binary to upgrade from (default: upgrade to a simulated next release)
+    #[arg(long, env = "PEER_OLD_BIN")]
+    old: Option<PathBuf>,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+    /// Save traces and logs in this directory if an invariant is violated
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
 /// An orchestrator to compare peer with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Competitor {
@@ -368,38 +426,437 @@ pub enum Competitor {
     Swarm,
 }
 
-impl LabCommand {
-    /// Returns the node numbers in the command's arguments, for validation.
-    fn nodes(&self) -> Vec<usize> {
-        match self {
-            LabCommand::Exec { node, .. }
-            | LabCommand::PowerOff { node }
-            | LabCommand::PowerOn { node }
-            | LabCommand::Start { node }
-            | LabCommand::Stop { node }
-            | LabCommand::Kill { node }
-            | LabCommand::EngineKill { node }
-            | LabCommand::EngineStart { node }
-            | LabCommand::Link { node, .. } => vec![*node],
-            LabCommand::Cut { a, b } => vec![*a, *b],
-            LabCommand::Load { nodes, .. } => nodes.clone(),
-            LabCommand::Up { .. }
-            | LabCommand::Machines { .. }
-            | LabCommand::Bench { .. }
-            | LabCommand::Scale(_)
-            | LabCommand::Chaos { .. }
-            | LabCommand::Faults { .. }
-            | LabCommand::Scenarios { .. }
-            | LabCommand::MeshFaults { .. }
-            | LabCommand::MeshBench { .. }
-            | LabCommand::NetworkBench { .. }
-            | LabCommand::Check
-            | LabCommand::Watchdog
-            | LabCommand::Status
-            | LabCommand::Heal
-            | LabCommand::Down => Vec::new(),
-        }
+/// Runs a `lab` command.
+pub fn run(Cli { dir, command }: Cli) -> Result<()> {
+    match command {
+        // Commands that create or remove a lab.
+        LabCommand::Check => run_check(),
+        LabCommand::Up(args) => run_up(dir, args),
+        LabCommand::Machines { nodes } => run_machines(&dir, nodes),
+        LabCommand::Watchdog => run_watchdog(dir),
+        LabCommand::Down => run_down(dir),
+
+        // Commands that act on the running lab.
+        LabCommand::Status => run_status(dir),
+        LabCommand::Exec(args) => run_exec(dir, args),
+        LabCommand::Load(args) => run_load(dir, args),
+        LabCommand::PowerOff { node } => attach(dir, &[node])?.power_off(node),
+        LabCommand::PowerOn { node } => attach(dir, &[node])?.power_on(node),
+        LabCommand::Start { node } => run_start(dir, node),
+        LabCommand::Stop { node } => attach(dir, &[node])?.stop_agent(node),
+        LabCommand::Kill { node } => attach(dir, &[node])?.kill_agent(node),
+        LabCommand::EngineKill { node } => attach(dir, &[node])?.kill_engine(node),
+        LabCommand::EngineStart { node } => attach(dir, &[node])?.start_engine(node),
+        LabCommand::Link { node, state } => run_link(dir, node, &state),
+        LabCommand::Cut { a, b } => attach(dir, &[a, b])?.cut(a, b),
+        LabCommand::Heal => Lab::attach(dir)?.heal(),
+
+        // Tests and benchmarks that start their own clusters.
+        LabCommand::Bench(args) => match args.against {
+            Some(Competitor::Swarm) => run_swarm_bench(dir, args),
+            None => run_bench(dir, args),
+        },
+        LabCommand::Scale(args) => run_scale(&dir, args),
+        LabCommand::Scenarios(args) => run_scenarios(dir, args),
+        LabCommand::MeshFaults(args) => run_mesh_faults(dir, args),
+        LabCommand::MeshBench(args) => run_mesh_bench(&dir, args),
+        LabCommand::NetworkBench(args) => run_network_bench(dir, args),
+        LabCommand::Chaos(args) => run_chaos(dir, args),
+        LabCommand::Faults(args) => run_faults(dir, args),
     }
+}
+
+fn run_check() -> Result<()> {
+    if let Some(reason) = Lab::missing_prerequisite() {
+        bail!("the lab cannot run here: {reason}");
+    }
+
+    println!("The lab can run here.");
+    Ok(())
+}
+
+fn run_up(dir: PathBuf, args: UpArgs) -> Result<()> {
+    let has_agents = !args.no_agents;
+    let peer = if has_agents {
+        Some(peer_binary(args.peer)?)
+    } else {
+        None
+    };
+
+    let nodes = args.nodes;
+    println!("Starting {nodes} nodes in {} ...", dir.display());
+    let dir_arg = dir_arg(&dir);
+    let config = LabConfig { nodes, dir, peer };
+    let lab = match args.mesh {
+        Some(mesh) => Lab::up_with_mesh(config, &mesh)?,
+        None => Lab::up(config)?,
+    };
+    let socket = lab.socket(1);
+    lab.detach();
+
+    let first_image = image("1");
+    let example = if has_agents {
+        "peer node ls"
+    } else {
+        "docker info"
+    };
+    println!(
+        "The lab is up. Images: {first_image}, and the tags :2, :crash, :sick, :exit, :slow-stop."
+    );
+    println!("Try: lab{dir_arg} exec 1 {example}. To stop: lab{dir_arg} down");
+    if has_agents {
+        println!(
+            "To use a Docker client with node 1: export DOCKER_HOST=unix://{}",
+            socket.display()
+        );
+    }
+    Ok(())
+}
+
+fn run_machines(dir: &Path, nodes: usize) -> Result<()> {
+    println!("Starting {nodes} machines in {} ...", dir.display());
+    let machines = Machines::up(dir.to_owned(), nodes)?;
+    machines.lab.detach();
+
+    let dir_arg = dir_arg(dir);
+    println!(
+        "The machines are up. Log in with: {}/bin/ssh root@{}",
+        dir.display(),
+        address(1)
+    );
+    println!("Try: lab{dir_arg} exec 1 systemctl status. To stop: lab{dir_arg} down");
+    Ok(())
+}
+
+/// Runs the watchdog. Tears down the lab if stdin closes before the creating process dismisses the
+/// watchdog.
+fn run_watchdog(dir: PathBuf) -> Result<()> {
+    let mut message = String::new();
+    // A read error is treated like end of file.
+    let _ = std::io::stdin().read_line(&mut message);
+
+    if message != "dismissed\n" && dir.exists() {
+        eprintln!("lab: the process that created the lab has exited; tearing the lab down");
+        Lab::attach(dir)?.down()?;
+    }
+    Ok(())
+}
+
+fn run_down(dir: PathBuf) -> Result<()> {
+    Lab::attach(dir)?.down().context("teardown was incomplete")
+}
+
+fn run_status(dir: PathBuf) -> Result<()> {
+    print!("{}", Lab::attach(dir)?.status());
+    Ok(())
+}
+
+/// Runs a command on a node, and exits this process with the command's status.
+fn run_exec(dir: PathBuf, args: ExecArgs) -> Result<()> {
+    let ExecArgs {
+        engine,
+        node,
+        command,
+    } = args;
+    let lab = attach(dir, &[node])?;
+
+    let mut process = match machines::enter(&lab, node) {
+        Some(mut on_machine) => {
+            on_machine.args(&command);
+            on_machine
+        }
+        None => lab.command(node, &command),
+    };
+
+    // `Lab::command` points `DOCKER_HOST` to the engine.
+    if !engine && lab.config.peer.is_some() {
+        let agent = format!("unix://{}", lab.socket(node).display());
+        process.env("DOCKER_HOST", agent);
+    }
+
+    let status = process.status()?;
+    std::process::exit(status.code().unwrap_or(1));
+}
+
+fn run_load(dir: PathBuf, args: LoadArgs) -> Result<()> {
+    let lab = attach(dir, &args.nodes)?;
+    match args.idle {
+        Some(count) => hold_idle_connections(&lab, &args, count),
+        None => send_requests(&lab, args),
+    }
+}
+
+fn hold_idle_connections(lab: &Lab, args: &LoadArgs, count: usize) -> Result<()> {
+    let node = args.nodes.first().copied().unwrap_or(1);
+    let (before, after) = scenarios::measure_idle_connections(lab, node, args.port, count)?;
+
+    let growth = after.saturating_sub(before);
+    println!(
+        "node {node}: {count} idle connections: \
+         resident memory grew from {before} KiB to {after} KiB (+{growth} KiB)"
+    );
+    Ok(())
+}
+
+fn send_requests(lab: &Lab, args: LoadArgs) -> Result<()> {
+    let all_nodes: Vec<usize> = (1..=lab.config.nodes).collect();
+    let nodes = selected_or_all(args.nodes, &all_nodes);
+
+    let load = Load::start(LoadConfig {
+        targets: load::targets(&nodes, args.port)?,
+        mode: args.mode,
+        clients: args.clients,
+        timeout: Duration::from_secs(10),
+        think_time: Duration::ZERO,
+        expected_prefix: "Hello from greeter ".to_owned(),
+    })?;
+    while load.completed() < args.requests {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let report = load.stop();
+
+    println!("{}\n{report}", load::header());
+    for line in &report.failure_messages {
+        println!("    {line}");
+    }
+
+    ensure!(
+        report.failures() == 0,
+        "{} requests failed",
+        report.failures()
+    );
+    Ok(())
+}
+
+fn run_start(dir: PathBuf, node: usize) -> Result<()> {
+    let lab = attach(dir, &[node])?;
+    lab.start_agent(node, None)?;
+
+    println!(
+        "The agent of node {node} is running (pid {}); log: {}",
+        lab.agent_pid(node)?,
+        lab.log_file(node).display()
+    );
+    Ok(())
+}
+
+fn run_link(dir: PathBuf, node: usize, state: &str) -> Result<()> {
+    let lab = attach(dir, &[node])?;
+    let up = match state {
+        "up" => true,
+        "down" => false,
+        other => bail!("link {node} {other}: expected up or down"),
+    };
+    lab.set_link(node, up)
+}
+
+fn run_swarm_bench(dir: PathBuf, args: BenchArgs) -> Result<()> {
+    swarm_bench::run(&SwarmBenchConfig {
+        dir,
+        peer: peer_binary(args.peer)?,
+        rounds: args.rounds,
+        steps: args.steps,
+        docs: args.docs,
+    })
+}
+
+fn run_bench(dir: PathBuf, args: BenchArgs) -> Result<()> {
+    let report = bench::run(BenchConfig {
+        dir,
+        peer: peer_binary(args.peer)?,
+        nodes: args.nodes,
+        replicas: args.replicas,
+        rounds: args.rounds,
+        idle: Duration::from_secs(args.idle),
+    })?;
+
+    print!("{}", report.table());
+    if let Some(path) = args.json {
+        write_json(&path, &report.json())?;
+    }
+    Ok(())
+}
+
+/// Runs the scale benchmark. Its directory is beside `dir`, so that a lab can exist at the same
+/// time.
+fn run_scale(dir: &Path, args: ScaleArgs) -> Result<()> {
+    let report = scale::run(&ScaleConfig {
+        dir: format!("{}-scale-{}", dir.display(), std::process::id()).into(),
+        peer: std::path::absolute(peer_binary(args.peer)?)?,
+        benchmarks: selected_or_all(args.benchmarks, Benchmark::value_variants()),
+        tasks: args.tasks,
+        drained_tasks: args.drained_tasks,
+        services: args.services,
+        nodes: args.nodes,
+        idle: Duration::from_secs(args.idle),
+        time_limit: Duration::from_secs(args.time_limit),
+        simulate: !args.no_simulation,
+        logs: args.logs,
+    });
+
+    print!("{}", report.markdown());
+    if let Some(path) = args.json {
+        write_json(&path, &report)?;
+    }
+
+    let unfinished = report.unfinished();
+    ensure!(unfinished == 0, "{unfinished} rows were not finished");
+    Ok(())
+}
+
+fn run_scenarios(dir: PathBuf, args: ScenariosArgs) -> Result<()> {
+    let nodes = args.nodes;
+    ensure!(nodes >= 2, "--nodes {nodes}: must be at least 2");
+
+    let selected = selected_or_all(args.scenarios, &LoadScenario::ALL);
+    let config = ScenarioConfig {
+        tag: args.tag,
+        clients: args.clients,
+        think_time: Duration::from_millis(args.think_time),
+        requests: args.requests,
+        max_duration: Duration::from_secs(args.at_most),
+    };
+
+    let peer = Some(peer_binary(args.peer)?);
+    let mut lab = Lab::up_with_mesh(LabConfig { nodes, dir, peer }, &args.mesh)?;
+    let results = scenarios::run(&lab, &selected, &config)?;
+    lab.down()?;
+
+    let failed = results
+        .iter()
+        .filter(|result| result.has_unexpected_failures())
+        .count();
+    ensure!(
+        failed == 0,
+        "requests failed in {failed} of {} loads",
+        results.len()
+    );
+    Ok(())
+}
+
+fn run_mesh_faults(dir: PathBuf, args: MeshFaultsArgs) -> Result<()> {
+    let nodes = args.nodes;
+    ensure!(nodes >= 3, "--nodes {nodes}: must be at least 3");
+
+    let selected = selected_or_all(args.faults, &Fault::ALL);
+    let config = ScenarioConfig {
+        tag: "1".to_owned(),
+        clients: args.clients,
+        think_time: Duration::from_millis(args.think_time),
+        // These two limits are unused, because the load around a fault has a fixed duration.
+        requests: 0,
+        max_duration: Duration::ZERO,
+    };
+
+    let peer = Some(peer_binary(args.peer)?);
+    let mut lab = Lab::up_with_mesh(LabConfig { nodes, dir, peer }, &args.mesh)?;
+    let results = mesh_faults::run(&lab, &selected, &config)?;
+    lab.down()?;
+
+    let missed = results.iter().filter(|result| !result.meets_goal()).count();
+    ensure!(
+        missed == 0,
+        "requests failed too late after the fault in {missed} of {} loads",
+        results.len()
+    );
+    Ok(())
+}
+
+fn run_mesh_bench(dir: &Path, args: MeshBenchArgs) -> Result<()> {
+    let peer = peer_binary(args.peer)?;
+
+    let mut reports = Vec::new();
+    for mesh in args.mesh {
+        let report = mesh_bench::run(MeshBenchConfig {
+            dir: dir.to_owned(),
+            peer: peer.clone(),
+            mesh,
+            encryption: args.encryption.clone(),
+            direct_ports: args.direct_ports.clone(),
+            rounds: args.rounds,
+            requests: args.requests,
+            seconds: args.seconds,
+        })?;
+        println!("{}", report.table());
+        reports.push(report.json());
+    }
+
+    if let Some(path) = args.json {
+        write_json(&path, &reports)?;
+    }
+    Ok(())
+}
+
+fn run_network_bench(dir: PathBuf, args: NetworkBenchArgs) -> Result<()> {
+    let peer = peer_binary(args.peer)?;
+    let report = network_bench::run(dir, peer, args.rounds, args.seconds)?;
+    print!("{report}");
+    Ok(())
+}
+
+fn run_chaos(dir: PathBuf, args: ChaosArgs) -> Result<()> {
+    let outcome = chaos::run(&ChaosConfig {
+        dir,
+        peer: peer_binary(args.peer)?,
+        nodes: args.nodes,
+        duration: Duration::from_secs(60 * args.minutes),
+        seed: args.seed,
+        artifacts_dir: args.out,
+    })?;
+
+    let violations = outcome.violations.len();
+    ensure!(violations == 0, "{violations} invariant violations");
+    Ok(())
+}
+
+fn run_faults(dir: PathBuf, args: FaultsArgs) -> Result<()> {
+    // Each scenario runs at most once, in the order of the enum.
+    let selected: Vec<Scenario> = Scenario::value_variants()
+        .iter()
+        .copied()
+        .filter(|scenario| args.scenarios.is_empty() || args.scenarios.contains(scenario))
+        .collect();
+
+    let old_binary = match args.old {
+        Some(old) => Some(peer_binary(Some(old))?),
+        None => None,
+    };
+    let config = FaultsConfig {
+        dir,
+        peer: peer_binary(args.peer)?,
+        seed: args.seed,
+        times: args.times,
+        old_binary,
+        artifacts_dir: args.out,
+    };
+    let results = faults::run(&config, &selected)?;
+
+    let violations: usize = results.iter().map(|result| result.violations.len()).sum();
+    ensure!(violations == 0, "{violations} invariant violations");
+    Ok(())
+}
+
+/// Returns a handle to the running lab in `dir`. Fails if it lacks one of `nodes`.
+fn attach(dir: PathBuf, nodes: &[usize]) -> Result<Lab> {
+    let lab = Lab::attach(dir)?;
+    for node in nodes {
+        lab.check_node(*node)?;
+    }
+    Ok(lab)
+}
+
+/// Returns the values of a list argument whose default is "all".
+fn selected_or_all<T: Clone>(selected: Vec<T>, all: &[T]) -> Vec<T> {
+    if selected.is_empty() {
+        all.to_vec()
+    } else {
+        selected
+    }
+}
+
+fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<()> {
+    let text = serde_json::to_string_pretty(value)? + "\n";
+    std::fs::write(path, text).with_context(|| path.display().to_string())
 }
 
 /// Returns the given `peer` binary, or by default the one next to this program. Fails if it does
@@ -414,19 +871,6 @@ fn peer_binary(path: Option<PathBuf>) -> Result<PathBuf> {
     Ok(peer)
 }
 
-/// Runs the watchdog. Tears down the lab if stdin closes before the creating process dismisses the
-/// watchdog.
-fn run_watchdog(dir: PathBuf) -> Result<()> {
-    let mut message = String::new();
-    // A read error is treated like end of file.
-    let _ = std::io::stdin().read_line(&mut message);
-    if message != "dismissed\n" && dir.exists() {
-        eprintln!("lab: the process that created the lab has exited; tearing the lab down");
-        Lab::attach(dir)?.down()?;
-    }
-    Ok(())
-}
-
 /// Returns the `--dir` argument that selects this lab, or an empty string for the default
 /// directory.
 fn dir_arg(dir: &Path) -> String {
@@ -435,462 +879,6 @@ fn dir_arg(dir: &Path) -> String {
     } else {
         format!(" --dir {}", dir.display())
     }
-}
-
-/// Runs the scale benchmark. Its directory is beside `dir`, so that a lab can exist at the same
-/// time.
-fn run_scale(dir: &Path, args: ScaleArgs) -> Result<()> {
-    let report = scale::run(&ScaleConfig {
-        dir: format!("{}-scale-{}", dir.display(), std::process::id()).into(),
-        peer: std::path::absolute(peer_binary(args.peer)?)?,
-        benchmarks: if args.benchmarks.is_empty() {
-            Benchmark::value_variants().to_vec()
-        } else {
-            args.benchmarks
-        },
-        tasks: args.tasks,
-        drained_tasks: args.drained_tasks,
-        services: args.services,
-        nodes: args.nodes,
-        idle: Duration::from_secs(args.idle),
-        time_limit: Duration::from_secs(args.time_limit),
-        simulate: !args.no_simulation,
-        logs: args.logs,
-    });
-    print!("{}", report.markdown());
-    if let Some(path) = args.json {
-        let text = serde_json::to_string_pretty(&report)? + "\n";
-        std::fs::write(&path, text).with_context(|| path.display().to_string())?;
-    }
-    ensure!(
-        report.unfinished() == 0,
-        "{} rows were not finished",
-        report.unfinished()
-    );
-    Ok(())
-}
-
-/// Runs a `lab` command.
-pub fn run(Cli { dir, command }: Cli) -> Result<()> {
-    if let LabCommand::Scale(args) = command {
-        return run_scale(&dir, args);
-    }
-    if let LabCommand::Chaos {
-        nodes,
-        minutes,
-        seed,
-        peer,
-        out,
-    } = command
-    {
-        let (peer, duration) = (peer_binary(peer)?, Duration::from_secs(60 * minutes));
-        let outcome = chaos::run(&ChaosConfig {
-            dir,
-            peer,
-            nodes,
-            duration,
-            seed,
-            artifacts_dir: out,
-        })?;
-        ensure!(
-            outcome.violations.is_empty(),
-            "{} invariant violations",
-            outcome.violations.len()
-        );
-        return Ok(());
-    }
-    if let LabCommand::Faults {
-        scenarios,
-        seed,
-        times,
-        old,
-        peer,
-        out,
-    } = command
-    {
-        let is_selected =
-            |scenario: &Scenario| scenarios.is_empty() || scenarios.contains(scenario);
-        let selected: Vec<Scenario> = Scenario::value_variants()
-            .iter()
-            .copied()
-            .filter(is_selected)
-            .collect();
-        let old = old.map(|old| peer_binary(Some(old))).transpose()?;
-        let results = fault_scenarios::run(
-            &FaultsConfig {
-                dir,
-                peer: peer_binary(peer)?,
-                seed,
-                times,
-                old_binary: old,
-                artifacts_dir: out,
-            },
-            &selected,
-        )?;
-        let violations: usize = results.iter().map(|result| result.violations.len()).sum();
-        ensure!(violations == 0, "{violations} invariant violations");
-        return Ok(());
-    }
-    if let LabCommand::Bench {
-        against: Some(Competitor::Swarm),
-        steps,
-        docs,
-        rounds,
-        peer,
-        ..
-    } = command
-    {
-        return swarm_bench::run(&SwarmBenchConfig {
-            dir,
-            peer: peer_binary(peer)?,
-            rounds,
-            steps,
-            docs,
-        });
-    }
-    if let LabCommand::Bench {
-        nodes,
-        replicas,
-        rounds,
-        idle,
-        peer,
-        json,
-        ..
-    } = command
-    {
-        let (peer, idle) = (peer_binary(peer)?, Duration::from_secs(idle));
-        let report = bench::run(BenchConfig {
-            dir,
-            peer,
-            nodes,
-            replicas,
-            rounds,
-            idle,
-        })?;
-        print!("{}", report.table());
-        if let Some(path) = json {
-            std::fs::write(&path, format!("{:#}\n", report.json()))
-                .with_context(|| path.display().to_string())?;
-        }
-        return Ok(());
-    }
-    if let LabCommand::Scenarios {
-        nodes,
-        scenarios,
-        tag,
-        mesh,
-        clients,
-        requests,
-        think_time,
-        at_most,
-        peer,
-    } = command
-    {
-        let scenarios = if scenarios.is_empty() {
-            LoadScenario::ALL.to_vec()
-        } else {
-            scenarios
-        };
-        let (think_time, at_most) = (
-            Duration::from_millis(think_time),
-            Duration::from_secs(at_most),
-        );
-        let config = ScenarioConfig {
-            tag,
-            clients,
-            think_time,
-            requests,
-            max_duration: at_most,
-        };
-        ensure!(nodes >= 2, "--nodes {nodes}: must be at least 2");
-        let mut lab = Lab::up_with_mesh(
-            LabConfig {
-                nodes,
-                dir,
-                peer: Some(peer_binary(peer)?),
-            },
-            &mesh,
-        )?;
-        let results = scenarios::run(&lab, &scenarios, &config)?;
-        lab.down()?;
-        let failed = results
-            .iter()
-            .filter(|result| result.has_unexpected_failures())
-            .count();
-        ensure!(
-            failed == 0,
-            "requests failed in {failed} of {} loads",
-            results.len()
-        );
-        return Ok(());
-    }
-    if let LabCommand::MeshFaults {
-        nodes,
-        faults,
-        mesh,
-        clients,
-        think_time,
-        peer,
-    } = command
-    {
-        ensure!(nodes >= 3, "--nodes {nodes}: must be at least 3");
-        let faults = if faults.is_empty() {
-            Fault::ALL.to_vec()
-        } else {
-            faults
-        };
-        let think_time = Duration::from_millis(think_time);
-        let config = ScenarioConfig {
-            tag: "1".to_owned(),
-            clients,
-            think_time,
-            requests: 0,
-            max_duration: Duration::ZERO,
-        };
-        let mut lab = Lab::up_with_mesh(
-            LabConfig {
-                nodes,
-                dir,
-                peer: Some(peer_binary(peer)?),
-            },
-            &mesh,
-        )?;
-        let results = faults::run(&lab, &faults, &config)?;
-        lab.down()?;
-        let missed = results.iter().filter(|result| !result.meets_goal()).count();
-        ensure!(
-            missed == 0,
-            "requests failed too late after the fault in {missed} of {} loads",
-            results.len()
-        );
-        return Ok(());
-    }
-    if let LabCommand::MeshBench {
-        mesh,
-        encryption,
-        direct_ports,
-        rounds,
-        requests,
-        seconds,
-        peer,
-        json,
-    } = command
-    {
-        let peer = peer_binary(peer)?;
-        let mut all = Vec::new();
-        for mesh in mesh {
-            let (dir, peer) = (dir.clone(), peer.clone());
-            let (encryption, direct_ports) = (encryption.clone(), direct_ports.clone());
-            let report = mesh_bench::run(MeshBenchConfig {
-                dir,
-                peer,
-                mesh,
-                encryption,
-                direct_ports,
-                rounds,
-                requests,
-                seconds,
-            })?;
-            println!("{}", report.table());
-            all.push(report.json());
-        }
-        if let Some(path) = json {
-            let text = format!("{:#}\n", serde_json::Value::Array(all));
-            std::fs::write(&path, text).with_context(|| path.display().to_string())?;
-        }
-        return Ok(());
-    }
-    if let LabCommand::NetworkBench {
-        rounds,
-        seconds,
-        peer,
-    } = command
-    {
-        print!(
-            "{}",
-            network_bench::run(dir, peer_binary(peer)?, rounds, seconds)?
-        );
-        return Ok(());
-    }
-    if let LabCommand::Up {
-        nodes,
-        no_agents,
-        mesh,
-        peer,
-    } = command
-    {
-        let peer = if no_agents {
-            None
-        } else {
-            Some(peer_binary(peer)?)
-        };
-        println!("Starting {nodes} nodes in {} ...", dir.display());
-        let dir_arg = dir_arg(&dir);
-        let config = LabConfig { nodes, dir, peer };
-        let lab = match mesh {
-            Some(mesh) => Lab::up_with_mesh(config, &mesh)?,
-            None => Lab::up(config)?,
-        };
-        let (first_image, has_agents, socket) =
-            (image("1"), lab.config.peer.is_some(), lab.socket(1));
-        lab.detach();
-        let example = if has_agents {
-            "peer node ls"
-        } else {
-            "docker info"
-        };
-        println!(
-            "The lab is up. Images: {first_image}, and the tags :2, :crash, :sick, :exit, :slow-stop."
-        );
-        println!("Try: lab{dir_arg} exec 1 {example}. To stop: lab{dir_arg} down");
-        if has_agents {
-            println!(
-                "To use a Docker client with node 1: export DOCKER_HOST=unix://{}",
-                socket.display()
-            );
-        }
-        return Ok(());
-    }
-    if let LabCommand::Machines { nodes } = command {
-        println!("Starting {nodes} machines in {} ...", dir.display());
-        let dir_arg = dir_arg(&dir);
-        let machines = Machines::up(dir.clone(), nodes)?;
-        machines.lab.detach();
-        println!(
-            "The machines are up. Log in with: {}/bin/ssh root@{}",
-            dir.display(),
-            address(1)
-        );
-        println!("Try: lab{dir_arg} exec 1 systemctl status. To stop: lab{dir_arg} down");
-        return Ok(());
-    }
-    if let LabCommand::Watchdog = command {
-        return run_watchdog(dir);
-    }
-    if let LabCommand::Check = command {
-        if let Some(reason) = Lab::missing_prerequisite() {
-            anyhow::bail!("the lab cannot run here: {reason}");
-        }
-        println!("The lab can run here.");
-        return Ok(());
-    }
-    let mut lab = Lab::attach(dir)?;
-    for node in command.nodes() {
-        lab.check_node(node)?;
-    }
-    match command {
-        LabCommand::Up { .. }
-        | LabCommand::Machines { .. }
-        | LabCommand::Bench { .. }
-        | LabCommand::Scale(_)
-        | LabCommand::Chaos { .. }
-        | LabCommand::Faults { .. }
-        | LabCommand::Scenarios { .. }
-        | LabCommand::MeshFaults { .. }
-        | LabCommand::MeshBench { .. }
-        | LabCommand::NetworkBench { .. }
-        | LabCommand::Check
-        | LabCommand::Watchdog => {}
-        LabCommand::Load {
-            nodes,
-            port,
-            idle: Some(count),
-            ..
-        } => {
-            let node = nodes.first().copied().unwrap_or(1);
-            let (before, after) = scenarios::measure_idle_connections(&lab, node, port, count)?;
-            let growth = after.saturating_sub(before);
-            println!(
-                "node {node}: {count} idle connections: resident memory grew from {before} KiB to {after} KiB (+{growth} KiB)"
-            );
-        }
-        LabCommand::Load {
-            nodes,
-            port,
-            mode,
-            clients,
-            requests,
-            idle: None,
-        } => {
-            let nodes = if nodes.is_empty() {
-                (1..=lab.config.nodes).collect()
-            } else {
-                nodes
-            };
-            let target = |node: &usize| Ok(SocketAddr::new(address(*node).parse()?, port));
-            let targets = nodes.iter().map(target).collect::<Result<Vec<_>>>()?;
-            let (timeout, expected_prefix) =
-                (Duration::from_secs(10), "Hello from greeter ".to_owned());
-            let load = Load::start(LoadConfig {
-                targets,
-                mode,
-                clients,
-                timeout,
-                think_time: Duration::ZERO,
-                expected_prefix,
-            })?;
-            while load.completed() < requests {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            let report = load.stop();
-            println!("{}\n{report}", load::header());
-            report
-                .failure_messages
-                .iter()
-                .for_each(|line| println!("    {line}"));
-            ensure!(
-                report.failures() == 0,
-                "{} requests failed",
-                report.failures()
-            );
-        }
-        LabCommand::Status => print!("{}", lab.status()),
-        LabCommand::PowerOff { node } => lab.power_off(node)?,
-        LabCommand::PowerOn { node } => lab.power_on(node)?,
-        LabCommand::Exec {
-            engine,
-            node,
-            command,
-        } => {
-            let mut process = lab.command(node, &command);
-            if let Some(on_machine) = machines::enter(&lab, node) {
-                process = on_machine;
-                process.args(&command);
-            }
-            if !engine && lab.config.peer.is_some() {
-                process.env(
-                    "DOCKER_HOST",
-                    format!("unix://{}", lab.socket(node).display()),
-                );
-            }
-            let status = process.status()?;
-            std::process::exit(status.code().unwrap_or(1));
-        }
-        LabCommand::Start { node } => {
-            lab.start_agent(node, None)?;
-            println!(
-                "The agent of node {node} is running (pid {}); log: {}",
-                lab.agent_pid(node)?,
-                lab.log_file(node).display()
-            );
-        }
-        LabCommand::Stop { node } => lab.stop_agent(node)?,
-        LabCommand::Kill { node } => lab.kill_agent(node)?,
-        LabCommand::EngineKill { node } => lab.kill_engine(node)?,
-        LabCommand::EngineStart { node } => lab.start_engine(node)?,
-        LabCommand::Link { node, state } => {
-            let up = match state.as_str() {
-                "up" => true,
-                "down" => false,
-                other => anyhow::bail!("link {node} {other}: expected up or down"),
-            };
-            lab.set_link(node, up)?;
-        }
-        LabCommand::Cut { a, b } => lab.cut(a, b)?,
-        LabCommand::Heal => lab.heal()?,
-        LabCommand::Down => lab.down().context("teardown was incomplete")?,
-    }
-    Ok(())
 }
 
 #[cfg(test)]
