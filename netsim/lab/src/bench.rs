@@ -69,17 +69,13 @@ pub fn run(config: BenchConfig) -> Result<Report> {
         config.rounds > 0 && config.replicas > 0,
         "--rounds and --replicas must be at least 1"
     );
-    let lab = |nodes| LabConfig {
-        nodes,
-        dir: config.dir.clone(),
-        peer: Some(config.peer.clone()),
-    };
     let stopwatch = CpuStopwatch::start()?;
+
     eprintln!(
         "Measuring one idle agent for {} s ...",
         config.idle.as_secs()
     );
-    let mut single_node = Lab::up(lab(1))?;
+    let mut single_node = start_lab(&config, 1)?;
     let idle = measure_idle(&single_node, config.idle)?;
     single_node.down()?;
 
@@ -87,33 +83,53 @@ pub fn run(config: BenchConfig) -> Result<Report> {
         "{} replicas on {} nodes, {} rounds ...",
         config.replicas, config.nodes, config.rounds
     );
-    let mut cluster = Lab::up(lab(config.nodes))?;
-    let image = image("1");
-    wait_until("all nodes are ready", TIMEOUT, || {
-        count_ready(&cluster).is_ok_and(|count| count == config.nodes)
-    })?;
-    let mut create = Vec::new();
-    // Round 0 warms the caches and is discarded.
-    for round in 0..=config.rounds {
-        let (alone_s, peer_s) = if round % 2 == 0 {
-            let alone = time_baseline(&cluster, &image, config.replicas)?;
-            (alone, time_peer(&cluster, &image, config.replicas)?)
-        } else {
-            let peer = time_peer(&cluster, &image, config.replicas)?;
-            (time_baseline(&cluster, &image, config.replicas)?, peer)
-        };
-        eprintln!("  round {round}: engines alone {alone_s:.3} s, peer {peer_s:.3} s");
-        if round > 0 {
-            create.push(RoundTimes { alone_s, peer_s });
-        }
-    }
+    let mut cluster = start_lab(&config, config.nodes)?;
+    let create = measure_creation(&cluster, &config)?;
     cluster.down()?;
+
     Ok(Report {
         config,
         idle,
         create,
         busy_cores: stopwatch.average_busy_cores()?,
     })
+}
+
+fn start_lab(config: &BenchConfig, nodes: usize) -> Result<Lab> {
+    Lab::up(LabConfig {
+        nodes,
+        dir: config.dir.clone(),
+        peer: Some(config.peer.clone()),
+    })
+}
+
+/// Times the creation of the replicas with and without peer, once in each round.
+fn measure_creation(lab: &Lab, config: &BenchConfig) -> Result<Vec<RoundTimes>> {
+    let image = image("1");
+    wait_until("all nodes are ready", TIMEOUT, || {
+        count_ready(lab).is_ok_and(|count| count == config.nodes)
+    })?;
+
+    let mut rounds = Vec::new();
+    for round in 0..=config.rounds {
+        // The order alternates, so that neither side always runs first.
+        let alone_s;
+        let peer_s;
+        if round % 2 == 0 {
+            alone_s = time_baseline(lab, &image, config.replicas)?;
+            peer_s = time_peer(lab, &image, config.replicas)?;
+        } else {
+            peer_s = time_peer(lab, &image, config.replicas)?;
+            alone_s = time_baseline(lab, &image, config.replicas)?;
+        }
+        eprintln!("  round {round}: engines alone {alone_s:.3} s, peer {peer_s:.3} s");
+
+        // Round 0 warms the caches and is discarded.
+        if round > 0 {
+            rounds.push(RoundTimes { alone_s, peer_s });
+        }
+    }
+    Ok(rounds)
 }
 
 fn count_ready(lab: &Lab) -> Result<usize> {
@@ -139,16 +155,23 @@ fn time_baseline(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
 /// Starts `replicas` more containers, spread evenly over the engines. Returns the elapsed seconds.
 pub(super) fn start_on_engines(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     let started_at = Instant::now();
-    let threads: Vec<_> = (1..=lab.config.nodes)
-        .map(|node| {
-            let (socket, image) = (lab.engine_socket(node), image.to_owned());
-            let share = (replicas + lab.config.nodes - node) / lab.config.nodes;
-            thread::spawn(move || start_on_engine(&socket, &image, share))
-        })
-        .collect();
+    let mut threads = Vec::new();
+    for node in 1..=lab.config.nodes {
+        let socket = lab.engine_socket(node);
+        let image = image.to_owned();
+        // The first nodes get one more if the replicas cannot be divided evenly.
+        let share = (replicas + lab.config.nodes - node) / lab.config.nodes;
+        threads.push(thread::spawn(move || {
+            start_on_engine(&socket, &image, share)
+        }));
+    }
+
     let results: Vec<Result<()>> = threads.into_iter().map(join_thread).collect();
     let elapsed = started_at.elapsed().as_secs_f64();
-    results.into_iter().collect::<Result<()>>()?;
+
+    for result in results {
+        result?;
+    }
     Ok(elapsed)
 }
 
@@ -167,10 +190,12 @@ pub(super) fn remove_containers(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// Pulls the image if it is missing, then creates and starts `share` containers in parallel.
 fn start_on_engine(socket: &Path, image: &str, share: usize) -> Result<()> {
     if share == 0 {
         return Ok(());
     }
+
     if request(socket, "GET", &format!("/images/{image}/json"), None).is_err() {
         request(
             socket,
@@ -179,13 +204,21 @@ fn start_on_engine(socket: &Path, image: &str, share: usize) -> Result<()> {
             None,
         )?;
     }
-    let starts: Vec<_> = (0..share)
-        .map(|_| {
-            let (socket, image) = (socket.to_owned(), image.to_owned());
-            thread::spawn(move || start_container(&socket, &create_container(&socket, &image)?))
-        })
-        .collect();
-    starts.into_iter().try_for_each(join_thread)
+
+    let mut threads = Vec::new();
+    for _ in 0..share {
+        let socket = socket.to_owned();
+        let image = image.to_owned();
+        threads.push(thread::spawn(move || {
+            let container = create_container(&socket, &image)?;
+            start_container(&socket, &container)
+        }));
+    }
+
+    for thread in threads {
+        join_thread(thread)?;
+    }
+    Ok(())
 }
 
 fn create_container(socket: &Path, image: &str) -> Result<String> {
@@ -204,28 +237,43 @@ fn start_container(socket: &Path, container: &str) -> Result<()> {
     .map(drop)
 }
 
+/// A container of a drained node, and its replacement on another node.
+struct ContainerMove {
+    old: String,
+    new: String,
+    /// The socket of the engine that has the replacement.
+    new_engine: PathBuf,
+}
+
 /// Imitates a drain of the last node and returns the elapsed seconds. Stops its containers one at a
 /// time, and after each starts a replacement that was already created on another node.
 pub(super) fn move_on_engines(lab: &Lab, image: &str) -> Result<f64> {
     let last = lab.config.nodes;
-    let moves = containers(lab, last)?
-        .into_iter()
-        .enumerate()
-        .map(|(index, old)| {
-            let socket = lab.engine_socket(1 + index % (last - 1));
-            let new = create_container(&socket, image)?;
-            Ok((old, socket, new))
+    let mut moves = Vec::new();
+    for (index, old) in containers(lab, last)?.into_iter().enumerate() {
+        let new_engine = lab.engine_socket(1 + index % (last - 1));
+        let new = create_container(&new_engine, image)?;
+        moves.push(ContainerMove {
+            old,
+            new,
+            new_engine,
         });
-    let moves = moves.collect::<Result<Vec<_>>>()?;
+    }
+
     let started_at = Instant::now();
-    for (old, socket, new) in moves {
+    for ContainerMove {
+        old,
+        new,
+        new_engine,
+    } in moves
+    {
         request(
             &lab.engine_socket(last),
             "POST",
             &format!("/containers/{old}/stop"),
             None,
         )?;
-        start_container(&socket, &new)?;
+        start_container(&new_engine, &new)?;
     }
     Ok(started_at.elapsed().as_secs_f64())
 }
@@ -244,28 +292,43 @@ fn time_peer(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
         "TaskTemplate": {"ContainerSpec": {"Image": image}},
         "Mode": {"Replicated": {"Replicas": replicas}},
     });
+
     let started_at = Instant::now();
     request_json(&socket, "POST", "/services/create", Some(&spec))?;
-    let mut tasks = serde_json::Value::Null;
-    let all_running = || {
-        tasks = request_json(&socket, "GET", "/tasks", None)?;
-        let running = tasks
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|task| task["Status"]["State"] == "running");
-        Ok(running.count() == replicas)
-    };
-    if poll(TIMEOUT, |_| POLL_INTERVAL, all_running)?.is_none() {
-        bail!("not running after {} s: {tasks}", TIMEOUT.as_secs());
-    }
+    wait_running(&socket, replicas)?;
     let elapsed = started_at.elapsed().as_secs_f64();
+
     request(&socket, "DELETE", &format!("/services/{SERVICE}"), None)?;
     wait_until("the service's containers are gone", TIMEOUT, || {
         (1..=lab.config.nodes)
             .all(|node| containers(lab, node).is_ok_and(|remaining| remaining.is_empty()))
     })?;
     Ok(elapsed)
+}
+
+/// Polls an agent until it reports `replicas` running tasks. A timeout's error lists the tasks.
+fn wait_running(socket: &Path, replicas: usize) -> Result<()> {
+    let mut tasks = Value::Null;
+    let waited = poll(
+        TIMEOUT,
+        |_| POLL_INTERVAL,
+        || {
+            tasks = request_json(socket, "GET", "/tasks", None)?;
+            let running = tasks
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter(|task| task["Status"]["State"] == "running");
+            Ok(running.count() == replicas)
+        },
+    )?;
+
+    ensure!(
+        waited.is_some(),
+        "not running after {} s: {tasks}",
+        TIMEOUT.as_secs()
+    );
+    Ok(())
 }
 
 /// Removes the image from every node, so that the next start must pull it.
@@ -296,26 +359,29 @@ fn list_containers(lab: &Lab, node: usize, path: &str) -> Result<Vec<String>> {
         .collect()
 }
 
+/// Measures node 1 for `wall` with its agent. Then stops the agent, and measures the engine alone
+/// for as long.
 fn measure_idle(lab: &Lab, wall: Duration) -> Result<IdleUsage> {
     // The figures for the agent include the network daemon.
     let pids = lab.peer_pids(1);
-    let peer_cpu_s = || pids.iter().map(|pid| cpu_s(*pid)).sum::<Result<f64>>();
-    let peer_memory_kib = |key| {
-        pids.iter()
-            .map(|pid| memory_kib(*pid, key))
-            .sum::<Result<u64>>()
-    };
     let engine = dockerd_pid(lab, 1)?;
     thread::sleep(WARM_UP);
-    let (started_at, agent_before, engine_before) = (Instant::now(), peer_cpu_s()?, cpu_s(engine)?);
+
+    let started_at = Instant::now();
+    let agent_before = total_cpu_s(&pids)?;
+    let engine_before = cpu_s(engine)?;
     thread::sleep(wall);
+
     let wall_s = started_at.elapsed().as_secs_f64();
-    let (agent_cpu_s, engine_cpu_s) =
-        (peer_cpu_s()? - agent_before, cpu_s(engine)? - engine_before);
-    let (rss_kib, pss_kib) = (peer_memory_kib("Rss")?, peer_memory_kib("Pss")?);
+    let agent_cpu_s = total_cpu_s(&pids)? - agent_before;
+    let engine_cpu_s = cpu_s(engine)? - engine_before;
+    let rss_kib = total_memory_kib(&pids, "Rss")?;
+    let pss_kib = total_memory_kib(&pids, "Pss")?;
+
     lab.stop_agent(1)?;
     let before = cpu_s(engine)?;
     thread::sleep(wall);
+
     Ok(IdleUsage {
         rss_kib,
         pss_kib,
@@ -324,6 +390,14 @@ fn measure_idle(lab: &Lab, wall: Duration) -> Result<IdleUsage> {
         engine_alone_cpu_s: cpu_s(engine)? - before,
         wall_s,
     })
+}
+
+fn total_cpu_s(pids: &[u32]) -> Result<f64> {
+    pids.iter().map(|pid| cpu_s(*pid)).sum()
+}
+
+fn total_memory_kib(pids: &[u32], key: &str) -> Result<u64> {
+    pids.iter().map(|pid| memory_kib(*pid, key)).sum()
 }
 
 /// Returns the pid of dockerd, which is the child of the engine's init process.
@@ -340,6 +414,7 @@ pub(super) fn dockerd_pid(lab: &Lab, node: usize) -> Result<u32> {
 /// Returns the user and system CPU seconds of a process, including threads that have exited.
 pub(super) fn cpu_s(pid: u32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+
     // Skip the command name, which may contain any character.
     let fields: Vec<&str> = stat
         .rsplit(") ")
@@ -347,12 +422,15 @@ pub(super) fn cpu_s(pid: u32) -> Result<f64> {
         .unwrap_or_default()
         .split_whitespace()
         .collect();
+
+    // `utime` and `stime` are fields 14 and 15 in proc(5), and `fields` starts with field 3.
     let ticks: u64 = fields
         .get(11..13)
         .context("/proc/PID/stat has too few fields")?
         .iter()
         .filter_map(|field| field.parse::<u64>().ok())
         .sum();
+
     // USER_HZ is 100 on every Linux platform that Docker supports.
     Ok(ticks as f64 / 100.0)
 }
@@ -370,6 +448,7 @@ pub(super) fn memory_kib(pid: u32, key: &str) -> Result<u64> {
 /// Stopwatch for the CPU time of the whole machine.
 pub(super) struct CpuStopwatch {
     started_at: Instant,
+    /// The machine's busy time at the start, in hundredths of a second.
     ticks: u64,
 }
 
@@ -382,6 +461,7 @@ impl CpuStopwatch {
             .skip(1)
             .filter_map(|field| field.parse().ok())
             .collect();
+
         // Count all states except idle and iowait.
         let busy = ticks.iter().take(8).sum::<u64>() - ticks.iter().skip(3).take(2).sum::<u64>();
         Ok(Self {
@@ -414,43 +494,53 @@ pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
     }
 }
 
+/// One row of the report.
+struct Metric {
+    name: &'static str,
+    value: f64,
+    unit: &'static str,
+    /// Upper bound that the value should meet, if any.
+    goal: Option<f64>,
+}
+
+impl Metric {
+    fn new(name: &'static str, value: f64, unit: &'static str) -> Self {
+        Self {
+            name,
+            value,
+            unit,
+            goal: None,
+        }
+    }
+
+    fn with_goal(self, goal: f64) -> Self {
+        Self {
+            goal: Some(goal),
+            ..self
+        }
+    }
+}
+
 impl Report {
-    /// Returns the name, value, unit and goal (an upper bound) of each metric.
-    fn metrics(&self) -> [(&'static str, f64, &'static str, Option<f64>); 9] {
+    fn metrics(&self) -> [Metric; 9] {
         let alone = median(self.create.iter().map(|round| round.alone_s));
         let peer = median(self.create.iter().map(|round| round.peer_s));
+        let ratio = median(self.create.iter().map(|round| round.peer_s / round.alone_s));
+
         let idle = &self.idle;
-        let percent = |cpu_s: f64| 100.0 * cpu_s / idle.wall_s;
+        let idle_cpu =
+            |name, cpu_s: f64| Metric::new(name, 100.0 * cpu_s / idle.wall_s, "% of a core");
+
         [
-            ("create_engines_alone", alone, "s", None),
-            ("create_peer", peer, "s", None),
-            (
-                "create_ratio",
-                median(self.create.iter().map(|round| round.peer_s / round.alone_s)),
-                "x",
-                Some(1.2),
-            ),
-            ("idle_rss", idle.rss_kib as f64 / 1024.0, "MiB", Some(30.0)),
-            ("idle_pss", idle.pss_kib as f64 / 1024.0, "MiB", None),
-            (
-                "idle_cpu_agent",
-                percent(idle.agent_cpu_s),
-                "% of a core",
-                Some(0.5),
-            ),
-            (
-                "idle_cpu_engine_with_agent",
-                percent(idle.engine_cpu_s),
-                "% of a core",
-                None,
-            ),
-            (
-                "idle_cpu_engine_alone",
-                percent(idle.engine_alone_cpu_s),
-                "% of a core",
-                None,
-            ),
-            ("machine_busy", self.busy_cores, "cores in total", None),
+            Metric::new("create_engines_alone", alone, "s"),
+            Metric::new("create_peer", peer, "s"),
+            Metric::new("create_ratio", ratio, "x").with_goal(1.2),
+            Metric::new("idle_rss", idle.rss_kib as f64 / 1024.0, "MiB").with_goal(30.0),
+            Metric::new("idle_pss", idle.pss_kib as f64 / 1024.0, "MiB"),
+            idle_cpu("idle_cpu_agent", idle.agent_cpu_s).with_goal(0.5),
+            idle_cpu("idle_cpu_engine_with_agent", idle.engine_cpu_s),
+            idle_cpu("idle_cpu_engine_alone", idle.engine_alone_cpu_s),
+            Metric::new("machine_busy", self.busy_cores, "cores in total"),
         ]
     }
 
@@ -460,7 +550,14 @@ impl Report {
             "{:<28} {:>9} {:<18} {}\n",
             "metric", "median", "unit", "goal"
         );
-        for (name, value, unit, goal) in self.metrics() {
+
+        for Metric {
+            name,
+            value,
+            unit,
+            goal,
+        } in self.metrics()
+        {
             let goal = match goal {
                 Some(goal) if value <= goal => format!("<= {goal} reached"),
                 Some(goal) => format!("<= {goal} MISSED"),
@@ -477,13 +574,19 @@ impl Report {
         let metrics: serde_json::Map<String, Value> = self
             .metrics()
             .into_iter()
-            .map(|(name, value, unit, _)| (name.to_owned(), json!([value, unit])))
+            .map(|metric| (metric.name.to_owned(), json!([metric.value, metric.unit])))
             .collect();
+        let rounds: Vec<Value> = self
+            .create
+            .iter()
+            .map(|round| json!({"alone_s": round.alone_s, "peer_s": round.peer_s}))
+            .collect();
+
         json!({
             "nodes": self.config.nodes,
             "replicas": self.config.replicas,
             "idle_seconds": self.idle.wall_s,
-            "rounds": self.create.iter().map(|round| json!({"alone_s": round.alone_s, "peer_s": round.peer_s})).collect::<Vec<_>>(),
+            "rounds": rounds,
             "figures": metrics,
         })
     }

@@ -17,6 +17,7 @@ use std::time::{Duration, SystemTime};
 
 const NODES: [usize; 3] = [1, 2, 3];
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// The names of the measured paths. The others are compared with the first.
 const PATHS: [&str; 3] = ["Swarm's overlay", "peer, plain", "peer, encrypted"];
 
 /// Results of one path in one round.
@@ -32,6 +33,7 @@ pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<S
         rounds > 0 && seconds > 0,
         "--rounds and --seconds must be at least 1"
     );
+
     example_images::build(&["iperf3"])?;
     let mut lab = Lab::up(LabConfig {
         nodes: NODES.len(),
@@ -39,11 +41,15 @@ pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<S
         peer: Some(peer),
     })?;
     example_images::import(&lab, &NODES, &["iperf3"])?;
-    let (swarm_client, peer_client) = (deploy_swarm(&lab)?, deploy(&lab, "peer")?);
+    let swarm_client = deploy_swarm(&lab)?;
+    let peer_client = deploy(&lab, "peer")?;
+
+    // Node 3 carries none of the measured traffic.
     let daemon = lab
         .network_daemon_pid(3)
         .context("node 3 has no network daemon")?;
-    let (rss_kib, pss_kib) = (memory_kib(daemon, "Rss")?, memory_kib(daemon, "Pss")?);
+    let rss_mib = memory_kib(daemon, "Rss")? as f64 / 1024.0;
+    let pss_mib = memory_kib(daemon, "Pss")? as f64 / 1024.0;
 
     let mut results = Vec::new();
     for _ in 0..rounds {
@@ -51,19 +57,39 @@ pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<S
         set_encrypted(&lab, false)?;
         let plain = measure(&lab, &peer_client, seconds)?;
         set_encrypted(&lab, true)?;
-        results.push([swarm, plain, measure(&lab, &peer_client, seconds)?]);
+        let encrypted = measure(&lab, &peer_client, seconds)?;
+        results.push([swarm, plain, encrypted]);
     }
-    let changes_ms = (0..rounds)
-        .map(|_| time_backend_change_ms(&lab))
-        .collect::<Result<Vec<_>>>()?;
+
+    let mut changes_ms = Vec::new();
+    for _ in 0..rounds {
+        changes_ms.push(time_backend_change_ms(&lab)?);
+    }
     lab.down()?;
 
     let mut report = format!("Medians of {rounds} rounds\n");
+    write_table(&mut report, &results)?;
+
+    let change_ms = median(changes_ms.into_iter());
+    writeln!(
+        report,
+        "From a scale-down request until every node's DNS omits the backend: {change_ms:.0} ms"
+    )?;
+    writeln!(
+        report,
+        "Memory of an idle network daemon: {rss_mib:.1} MiB RSS, {pss_mib:.1} MiB PSS"
+    )?;
+    Ok(report)
+}
+
+/// Writes one row per path. Each element of `results` is one round, in the order of [`PATHS`].
+fn write_table(report: &mut String, results: &[[Measurement; 3]]) -> Result<()> {
     writeln!(
         report,
         "{:<18}{:>8}{:>10}{:>13}{:>10}",
         "path", "Gbit/s", "to Swarm", "request, µs", "to Swarm"
     )?;
+
     for (index, path) in PATHS.iter().enumerate() {
         let column = |value: fn(&Measurement, &Measurement) -> f64| {
             median(results.iter().map(|round| value(&round[index], &round[0])))
@@ -77,20 +103,7 @@ pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<S
             column(|own, swarm| own.request_us - swarm.request_us),
         )?;
     }
-    let (change_ms, mib) = (median(changes_ms.into_iter()), |kib: u64| {
-        kib as f64 / 1024.0
-    });
-    writeln!(
-        report,
-        "From a scale-down request until every node's DNS omits the backend: {change_ms:.0} ms"
-    )?;
-    writeln!(
-        report,
-        "Memory of an idle network daemon: {:.1} MiB RSS, {:.1} MiB PSS",
-        mib(rss_kib),
-        mib(pss_kib)
-    )?;
-    Ok(report)
+    Ok(())
 }
 
 /// Runs a shell script on a node and returns its trimmed output.
@@ -105,6 +118,7 @@ fn run_on(lab: &Lab, node: usize, script: &str) -> Result<String> {
     Ok(stdout.trim().to_owned())
 }
 
+/// Forms a Swarm of nodes 1 and 2, and deploys the services. Returns the client container.
 fn deploy_swarm(lab: &Lab) -> Result<String> {
     run_on(
         lab,
@@ -117,21 +131,21 @@ fn deploy_swarm(lab: &Lab) -> Result<String> {
         2,
         &format!("docker swarm join --token {token} {}:2377", address(1)),
     )?;
+
     deploy(lab, "docker")
 }
 
 /// Deploys the services with the command-line client `cli`. Returns the client container on node 1.
 fn deploy(lab: &Lab, cli: &str) -> Result<String> {
-    let (image, greeter) = (
-        example_images::name("iperf3"),
-        lab.config.dir.join("image/greeter"),
-    );
+    let image = example_images::name("iperf3");
+    let greeter = lab.config.dir.join("image/greeter");
     let create = format!(
         "{cli} service create -d --no-resolve-image --endpoint-mode dnsrr --stop-signal SIGKILL \
          --mount type=bind,source={},target=/greeter",
         greeter.display()
     );
     let on_node2 = "--constraint node.hostname==node2";
+
     run_on(
         lab,
         1,
@@ -139,9 +153,11 @@ fn deploy(lab: &Lab, cli: &str) -> Result<String> {
             "set -e; {cli} network create --driver overlay {cli}; \
              {create} --name {cli}-client --network {cli} --mode global {image}; \
              {create} --name {cli}-iperf --network name={cli},alias=iperf {on_node2} {image}; \
-             {create} --name {cli}-http --network name={cli},alias=http {on_node2} --entrypoint /greeter {image}"
+             {create} --name {cli}-http --network name={cli},alias=http {on_node2} \
+             --entrypoint /greeter {image}"
         ),
     )?;
+
     container(lab, 1, &format!("{cli}-client"))
 }
 
@@ -158,39 +174,34 @@ fn container(lab: &Lab, node: usize, service: &str) -> Result<String> {
 
 /// Changes the transport and waits until nodes 1 and 2 use it.
 fn set_encrypted(lab: &Lab, encrypted: bool) -> Result<()> {
-    lab.peer_ok(
-        1,
-        &[
-            "network",
-            "settings",
-            "--encryption",
-            if encrypted { "on" } else { "off" },
-        ],
-    )?;
-    let uses_it = |node: usize| {
-        let status = request_json(&lab.socket(node), "GET", "/peer/status", None);
-        status.is_ok_and(|status| {
-            status
-                .to_string()
-                .contains(if encrypted { "\"wireguard" } else { "\"vxlan" })
-        })
-    };
+    let setting = if encrypted { "on" } else { "off" };
+    lab.peer_ok(1, &["network", "settings", "--encryption", setting])?;
+
+    let transport = if encrypted { "wireguard" } else { "vxlan" };
     wait_until("the nodes use the new transport", TIMEOUT, || {
-        uses_it(1) && uses_it(2)
+        uses_transport(lab, 1, transport) && uses_transport(lab, 2, transport)
     })
 }
 
+/// Returns true if any string in the node's status starts with the transport's name.
+fn uses_transport(lab: &Lab, node: usize, transport: &str) -> bool {
+    let status = request_json(&lab.socket(node), "GET", "/peer/status", None);
+    status.is_ok_and(|status| status.to_string().contains(&format!("\"{transport}")))
+}
+
+/// Measures throughput and latency from the container `client` to the servers on node 2.
 fn measure(lab: &Lab, client: &str, seconds: u64) -> Result<Measurement> {
     let exec = |command: &str| run_on(lab, 1, &format!("docker exec {client} {command}"));
     wait_until("the servers respond", TIMEOUT, || {
         exec("/greeter --udp http hello").is_ok() && exec("ping -c1 -W1 iperf").is_ok()
     })?;
-    let iperf: Value = serde_json::from_str(&exec(&format!(
-        "iperf3 --client iperf --time {seconds} --json"
-    ))?)?;
+
+    let output = exec(&format!("iperf3 --client iperf --time {seconds} --json"))?;
+    let iperf: Value = serde_json::from_str(&output)?;
     let bit_per_s = iperf["end"]["sum_received"]["bits_per_second"]
         .as_f64()
         .context("iperf3 reported no result")?;
+
     Ok(Measurement {
         gbit_per_s: bit_per_s / 1e9,
         request_us: exec("/greeter --latency http")?.parse()?,
@@ -201,6 +212,9 @@ fn measure(lab: &Lab, client: &str, seconds: u64) -> Result<Measurement> {
 /// includes replicating the request.
 fn time_backend_change_ms(lab: &Lab) -> Result<f64> {
     lab.peer_ok(1, &["service", "scale", "peer-http=2"])?;
+
+    // Each watcher prints one line when it resolves both backends, and another when it resolves
+    // only one. Each line is a Unix time.
     let mut watchers = Vec::new();
     for node in NODES {
         let client = container(lab, node, "peer-client")?;
@@ -215,22 +229,24 @@ fn time_backend_change_ms(lab: &Lab) -> Result<f64> {
             .with_context(|| format!("node {node} does not resolve both backends"))??;
         watchers.push((child, lines));
     }
+
     let mut service = request_json(&lab.socket(1), "GET", "/services/peer-http", None)?;
     service["Spec"]["Mode"]["Replicated"]["Replicas"] = 1.into();
     let path = format!(
         "/services/peer-http/update?version={}",
         service["Version"]["Index"]
     );
+
     let requested_at = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
     request_json(&lab.socket(1), "POST", &path, Some(&service["Spec"]))?;
+
     let mut latest = requested_at;
     for (mut child, mut lines) in watchers {
-        latest = latest.max(
-            lines
-                .next()
-                .context("a node still resolves the removed backend")??
-                .parse()?,
-        );
+        let line = lines
+            .next()
+            .context("a node still resolves the removed backend")??;
+        let omitted_at: f64 = line.parse()?;
+        latest = latest.max(omitted_at);
         child.wait()?;
     }
     Ok((latest - requested_at) * 1e3)
