@@ -11,6 +11,7 @@
 use super::bench::{CpuStopwatch, median};
 use super::http::{request, request_json};
 use super::load::scenarios::{is_userspace, wait_ready};
+use super::process::is_installed;
 use super::{Lab, LabConfig, address, image, namespace, wait_until};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -30,8 +31,11 @@ const CONNECTIONS: &str = "30";
 const SOURCE_OCTETS: std::ops::RangeInclusive<usize> = 100..=249;
 /// Published port of the single replica on node 1.
 const LOCAL_PORT: u16 = 9_100;
+/// Published port of the five replicas on three nodes.
 const MIXED_PORT: u16 = 9_101;
+/// HTTP-aware port of the single replica on node 1.
 const HTTP_AWARE_PORT: u16 = 9_102;
+/// The port that Docker itself publishes for the standalone container on node 1.
 const DOCKER_PORT: u16 = 9_103;
 /// The port that node 2 forwards to [`DOCKER_PORT`] on node 1 with NAT rules of the benchmark.
 const NAT_PORT: u16 = 9_104;
@@ -94,6 +98,20 @@ impl RequestPath {
         }
     }
 
+    /// Returns the address that the client connects to. `container` is the standalone container's
+    /// IP address.
+    fn target(self, container: &str) -> String {
+        match self {
+            Self::Direct => format!("{container}:5000"),
+            Self::Docker => format!("{}:{DOCKER_PORT}", address(1)),
+            Self::Local => format!("{}:{LOCAL_PORT}", address(1)),
+            Self::Nat => format!("{}:{NAT_PORT}", address(2)),
+            Self::Remote => format!("{}:{LOCAL_PORT}", address(2)),
+            Self::Mixed => format!("{}:{MIXED_PORT}", address(1)),
+            Self::HttpAware => format!("{}:{HTTP_AWARE_PORT}", address(1)),
+        }
+    }
+
     /// Returns the goal for CPU time, as a multiple of the CPU time of a direct request.
     fn goal(self, userspace: bool) -> Option<f64> {
         match self {
@@ -114,12 +132,33 @@ struct Measurement {
     failed: u64,
 }
 
+impl Measurement {
+    fn json(&self) -> Value {
+        json!({
+            "per_second": self.per_second,
+            "p99_ms": self.p99_ms,
+            "cpu_s_per_10k": self.cpu_s_per_10k,
+        })
+    }
+}
+
 /// Results of one path in one round, with new connections, keep-alive and bulk transfers.
 struct PathResult {
     path: RequestPath,
     new: Measurement,
     keep_alive: Measurement,
     bulk: Measurement,
+}
+
+impl PathResult {
+    fn json(&self) -> Value {
+        json!({
+            "path": self.path.name(),
+            "new": self.new.json(),
+            "keep_alive": self.keep_alive.json(),
+            "bulk": self.bulk.json(),
+        })
+    }
 }
 
 /// Results of the mesh benchmark for one data plane.
@@ -135,15 +174,17 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
         config.rounds > 0 && config.requests > 0 && config.seconds > 0,
         "--rounds, --requests and --seconds must be at least 1"
     );
-    let tools = ["ab", "wrk"]
+
+    let missing: Vec<&str> = ["ab", "wrk"]
         .into_iter()
-        .filter(|tool| !super::process::sh_ok(&format!("command -v {tool} >/dev/null")));
-    let missing: Vec<&str> = tools.collect();
+        .filter(|tool| !is_installed(tool))
+        .collect();
     ensure!(
         missing.is_empty(),
         "{} not installed (Debian: apache2-utils, wrk)",
         missing.join(" and ")
     );
+
     let lab_config = LabConfig {
         nodes: NODES,
         dir: config.dir.clone(),
@@ -152,55 +193,17 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
     let mut lab = Lab::up_with_mesh(lab_config, &config.mesh)?;
     let userspace = is_userspace(&lab)?;
     let container = prepare(&lab, &config)?;
+
     let mut rounds = Vec::new();
-    // Round 0 warms the caches and is discarded.
     for number in 0..=config.rounds {
-        let mut round = Vec::new();
-        for path in RequestPath::ALL {
-            let target = match path {
-                RequestPath::Direct => format!("{container}:5000"),
-                RequestPath::Docker => format!("{}:{DOCKER_PORT}", address(1)),
-                RequestPath::Local => format!("{}:{LOCAL_PORT}", address(1)),
-                RequestPath::Nat => format!("{}:{NAT_PORT}", address(2)),
-                RequestPath::Remote => format!("{}:{LOCAL_PORT}", address(2)),
-                RequestPath::Mixed => format!("{}:{MIXED_PORT}", address(1)),
-                RequestPath::HttpAware => format!("{}:{HTTP_AWARE_PORT}", address(1)),
-            };
-            let from = SOURCE_OCTETS.start()
-                + (number * RequestPath::ALL.len() + round.len())
-                    % (SOURCE_OCTETS.end() - SOURCE_OCTETS.start() + 1);
-            let new = new_connections(&lab, &address(from), &target, &config)?;
-            let keep_alive =
-                keep_alive_connections(&lab, &format!("http://{target}/"), CONNECTIONS, &config)?;
-            let bulk = keep_alive_connections(
-                &lab,
-                &format!("http://{target}/large"),
-                BULK_CONNECTIONS,
-                &config,
-            )?;
-            eprintln!(
-                "  {} round {number}, {:<30} {:>7.0}/s {:.2} s, keep-alive {:>7.0}/s {:.2} s, bulk {:>5.0} MB/s",
-                config.mesh,
-                path.name(),
-                new.per_second,
-                new.cpu_s_per_10k,
-                keep_alive.per_second,
-                keep_alive.cpu_s_per_10k,
-                bulk.per_second
-            );
-            let failed = new.failed + keep_alive.failed + bulk.failed;
-            ensure!(failed == 0, "{}: {failed} requests failed", path.name());
-            round.push(PathResult {
-                path,
-                new,
-                keep_alive,
-                bulk,
-            });
-        }
+        let round = measure_round(&lab, &config, &container, number)?;
+
+        // Round 0 warms the caches and is discarded.
         if number > 0 {
             rounds.push(round);
         }
     }
+
     lab.down()?;
     Ok(MeshReport {
         config,
@@ -209,10 +212,56 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
     })
 }
 
+/// Measures every path once, and prints the progress. Fails if any request fails.
+fn measure_round(
+    lab: &Lab,
+    config: &MeshBenchConfig,
+    container: &str,
+    number: usize,
+) -> Result<Vec<PathResult>> {
+    let mut round = Vec::new();
+    for (index, path) in RequestPath::ALL.into_iter().enumerate() {
+        let source = source_address(number * RequestPath::ALL.len() + index);
+        let target = path.target(container);
+        let url = format!("http://{target}/");
+        let bulk_url = format!("http://{target}/large");
+
+        let new = new_connections(lab, &source, &url, config)?;
+        let keep_alive = keep_alive_connections(lab, &url, CONNECTIONS, config)?;
+        let bulk = keep_alive_connections(lab, &bulk_url, BULK_CONNECTIONS, config)?;
+        eprintln!(
+            "  {} round {number}, {:<30} {:>7.0}/s {:.2} s, \
+             keep-alive {:>7.0}/s {:.2} s, bulk {:>5.0} MB/s",
+            config.mesh,
+            path.name(),
+            new.per_second,
+            new.cpu_s_per_10k,
+            keep_alive.per_second,
+            keep_alive.cpu_s_per_10k,
+            bulk.per_second
+        );
+
+        let failed = new.failed + keep_alive.failed + bulk.failed;
+        ensure!(failed == 0, "{}: {failed} requests failed", path.name());
+        round.push(PathResult {
+            path,
+            new,
+            keep_alive,
+            bulk,
+        });
+    }
+    Ok(round)
+}
+
+/// Returns the client's address for a load of new connections. See [`SOURCE_OCTETS`].
+fn source_address(load_number: usize) -> String {
+    let count = SOURCE_OCTETS.end() - SOURCE_OCTETS.start() + 1;
+    address(SOURCE_OCTETS.start() + load_number % count)
+}
+
 /// Creates the services and the standalone container for all paths. Returns the container's
 /// address, to which the client gets a route.
 fn prepare(lab: &Lab, config: &MeshBenchConfig) -> Result<String> {
-    let image = image("1");
     wait_ready(lab, 1)?;
     lab.peer_ok(
         1,
@@ -225,6 +274,7 @@ fn prepare(lab: &Lab, config: &MeshBenchConfig) -> Result<String> {
             &config.direct_ports,
         ],
     )?;
+
     lab.peer_ok(
         1,
         &[
@@ -235,83 +285,21 @@ fn prepare(lab: &Lab, config: &MeshBenchConfig) -> Result<String> {
             &format!("node{CLIENT_NODE}"),
         ],
     )?;
-    let published =
-        |port: u16, protocol: &str| format!("published={port},target=5000,protocol={protocol}");
-    let create = |name: &str, replicas: &str, constraint: &str, ports: &[String]| {
-        let mut args = vec![
-            "service",
-            "create",
-            "-q",
-            "--name",
-            name,
-            "--replicas",
-            replicas,
-        ];
-        args.extend(
-            (!constraint.is_empty())
-                .then_some(["--constraint", constraint])
-                .into_iter()
-                .flatten(),
-        );
-        ports
-            .iter()
-            .for_each(|port| args.extend(["--publish", port]));
-        lab.peer_ok(1, &[&args[..], &[&image]].concat()).map(drop)
-    };
-    create(
+
+    let local_ports = [(LOCAL_PORT, "tcp"), (HTTP_AWARE_PORT, "http")];
+    create_service(
+        lab,
         "local",
         "1",
-        "node.hostname==node1",
-        &[
-            published(LOCAL_PORT, "tcp"),
-            published(HTTP_AWARE_PORT, "http"),
-        ],
+        Some("node.hostname==node1"),
+        &local_ports,
     )?;
-    create("mixed", "5", "", &[published(MIXED_PORT, "tcp")])?;
-    let engine = lab.engine_socket(1);
-    let ports = json!({"5000/tcp": [{"HostPort": DOCKER_PORT.to_string()}]});
-    let body = json!({"Image": image, "ExposedPorts": {"5000/tcp": {}}, "HostConfig": {"PortBindings": ports}});
-    request(
-        &engine,
-        "POST",
-        &format!("/images/create?fromImage={image}"),
-        None,
-    )?;
-    let id = request_json(
-        &engine,
-        "POST",
-        "/containers/create?name=alone",
-        Some(&body),
-    )?;
-    let id = id["Id"].as_str().context("no id")?.to_owned();
-    request(&engine, "POST", &format!("/containers/{id}/start"), None)?;
-    let inspected = request_json(&engine, "GET", &format!("/containers/{id}/json"), None)?;
-    let container = inspected["NetworkSettings"]["IPAddress"]
-        .as_str()
-        .context("no address")?
-        .to_owned();
-    // Direct path: node 1 only forwards the packets to the container, without NAT.
-    lab.sh(&format!(
-        "ip netns exec {} iptables -I DOCKER-USER -d {container} -j ACCEPT",
-        namespace(1)
-    ))?;
-    lab.sh(&format!(
-        "ip netns exec {} ip route add {container} via {}",
-        namespace(CLIENT_NODE),
-        address(1)
-    ))?;
-    let replica_node = address(1);
-    for rule in [
-        format!(
-            "-t nat -I PREROUTING -p tcp --dport {NAT_PORT} -j DNAT --to {replica_node}:{DOCKER_PORT}"
-        ),
-        format!(
-            "-t nat -I POSTROUTING -p tcp -d {replica_node} --dport {DOCKER_PORT} -j MASQUERADE"
-        ),
-        format!("-I DOCKER-USER -p tcp -m conntrack --ctorigdstport {NAT_PORT} -j ACCEPT"),
-    ] {
-        lab.sh(&format!("ip netns exec {} iptables {rule}", namespace(2)))?;
-    }
+    create_service(lab, "mixed", "5", None, &[(MIXED_PORT, "tcp")])?;
+
+    let container = start_standalone_container(lab)?;
+    add_direct_path(lab, &container)?;
+    add_nat_path(lab)?;
+
     for (node, port) in [
         (1, LOCAL_PORT),
         (2, LOCAL_PORT),
@@ -324,6 +312,101 @@ fn prepare(lab: &Lab, config: &MeshBenchConfig) -> Result<String> {
         wait_until(&format!("{url} responds"), TIMEOUT, responds)?;
     }
     Ok(container)
+}
+
+/// Creates a greeter service. `ports` has the number and protocol of each published port.
+fn create_service(
+    lab: &Lab,
+    name: &str,
+    replicas: &str,
+    constraint: Option<&str>,
+    ports: &[(u16, &str)],
+) -> Result<()> {
+    let image = image("1");
+    let published: Vec<String> = ports
+        .iter()
+        .map(|(port, protocol)| format!("published={port},target=5000,protocol={protocol}"))
+        .collect();
+
+    let mut args = vec![
+        "service",
+        "create",
+        "-q",
+        "--name",
+        name,
+        "--replicas",
+        replicas,
+    ];
+    if let Some(constraint) = constraint {
+        args.extend(["--constraint", constraint]);
+    }
+    for port in &published {
+        args.extend(["--publish", port]);
+    }
+    args.push(&image);
+
+    lab.peer_ok(1, &args)?;
+    Ok(())
+}
+
+/// Starts a greeter on the engine of node 1, with [`DOCKER_PORT`]. Returns its IP address.
+fn start_standalone_container(lab: &Lab) -> Result<String> {
+    let engine = lab.engine_socket(1);
+    let image = image("1");
+    let pull = format!("/images/create?fromImage={image}");
+    request(&engine, "POST", &pull, None)?;
+
+    let ports = json!({"5000/tcp": [{"HostPort": DOCKER_PORT.to_string()}]});
+    let body = json!({
+        "Image": image,
+        "ExposedPorts": {"5000/tcp": {}},
+        "HostConfig": {"PortBindings": ports},
+    });
+    let created = request_json(
+        &engine,
+        "POST",
+        "/containers/create?name=alone",
+        Some(&body),
+    )?;
+    let id = created["Id"].as_str().context("no id")?;
+    request(&engine, "POST", &format!("/containers/{id}/start"), None)?;
+
+    let inspected = request_json(&engine, "GET", &format!("/containers/{id}/json"), None)?;
+    let ip = inspected["NetworkSettings"]["IPAddress"].as_str();
+    Ok(ip.context("no address")?.to_owned())
+}
+
+/// Routes the client's packets to the container. Node 1 only forwards them, without NAT.
+fn add_direct_path(lab: &Lab, container: &str) -> Result<()> {
+    lab.sh(&format!(
+        "ip netns exec {} iptables -I DOCKER-USER -d {container} -j ACCEPT",
+        namespace(1)
+    ))?;
+    lab.sh(&format!(
+        "ip netns exec {} ip route add {container} via {}",
+        namespace(CLIENT_NODE),
+        address(1)
+    ))
+}
+
+/// Makes node 2 forward [`NAT_PORT`] to [`DOCKER_PORT`] on node 1.
+fn add_nat_path(lab: &Lab) -> Result<()> {
+    let replica_node = address(1);
+    let rules = [
+        format!(
+            "-t nat -I PREROUTING -p tcp --dport {NAT_PORT} \
+             -j DNAT --to {replica_node}:{DOCKER_PORT}"
+        ),
+        format!(
+            "-t nat -I POSTROUTING -p tcp -d {replica_node} --dport {DOCKER_PORT} -j MASQUERADE"
+        ),
+        format!("-I DOCKER-USER -p tcp -m conntrack --ctorigdstport {NAT_PORT} -j ACCEPT"),
+    ];
+
+    for rule in rules {
+        lab.sh(&format!("ip netns exec {} iptables {rule}", namespace(2)))?;
+    }
+    Ok(())
 }
 
 fn run_on_client(lab: &Lab, command: &[&str]) -> Result<String> {
@@ -342,18 +425,20 @@ fn run_on_client(lab: &Lab, command: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
 
+/// Measures requests on new connections with `ab`. `from` is the client's source address.
 fn new_connections(
     lab: &Lab,
     from: &str,
-    target: &str,
+    url: &str,
     config: &MeshBenchConfig,
 ) -> Result<Measurement> {
-    let (requests, url) = (config.requests.to_string(), format!("http://{target}/"));
     // Ignore errors: after many rounds the addresses repeat, so this address may already exist.
     let _ = run_on_client(
         lab,
         &["ip", "addr", "add", &format!("{from}/24"), "dev", "eth0"],
     );
+
+    let requests = config.requests.to_string();
     let stopwatch = CpuStopwatch::start()?;
     // `-l` accepts varying response lengths, because each replica includes its name. ab uses
     // HTTP/1.0 and waits for each connection to close.
@@ -371,10 +456,11 @@ fn new_connections(
             CONNECTIONS,
             "-n",
             &requests,
-            &url,
+            url,
         ],
     )?;
     let cpu_s = stopwatch.cpu_seconds()?;
+
     let completed = number_after(&output, "Complete requests:")?;
     Ok(Measurement {
         per_second: number_after(&output, "Requests per second:")?,
@@ -385,6 +471,7 @@ fn new_connections(
     })
 }
 
+/// Measures requests on keep-alive connections with `wrk`.
 fn keep_alive_connections(
     lab: &Lab,
     url: &str,
@@ -408,8 +495,10 @@ fn keep_alive_connections(
         ],
     )?;
     let cpu_s = stopwatch.cpu_seconds()?;
+
     let per_second = number_after(&output, "Requests/sec:")?;
     let completed = per_second * config.seconds as f64;
+
     // wrk prints this line only if there were errors: "Socket errors: connect 0, read 2, write 0,
     // timeout 0".
     let errors = output
@@ -420,6 +509,7 @@ fn keep_alive_connections(
         .split(|c: char| !c.is_ascii_digit())
         .filter_map(|word| word.parse::<u64>().ok())
         .sum();
+
     Ok(Measurement {
         per_second,
         p99_ms: milliseconds_after(&output, "99%")?,
@@ -449,6 +539,7 @@ fn milliseconds_after(text: &str, key: &str) -> Result<f64> {
         .with_context(|| format!("{key} {word}"))?;
     let (number, unit) = word.split_at(unit_start);
     let number: f64 = number.parse().with_context(|| format!("{key} {word}"))?;
+
     match unit {
         "us" => Ok(number / 1e3),
         "ms" => Ok(number),
@@ -466,11 +557,12 @@ impl MeshReport {
         baseline: RequestPath,
         metric: impl Fn(&PathResult, &PathResult) -> f64,
     ) -> f64 {
-        let extract = |round: &Vec<PathResult>| {
-            let result = |path| round.iter().find(|result| result.path == path);
-            Some(metric(result(path)?, result(baseline)?))
-        };
-        median(self.rounds.iter().filter_map(extract))
+        let values = self.rounds.iter().filter_map(|round| {
+            let result = round.iter().find(|result| result.path == path)?;
+            let baseline = round.iter().find(|result| result.path == baseline)?;
+            Some(metric(result, baseline))
+        });
+        median(values)
     }
 
     /// Like [`Self::median_against`], with the direct path as the baseline.
@@ -482,75 +574,95 @@ impl MeshReport {
         self.median_against(path, RequestPath::Direct, metric)
     }
 
+    /// Returns the median throughput to a remote replica, as a multiple of that of plain NAT. `load`
+    /// selects the kind of load.
+    fn remote_to_nat_ratio(&self, load: fn(&PathResult) -> Measurement) -> f64 {
+        self.median_against(RequestPath::Remote, RequestPath::Nat, |remote, nat| {
+            load(remote).per_second / load(nat).per_second
+        })
+    }
+
     /// Compares the throughput to a remote replica with that of plain NAT.
     fn remote_summary(&self) -> String {
-        let ratio = |load: fn(&PathResult) -> Measurement| {
-            let metric = |remote: &PathResult, nat: &PathResult| {
-                load(remote).per_second / load(nat).per_second
-            };
-            self.median_against(RequestPath::Remote, RequestPath::Nat, metric)
-        };
         format!(
-            "\nThroughput to a remote replica vs. plain NAT, with encryption {} and direct ports {}: new connections {:.2}, keep-alive {:.2}, bulk {:.2}\n",
+            "\nThroughput to a remote replica vs. plain NAT, \
+             with encryption {} and direct ports {}: \
+             new connections {:.2}, keep-alive {:.2}, bulk {:.2}\n",
             self.config.encryption,
             self.config.direct_ports,
-            ratio(|result| result.new),
-            ratio(|result| result.keep_alive),
-            ratio(|result| result.bulk),
+            self.remote_to_nat_ratio(|result| result.new),
+            self.remote_to_nat_ratio(|result| result.keep_alive),
+            self.remote_to_nat_ratio(|result| result.bulk),
         )
     }
 
     /// Renders the results as a Markdown table.
     pub fn table(&self) -> String {
-        let plane = if self.userspace {
-            "userspace"
-        } else {
-            "kernel"
-        };
+        let plane = self.data_plane();
         let mut text = format!(
-            "| {plane} path | new connections: req/s, p99 ms | CPU s / 10k | vs. direct | keep-alive: req/s, p99 ms | CPU s / 10k | vs. direct | bulk: MB/s | goal (CPU of new connections vs. direct) |\n|---|---|---|---|---|---|---|---|---|\n"
+            "| {plane} path | new connections: req/s, p99 ms | CPU s / 10k | vs. direct \
+             | keep-alive: req/s, p99 ms | CPU s / 10k | vs. direct \
+             | bulk: MB/s | goal (CPU of new connections vs. direct) |\n\
+             |---|---|---|---|---|---|---|---|---|\n"
         );
+
         for path in RequestPath::ALL {
-            let path_median =
-                |extract: fn(&PathResult) -> f64| self.median_of(path, |result, _| extract(result));
-            let ratio = self.median_of(path, |result, direct| {
-                result.new.cpu_s_per_10k / direct.new.cpu_s_per_10k
-            });
-            let keep_alive_ratio = self.median_of(path, |result, direct| {
-                result.keep_alive.cpu_s_per_10k / direct.keep_alive.cpu_s_per_10k
-            });
-            let goal = path.goal(self.userspace).map_or(String::new(), |goal| {
-                format!(
-                    "<= {goal} {}",
-                    if ratio <= goal { "reached" } else { "MISSED" }
-                )
-            });
-            text += &format!(
-                "| {} | {:.0}, {:.1} | {:.2} | {ratio:.2} | {:.0}, {:.1} | {:.2} | {keep_alive_ratio:.2} | {:.0} | {goal} |\n",
-                path.name(),
-                path_median(|r| r.new.per_second),
-                path_median(|r| r.new.p99_ms),
-                path_median(|r| r.new.cpu_s_per_10k),
-                path_median(|r| r.keep_alive.per_second),
-                path_median(|r| r.keep_alive.p99_ms),
-                path_median(|r| r.keep_alive.cpu_s_per_10k),
-                path_median(|r| r.bulk.per_second),
-            );
+            text += &self.table_row(path);
         }
         text + &self.remote_summary()
     }
 
+    fn table_row(&self, path: RequestPath) -> String {
+        let ratio = self.median_of(path, |result, direct| {
+            result.new.cpu_s_per_10k / direct.new.cpu_s_per_10k
+        });
+        let keep_alive_ratio = self.median_of(path, |result, direct| {
+            result.keep_alive.cpu_s_per_10k / direct.keep_alive.cpu_s_per_10k
+        });
+
+        let goal = match path.goal(self.userspace) {
+            Some(goal) if ratio <= goal => format!("<= {goal} reached"),
+            Some(goal) => format!("<= {goal} MISSED"),
+            None => String::new(),
+        };
+
+        format!(
+            "| {} | {:.0}, {:.1} | {:.2} | {ratio:.2} \
+             | {:.0}, {:.1} | {:.2} | {keep_alive_ratio:.2} | {:.0} | {goal} |\n",
+            path.name(),
+            self.median_of(path, |result, _| result.new.per_second),
+            self.median_of(path, |result, _| result.new.p99_ms),
+            self.median_of(path, |result, _| result.new.cpu_s_per_10k),
+            self.median_of(path, |result, _| result.keep_alive.per_second),
+            self.median_of(path, |result, _| result.keep_alive.p99_ms),
+            self.median_of(path, |result, _| result.keep_alive.cpu_s_per_10k),
+            self.median_of(path, |result, _| result.bulk.per_second),
+        )
+    }
+
+    fn data_plane(&self) -> &'static str {
+        if self.userspace {
+            "userspace"
+        } else {
+            "kernel"
+        }
+    }
+
     /// Returns the results of every round as JSON.
     pub fn json(&self) -> Value {
-        let to_json = |f: &Measurement| json!({"per_second": f.per_second, "p99_ms": f.p99_ms, "cpu_s_per_10k": f.cpu_s_per_10k});
-        let path_json = |r: &PathResult| json!({"path": r.path.name(), "new": to_json(&r.new), "keep_alive": to_json(&r.keep_alive), "bulk": to_json(&r.bulk)});
+        let rounds: Vec<Vec<Value>> = self
+            .rounds
+            .iter()
+            .map(|round| round.iter().map(PathResult::json).collect())
+            .collect();
+
         json!({
-            "mesh": if self.userspace { "userspace" } else { "kernel" },
+            "mesh": self.data_plane(),
             "encryption": self.config.encryption,
             "direct_ports": self.config.direct_ports,
             "requests": self.config.requests,
             "seconds": self.config.seconds,
-            "rounds": self.rounds.iter().map(|round| round.iter().map(path_json).collect::<Vec<_>>()).collect::<Vec<_>>(),
+            "rounds": rounds,
         })
     }
 }
