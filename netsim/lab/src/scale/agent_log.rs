@@ -61,20 +61,26 @@ impl AgentLog {
 
     /// Reads the lines that were added since the last call.
     pub fn refresh(&mut self) -> Result<()> {
-        while self.file.read_until(b'\n', &mut self.partial)? > 0 && self.partial.ends_with(b"\n") {
+        loop {
+            let count = self.file.read_until(b'\n', &mut self.partial)?;
+            if count == 0 || !self.partial.ends_with(b"\n") {
+                return Ok(());
+            }
+
             // The message of a failed start is not JSON.
             if let Ok(line) = serde_json::from_slice(&self.partial) {
                 self.apply(line);
             }
             self.partial.clear();
         }
-        Ok(())
     }
 
     fn apply(&mut self, line: Line) {
         match line.message.as_str() {
             "this node is up" => self.id = Some(line.node),
-            "node is up" => drop(self.up.insert(line.node)),
+            "node is up" => {
+                self.up.insert(line.node);
+            }
             "node is down" => {
                 self.up.remove(&line.node);
                 self.marked_down.insert(line.node);
@@ -87,9 +93,12 @@ impl AgentLog {
                 }
                 self.tasks.insert(line.task);
             }
-            "rollout" if line.state == "completed" => drop(self.updated.insert(line.service)),
+            "rollout" if line.state == "completed" => {
+                self.updated.insert(line.service);
+            }
             "this node holds the lease" => {
-                (self.is_leader, self.elections) = (true, self.elections + 1)
+                self.is_leader = true;
+                self.elections += 1;
             }
             "this node no longer holds the lease" => self.is_leader = false,
             _ => {}

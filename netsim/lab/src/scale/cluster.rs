@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -94,11 +94,12 @@ impl Cluster {
     /// Starts a cluster of one node. `name` is the subdirectory of [`ScaleConfig::logs`].
     pub fn create(config: &ScaleConfig, name: &str) -> Result<Self> {
         let sandbox = Sandbox::create(&config.dir)?;
-        let log_dir = config
-            .logs
-            .as_ref()
-            .map_or(config.dir.clone(), |logs| logs.join(name));
+        let log_dir = match &config.logs {
+            Some(logs) => logs.join(name),
+            None => config.dir.clone(),
+        };
         fs::create_dir_all(&log_dir)?;
+
         let mut cluster = Self {
             agents: Vec::new(),
             failed_joins: 0,
@@ -113,6 +114,7 @@ impl Cluster {
         cluster.wait_until("the first node leads", |cluster| {
             Ok(cluster.is_formed() && cluster.leader().is_some())
         })?;
+
         let swarm = cluster.client(0).get("/swarm")?;
         cluster.token = swarm["JoinTokens"]["Manager"]
             .as_str()
@@ -127,6 +129,7 @@ impl Cluster {
         for index in self.agents.len()..nodes {
             self.agents.push(self.spawn(index)?);
         }
+
         self.wait_until("all nodes are up", |cluster| Ok(cluster.is_formed()))?;
         Ok(started_at.elapsed().as_secs_f64())
     }
@@ -139,7 +142,7 @@ impl Cluster {
     }
 
     fn spawn(&self, index: usize) -> Result<Agent> {
-        let (addr, log_path) = (address(index), self.log_path(index));
+        let addr = address(index);
         let mut command = self.sandbox.command(&self.peer);
         command.args([
             "start",
@@ -166,21 +169,23 @@ impl Cluster {
         command
             .arg("--data-dir")
             .arg(self.sandbox.dir().join(hostname(index)));
+
         if index > 0 {
             command
                 .args(["--join", &address(0).to_string()])
                 .env("PEER_TOKEN", &self.token);
         }
+
+        let log_path = self.log_path(index);
         command
             .stdout(Stdio::null())
             .stderr(fs::File::create(&log_path)?);
         let log = AgentLog::open(&log_path)?;
-        Ok(Agent {
-            process: command
-                .spawn()
-                .with_context(|| format!("cannot start {}", self.peer.display()))?,
-            log,
-        })
+
+        let process = command
+            .spawn()
+            .with_context(|| format!("cannot start {}", self.peer.display()))?;
+        Ok(Agent { process, log })
     }
 
     fn log_path(&self, index: usize) -> PathBuf {
@@ -212,6 +217,11 @@ impl Cluster {
         self.agents.iter().map(|agent| count(&agent.log)).sum()
     }
 
+    /// Returns the CPU seconds that each agent has used.
+    pub fn cpu_s_by_agent(&self) -> Result<Vec<f64>> {
+        self.agents.iter().map(Agent::cpu_s).collect()
+    }
+
     /// Returns the cluster's cumulative traffic.
     pub fn traffic(&self) -> Result<Traffic> {
         self.sandbox.traffic()
@@ -238,17 +248,20 @@ impl Cluster {
         // Each round reads one file per agent, and the benchmark shares the CPUs with them.
         let interval = Duration::from_millis(10.max(self.agents.len() as u64 / 2));
         let mut reported_at = Instant::now();
+
         loop {
             self.refresh()?;
             if condition(self)? {
                 return Ok(());
             }
+
             let limit = self.time_limit.as_secs();
             ensure!(
                 Instant::now() < self.deadline,
                 "waited {limit} s until {description}; {}",
                 self.progress()
             );
+
             if reported_at.elapsed() >= PROGRESS_INTERVAL {
                 eprintln!("  waiting until {description}; {}", self.progress());
                 reported_at = Instant::now();
@@ -260,10 +273,9 @@ impl Cluster {
     fn progress(&self) -> String {
         let started = self.total(|log| usize::from(log.id.is_some()));
         let complete = self.total(|log| usize::from(log.up.len() + 1 == self.agents.len()));
-        let (running, tasks) = (
-            self.total(|log| log.running.len()),
-            self.total(|log| log.tasks.len()),
-        );
+        let running = self.total(|log| log.running.len());
+        let tasks = self.total(|log| log.tasks.len());
+
         format!(
             "{started} agents started, {complete} see all nodes, {running} of {tasks} tasks run"
         )
@@ -275,25 +287,35 @@ impl Cluster {
             let agent = &mut self.agents[index];
             let exit_status = agent.process.try_wait()?;
             agent.log.refresh()?;
-            let Some(status) = exit_status else { continue };
-            let is_joining = index > 0 && agent.log.id.is_none();
-            let log = fs::read_to_string(self.log_path(index))?;
-            let reason = log
-                .lines()
-                .rfind(|line| !line.starts_with("hint:"))
-                .unwrap_or_default();
-            if !is_joining {
-                bail!("{} exited with {status}: {reason}", hostname(index));
+
+            if let Some(status) = exit_status {
+                self.handle_exit(index, status)?;
             }
-            if self.failed_joins == 0 {
-                eprintln!(
-                    "  {} failed to join and starts again: {reason}",
-                    hostname(index)
-                );
-            }
-            self.failed_joins += 1;
-            self.agents[index] = self.spawn(index)?;
         }
+        Ok(())
+    }
+
+    /// Starts an agent again if it exited while joining. Any other exit is an error.
+    fn handle_exit(&mut self, index: usize, status: ExitStatus) -> Result<()> {
+        let log = fs::read_to_string(self.log_path(index))?;
+        let reason = log
+            .lines()
+            .rfind(|line| !line.starts_with("hint:"))
+            .unwrap_or_default();
+
+        let is_joining = index > 0 && self.agents[index].log.id.is_none();
+        if !is_joining {
+            bail!("{} exited with {status}: {reason}", hostname(index));
+        }
+
+        if self.failed_joins == 0 {
+            eprintln!(
+                "  {} failed to join and starts again: {reason}",
+                hostname(index)
+            );
+        }
+        self.failed_joins += 1;
+        self.agents[index] = self.spawn(index)?;
         Ok(())
     }
 }

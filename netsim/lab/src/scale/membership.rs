@@ -111,6 +111,8 @@ pub fn idle(cluster: &mut Cluster, row: &mut Row, duration: Duration) -> Result<
     let mut spec = service_spec("resident", 1, replicas);
     spec["TaskTemplate"]["Placement"] = json!({"MaxReplicas": 1});
     cluster.client(0).post("/services/create", &spec)?;
+
+    // The counts below are recorded even if the measurement fails.
     let result = form_and_idle(cluster, row, replicas, duration);
     let marked_down: BTreeSet<&String> = cluster
         .agents
@@ -119,13 +121,13 @@ pub fn idle(cluster: &mut Cluster, row: &mut Row, duration: Duration) -> Result<
         .collect();
     row.set(FAILED_JOINS, cluster.failed_joins as f64);
     row.set(MARKED_DOWN, marked_down.len() as f64);
-    row.set(
-        MOVED,
-        cluster
-            .total(|log| log.tasks.len())
-            .saturating_sub(replicas) as f64,
-    );
-    row.set(ELECTIONS, (cluster.total(|log| log.elections) - 1) as f64);
+
+    let tasks = cluster.total(|log| log.tasks.len());
+    row.set(MOVED, tasks.saturating_sub(replicas) as f64);
+
+    // The first election is not a change of the leader.
+    let elections = cluster.total(|log| log.elections);
+    row.set(ELECTIONS, (elections - 1) as f64);
     result
 }
 
@@ -140,26 +142,22 @@ fn form_and_idle(
         Ok(cluster.total(|log| log.running.len()) >= replicas)
     })?;
     cluster.run_for(duration)?;
-    let cpu_s = |cluster: &Cluster| {
-        cluster
-            .agents
-            .iter()
-            .map(|agent| agent.cpu_s())
-            .sum::<Result<f64>>()
-    };
-    let (cpu_before, before, started_at) = (cpu_s(cluster)?, cluster.traffic()?, Instant::now());
+
+    let cpu_before: f64 = cluster.cpu_s_by_agent()?.iter().sum();
+    let before = cluster.traffic()?;
+    let started_at = Instant::now();
     cluster.run_for(duration)?;
-    let (after, node_seconds) = (
-        cluster.traffic()?,
-        started_at.elapsed().as_secs_f64() * row.size as f64,
-    );
-    let (bytes, packets) = (
-        (after.bytes - before.bytes) as f64,
-        (after.packets - before.packets) as f64,
-    );
+    let after = cluster.traffic()?;
+    let node_seconds = started_at.elapsed().as_secs_f64() * row.size as f64;
+
+    let bytes = (after.bytes - before.bytes) as f64;
+    let packets = (after.packets - before.packets) as f64;
     row.set(IP_BYTES, bytes / node_seconds);
     row.set(UDP_BYTES, (bytes - packets * HEADER_BYTES) / node_seconds);
-    row.set(CPU, 100.0 * (cpu_s(cluster)? - cpu_before) / node_seconds);
+
+    let cpu_after: f64 = cluster.cpu_s_by_agent()?.iter().sum();
+    row.set(CPU, 100.0 * (cpu_after - cpu_before) / node_seconds);
+
     let memory = cluster
         .agents
         .iter()
@@ -175,28 +173,45 @@ fn form_and_idle(
 /// A frozen process is silent, like a machine without power. The port of a killed process would
 /// return ICMP errors.
 pub fn crash(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
+    let victims: Vec<usize> = cluster.followers().take(CRASHES).collect();
     let mut samples = Vec::new();
-    for victim in cluster.followers().take(CRASHES).collect::<Vec<_>>() {
+    for victim in victims {
         cluster.wait_until("all nodes are up", |cluster| Ok(cluster.is_formed()))?;
-        let id = cluster.agents[victim]
-            .log
-            .id
-            .clone()
-            .context("the agent has not started")?;
-        let mut observers: Vec<usize> = (0..row.size).filter(|index| *index != victim).collect();
-        cluster.agents[victim].signal("STOP")?;
-        let crashed_at = Instant::now();
-        cluster.wait_until("all nodes have detected the crash", |cluster| {
-            let detected =
-                observers.extract_if(.., |index| !cluster.agents[*index].log.up.contains(&id));
-            samples.extend(detected.map(|_| crashed_at.elapsed().as_secs_f64()));
-            Ok(observers.is_empty())
-        })?;
+        samples.extend(freeze_until_detected(cluster, victim)?);
+
         cluster.agents[victim].signal("CONT")?;
         cluster.wait_until("the node has rejoined", |cluster| Ok(cluster.is_formed()))?;
         cluster.run_for(Duration::from_secs(3))?;
     }
+
     row.set(DETECTION, median(samples.iter().copied()));
     row.set(MAX_DETECTION, samples.into_iter().fold(0.0, f64::max));
     Ok(())
+}
+
+/// Freezes an agent and leaves it frozen. Returns the seconds until each other node marked it as
+/// down.
+fn freeze_until_detected(cluster: &mut Cluster, victim: usize) -> Result<Vec<f64>> {
+    let id = cluster.agents[victim].log.id.clone();
+    let id = id.context("the agent has not started")?;
+    let observers: Vec<usize> = (0..cluster.agents.len())
+        .filter(|index| *index != victim)
+        .collect();
+
+    cluster.agents[victim].signal("STOP")?;
+    let crashed_at = Instant::now();
+
+    let mut detected_after = BTreeMap::new();
+    cluster.wait_until("all nodes have detected the crash", |cluster| {
+        for &observer in &observers {
+            if !cluster.agents[observer].log.up.contains(&id) {
+                detected_after
+                    .entry(observer)
+                    .or_insert_with(|| crashed_at.elapsed().as_secs_f64());
+            }
+        }
+        Ok(detected_after.len() == observers.len())
+    })?;
+
+    Ok(detected_after.into_values().collect())
 }

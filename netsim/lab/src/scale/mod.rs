@@ -73,6 +73,7 @@ struct Step<'a> {
 pub fn run(config: &ScaleConfig) -> Report {
     let is_selected = |benchmark| config.benchmarks.contains(&benchmark);
     let mut tables = Vec::new();
+
     if is_selected(Benchmark::Update) {
         let step = Step {
             name: "update",
@@ -81,6 +82,7 @@ pub fn run(config: &ScaleConfig) -> Report {
         };
         tables.extend(run_steps(config, "Tasks", &config.tasks, &[step]));
     }
+
     if is_selected(Benchmark::Drain) {
         let step = Step {
             name: "drain",
@@ -89,6 +91,7 @@ pub fn run(config: &ScaleConfig) -> Report {
         };
         tables.extend(run_steps(config, "Tasks", &config.drained_tasks, &[step]));
     }
+
     if is_selected(Benchmark::Services) {
         let columns = workload::SERVICES_COLUMNS;
         let deploy = Step {
@@ -108,34 +111,41 @@ pub fn run(config: &ScaleConfig) -> Report {
             &[deploy, update],
         ));
     }
+
     if is_selected(Benchmark::Idle) || is_selected(Benchmark::Crash) {
-        // Crashes are measured in a settled cluster, so the idle step always comes first.
-        let idle =
-            |cluster: &mut Cluster, row: &mut Row| membership::idle(cluster, row, config.idle);
-        let mut steps = vec![Step {
-            name: "idle",
-            columns: membership::IDLE_COLUMNS,
-            measure: &idle,
-        }];
-        if is_selected(Benchmark::Crash) {
-            steps.push(Step {
-                name: "crash",
-                columns: membership::CRASH_COLUMNS,
-                measure: &membership::crash,
-            });
-        }
-        let mut by_nodes = run_steps(config, "Nodes", &config.nodes, &steps);
-        if config.simulate {
-            add_simulated_values(&mut by_nodes, &config.nodes);
-        }
-        tables.extend(by_nodes);
+        tables.extend(run_membership_steps(config));
     }
+
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     Report {
         cpus,
         traffic_is_isolated: Sandbox::supports_namespace(),
         tables,
     }
+}
+
+/// Runs the idle step, and the crash step if it is selected. Adds the simulator's figures.
+fn run_membership_steps(config: &ScaleConfig) -> Vec<Table> {
+    // Crashes are measured in a settled cluster, so the idle step always comes first.
+    let idle = |cluster: &mut Cluster, row: &mut Row| membership::idle(cluster, row, config.idle);
+    let mut steps = vec![Step {
+        name: "idle",
+        columns: membership::IDLE_COLUMNS,
+        measure: &idle,
+    }];
+    if config.benchmarks.contains(&Benchmark::Crash) {
+        steps.push(Step {
+            name: "crash",
+            columns: membership::CRASH_COLUMNS,
+            measure: &membership::crash,
+        });
+    }
+
+    let mut tables = run_steps(config, "Nodes", &config.nodes, &steps);
+    if config.simulate {
+        add_simulated_values(&mut tables, &config.nodes);
+    }
+    tables
 }
 
 /// Runs the steps in order on one cluster per size. Returns one table per step.
@@ -145,17 +155,22 @@ fn run_steps(
     sizes: &[usize],
     steps: &[Step<'_>],
 ) -> Vec<Table> {
-    let new_table = |step: &Step<'_>| Table {
-        name: step.name,
-        unit,
-        columns: step.columns,
-        rows: Vec::new(),
-    };
-    let mut tables: Vec<Table> = steps.iter().map(new_table).collect();
+    let mut tables: Vec<Table> = steps
+        .iter()
+        .map(|step| Table {
+            name: step.name,
+            unit,
+            columns: step.columns,
+            rows: Vec::new(),
+        })
+        .collect();
+
     for &size in sizes {
+        // An error replaces the cluster, so the remaining steps of this size report the same error.
         let mut cluster = Cluster::create(config, &format!("{}-{size}", steps[0].name));
         for (step, table) in steps.iter().zip(&mut tables) {
             eprintln!("{}: {size} {}", step.name, unit.to_lowercase());
+
             let mut row = Row::new(size);
             if let Ok(running) = &mut cluster {
                 running.reset_deadline();
@@ -164,29 +179,39 @@ fn run_steps(
                 }
             }
             row.error = cluster.as_ref().err().map(|error| format!("{error:#}"));
-            let values: Vec<String> = row
-                .values
-                .iter()
-                .map(|(key, value)| format!("{key} {value:.2}"))
-                .collect();
-            eprintln!("  {}", values.join(", "));
-            row.error
-                .iter()
-                .for_each(|error| eprintln!("  not finished: {error}"));
+
+            print_row(&row);
             table.rows.push(row);
         }
     }
     tables
 }
 
+fn print_row(row: &Row) {
+    let values: Vec<String> = row
+        .values
+        .iter()
+        .map(|(key, value)| format!("{key} {value:.2}"))
+        .collect();
+    eprintln!("  {}", values.join(", "));
+
+    if let Some(error) = &row.error {
+        eprintln!("  not finished: {error}");
+    }
+}
+
+/// Simulates each size, and adds the figures to the rows of the tables that have such a column.
 fn add_simulated_values(tables: &mut [Table], sizes: &[usize]) {
     for (index, &nodes) in sizes.iter().enumerate() {
         eprintln!("simulating {nodes} nodes");
         let values = membership::simulated_values(&estimate(nodes, membership::CRASHES));
+
         for table in &mut *tables {
-            let mut values = values.clone();
-            values.retain(|key, _| table.columns.iter().any(|column| column.key == *key));
-            table.rows[index].simulated = values;
+            for column in table.columns {
+                if let Some(value) = values.get(column.key) {
+                    table.rows[index].simulated.insert(column.key, *value);
+                }
+            }
         }
     }
 }

@@ -59,6 +59,61 @@ pub struct Table {
     pub rows: Vec<Row>,
 }
 
+impl Table {
+    /// Appends the heading, the table, and the reason for each unfinished row.
+    fn write_markdown(&self, text: &mut String) {
+        let Self {
+            name,
+            unit,
+            columns,
+            rows,
+        } = self;
+        let titles: Vec<&str> = columns.iter().map(|column| column.title).collect();
+        let _ = writeln!(text, "\n### {name}\n\n| {unit} | {} |", titles.join(" | "));
+        let _ = writeln!(text, "|---|{}", "---|".repeat(columns.len()));
+
+        for row in rows {
+            let _ = write!(text, "| {} |", row.size);
+            for Column { key, decimals, .. } in *columns {
+                match row.values.get(key) {
+                    Some(real) => *text += &format!(" {real:.decimals$} |"),
+                    None => text.push_str(" not finished |"),
+                }
+            }
+            text.push('\n');
+        }
+
+        for row in rows {
+            if let Some(error) = &row.error {
+                let _ = writeln!(text, "\nSize {} was not finished: {error}", row.size);
+            }
+        }
+    }
+
+    /// Appends a Markdown row for each value that was both measured and simulated.
+    fn write_comparison_rows(&self, text: &mut String) {
+        let name = self.name;
+        for row in &self.rows {
+            for Column {
+                key,
+                title,
+                decimals,
+            } in self.columns
+            {
+                let Some((real, simulated)) = row.values.get(key).zip(row.simulated.get(key))
+                else {
+                    continue;
+                };
+
+                let size = row.size;
+                let ratio = real / simulated;
+                let figures = format!("{real:.decimals$} | {simulated:.decimals$} | {ratio:.1}");
+                let _ = writeln!(text, "| {name}: {title} | {size} | {figures} |");
+            }
+        }
+    }
+}
+
 /// All results of a run.
 #[derive(Debug, Serialize)]
 pub struct Report {
@@ -87,47 +142,18 @@ impl Report {
             self.cpus
         );
         if !self.traffic_is_isolated {
-            text.push_str("No network namespace was available, so the traffic includes that of other programs.\n");
+            text.push_str(
+                "No network namespace was available, \
+                 so the traffic includes that of other programs.\n",
+            );
         }
+
         let mut comparison = String::new();
-        for Table {
-            name,
-            unit,
-            columns,
-            rows,
-        } in &self.tables
-        {
-            let titles: Vec<&str> = columns.iter().map(|column| column.title).collect();
-            let _ = writeln!(text, "\n### {name}\n\n| {unit} | {} |", titles.join(" | "));
-            let _ = writeln!(text, "|---|{}", "---|".repeat(columns.len()));
-            for row in rows {
-                let _ = write!(text, "| {} |", row.size);
-                for Column {
-                    key,
-                    title,
-                    decimals,
-                } in *columns
-                {
-                    let Some(real) = row.values.get(key) else {
-                        text.push_str(" not finished |");
-                        continue;
-                    };
-                    let _ = write!(text, " {real:.decimals$} |");
-                    if let Some(simulated) = row.simulated.get(key) {
-                        let (size, ratio) = (row.size, real / simulated);
-                        let figures =
-                            format!("{real:.decimals$} | {simulated:.decimals$} | {ratio:.1}");
-                        let _ = writeln!(comparison, "| {name}: {title} | {size} | {figures} |");
-                    }
-                }
-                text.push('\n');
-            }
-            for row in rows {
-                if let Some(error) = &row.error {
-                    let _ = writeln!(text, "\nSize {} was not finished: {error}", row.size);
-                }
-            }
+        for table in &self.tables {
+            table.write_markdown(&mut text);
+            table.write_comparison_rows(&mut comparison);
         }
+
         if !comparison.is_empty() {
             text.push_str(
                 "\n### Real and simulated\n\n| | Nodes | Real | Simulated | Real / simulated |\n",

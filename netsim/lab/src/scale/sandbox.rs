@@ -44,35 +44,16 @@ impl Sandbox {
 
     /// Creates a sandbox in `dir`, which must not exist.
     pub fn create(dir: &Path) -> Result<Self> {
-        let bash = |script: &str| {
-            let mut command = Command::new("bash");
-            command
-                .args(["-c", script])
-                .env("PATH", search_path())
-                .stdin(Stdio::piped())
-                .process_group(0);
-            command
-        };
         let has_namespace = Self::supports_namespace();
-        let isolated = format!("exec {UNSHARE} sh -c '{LOOPBACK_UP} && echo && exec cat'");
-        let mut anchor = bash(if has_namespace {
-            &isolated
-        } else {
-            "echo; exec cat"
-        })
-        .stdout(Stdio::piped())
-        .spawn()?;
-        let is_ready = anchor
-            .stdout
-            .as_mut()
-            .is_some_and(|output| output.read_exact(&mut [0]).is_ok());
-        ensure!(is_ready, "cannot create a network namespace");
+        let anchor = spawn_anchor(has_namespace)?;
+
         fs::create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let watchdog = bash(WATCHDOG)
             .arg(anchor.id().to_string())
             .arg(dir)
             .stdout(Stdio::null())
             .spawn()?;
+
         Ok(Self {
             dir: dir.to_owned(),
             anchor,
@@ -88,23 +69,17 @@ impl Sandbox {
 
     /// Builds a command that runs `program` in the sandbox. The child's pid is the program's pid.
     pub fn command(&self, program: &Path) -> Command {
-        let mut command = Command::new(if self.has_namespace {
-            Path::new("nsenter")
-        } else {
-            program
-        });
-        if self.has_namespace {
-            let target = self.anchor.id().to_string();
-            command
-                .args([
-                    "--target",
-                    &target,
-                    "--user",
-                    "--net",
-                    "--preserve-credentials",
-                ])
+        let mut command = if self.has_namespace {
+            let mut nsenter = Command::new("nsenter");
+            nsenter
+                .args(["--target", &self.anchor.id().to_string()])
+                .args(["--user", "--net", "--preserve-credentials"])
                 .arg(program);
-        }
+            nsenter
+        } else {
+            Command::new(program)
+        };
+
         command
             .stdin(Stdio::null())
             .process_group(self.anchor.id().cast_signed());
@@ -117,6 +92,8 @@ impl Sandbox {
         let line = interfaces
             .lines()
             .find_map(|line| line.trim_start().strip_prefix("lo:"));
+
+        // The first two counters are the received bytes and packets.
         let mut counters = line
             .unwrap_or_default()
             .split_whitespace()
@@ -127,6 +104,34 @@ impl Sandbox {
             .context("cannot parse /proc/PID/net/dev")?;
         Ok(Traffic { bytes, packets })
     }
+}
+
+/// Starts the anchor process, and waits until it prints a line to report that it is ready.
+fn spawn_anchor(has_namespace: bool) -> Result<Child> {
+    let script = if has_namespace {
+        format!("exec {UNSHARE} sh -c '{LOOPBACK_UP} && echo && exec cat'")
+    } else {
+        "echo; exec cat".to_owned()
+    };
+    let mut anchor = bash(&script).stdout(Stdio::piped()).spawn()?;
+
+    let is_ready = match &mut anchor.stdout {
+        Some(output) => output.read_exact(&mut [0]).is_ok(),
+        None => false,
+    };
+    ensure!(is_ready, "cannot create a network namespace");
+    Ok(anchor)
+}
+
+/// Builds a command that runs a script in a new process group, with a pipe as its standard input.
+fn bash(script: &str) -> Command {
+    let mut command = Command::new("bash");
+    command
+        .args(["-c", script])
+        .env("PATH", search_path())
+        .stdin(Stdio::piped())
+        .process_group(0);
+    command
 }
 
 impl Drop for Sandbox {

@@ -9,6 +9,7 @@ use crate::swarm_bench;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 5;
@@ -70,9 +71,11 @@ pub fn update(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     let tasks = row.size;
     // The monitor period delays only the end of a rollout, not the next replacement.
     row.set(MIN_TIME, engine_secs(tasks) + MONITOR.as_secs_f64());
+
     let follower = form(cluster)?;
     let client = cluster.client(follower);
     create_service(cluster, &client, tasks)?;
+
     let service = client.get("/services/web")?;
     let start = || {
         post_update(
@@ -91,6 +94,7 @@ pub fn update(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
 pub fn drain(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     let tasks = row.size;
     row.set(MIN_TIME, engine_secs(tasks));
+
     let drained = form(cluster)?;
     let client = cluster.client(drained);
     let ids: Vec<String> = cluster
@@ -98,35 +102,35 @@ pub fn drain(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
         .iter()
         .filter_map(|agent| agent.log.id.clone())
         .collect();
-    let set_availability = |id: &String, availability: &str| {
-        let node = client.get(&format!("/nodes/{id}"))?;
-        post_update(
-            &client,
-            "nodes",
-            &node,
-            &json!({"Role": "manager", "Availability": availability}),
-        )
-    };
-    let others = || ids.iter().filter(|id| **id != ids[drained]);
-    others().try_for_each(|id| set_availability(id, "pause"))?;
+    let drained_id = &ids[drained];
+    let other_ids: Vec<&String> = ids.iter().filter(|id| *id != drained_id).collect();
+
+    // Pause the other nodes during the creation, so that all tasks start on one node.
+    for id in &other_ids {
+        set_availability(&client, id, "pause")?;
+    }
     create_service(cluster, &client, tasks)?;
-    others().try_for_each(|id| set_availability(id, "active"))?;
-    let is_drained = |cluster: &Cluster| {
+    for id in &other_ids {
+        set_availability(&client, id, "active")?;
+    }
+
+    let start = || set_availability(&client, drained_id, "drain");
+    measure(cluster, row, "the node is drained", start, |cluster| {
         cluster.agents[drained].log.running.is_empty() && running(cluster) == tasks
-    };
-    measure(
-        cluster,
-        row,
-        "the node is drained",
-        || set_availability(&ids[drained], "drain"),
-        is_drained,
-    )
+    })
+}
+
+fn set_availability(client: &Client, id: &str, availability: &str) -> Result<()> {
+    let node = client.get(&format!("/nodes/{id}"))?;
+    let spec = json!({"Role": "manager", "Availability": availability});
+    post_update(client, "nodes", &node, &spec)
 }
 
 /// Measures the creation of `row.size` services with one task each.
 pub fn deploy_services(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     let follower = form(cluster)?;
     let client = cluster.client(follower);
+
     let specs: Vec<Value> = (0..row.size)
         .map(|number| service_spec(&format!("app{number}"), 1, 1))
         .collect();
@@ -144,16 +148,19 @@ pub fn deploy_services(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
 pub fn update_services(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     let client = cluster.client(cluster.followers().next().context("no follower")?);
     let services: Vec<Value> = serde_json::from_value(client.get("/services")?)?;
-    let update = |service: &Value| {
-        let name = service["Spec"]["Name"]
-            .as_str()
-            .context("a service has no name")?;
-        post_update(&client, "services", service, &service_spec(name, 2, 1))
-    };
-    let start = || for_each_concurrently(&services, update);
+
+    let start = || for_each_concurrently(&services, |service| update_service(&client, service));
     measure(cluster, row, "all updates are complete", start, |cluster| {
         updated_services(cluster) == services.len()
     })
+}
+
+/// Updates a service with one task to version 2.
+fn update_service(client: &Client, service: &Value) -> Result<()> {
+    let name = service["Spec"]["Name"]
+        .as_str()
+        .context("a service has no name")?;
+    post_update(client, "services", service, &service_spec(name, 2, 1))
 }
 
 /// Returns how long the engine alone needs to replace the tasks, in batches of [`PARALLELISM`].
@@ -170,6 +177,7 @@ fn form(cluster: &mut Cluster) -> Result<usize> {
             .as_array()
             .is_some_and(|voters| voters.len() == NODES))
     })?;
+
     cluster.followers().next().context("no follower")
 }
 
@@ -180,31 +188,42 @@ fn create_service(cluster: &mut Cluster, client: &Client, tasks: usize) -> Resul
 
 /// Replaces the spec of a service or a node.
 fn post_update(client: &Client, collection: &str, object: &Value, spec: &Value) -> Result<()> {
-    let (id, version) = (
-        object["ID"].as_str().context("an object has no id")?,
-        &object["Version"]["Index"],
-    );
-    client
-        .post(
-            &format!("/{collection}/{id}/update?version={version}"),
-            spec,
-        )
-        .map(drop)
+    let id = object["ID"].as_str().context("an object has no id")?;
+    let version = &object["Version"]["Index"];
+
+    let path = format!("/{collection}/{id}/update?version={version}");
+    client.post(&path, spec)?;
+    Ok(())
 }
 
+/// Runs `action` for every item, on up to [`CLIENTS`] threads. A thread stops at its first error.
 fn for_each_concurrently(
     items: &[Value],
     action: impl Fn(&Value) -> Result<()> + Sync,
 ) -> Result<()> {
+    let action = &action;
+    let chunk_size = items.len().div_ceil(CLIENTS).max(1);
+
     std::thread::scope(|scope| {
-        let chunks = items.chunks(items.len().div_ceil(CLIENTS).max(1));
-        let threads: Vec<_> = chunks
-            .map(|chunk| scope.spawn(|| chunk.iter().try_for_each(&action)))
-            .collect();
-        threads
-            .into_iter()
-            .try_for_each(|thread| thread.join().ok().context("a client panicked")?)
+        let mut threads = Vec::new();
+        for chunk in items.chunks(chunk_size) {
+            threads.push(scope.spawn(move || -> Result<()> {
+                for item in chunk {
+                    action(item)?;
+                }
+                Ok(())
+            }));
+        }
+
+        for thread in threads {
+            join_client(thread)?;
+        }
+        Ok(())
     })
+}
+
+fn join_client(thread: ScopedJoinHandle<'_, Result<()>>) -> Result<()> {
+    thread.join().ok().context("a client panicked")?
 }
 
 fn running(cluster: &Cluster) -> usize {
@@ -231,29 +250,38 @@ fn measure(
 ) -> Result<()> {
     cluster.run_for(SETTLE_TIME)?;
     let leader = cluster.leader().context("the cluster has no leader")?;
-    let cpu_s = |cluster: &Cluster| {
-        cluster
-            .agents
-            .iter()
-            .map(|agent| agent.cpu_s())
-            .collect::<Result<Vec<f64>>>()
-    };
-    let (cpu_before, elections_before) = (cpu_s(cluster)?, cluster.total(|log| log.elections));
-    let (started_at, mut peak_mib) = (Instant::now(), 0.0_f64);
+
+    let cpu_before = cluster.cpu_s_by_agent()?;
+    let elections_before = cluster.total(|log| log.elections);
+    let started_at = Instant::now();
+
+    // The requests run on another thread, so that this thread can sample the memory meanwhile.
+    let mut peak_mib = 0.0_f64;
     let result = std::thread::scope(|scope| {
         let mut requests = Some(scope.spawn(start));
         cluster.wait_until(description, |cluster| {
             peak_mib = peak_mib.max(cluster.agents[leader].anonymous_mib()?);
-            if let Some(finished) = requests.take_if(|thread| thread.is_finished()) {
-                finished.join().ok().context("a client panicked")??;
+
+            if requests
+                .as_ref()
+                .is_some_and(|thread| !thread.is_finished())
+            {
+                return Ok(false);
             }
-            Ok(requests.is_none() && is_done(cluster))
+            if let Some(finished) = requests.take() {
+                join_client(finished)?;
+            }
+
+            Ok(is_done(cluster))
         })
     });
+
     if result.is_ok() {
         row.set(TIME, started_at.elapsed().as_secs_f64());
     }
-    let mut used: Vec<f64> = cpu_s(cluster)?
+
+    let mut used: Vec<f64> = cluster
+        .cpu_s_by_agent()?
         .iter()
         .zip(cpu_before)
         .map(|(after, before)| after - before)
@@ -261,9 +289,8 @@ fn measure(
     row.set(CPU, used.remove(leader));
     row.set(FOLLOWER_CPU, used.into_iter().fold(0.0, f64::max));
     row.set(MEMORY, peak_mib);
-    row.set(
-        ELECTIONS,
-        (cluster.total(|log| log.elections) - elections_before) as f64,
-    );
+
+    let elections = cluster.total(|log| log.elections) - elections_before;
+    row.set(ELECTIONS, elections as f64);
     result
 }
