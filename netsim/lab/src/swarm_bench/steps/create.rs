@@ -13,14 +13,18 @@ pub fn create(cluster: &Cluster) -> Result<Vec<Sample>> {
         (metrics::CREATE_5, 5),
         (metrics::CREATE_50, 50),
     ] {
-        let before = cluster.cpu_s();
-        samples.push((
-            metric,
-            seconds(cluster.create(&service_spec("made", cluster.image(), replicas))?),
-        ));
-        if let (50, Some(before), Some(after)) = (replicas, before, cluster.cpu_s()) {
+        let spec = service_spec("made", cluster.image(), replicas);
+        let cpu_before = cluster.cpu_s();
+        let created = cluster.create(&spec)?;
+        let cpu_after = cluster.cpu_s();
+
+        samples.push((metric, seconds(created)));
+        if replicas == 50
+            && let Some((before, after)) = cpu_before.zip(cpu_after)
+        {
             samples.push((metrics::CONTAINER_CPU, Some((after - before) / 50.0)));
         }
+
         let removed = cluster.remove("made")?;
         if replicas == 50 {
             samples.push((metrics::REMOVE, seconds(removed)));
@@ -34,10 +38,12 @@ pub fn scale(cluster: &Cluster) -> Result<Vec<Sample>> {
     cluster.create(&service_spec("scaled", cluster.image(), 5))?;
     let to_20 = cluster.scale("scaled", 20)?;
     let to_50 = cluster.scale("scaled", 50)?;
+
     let started_at = std::time::Instant::now();
     cluster.scale("scaled", 5)?;
     cluster.wait_container_count(5)?;
     let to_5 = started_at.elapsed();
+
     cluster.remove("scaled")?;
     Ok(vec![
         (metrics::SCALE_20, seconds(to_20)),

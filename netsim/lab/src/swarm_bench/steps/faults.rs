@@ -24,25 +24,30 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(90);
 pub fn drain(cluster: &Cluster) -> Result<Vec<Sample>> {
     let replicas = 8 * cluster.nodes;
     cluster.create(&service_spec(SERVICE, cluster.image(), replicas))?;
+
     let node = cluster.worker()?;
-    let drained_ids = [cluster.node_id(node)?];
+    let drained_id = cluster.node_id(node)?;
     let task_count = cluster
         .running(SERVICE)?
         .iter()
-        .filter(|node_id| **node_id == drained_ids[0])
+        .filter(|node_id| **node_id == drained_id)
         .count();
     if task_count != 8 {
         bail!("node {node} runs {task_count} of {replicas} replicas, not 8");
     }
-    let (mut min_running, started_at) = (replicas, Instant::now());
+
+    let mut min_running = replicas;
+    let started_at = Instant::now();
     cluster.set_availability(node, "drain")?;
-    cluster.wait_until("the drained node is empty", TIMEOUT, |c| {
-        let running = c.running(SERVICE)?;
+    cluster.wait_until("the drained node is empty", TIMEOUT, |cluster| {
+        let running = cluster.running(SERVICE)?;
         min_running = min_running.min(running.len());
-        let moved = running.len() == replicas && !running.contains(&drained_ids[0]);
-        Ok(moved && running_containers(c.lab, node)?.is_empty())
+
+        let moved = running.len() == replicas && !running.contains(&drained_id);
+        Ok(moved && running_containers(cluster.lab, node)?.is_empty())
     })?;
     let elapsed = started_at.elapsed();
+
     cluster.set_availability(node, "active")?;
     cluster.remove(SERVICE)?;
     Ok(vec![
@@ -64,9 +69,10 @@ fn lose_worker(
     cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
     let node = cluster.worker()?;
     let lost_ids = [cluster.node_id(node)?];
+
     let started_at = inject_fault(cluster.lab, node)?;
-    cluster.wait_until("its tasks run elsewhere", TIMEOUT, |c| {
-        Ok(c.count_running_outside(SERVICE, &lost_ids)? == 10)
+    cluster.wait_until("its tasks run elsewhere", TIMEOUT, |cluster| {
+        Ok(cluster.count_running_outside(SERVICE, &lost_ids)? == 10)
     })?;
     Ok(vec![(metric, seconds(started_at.elapsed()))])
 }
@@ -121,89 +127,132 @@ fn kill_node(lab: &Lab, node: usize) -> Result<()> {
 
 /// Times the recovery after the leader loses power.
 pub fn leader_power(cluster: &Cluster) -> Result<Vec<Sample>> {
-    lose_leader(
-        cluster,
-        true,
-        [
-            metrics::LEADER_UPDATE,
+    let recovery = lose_leader(cluster, LeaderFault::PowerCut)?;
+    Ok(vec![
+        (metrics::LEADER_UPDATE, seconds(recovery.accepted_after)),
+        (
             metrics::LEADER_SCHEDULE,
+            recovery.applied_after.and_then(seconds),
+        ),
+        (
             metrics::LEADER_TASKS,
-        ],
-    )
+            recovery.rescheduled_after.and_then(seconds),
+        ),
+    ])
 }
 
 /// Times the recovery after the leader's engine and agent are killed while its link stays up.
 pub fn leader_crash(cluster: &Cluster) -> Result<Vec<Sample>> {
-    let leader_metrics = [
-        metrics::LEADER_CRASH_UPDATE,
-        metrics::LEADER_CRASH_SCHEDULE,
-        metrics::LEADER_CRASH_TASKS,
-    ];
-    lose_leader(cluster, false, leader_metrics)
+    let recovery = lose_leader(cluster, LeaderFault::Crash)?;
+    Ok(vec![
+        (
+            metrics::LEADER_CRASH_UPDATE,
+            seconds(recovery.accepted_after),
+        ),
+        (
+            metrics::LEADER_CRASH_SCHEDULE,
+            recovery.applied_after.and_then(seconds),
+        ),
+        (
+            metrics::LEADER_CRASH_TASKS,
+            recovery.rescheduled_after.and_then(seconds),
+        ),
+    ])
 }
 
-/// Fails the leader and measures three durations: until another manager accepts a change, until
-/// that change is applied, and until the leader's tasks run elsewhere.
-fn lose_leader(
-    cluster: &Cluster,
-    power_cut: bool,
-    leader_metrics: [Metric; 3],
-) -> Result<Vec<Sample>> {
+/// The way in which the leader fails.
+#[derive(Clone, Copy)]
+enum LeaderFault {
+    /// The link goes down first, so other nodes do not see connections close.
+    PowerCut,
+    /// The processes are killed while the link stays up.
+    Crash,
+}
+
+/// Durations of the recovery from the loss of the leader. `None` is a timeout.
+struct LeaderRecovery {
+    /// Until another manager accepts a change.
+    accepted_after: Duration,
+    /// Until that change is applied.
+    applied_after: Option<Duration>,
+    /// Until the leader's tasks run elsewhere.
+    rescheduled_after: Option<Duration>,
+}
+
+/// Fails the leader, scales the canary through another manager, and times the recovery.
+fn lose_leader(cluster: &Cluster, fault: LeaderFault) -> Result<LeaderRecovery> {
     cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
-    let (leader, worker) = (cluster.leader()?, cluster.worker()?);
+    let leader = cluster.leader()?;
+    let worker = cluster.worker()?;
     create_canary(cluster, worker)?;
     let lost_ids = [cluster.node_id(leader)?];
-    let others = cluster.managers_except(leader);
-    match power_cut {
-        true => cluster.lab.set_link(leader, false)?,
+
+    match fault {
+        LeaderFault::PowerCut => cluster.lab.set_link(leader, false)?,
         // Kill the leader before the first write attempt. Otherwise the leader could accept the
         // change and then lose it.
-        false => kill_node(cluster.lab, leader)?,
+        LeaderFault::Crash => kill_node(cluster.lab, leader)?,
     }
     let started_at = Instant::now();
-    // After a simulated power cut, the node's processes must still be killed. Killing them takes
-    // time, so it runs in parallel with the write attempts.
-    let accepted_after = std::thread::scope(|scope| {
-        let killer = scope.spawn(|| {
-            if power_cut {
-                kill_node(cluster.lab, leader)
-            } else {
-                Ok(())
+    let accepted_after = write_without_leader(cluster, leader, fault)?;
+
+    let survivor = cluster.managers_except(leader).next();
+    let cluster = cluster.via_node(survivor.context("no other manager")?);
+    let mut applied_after = None;
+    let mut rescheduled_after = None;
+    cluster.wait_until(
+        "the leader's tasks run elsewhere, and the change is applied or has timed out",
+        TIMEOUT,
+        |cluster| {
+            if applied_after.is_none() && cluster.running(CANARY)?.len() == 2 {
+                applied_after = Some(started_at.elapsed());
             }
+            if rescheduled_after.is_none()
+                && cluster.count_running_outside(SERVICE, &lost_ids)? == 10
+            {
+                rescheduled_after = Some(started_at.elapsed());
+            }
+
+            let is_change_over = applied_after.is_some() || started_at.elapsed() > APPLY_TIMEOUT;
+            Ok(rescheduled_after.is_some() && is_change_over)
+        },
+    )?;
+
+    Ok(LeaderRecovery {
+        accepted_after,
+        applied_after,
+        rescheduled_after,
+    })
+}
+
+/// Scales the canary to 2 through the other managers. Returns the time until one accepts the write.
+fn write_without_leader(cluster: &Cluster, leader: usize, fault: LeaderFault) -> Result<Duration> {
+    std::thread::scope(|scope| {
+        // After a simulated power cut, the node's processes must still be killed. Killing them
+        // takes time, so it runs in parallel with the write attempts.
+        let killer = scope.spawn(|| match fault {
+            LeaderFault::PowerCut => kill_node(cluster.lab, leader),
+            LeaderFault::Crash => Ok(()),
         });
-        let accepted_after = cluster.wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2);
+
+        let others = cluster.managers_except(leader);
+        let accepted_after = cluster.wait_write_accepted(others, TIMEOUT, CANARY, 2);
+
         killer
             .join()
             .unwrap_or_else(|_| bail!("a thread panicked"))?;
         accepted_after?.context("no node accepted the change")
-    })?;
-    let cluster = cluster.via_node(others.clone().next().context("no other manager")?);
-    let (mut applied_after, mut rescheduled_after) = (None, None);
-    cluster.wait_until(
-        "the leader's tasks run elsewhere, and the change is applied or has timed out",
-        TIMEOUT,
-        |c| {
-            if applied_after.is_none() && c.running(CANARY)?.len() == 2 {
-                applied_after = Some(started_at.elapsed());
-            }
-            if rescheduled_after.is_none() && c.count_running_outside(SERVICE, &lost_ids)? == 10 {
-                rescheduled_after = Some(started_at.elapsed());
-            }
-            Ok(rescheduled_after.is_some()
-                && (applied_after.is_some() || started_at.elapsed() > APPLY_TIMEOUT))
-        },
-    )?;
-    let values = [Some(accepted_after), applied_after, rescheduled_after]
-        .map(|elapsed| elapsed.and_then(seconds));
-    Ok(leader_metrics.into_iter().zip(values).collect())
+    })
 }
 
 /// Gracefully restarts the orchestrator on a worker, as an upgrade would. Counts the containers
 /// that stop and times the recovery.
 pub fn restart(cluster: &Cluster) -> Result<Vec<Sample>> {
     cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
-    let (node, lab) = (cluster.worker()?, cluster.lab);
+    let lab = cluster.lab;
+    let node = cluster.worker()?;
     let before = running_containers(lab, node)?;
+
     let started_at = Instant::now();
     match cluster.orchestrator {
         Orchestrator::Swarm => {
@@ -215,12 +264,20 @@ pub fn restart(cluster: &Cluster) -> Result<Vec<Sample>> {
             lab.start_agent(node, None)?;
         }
     }
-    cluster.wait_until("all nodes are ready and all replicas run", TIMEOUT, |c| {
-        Ok(c.ready_nodes()?.len() == c.nodes && c.running(SERVICE)?.len() == 10)
-    })?;
+
+    cluster.wait_until(
+        "all nodes are ready and all replicas run",
+        TIMEOUT,
+        |cluster| {
+            Ok(cluster.ready_nodes()?.len() == cluster.nodes
+                && cluster.running(SERVICE)?.len() == 10)
+        },
+    )?;
+
     // A manager's view may be stale, so also check the engines.
     cluster.wait_container_count(10)?;
     let elapsed = started_at.elapsed();
+
     let after = running_containers(lab, node)?;
     let stopped = before
         .iter()
@@ -243,39 +300,46 @@ fn create_canary(cluster: &Cluster, node: usize) -> Result<()> {
 /// the recovery from both events.
 pub fn partition(cluster: &Cluster) -> Result<Vec<Sample>> {
     cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
-    let (leader, worker) = (cluster.leader()?, cluster.worker()?);
+
+    let leader = cluster.leader()?;
+    let worker = cluster.worker()?;
     let minority = [leader, worker];
     let majority: Vec<usize> = (1..=cluster.nodes)
         .filter(|node| !minority.contains(node))
         .collect();
     let canary_node = *majority.last().context("the majority side is empty")?;
     create_canary(cluster, canary_node)?;
+
     let lost_ids = [cluster.node_id(leader)?, cluster.node_id(worker)?];
-    for (a, b) in minority
-        .iter()
-        .flat_map(|a| majority.iter().map(move |b| (*a, *b)))
-    {
-        cluster.lab.cut(a, b)?;
+    for minority_node in minority {
+        for majority_node in &majority {
+            cluster.lab.cut(minority_node, *majority_node)?;
+        }
     }
+
     let started_at = Instant::now();
     let others = cluster.managers_except(leader);
     cluster
         .wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2)?
         .context("no node accepted the change")?;
     let accepted_after = started_at.elapsed();
+
     let cluster = cluster.via_node(others.clone().next().context("no other manager")?);
-    cluster.wait_until("the minority's tasks run elsewhere", TIMEOUT, |c| {
-        Ok(c.count_running_outside(SERVICE, &lost_ids)? == 10)
+    cluster.wait_until("the minority's tasks run elsewhere", TIMEOUT, |cluster| {
+        Ok(cluster.count_running_outside(SERVICE, &lost_ids)? == 10)
     })?;
     let moved = started_at.elapsed();
+
     let started_at = Instant::now();
     cluster.lab.heal()?;
-    cluster.wait_until("all nodes are ready again", TIMEOUT, |c| {
-        Ok(c.ready_nodes()?.len() == c.nodes)
+    cluster.wait_until("all nodes are ready again", TIMEOUT, |cluster| {
+        Ok(cluster.ready_nodes()?.len() == cluster.nodes)
     })?;
     let ready = started_at.elapsed();
+
     // Ten replicas of the service and two of the canary.
     cluster.wait_container_count(12)?;
+
     Ok(vec![
         (metrics::PARTITION_UPDATE, seconds(accepted_after)),
         (metrics::PARTITION_TASKS, seconds(moved)),
@@ -295,12 +359,15 @@ pub fn two_managers_lost(cluster: &Cluster) -> Result<Vec<Sample>> {
         .context("not three managers")?;
     debug_assert_eq!(cluster.nodes, MANAGERS);
     create_canary(cluster, survivor)?;
+
     for node in [leader, second] {
         cut_power(cluster.lab, node)?;
     }
+
     let only_survivor = || std::iter::once(survivor);
     let accepted_after =
         cluster.wait_write_accepted(only_survivor(), NO_QUORUM_TIMEOUT, CANARY, 2)?;
+
     let started_at = Instant::now();
     power_on(cluster, leader)?;
     if accepted_after.is_none() {
@@ -308,10 +375,12 @@ pub fn two_managers_lost(cluster: &Cluster) -> Result<Vec<Sample>> {
             .wait_write_accepted(only_survivor(), TIMEOUT, CANARY, 2)?
             .context("no node accepted the change")?;
     }
+
     let survivor = cluster.via_node(survivor);
-    survivor.wait_until("the change is applied", TIMEOUT, |c| {
-        Ok(c.running(CANARY)?.len() == 2)
+    survivor.wait_until("the change is applied", TIMEOUT, |cluster| {
+        Ok(cluster.running(CANARY)?.len() == 2)
     })?;
+
     Ok(vec![
         (
             metrics::TWO_LOST_UPDATE,

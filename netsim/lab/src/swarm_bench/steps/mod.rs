@@ -64,6 +64,7 @@ pub const ALL: &[Step] = &[
     destructive_step("idle", 5, overhead::idle),
 ];
 
+/// Returns the value of a [`Sample`] that did not time out.
 fn seconds(elapsed: Duration) -> Option<f64> {
     Some(elapsed.as_secs_f64())
 }

@@ -3,12 +3,12 @@
 
 use super::seconds;
 use super::update::change_env;
+use crate::Lab;
 use crate::bench::{cpu_s, dockerd_pid, memory_kib};
-use crate::load::{Load, LoadConfig, Mode};
+use crate::load::{self, Load, LoadConfig, Mode};
 use crate::swarm_bench::cluster::{Cluster, service_spec};
 use crate::swarm_bench::metrics::{self, Sample};
 use crate::swarm_bench::orchestrator::{Orchestrator, reset_nodes};
-use crate::{Lab, address};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -45,19 +45,12 @@ fn count_failures_during(
     action: impl FnOnce() -> Result<()>,
 ) -> Result<(f64, Duration)> {
     cluster.create(&published_spec(cluster, mode))?;
-    let target = |node: usize| Ok(SocketAddr::new(address(node).parse()?, PORT));
-    let targets = (1..=cluster.nodes)
-        .map(target)
-        .collect::<Result<Vec<_>>>()?;
+    let nodes: Vec<usize> = (1..=cluster.nodes).collect();
+    let targets = load::targets(&nodes, PORT)?;
     for target in &targets {
-        cluster.wait_until("the port responds", super::TIMEOUT, |_| {
-            let probe = start_load(vec![*target])?;
-            while probe.completed() == 0 {
-                std::thread::sleep(Duration::from_millis(5));
-            }
-            Ok(probe.stop().failures() == 0)
-        })?;
+        cluster.wait_until("the port responds", super::TIMEOUT, |_| responds(*target))?;
     }
+
     let load = start_load(targets)?;
     std::thread::sleep(MARGIN);
     let started_at = Instant::now();
@@ -65,6 +58,7 @@ fn count_failures_during(
     let elapsed = started_at.elapsed();
     std::thread::sleep(MARGIN);
     let report = load.stop();
+
     eprintln!(
         "    {} of {} requests failed (port {mode}): {:?}",
         report.failures(),
@@ -73,6 +67,15 @@ fn count_failures_during(
     );
     result?;
     Ok((report.failures() as f64, elapsed))
+}
+
+/// Runs a load until its first request is complete. Returns true if no request failed.
+fn responds(target: SocketAddr) -> Result<bool> {
+    let probe = start_load(vec![target])?;
+    while probe.completed() == 0 {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(probe.stop().failures() == 0)
 }
 
 fn start_load(targets: Vec<SocketAddr>) -> Result<Load> {
@@ -96,30 +99,41 @@ pub fn requests(cluster: &Cluster) -> Result<Vec<Sample>> {
         Orchestrator::Swarm => "host",
         Orchestrator::Peer => "ingress",
     };
-    let update = || {
-        cluster.edit_spec(SERVICE, change_env)?;
-        cluster.wait_update_state(SERVICE, "completed").map(drop)
-    };
     let node = cluster.worker()?;
-    let drain = || {
-        let started_at = Instant::now();
-        cluster.set_availability(node, "drain")?;
-        std::thread::sleep(DRAIN_DURATION.saturating_sub(started_at.elapsed()));
-        Ok(())
-    };
+
+    let update = || update_service(cluster);
     let (update_failures, elapsed) = count_failures_during(cluster, publish_mode, update)?;
     cluster.remove(SERVICE)?;
+
     let (host_update_failures, _) = count_failures_during(cluster, "host", update)?;
     cluster.remove(SERVICE)?;
+
+    let drain = || drain_node(cluster, node);
     let (drain_failures, _) = count_failures_during(cluster, publish_mode, drain)?;
     cluster.set_availability(node, "active")?;
     cluster.remove(SERVICE)?;
+
     Ok(vec![
         (metrics::FAILED_UPDATE, Some(update_failures)),
         (metrics::LOADED_UPDATE, seconds(elapsed)),
         (metrics::FAILED_UPDATE_HOST, Some(host_update_failures)),
         (metrics::FAILED_DRAIN, Some(drain_failures)),
     ])
+}
+
+/// Replaces every task, and waits until the update is complete.
+fn update_service(cluster: &Cluster) -> Result<()> {
+    cluster.edit_spec(SERVICE, change_env)?;
+    cluster.wait_update_state(SERVICE, "completed")?;
+    Ok(())
+}
+
+/// Starts a drain, and returns after [`DRAIN_DURATION`].
+fn drain_node(cluster: &Cluster, node: usize) -> Result<()> {
+    let started_at = Instant::now();
+    cluster.set_availability(node, "drain")?;
+    std::thread::sleep(DRAIN_DURATION.saturating_sub(started_at.elapsed()));
+    Ok(())
 }
 
 /// Combined resource use of a node's engine, agent and network daemon.
@@ -138,11 +152,10 @@ fn resource_usage(lab: &Lab, node: usize) -> Result<ResourceUsage> {
         cpu_s: 0.0,
         bytes: lab.link_bytes(node)?,
     };
-    for pid in lab
-        .peer_pids(node)
-        .into_iter()
-        .chain([dockerd_pid(lab, node)?])
-    {
+
+    let mut pids = lab.peer_pids(node);
+    pids.push(dockerd_pid(lab, node)?);
+    for pid in pids {
         sum.rss_mb += memory_kib(pid, "Rss")? as f64 * 1024.0 / 1e6;
         sum.anonymous_mb += memory_kib(pid, "Anonymous")? as f64 * 1024.0 / 1e6;
         sum.cpu_s += cpu_s(pid)?;
@@ -150,77 +163,89 @@ fn resource_usage(lab: &Lab, node: usize) -> Result<ResourceUsage> {
     Ok(sum)
 }
 
-/// Measures each idle node. Returns its final resident and anonymous memory in MB, CPU seconds per
-/// minute and kB of traffic per minute.
-fn measure_idle(lab: &Lab) -> Result<Vec<[f64; 4]>> {
+fn resource_usage_by_node(lab: &Lab) -> Result<Vec<ResourceUsage>> {
+    (1..=lab.config.nodes)
+        .map(|node| resource_usage(lab, node))
+        .collect()
+}
+
+/// The cost of one idle node. The memory is measured at the end of the idle period.
+struct IdleCost {
+    rss_mb: f64,
+    anonymous_mb: f64,
+    cpu_s_per_min: f64,
+    traffic_kb_per_min: f64,
+}
+
+/// Measures each idle node.
+fn measure_idle(lab: &Lab) -> Result<Vec<IdleCost>> {
     std::thread::sleep(WARM_UP);
-    let sample_all = || {
-        (1..=lab.config.nodes)
-            .map(|node| resource_usage(lab, node))
-            .collect::<Result<Vec<_>>>()
-    };
-    let (before, started_at) = (sample_all()?, Instant::now());
+
+    let at_start = resource_usage_by_node(lab)?;
+    let started_at = Instant::now();
     std::thread::sleep(IDLE_DURATION);
     let minutes = started_at.elapsed().as_secs_f64() / 60.0;
-    let difference = |(before, after): (ResourceUsage, ResourceUsage)| {
-        let (cpu_s, bytes) = (
-            after.cpu_s - before.cpu_s,
-            after.bytes.saturating_sub(before.bytes),
-        );
-        [
-            after.rss_mb,
-            after.anonymous_mb,
-            cpu_s / minutes,
-            bytes as f64 / minutes / 1e3,
-        ]
-    };
-    Ok(before
-        .into_iter()
-        .zip(sample_all()?)
-        .map(difference)
-        .collect())
+    let at_end = resource_usage_by_node(lab)?;
+
+    let mut costs = Vec::new();
+    for (before, after) in at_start.into_iter().zip(at_end) {
+        let bytes = after.bytes.saturating_sub(before.bytes);
+        costs.push(IdleCost {
+            rss_mb: after.rss_mb,
+            anonymous_mb: after.anonymous_mb,
+            cpu_s_per_min: (after.cpu_s - before.cpu_s) / minutes,
+            traffic_kb_per_min: bytes as f64 / minutes / 1e3,
+        });
+    }
+    Ok(costs)
 }
 
 /// Measures what an empty cluster adds to the resource use of freshly started engines.
 pub fn idle(cluster: &Cluster) -> Result<Vec<Sample>> {
-    let (lab, orchestrator) = (cluster.lab, cluster.orchestrator);
-    let restart_engines = || {
-        (1..=lab.config.nodes).try_for_each(|node| lab.kill_engine(node))?;
-        reset_nodes(lab)
-    };
-    restart_engines()?;
+    let lab = cluster.lab;
+    let orchestrator = cluster.orchestrator;
+
+    restart_engines(lab)?;
     let baseline = measure_idle(lab)?;
-    restart_engines()?;
+
+    restart_engines(lab)?;
     orchestrator.prepare_nodes(lab)?;
-    let cluster = orchestrator
-        .form_cluster(lab, cluster.nodes, cluster.image())?
-        .cluster;
+    let formed = orchestrator.form_cluster(lab, cluster.nodes, cluster.image())?;
     let clustered = measure_idle(lab)?;
-    let (leader, worker) = (cluster.leader()?, cluster.worker()?);
-    let added = |node: usize| -> Result<[f64; 4]> {
-        let (before, after) = baseline
-            .get(node - 1)
-            .zip(clustered.get(node - 1))
-            .context("the node was not measured")?;
-        Ok(std::array::from_fn(|n| after[n] - before[n]))
-    };
-    let metrics_by_role = [
-        [
-            metrics::IDLE_MEMORY_LEADER,
-            metrics::IDLE_ANONYMOUS_LEADER,
-            metrics::IDLE_CPU_LEADER,
-            metrics::IDLE_BYTES_LEADER,
-        ],
-        [
-            metrics::IDLE_MEMORY_WORKER,
-            metrics::IDLE_ANONYMOUS_WORKER,
-            metrics::IDLE_CPU_WORKER,
-            metrics::IDLE_BYTES_WORKER,
-        ],
-    ];
-    let mut samples = Vec::new();
-    for (node, node_metrics) in [leader, worker].into_iter().zip(metrics_by_role) {
-        samples.extend(node_metrics.into_iter().zip(added(node)?.map(Some)));
+
+    let leader = added_cost(&baseline, &clustered, formed.cluster.leader()?)?;
+    let worker = added_cost(&baseline, &clustered, formed.cluster.worker()?)?;
+    Ok(vec![
+        (metrics::IDLE_MEMORY_LEADER, Some(leader.rss_mb)),
+        (metrics::IDLE_ANONYMOUS_LEADER, Some(leader.anonymous_mb)),
+        (metrics::IDLE_CPU_LEADER, Some(leader.cpu_s_per_min)),
+        (metrics::IDLE_BYTES_LEADER, Some(leader.traffic_kb_per_min)),
+        (metrics::IDLE_MEMORY_WORKER, Some(worker.rss_mb)),
+        (metrics::IDLE_ANONYMOUS_WORKER, Some(worker.anonymous_mb)),
+        (metrics::IDLE_CPU_WORKER, Some(worker.cpu_s_per_min)),
+        (metrics::IDLE_BYTES_WORKER, Some(worker.traffic_kb_per_min)),
+    ])
+}
+
+/// Gives every node a freshly started engine that belongs to no cluster.
+fn restart_engines(lab: &Lab) -> Result<()> {
+    for node in 1..=lab.config.nodes {
+        lab.kill_engine(node)?;
     }
-    Ok(samples)
+    reset_nodes(lab)
+}
+
+/// Returns how much more a node costs as a member of the cluster than with its engine alone.
+fn added_cost(baseline: &[IdleCost], clustered: &[IdleCost], node: usize) -> Result<IdleCost> {
+    let (before, after) = baseline
+        .get(node - 1)
+        .zip(clustered.get(node - 1))
+        .context("the node was not measured")?;
+
+    Ok(IdleCost {
+        rss_mb: after.rss_mb - before.rss_mb,
+        anonymous_mb: after.anonymous_mb - before.anonymous_mb,
+        cpu_s_per_min: after.cpu_s_per_min - before.cpu_s_per_min,
+        traffic_kb_per_min: after.traffic_kb_per_min - before.traffic_kb_per_min,
+    })
 }

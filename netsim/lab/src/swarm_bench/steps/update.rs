@@ -29,6 +29,7 @@ const ONE_BY_ONE: UpdatePolicy = UpdatePolicy {
 fn policy_json(policy: UpdatePolicy) -> Value {
     let mut config =
         json!({"Parallelism": policy.parallelism, "Order": policy.order, "FailureAction": "pause"});
+
     // If omitted, both orchestrators use five seconds. Swarm treats 0 as the default, while peer
     // treats it as no monitoring.
     if let Some(ms) = policy.monitor_ms {
@@ -42,27 +43,36 @@ pub fn change_env(spec: &mut Value) {
     spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["EDITION=1"]);
 }
 
-/// Runs a rolling update. Returns the time until all tasks are replaced and the time until the
-/// update is reported as completed.
-fn time_update(
-    cluster: &Cluster,
-    replicas: usize,
-    policy: UpdatePolicy,
-) -> Result<(Duration, Duration)> {
+/// Durations of a rolling update, measured from its request.
+struct UpdateTimes {
+    /// Until all tasks are replaced.
+    replaced: Duration,
+    /// Until the update is reported as completed, which includes the monitor period.
+    completed: Duration,
+}
+
+/// Creates a service, times a rolling update of it, and removes it.
+fn time_update(cluster: &Cluster, replicas: usize, policy: UpdatePolicy) -> Result<UpdateTimes> {
     let mut spec = service_spec(SERVICE, cluster.image(), replicas);
     spec["UpdateConfig"] = policy_json(policy);
     cluster.create(&spec)?;
+
     let started_at = Instant::now();
     cluster.edit_spec(SERVICE, change_env)?;
-    cluster.wait_until("all tasks are replaced", super::TIMEOUT, |c| {
-        Ok(c.running_up_to_date(SERVICE)?.len() == replicas
-            && c.running(SERVICE)?.len() == replicas)
+    cluster.wait_until("all tasks are replaced", super::TIMEOUT, |cluster| {
+        Ok(cluster.running_up_to_date(SERVICE)?.len() == replicas
+            && cluster.running(SERVICE)?.len() == replicas)
     })?;
     let replaced = started_at.elapsed();
+
     cluster.wait_update_state(SERVICE, "completed")?;
     let completed = started_at.elapsed();
+
     cluster.remove(SERVICE)?;
-    Ok((replaced, completed))
+    Ok(UpdateTimes {
+        replaced,
+        completed,
+    })
 }
 
 fn completion_sample(
@@ -71,50 +81,36 @@ fn completion_sample(
     replicas: usize,
     policy: UpdatePolicy,
 ) -> Result<Sample> {
-    Ok((metric, seconds(time_update(cluster, replicas, policy)?.1)))
+    let times = time_update(cluster, replicas, policy)?;
+    Ok((metric, seconds(times.completed)))
 }
 
 /// Times rolling updates with several sizes and update policies.
 pub fn rolling(cluster: &Cluster) -> Result<Vec<Sample>> {
+    let five_at_once = UpdatePolicy {
+        parallelism: 5,
+        ..ONE_BY_ONE
+    };
+    let default_monitor = UpdatePolicy {
+        monitor_ms: None,
+        ..ONE_BY_ONE
+    };
     let start_first = UpdatePolicy {
         order: "start-first",
         ..ONE_BY_ONE
     };
-    Ok(vec![
+
+    let mut samples = vec![
         completion_sample(cluster, metrics::ROLLING_5, 5, ONE_BY_ONE)?,
-        completion_sample(
-            cluster,
-            metrics::ROLLING_5_AT_ONCE,
-            5,
-            UpdatePolicy {
-                parallelism: 5,
-                ..ONE_BY_ONE
-            },
-        )?,
-        completion_sample(
-            cluster,
-            metrics::ROLLING_5_DEFAULT,
-            5,
-            UpdatePolicy {
-                monitor_ms: None,
-                ..ONE_BY_ONE
-            },
-        )?,
+        completion_sample(cluster, metrics::ROLLING_5_AT_ONCE, 5, five_at_once)?,
+        completion_sample(cluster, metrics::ROLLING_5_DEFAULT, 5, default_monitor)?,
         completion_sample(cluster, metrics::ROLLING_10, 10, ONE_BY_ONE)?,
-        completion_sample(
-            cluster,
-            metrics::ROLLING_10_BY_5,
-            10,
-            UpdatePolicy {
-                parallelism: 5,
-                ..ONE_BY_ONE
-            },
-        )?,
-        (
-            metrics::START_FIRST,
-            seconds(time_update(cluster, 5, start_first)?.0),
-        ),
-    ])
+        completion_sample(cluster, metrics::ROLLING_10_BY_5, 10, five_at_once)?,
+    ];
+
+    let times = time_update(cluster, 5, start_first)?;
+    samples.push((metrics::START_FIRST, seconds(times.replaced)));
+    Ok(samples)
 }
 
 /// Times the rollback of five replicas, one at a time.
@@ -126,9 +122,11 @@ pub fn rollback(cluster: &Cluster) -> Result<Vec<Sample>> {
         ..ONE_BY_ONE
     });
     spec["RollbackConfig"] = policy_json(ONE_BY_ONE);
+
     cluster.create(&spec)?;
     cluster.edit_spec(SERVICE, change_env)?;
     cluster.wait_update_state(SERVICE, "completed")?;
+
     let started_at = Instant::now();
     let service = cluster.get(&format!("/services/{SERVICE}"))?;
     let path = format!(
@@ -138,6 +136,7 @@ pub fn rollback(cluster: &Cluster) -> Result<Vec<Sample>> {
     cluster.post(&path, &service["Spec"])?;
     cluster.wait_update_state(SERVICE, "rollback_completed")?;
     let elapsed = started_at.elapsed();
+
     cluster.remove(SERVICE)?;
     Ok(vec![(metrics::ROLLBACK, seconds(elapsed))])
 }
@@ -145,23 +144,20 @@ pub fn rollback(cluster: &Cluster) -> Result<Vec<Sample>> {
 /// Times the CLI commands `service create` and `service update`, which by default wait for
 /// convergence.
 pub fn commands(cluster: &Cluster) -> Result<Vec<Sample>> {
-    let tagged = image("exit");
-    let create = |extra_args: &[&'static str]| {
-        let mut args = vec![
-            "service",
-            "create",
-            "--quiet",
-            "--name",
-            SERVICE,
-            "--replicas",
-            "5",
-        ];
-        args.extend(extra_args);
-        args
-    };
-    let image = [tagged.as_str()];
-    let created =
-        cluster.docker(&[&create(&["--update-monitor", "100ms"])[..], &image].concat())?;
+    let image = image("exit");
+    let create = [
+        "service",
+        "create",
+        "--quiet",
+        "--name",
+        SERVICE,
+        "--replicas",
+        "5",
+    ];
+    let create_default = [&create[..], &[&image]].concat();
+    let create_short_monitor = [&create[..], &["--update-monitor", "100ms", &image]].concat();
+
+    let created = cluster.docker(&create_short_monitor)?;
     let updated = cluster.docker(&[
         "service",
         "update",
@@ -171,11 +167,13 @@ pub fn commands(cluster: &Cluster) -> Result<Vec<Sample>> {
         SERVICE,
     ])?;
     cluster.remove(SERVICE)?;
-    let by_default = cluster.docker(&[&create(&[])[..], &image].concat())?;
+
+    let by_default = cluster.docker(&create_default)?;
     cluster.remove(SERVICE)?;
-    let with_own_cli =
-        cluster.own_cli(&[&create(&["--update-monitor", "100ms"])[..], &image].concat())?;
+
+    let with_own_cli = cluster.own_cli(&create_short_monitor)?;
     cluster.remove(SERVICE)?;
+
     Ok(vec![
         (metrics::CLI_CREATE_DEFAULT, seconds(by_default)),
         (metrics::CLI_CREATE, seconds(created)),
