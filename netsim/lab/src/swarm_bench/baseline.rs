@@ -12,6 +12,7 @@ use anyhow::Result;
 /// Measures the baseline for each selected step that only starts and stops containers.
 pub fn measure(lab: &Lab, steps: &[&Step], image: &str, report: &mut Report) -> Result<()> {
     let is_selected = |name: &str| steps.iter().any(|step| step.name == name);
+
     if is_selected("create") {
         for (metric, replicas) in [
             (metrics::CREATE_1, 1),
@@ -22,6 +23,7 @@ pub fn measure(lab: &Lab, steps: &[&Step], image: &str, report: &mut Report) -> 
             remove_containers(lab)?;
         }
     }
+
     if is_selected("scale") {
         start_on_engines(lab, image, 5)?;
         for (metric, added) in [(metrics::SCALE_20, 15), (metrics::SCALE_50, 30)] {
@@ -29,6 +31,7 @@ pub fn measure(lab: &Lab, steps: &[&Step], image: &str, report: &mut Report) -> 
         }
         remove_containers(lab)?;
     }
+
     if is_selected("drain") {
         start_on_engines(lab, image, 8 * lab.config.nodes)?;
         report.add_baseline(metrics::DRAIN, move_on_engines(lab, image)?);

@@ -10,7 +10,7 @@ use crate::{Lab, image};
 use anyhow::{Context, Result, bail, ensure};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -62,24 +62,19 @@ impl<'l> Cluster<'l> {
         &self.image
     }
 
+    /// Returns the API socket of [`Cluster::api_node`].
+    fn socket(&self) -> PathBuf {
+        self.orchestrator.socket(self.lab, self.api_node)
+    }
+
     /// Sends a GET request and parses the JSON response.
     pub fn get(&self, path: &str) -> Result<Value> {
-        request_json(
-            &self.orchestrator.socket(self.lab, self.api_node),
-            "GET",
-            path,
-            None,
-        )
+        request_json(&self.socket(), "GET", path, None)
     }
 
     /// Sends a POST request and parses the JSON response.
     pub fn post(&self, path: &str, body: &Value) -> Result<Value> {
-        request_json(
-            &self.orchestrator.socket(self.lab, self.api_node),
-            "POST",
-            path,
-            Some(body),
-        )
+        request_json(&self.socket(), "POST", path, Some(body))
     }
 
     /// Polls until `condition` holds and returns the time waited. An error from `condition` counts
@@ -113,24 +108,28 @@ impl<'l> Cluster<'l> {
         )
     }
 
+    /// Returns the objects of `GET /nodes`.
+    pub fn list_nodes(&self) -> Result<Vec<Value>> {
+        match self.get("/nodes")? {
+            Value::Array(nodes) => Ok(nodes),
+            _ => Ok(Vec::new()),
+        }
+    }
+
     /// Returns the numbers of the nodes that are ready.
     pub fn ready_nodes(&self) -> Result<Vec<usize>> {
-        let nodes = self.get("/nodes")?;
+        let nodes = self.list_nodes()?;
         let ready = nodes
-            .as_array()
-            .into_iter()
-            .flatten()
+            .iter()
             .filter(|node| node["Status"]["State"] == "ready");
         Ok(ready.filter_map(node_number).collect())
     }
 
     /// Returns the number of the leader.
     pub fn leader(&self) -> Result<usize> {
-        let nodes = self.get("/nodes")?;
+        let nodes = self.list_nodes()?;
         let leader = nodes
-            .as_array()
-            .into_iter()
-            .flatten()
+            .iter()
             .find(|node| node["ManagerStatus"]["Leader"] == true);
         leader
             .and_then(node_number)
@@ -153,11 +152,9 @@ impl<'l> Cluster<'l> {
 
     /// Returns the cluster's id for the node with this number.
     pub fn node_id(&self, node: usize) -> Result<String> {
-        let nodes = self.get("/nodes")?;
+        let nodes = self.list_nodes()?;
         let entry = nodes
-            .as_array()
-            .into_iter()
-            .flatten()
+            .iter()
             .find(|listed| node_number(listed) == Some(node));
         let id = entry
             .and_then(|node| node["ID"].as_str())
@@ -170,6 +167,7 @@ impl<'l> Cluster<'l> {
         let node = self.get(&format!("/nodes/{}", self.node_id(node)?))?;
         let mut spec = node["Spec"].clone();
         spec["Availability"] = json!(availability);
+
         let id = node["ID"].as_str().context("a node without an id")?;
         self.post(
             &format!("/nodes/{id}/update?version={}", node["Version"]["Index"]),
@@ -184,6 +182,7 @@ impl<'l> Cluster<'l> {
         let replicas = spec["Mode"]["Replicated"]["Replicas"]
             .as_u64()
             .context("a service without replicas")?;
+
         let started_at = Instant::now();
         self.post("/services/create", spec)?;
         self.wait_running(name, replicas as usize)?;
@@ -207,17 +206,17 @@ impl<'l> Cluster<'l> {
 
     /// Like [`Cluster::running`], but only for tasks that match the current spec.
     pub fn running_up_to_date(&self, name: &str) -> Result<Vec<String>> {
-        let up_to_date = json!({"true": true});
-        self.running_matching(
-            &json!({"service": {name: true}, "desired-state": {"running": true}, "_up-to-date": up_to_date}),
-        )
+        self.running_matching(&json!({
+            "service": {name: true},
+            "desired-state": {"running": true},
+            "_up-to-date": {"true": true},
+        }))
     }
 
     fn running_matching(&self, filters: &Value) -> Result<Vec<String>> {
-        let tasks = self.get(&format!(
-            "/tasks?filters={}",
-            percent_encode(&filters.to_string())
-        ))?;
+        let filters = percent_encode(&filters.to_string());
+        let tasks = self.get(&format!("/tasks?filters={filters}"))?;
+
         let running = tasks.as_array().context("no list of tasks")?.iter();
         let running = running.filter(|task| {
             task["Status"]["State"] == "running" && task["DesiredState"] == "running"
@@ -238,12 +237,7 @@ impl<'l> Cluster<'l> {
 
     /// Updates a service's spec with one read request and one write request.
     pub fn edit_spec(&self, name: &str, edit: impl Fn(&mut Value)) -> Result<()> {
-        update_spec_via(
-            &self.orchestrator.socket(self.lab, self.api_node),
-            TIMEOUT,
-            name,
-            edit,
-        )
+        update_spec_via(&self.socket(), TIMEOUT, name, edit)
     }
 
     /// Tries to scale a service until one of `nodes` accepts the write. Returns the elapsed time,
@@ -260,12 +254,12 @@ impl<'l> Cluster<'l> {
     ) -> Result<Option<Duration>> {
         let started_at = Instant::now();
         let (sender, receiver) = mpsc::channel();
+
         for node in nodes.cycle() {
-            let (socket, name, sender) = (
-                self.orchestrator.socket(self.lab, node),
-                name.to_owned(),
-                sender.clone(),
-            );
+            let socket = self.orchestrator.socket(self.lab, node);
+            let name = name.to_owned();
+            let sender = sender.clone();
+
             // Not joined: attempts that still hang after a success end when they time out.
             std::thread::spawn(move || {
                 if scale_via(&socket, &name, replicas).is_ok() {
@@ -273,23 +267,21 @@ impl<'l> Cluster<'l> {
                     let _ = sender.send(started_at.elapsed());
                 }
             });
+
             match receiver.recv_timeout(ATTEMPT_INTERVAL) {
                 Ok(elapsed) => return Ok(Some(elapsed)),
                 Err(_) if started_at.elapsed() > timeout => return Ok(None),
                 Err(_) => {}
             }
         }
+
         bail!("no node to send the write to")
     }
 
     /// Scales a service, waits until `replicas` tasks run, and returns the total time.
     pub fn scale(&self, name: &str, replicas: usize) -> Result<Duration> {
         let started_at = Instant::now();
-        scale_via(
-            &self.orchestrator.socket(self.lab, self.api_node),
-            name,
-            replicas,
-        )?;
+        scale_via(&self.socket(), name, replicas)?;
         self.wait_running(name, replicas)?;
         Ok(started_at.elapsed())
     }
@@ -300,9 +292,8 @@ impl<'l> Cluster<'l> {
             &format!("the update of {name} is {state}"),
             TIMEOUT,
             |cluster| {
-                let status =
-                    cluster.get(&format!("/services/{name}"))?["UpdateStatus"]["State"].take();
-                Ok(status == state)
+                let service = cluster.get(&format!("/services/{name}"))?;
+                Ok(service["UpdateStatus"]["State"] == state)
             },
         )
     }
@@ -310,8 +301,7 @@ impl<'l> Cluster<'l> {
     /// Removes a service and returns the time until no container runs on any engine.
     pub fn remove(&self, name: &str) -> Result<Duration> {
         let started_at = Instant::now();
-        let socket = self.orchestrator.socket(self.lab, self.api_node);
-        request(&socket, "DELETE", &format!("/services/{name}"), None)?;
+        request(&self.socket(), "DELETE", &format!("/services/{name}"), None)?;
         self.wait_container_count(0)?;
         Ok(started_at.elapsed())
     }
@@ -329,10 +319,7 @@ impl<'l> Cluster<'l> {
 
     /// Runs the `docker` CLI against the cluster and returns its run time.
     pub fn docker(&self, args: &[&str]) -> Result<Duration> {
-        let host = format!(
-            "unix://{}",
-            self.orchestrator.socket(self.lab, self.api_node).display()
-        );
+        let host = format!("unix://{}", self.socket().display());
         self.time_command("docker", &["--host", &host], args)
     }
 
@@ -341,16 +328,14 @@ impl<'l> Cluster<'l> {
         if self.orchestrator == Orchestrator::Swarm {
             return self.docker(args);
         }
+
         let peer = self
             .lab
             .config
             .peer
             .as_ref()
             .context("this lab has no agents")?;
-        let host = format!(
-            "unix://{}",
-            self.orchestrator.socket(self.lab, self.api_node).display()
-        );
+        let host = format!("unix://{}", self.socket().display());
         self.time_command(&peer.display().to_string(), &["-H", &host], args)
     }
 
@@ -360,6 +345,7 @@ impl<'l> Cluster<'l> {
         command
             .env("DOCKER_CONFIG", self.lab.config.dir.join("cli"))
             .env_remove("DOCKER_CONTEXT");
+
         let started_at = Instant::now();
         let output = command
             .args(host_args)
@@ -367,6 +353,7 @@ impl<'l> Cluster<'l> {
             .output()
             .with_context(|| format!("starting {program}"))?;
         let elapsed = started_at.elapsed();
+
         let text = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success(),
@@ -394,6 +381,7 @@ fn update_spec_via(
         request_json_with_timeout(timeout, socket, "GET", &format!("/services/{name}"), None)?;
     let mut spec = service["Spec"].clone();
     edit(&mut spec);
+
     let path = format!(
         "/services/{name}/update?version={}",
         service["Version"]["Index"]
@@ -420,6 +408,7 @@ pub fn preload(lab: &Lab, tag: &str) -> Result<String> {
             &format!("/images/create?fromImage={name}"),
             None,
         )?;
+
         let inspected = request_json(&engine, "GET", &format!("/images/{name}/json"), None)?;
         let digest = inspected["RepoDigests"][0]
             .as_str()

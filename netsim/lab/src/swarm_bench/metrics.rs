@@ -175,7 +175,8 @@ pub const PARTITION_SURPLUS: Metric = seconds(
 );
 /// Time until a write is accepted without a quorum.
 pub const TWO_LOST_UPDATE: Metric = seconds(
-    "2 of 3 managers are lost, until the third accepts a change (45 s limit; peer accepts it as pending)",
+    "2 of 3 managers are lost, until the third accepts a change \
+     (45 s limit; peer accepts it as pending)",
     Some(0.1),
 );
 /// Time until that write is applied after the quorum returns.
@@ -186,7 +187,8 @@ pub const TWO_LOST_RETURN: Metric = seconds(
 
 /// Failed requests during a rolling update.
 pub const FAILED_UPDATE: Metric = Metric {
-    name: "failed requests during a rolling update of 5, 100/s per node (Swarm: host-mode port, peer: mesh)",
+    name: "failed requests during a rolling update of 5, 100/s per node \
+           (Swarm: host-mode port, peer: mesh)",
     unit: "failed",
     goal: Some(0.0),
 };
@@ -200,7 +202,8 @@ pub const FAILED_UPDATE_HOST: Metric = Metric {
 };
 /// Failed requests during a drain.
 pub const FAILED_DRAIN: Metric = Metric {
-    name: "failed requests in the first 10 s of a drain, 100/s per node (Swarm: host-mode port, peer: mesh)",
+    name: "failed requests in the first 10 s of a drain, 100/s per node \
+           (Swarm: host-mode port, peer: mesh)",
     unit: "failed",
     goal: Some(0.0),
 };

@@ -54,6 +54,7 @@ pub fn run(config: &SwarmBenchConfig) -> Result<()> {
     );
     let steps = select_steps(&config.steps)?;
     let previous = report::load_previous(&config.docs)?;
+
     let lab = LabConfig {
         nodes: NODES,
         dir: config.dir.clone(),
@@ -61,9 +62,12 @@ pub fn run(config: &SwarmBenchConfig) -> Result<()> {
     };
     let mut lab = Lab::up_without_agents(lab)?;
     let image = cluster::preload(&lab, TAG)?;
-    let (mut report, stopwatch) = (Report::default(), CpuStopwatch::start()?);
+
+    let mut report = Report::default();
+    let stopwatch = CpuStopwatch::start()?;
     let cpu_before = lab_cpu_s(&lab);
     let mut section = String::new();
+
     for round in 1..=config.rounds {
         baseline::measure(&lab, &steps, &image, &mut report)?;
         for orchestrator in Orchestrator::BOTH {
@@ -74,20 +78,17 @@ pub fn run(config: &SwarmBenchConfig) -> Result<()> {
             );
             run_steps(&lab, orchestrator, &steps, &image, &mut report)?;
         }
+
         // Save after every round, because a full run takes hours and may be interrupted.
-        let lab_cpu = cpu_before
-            .zip(lab_cpu_s(&lab))
-            .map(|(before, after)| after - before);
-        let other_cores = lab_cpu.map(|lab_cpu| {
-            ((stopwatch.cpu_seconds().unwrap_or(lab_cpu) - lab_cpu) / stopwatch.elapsed_s())
-                .max(0.0)
-        });
+        let other_cores = other_busy_cores(&lab, cpu_before, &stopwatch);
         let json = report.json(&previous, describe_environment(config, other_cores)?);
         section = render_section(&json, &report);
         report::write(&config.docs, &json, &section)?;
     }
+
     lab.down()?;
     print!("{section}");
+
     if !report.failures.is_empty() {
         bail!(
             "{} measurements failed:\n{}",
@@ -104,17 +105,16 @@ pub fn step_names() -> impl Iterator<Item = &'static str> {
 }
 
 fn select_steps(names: &[String]) -> Result<Vec<&'static Step>> {
-    let step = |name: &String| {
-        steps::ALL
-            .iter()
-            .find(|step| step.name == name)
-            .with_context(|| format!("there is no step {name}"))
-    };
     if names.is_empty() {
-        Ok(steps::ALL.iter().collect())
-    } else {
-        names.iter().map(step).collect()
+        return Ok(steps::ALL.iter().collect());
     }
+
+    let mut selected = Vec::new();
+    for name in names {
+        let step = steps::ALL.iter().find(|step| step.name == name);
+        selected.push(step.with_context(|| format!("there is no step {name}"))?);
+    }
+    Ok(selected)
 }
 
 /// Runs all steps on one orchestrator. A failed step is recorded, and the next step gets a new
@@ -126,34 +126,41 @@ fn run_steps(
     image: &str,
     report: &mut Report,
 ) -> Result<()> {
-    let mut cluster: Option<Cluster> = None;
+    let mut reusable: Option<Cluster> = None;
     for step in steps {
-        let reusable = cluster.take().filter(|cluster| cluster.nodes == step.nodes);
-        let result = reusable
-            .map_or_else(
-                || form_cluster(lab, orchestrator, step.nodes, image, report),
-                Ok,
-            )
-            .and_then(|cluster| {
-                let samples = (step.measure)(&cluster)?;
-                Ok((cluster, samples))
-            });
-        match result {
-            Ok((used, samples)) => {
-                samples
-                    .into_iter()
-                    .for_each(|(metric, value)| record_sample(report, orchestrator, metric, value));
-                cluster = (!step.destructive).then_some(used);
-            }
+        let cluster = match reusable.take() {
+            Some(cluster) if cluster.nodes == step.nodes => Ok(cluster),
+            _ => form_cluster(lab, orchestrator, step.nodes, image, report),
+        };
+
+        match cluster.and_then(|cluster| run_step(cluster, step, report)) {
+            Ok(cluster) => reusable = cluster,
             Err(error) => {
                 eprintln!("  {} {}: FAILED: {error:#}", orchestrator.name(), step.name);
-                report
-                    .failures
-                    .push(format!("{}, {}: {error:#}", orchestrator.name(), step.name));
+                let failure = format!("{}, {}: {error:#}", orchestrator.name(), step.name);
+                report.failures.push(failure);
             }
         }
     }
+
     orchestrator::reset_nodes(lab)
+}
+
+/// Runs a step and records its samples. Returns the cluster if the next step can reuse it.
+fn run_step<'l>(
+    cluster: Cluster<'l>,
+    step: &Step,
+    report: &mut Report,
+) -> Result<Option<Cluster<'l>>> {
+    for (metric, value) in (step.measure)(&cluster)? {
+        record_sample(report, cluster.orchestrator, metric, value);
+    }
+
+    if step.destructive {
+        Ok(None)
+    } else {
+        Ok(Some(cluster))
+    }
 }
 
 /// Resets the nodes and forms a new cluster. Records the formation times of a full-size cluster.
@@ -167,6 +174,7 @@ fn form_cluster<'l>(
     orchestrator::reset_nodes(lab)?;
     orchestrator.prepare_nodes(lab)?;
     let formed = orchestrator.form_cluster(lab, nodes, image)?;
+
     if nodes == NODES {
         record_sample(
             report,
@@ -198,21 +206,22 @@ fn record_sample(
     report.add(orchestrator, metric, value);
 }
 
+/// Returns the average number of cores that programs outside the lab have used since `stopwatch`
+/// started, or `None` without CPU accounting. `cpu_before` is the lab's CPU time at that start.
+fn other_busy_cores(lab: &Lab, cpu_before: Option<f64>, stopwatch: &CpuStopwatch) -> Option<f64> {
+    let lab_cpu = lab_cpu_s(lab)? - cpu_before?;
+    let machine_cpu = stopwatch.cpu_seconds().unwrap_or(lab_cpu);
+
+    let cores = (machine_cpu - lab_cpu) / stopwatch.elapsed_s();
+    Some(cores.max(0.0))
+}
+
 fn lab_cpu_s(lab: &Lab) -> Option<f64> {
     (1..=lab.config.nodes).map(|node| lab.cpu_s(node)).sum()
 }
 
 /// Collects the software versions and a description of the machine.
 fn describe_environment(config: &SwarmBenchConfig, other_cores: Option<f64>) -> Result<Value> {
-    let first_line = |command: &str| -> Result<String> {
-        let output = shell(command)?;
-        Ok(String::from_utf8_lossy(&output.stdout)
-            .lines()
-            .next()
-            .unwrap_or_default()
-            .trim()
-            .to_owned())
-    };
     Ok(json!({
         "command": "lab bench --against swarm",
         "versions": {
@@ -235,33 +244,41 @@ fn describe_environment(config: &SwarmBenchConfig, other_cores: Option<f64>) -> 
     }))
 }
 
+/// Runs a shell command and returns the first line of its output.
+fn first_line(command: &str) -> Result<String> {
+    let output = shell(command)?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    Ok(stdout.lines().next().unwrap_or_default().trim().to_owned())
+}
+
 /// Renders the generated section of `benchmarks.md`.
 fn render_section(json: &Value, report: &Report) -> String {
-    let text = |value: &Value| {
-        value
-            .as_str()
-            .map_or_else(|| value.to_string(), str::to_owned)
-    };
-    let list = |object: &Value| {
-        let entries = object
-            .as_object()
-            .into_iter()
-            .flatten()
-            .map(|(name, value)| format!("{name}: {}", text(value)));
-        entries.collect::<Vec<_>>().join("; ")
-    };
     let failures: String = report
         .failures
         .iter()
         .map(|failure| format!("- Not measured: {failure}\n"))
         .collect();
+
     format!(
         "{}\n\n{}\nVersions: {}.\nMachine: {}.\n{failures}",
         include_str!("about.md").trim_end(),
         report::table(json),
-        list(&json["versions"]),
-        list(&json["machine"]),
+        list_fields(&json["versions"]),
+        list_fields(&json["machine"]),
     )
+}
+
+/// Formats a JSON object as `name: value; name: value`, without quotes around strings.
+fn list_fields(object: &Value) -> String {
+    let mut fields = Vec::new();
+    for (name, value) in object.as_object().into_iter().flatten() {
+        let text = match value {
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        };
+        fields.push(format!("{name}: {text}"));
+    }
+    fields.join("; ")
 }
 
 #[cfg(test)]

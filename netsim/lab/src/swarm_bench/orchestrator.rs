@@ -60,12 +60,15 @@ impl Orchestrator {
 
     /// Prepares every node to create or join a cluster.
     pub fn prepare_nodes(self, lab: &Lab) -> Result<()> {
-        match self {
-            Self::Swarm => Ok(()),
-            Self::Peer => {
-                (1..=lab.config.nodes).try_for_each(|node| lab.start_agent_on_standby(node))
-            }
+        // Swarm is part of the engine, which is already running.
+        if self == Self::Swarm {
+            return Ok(());
         }
+
+        for node in 1..=lab.config.nodes {
+            lab.start_agent_on_standby(node)?;
+        }
+        Ok(())
     }
 
     /// Forms a cluster of nodes 1 to `nodes`. The nodes join sequentially.
@@ -76,11 +79,43 @@ impl Orchestrator {
         image: &str,
     ) -> Result<FormedCluster<'l>> {
         let cluster = Cluster::new(lab, self, nodes, image);
-        let first = self.socket(lab, 1);
         let started_at = Instant::now();
+        self.init_and_join(lab, nodes)?;
+
+        cluster.wait_until("all nodes are ready", TIMEOUT, |cluster| {
+            Ok(cluster.ready_nodes()?.len() == nodes)
+        })?;
+        let ready = started_at.elapsed();
+
+        cluster.wait_until(
+            "the cluster can survive the loss of the leader",
+            TIMEOUT,
+            |cluster| Ok(self.voter_count(cluster)? >= MANAGERS),
+        )?;
+        let fault_tolerant = started_at.elapsed();
+
+        if self == Self::Peer {
+            // The voter set has an odd size of at most five. These clusters have three or five
+            // nodes, so every node becomes a voter.
+            cluster.wait_until("all nodes vote", TIMEOUT, |cluster| {
+                Ok(self.voter_count(cluster)? == nodes)
+            })?;
+        }
+
+        Ok(FormedCluster {
+            ready,
+            fault_tolerant,
+            cluster,
+        })
+    }
+
+    /// Creates a cluster on node 1, and makes nodes 2 to `nodes` join it.
+    fn init_and_join(self, lab: &Lab, nodes: usize) -> Result<()> {
+        let first = self.socket(lab, 1);
         let listen = "0.0.0.0:2377";
         let init = json!({"ListenAddr": listen, "AdvertiseAddr": address(1), "Spec": {}});
         request(&first, "POST", "/swarm/init", Some(&init))?;
+
         let tokens = request_json(&first, "GET", "/swarm", None)?["JoinTokens"].take();
         for node in 2..=nodes {
             // All of peer's nodes are full nodes, which is its default.
@@ -89,36 +124,19 @@ impl Orchestrator {
             } else {
                 "Worker"
             };
+            let token = tokens[role]
+                .as_str()
+                .with_context(|| format!("no token for a {role}"))?;
+
             let join = json!({
                 "ListenAddr": listen,
                 "AdvertiseAddr": address(node),
                 "RemoteAddrs": [format!("{}:{}", address(1), self.port())],
-                "JoinToken": tokens[role].as_str().with_context(|| format!("no token for a {role}"))?,
+                "JoinToken": token,
             });
             request(&self.socket(lab, node), "POST", "/swarm/join", Some(&join))?;
         }
-        cluster.wait_until("all nodes are ready", TIMEOUT, |cluster| {
-            Ok(cluster.ready_nodes()?.len() == nodes)
-        })?;
-        let ready = started_at.elapsed();
-        cluster.wait_until(
-            "the cluster can survive the loss of the leader",
-            TIMEOUT,
-            |c| Ok(self.voter_count(c)? >= MANAGERS),
-        )?;
-        let fault_tolerant = started_at.elapsed();
-        if self == Self::Peer {
-            // The voter set has an odd size of at most five. These clusters have three or five
-            // nodes, so every node becomes a voter.
-            cluster.wait_until("all nodes vote", TIMEOUT, |c| {
-                Ok(self.voter_count(c)? == nodes)
-            })?;
-        }
-        Ok(FormedCluster {
-            ready,
-            fault_tolerant,
-            cluster,
-        })
+        Ok(())
     }
 
     /// Counts the nodes that elect the leader: Swarm's reachable managers, or peer's voters, which
@@ -126,9 +144,9 @@ impl Orchestrator {
     fn voter_count(self, cluster: &Cluster) -> Result<usize> {
         match self {
             Self::Swarm => {
-                let nodes = cluster.get("/nodes")?;
-                let nodes = nodes.as_array().into_iter().flatten();
+                let nodes = cluster.list_nodes()?;
                 Ok(nodes
+                    .iter()
                     .filter(|node| node["ManagerStatus"]["Reachability"] == "reachable")
                     .count())
             }
@@ -153,16 +171,21 @@ pub struct FormedCluster<'l> {
 /// membership and no container.
 pub fn reset_nodes(lab: &Lab) -> Result<()> {
     lab.heal()?;
-    let clear = |node| reset_node(lab, node).with_context(|| format!("clearing node {node}"));
+
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (1..=lab.config.nodes)
-            .map(|node| scope.spawn(move || clear(node)))
-            .collect();
-        threads.into_iter().try_for_each(|thread| {
+        let mut threads = Vec::new();
+        for node in 1..=lab.config.nodes {
+            threads.push(scope.spawn(move || {
+                reset_node(lab, node).with_context(|| format!("clearing node {node}"))
+            }));
+        }
+
+        for thread in threads {
             thread
                 .join()
-                .unwrap_or_else(|_| anyhow::bail!("a thread panicked"))
-        })
+                .unwrap_or_else(|_| anyhow::bail!("a thread panicked"))?;
+        }
+        Ok(())
     })
 }
 
@@ -171,6 +194,7 @@ fn reset_node(lab: &Lab, node: usize) -> Result<()> {
         lab.kill_agent(node)?;
     }
     lab.kill_network_daemon(node)?;
+
     let node_dir = lab.node_dir(node).display().to_string();
     sh(&format!("rm -rf {node_dir}/peer {node_dir}/peer.sock"))?;
     // Ignore failure: the table exists only if an agent left it behind.
@@ -178,6 +202,8 @@ fn reset_node(lab: &Lab, node: usize) -> Result<()> {
         "ip netns exec {} nft delete table ip peer",
         namespace(node)
     ));
+
+    // An engine that cannot leave its Swarm is killed, and then restarted without its Swarm state.
     if lab.is_engine_running(node) {
         let engine = lab.engine_socket(node);
         let leave_result =
@@ -186,15 +212,18 @@ fn reset_node(lab: &Lab, node: usize) -> Result<()> {
             lab.kill_engine(node)?;
         }
     }
+
     if !lab.is_engine_running(node) {
         sh(&format!("rm -rf {node_dir}/data/swarm"))?;
         lab.start_engine(node)?;
     }
+
     // Ignore failed deletions: the engine may already be removing the Swarm's containers.
     wait_until(&format!("node {node} has no containers"), TIMEOUT, || {
         let Ok(remaining) = containers(lab, node) else {
             return false;
         };
+
         for container in &remaining {
             let _ = request(
                 &lab.engine_socket(node),

@@ -39,15 +39,17 @@ impl Report {
     }
 
     fn samples_mut(&mut self, metric: Metric) -> &mut Samples {
-        let index = self
-            .samples
-            .iter()
-            .position(|(known, _)| *known == metric)
-            .unwrap_or_else(|| {
+        let position = self.samples.iter().position(|(known, _)| *known == metric);
+        let index = match position {
+            Some(index) => index,
+            None => {
                 self.samples.push((metric, Samples::default()));
                 self.samples.len() - 1
-            });
-        &mut self.samples[index].1
+            }
+        };
+
+        let (_, samples) = &mut self.samples[index];
+        samples
     }
 
     /// Records a sample of an orchestrator. `None` is a timeout.
@@ -61,46 +63,41 @@ impl Report {
 
     /// Builds the JSON report. Metrics that this run did not measure are copied from `previous`.
     pub fn json(&self, previous: &Value, environment: Value) -> Value {
-        let measured = |row: &Metric| self.samples.iter().find(|(known, _)| known == row);
-        let previous_row = |row: &Metric| {
-            previous["rows"]
-                .as_array()?
-                .iter()
-                .find(|old| old["name"] == row.name)
-                .cloned()
-        };
-        let row = |row: &Metric| {
-            measured(row)
-                .map(|(row, samples)| row_json(*row, samples))
-                .or_else(|| previous_row(row))
-        };
-        let rows: Vec<Value> = metrics::ALL.iter().filter_map(row).collect();
+        let mut rows = Vec::new();
+        for metric in metrics::ALL {
+            let measured = self.samples.iter().find(|(known, _)| known == metric);
+            if let Some((_, samples)) = measured {
+                rows.push(row_json(*metric, samples));
+            } else if let Some(row) = find_row(previous, metric) {
+                rows.push(row.clone());
+            }
+        }
+
         let mut all = Map::from_iter([("rows".to_owned(), Value::Array(rows))]);
         all.extend(environment.as_object().cloned().unwrap_or_default());
         Value::Object(all)
     }
 }
 
+/// Returns a metric's row in the output of [`Report::json`].
+fn find_row<'r>(report: &'r Value, metric: &Metric) -> Option<&'r Value> {
+    let rows = report["rows"].as_array()?;
+    rows.iter().find(|row| row["name"] == metric.name)
+}
+
 fn row_json(metric: Metric, samples: &Samples) -> Value {
-    let [swarm, peer] = [&samples.swarm, &samples.peer].map(|values| median_with_timeouts(values));
-    // More than three decimals would exceed the precision of the measurement.
-    let round = |value: f64| (value * 1e3).round() / 1e3;
-    let ratio = swarm
-        .zip(peer)
-        .filter(|(swarm, _)| *swarm > 0.0)
-        .map(|(swarm, peer)| round(peer / swarm));
-    let baseline =
-        (!samples.baseline.is_empty()).then(|| round(median(samples.baseline.iter().copied())));
-    let spread = |values: &[Option<f64>]| {
-        let known = || values.iter().flatten().copied();
-        let (min, max) = (
-            known().fold(f64::INFINITY, f64::min),
-            known().fold(f64::NEG_INFINITY, f64::max),
-        );
-        let timeouts = values.iter().filter(|value| value.is_none()).count();
-        json!({"min": min.is_finite().then(|| round(min)), "max": max.is_finite().then(|| round(max)),
-            "runs": values.len(), "never": timeouts})
+    let swarm = median_with_timeouts(&samples.swarm);
+    let peer = median_with_timeouts(&samples.peer);
+    let ratio = match (swarm, peer) {
+        (Some(swarm), Some(peer)) if swarm > 0.0 => Some(round(peer / swarm)),
+        _ => None,
     };
+    let baseline = if samples.baseline.is_empty() {
+        None
+    } else {
+        Some(round(median(samples.baseline.iter().copied())))
+    };
+
     json!({
         "name": metric.name,
         "unit": metric.unit,
@@ -109,57 +106,53 @@ fn row_json(metric: Metric, samples: &Samples) -> Value {
         "engines_alone": baseline,
         "ratio": ratio,
         "goal": metric.goal,
-        "swarm_runs": spread(&samples.swarm),
-        "peer_runs": spread(&samples.peer),
+        "swarm_runs": runs_json(&samples.swarm),
+        "peer_runs": runs_json(&samples.peer),
     })
+}
+
+/// Returns the range of the samples, their number, and the number of timeouts.
+fn runs_json(values: &[Option<f64>]) -> Value {
+    let finished = values.iter().flatten().copied();
+    let min = finished.clone().fold(f64::INFINITY, f64::min);
+    let max = finished.fold(f64::NEG_INFINITY, f64::max);
+    let timeouts = values.iter().filter(|value| value.is_none()).count();
+
+    json!({
+        "min": min.is_finite().then(|| round(min)),
+        "max": max.is_finite().then(|| round(max)),
+        "runs": values.len(),
+        "never": timeouts,
+    })
+}
+
+/// Rounds to three decimals. More would exceed the precision of the measurement.
+fn round(value: f64) -> f64 {
+    (value * 1e3).round() / 1e3
 }
 
 /// Returns the median, counting a timeout as infinite. Returns `None` if the median is infinite or
 /// there are no samples.
 fn median_with_timeouts(values: &[Option<f64>]) -> Option<f64> {
-    Some(median(
-        values.iter().map(|value| value.unwrap_or(f64::INFINITY)),
-    ))
-    .filter(|median| median.is_finite())
+    let median = median(values.iter().map(|value| value.unwrap_or(f64::INFINITY)));
+    median.is_finite().then_some(median)
 }
 
 /// Renders the output of [`Report::json`] as a Markdown table.
 pub fn table(report: &Value) -> String {
     let mut text = String::from(
-        "| metric | engines alone | Swarm | peer | peer / Swarm | goal for peer |\n|---|---|---|---|---|---|\n",
+        "| metric | engines alone | Swarm | peer | peer / Swarm | goal for peer |\n\
+         |---|---|---|---|---|---|\n",
     );
+
     for row in report["rows"].as_array().into_iter().flatten() {
-        let side = |side: &str| cell(&row[side], &row[format!("{side}_runs")], &row["unit"]);
-        let ratio = row["ratio"].as_f64().map_or("-".to_owned(), ratio_text);
-        let goal = match (row["goal"].as_f64(), row["peer"].as_f64()) {
-            (Some(goal), Some(peer)) => {
-                format!(
-                    "{} {}",
-                    format_number(goal),
-                    if peer <= goal { "reached" } else { "MISSED" }
-                )
-            }
-            (Some(goal), None) => format_number(goal),
-            (None, _) => String::new(),
-        };
         let name = row["name"].as_str().unwrap_or_default();
-        let baseline = row["engines_alone"]
-            .as_f64()
-            .map_or(String::new(), |baseline| {
-                let relative = row["peer"].as_f64().map_or(String::new(), |peer| {
-                    format!("; peer {:.2} x", peer / baseline)
-                });
-                format!(
-                    "{} {}{relative}",
-                    format_number(baseline),
-                    row["unit"].as_str().unwrap_or_default()
-                )
-            });
-        text += &format!(
-            "| {name} | {baseline} | {} | {} | {ratio} | {goal} |\n",
-            side("swarm"),
-            side("peer")
-        );
+        let baseline = baseline_cell(row);
+        let swarm = result_cell(row, "swarm");
+        let peer = result_cell(row, "peer");
+        let ratio = ratio_cell(row);
+        let goal = goal_cell(row);
+        text += &format!("| {name} | {baseline} | {swarm} | {peer} | {ratio} | {goal} |\n");
     }
     text
 }
@@ -167,65 +160,90 @@ pub fn table(report: &Value) -> String {
 /// Renders the short table for the README: the rows of [`metrics::SUMMARY`] that `report` contains.
 pub fn summary_table(report: &Value) -> String {
     let mut text = String::from("| | Swarm | peer | peer / Swarm |\n|---|---|---|---|\n");
+
     for (metric, label) in metrics::SUMMARY {
-        let Some(row) = report["rows"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|row| row["name"] == metric.name)
-        else {
+        let Some(row) = find_row(report, metric) else {
             continue;
         };
-        let side = |side: &str| match row[side].as_f64() {
-            Some(median) => format!("{} {}", format_number(median), metric.unit),
-            None if row[format!("{side}_runs")]["runs"] == 0 => "not measured".to_owned(),
-            None => "never".to_owned(),
-        };
-        let ratio = row["ratio"].as_f64().map_or("-".to_owned(), ratio_text);
-        text += &format!(
-            "| {label} | {} | {} | {ratio} |\n",
-            side("swarm"),
-            side("peer")
-        );
+
+        let swarm = summary_cell(row, "swarm", metric.unit);
+        let peer = summary_cell(row, "peer", metric.unit);
+        let ratio = ratio_cell(row);
+        text += &format!("| {label} | {swarm} | {peer} | {ratio} |\n");
     }
     text
 }
 
-fn cell(median: &Value, runs: &Value, unit: &Value) -> String {
-    let number = |name: &str| runs[name].as_f64();
-    let (count, timeouts) = (
-        number("runs").unwrap_or(0.0),
-        number("never").unwrap_or(0.0),
-    );
-    let unit = unit.as_str().unwrap_or_default();
-    match (median.as_f64(), number("min").zip(number("max"))) {
-        _ if count == 0.0 => "not measured".to_owned(),
-        (Some(median), Some((min, max))) => {
-            let timeouts = if timeouts > 0.0 {
-                format!(", never in {timeouts} of {count}")
-            } else {
-                String::new()
-            };
-            format!(
-                "{} {unit} ({}-{}{timeouts})",
-                format_number(median),
-                format_number(min),
-                format_number(max)
-            )
-        }
-        (_, Some((min, _))) => format!(
-            "never in {timeouts} of {count} ({} {unit} in another)",
-            format_number(min)
-        ),
-        _ => format!("never, in {count} of {count}"),
+/// Formats the median of one side, `swarm` or `peer`.
+fn summary_cell(row: &Value, side: &str, unit: &str) -> String {
+    match row[side].as_f64() {
+        Some(median) => format!("{} {unit}", format_number(median)),
+        None if row[format!("{side}_runs")]["runs"] == 0 => "not measured".to_owned(),
+        None => "never".to_owned(),
     }
 }
 
-fn ratio_text(ratio: f64) -> String {
-    if ratio < 0.005 {
-        "<0.01".to_owned()
+/// Formats the median, the range and the timeouts of one side, `swarm` or `peer`.
+fn result_cell(row: &Value, side: &str) -> String {
+    let unit = row["unit"].as_str().unwrap_or_default();
+    let runs = &row[format!("{side}_runs")];
+    let count = runs["runs"].as_f64().unwrap_or(0.0);
+    let timeouts = runs["never"].as_f64().unwrap_or(0.0);
+    if count == 0.0 {
+        return "not measured".to_owned();
+    }
+
+    // There is no range if every run timed out.
+    let Some((min, max)) = runs["min"].as_f64().zip(runs["max"].as_f64()) else {
+        return format!("never, in {count} of {count}");
+    };
+    let min = format_number(min);
+    let max = format_number(max);
+
+    // There is no median if at least half of the runs timed out.
+    let Some(median) = row[side].as_f64() else {
+        return format!("never in {timeouts} of {count} ({min} {unit} in another)");
+    };
+
+    let timeouts = if timeouts > 0.0 {
+        format!(", never in {timeouts} of {count}")
     } else {
-        format!("{ratio:.2}")
+        String::new()
+    };
+    format!("{} {unit} ({min}-{max}{timeouts})", format_number(median))
+}
+
+/// Formats the engine-only baseline, and peer's median as a multiple of it.
+fn baseline_cell(row: &Value) -> String {
+    let Some(baseline) = row["engines_alone"].as_f64() else {
+        return String::new();
+    };
+
+    let unit = row["unit"].as_str().unwrap_or_default();
+    let relative = match row["peer"].as_f64() {
+        Some(peer) => format!("; peer {:.2} x", peer / baseline),
+        None => String::new(),
+    };
+    format!("{} {unit}{relative}", format_number(baseline))
+}
+
+fn goal_cell(row: &Value) -> String {
+    let Some(goal) = row["goal"].as_f64() else {
+        return String::new();
+    };
+
+    match row["peer"].as_f64() {
+        Some(peer) if peer <= goal => format!("{} reached", format_number(goal)),
+        Some(_) => format!("{} MISSED", format_number(goal)),
+        None => format_number(goal),
+    }
+}
+
+fn ratio_cell(row: &Value) -> String {
+    match row["ratio"].as_f64() {
+        Some(ratio) if ratio < 0.005 => "<0.01".to_owned(),
+        Some(ratio) => format!("{ratio:.2}"),
+        None => "-".to_owned(),
     }
 }
 
@@ -234,9 +252,9 @@ fn format_number(value: f64) -> String {
     match value.abs() {
         // Whole numbers are usually counts.
         _ if value.fract() == 0.0 => format!("{value:.0}"),
-        v if v < 0.005 => "<0.01".to_owned(),
-        v if v < 10.0 => format!("{value:.2}"),
-        v if v < 100.0 => format!("{value:.1}"),
+        magnitude if magnitude < 0.005 => "<0.01".to_owned(),
+        magnitude if magnitude < 10.0 => format!("{value:.2}"),
+        magnitude if magnitude < 100.0 => format!("{value:.1}"),
         _ => format!("{value:.0}"),
     }
 }
@@ -244,6 +262,7 @@ fn format_number(value: f64) -> String {
 /// Replaces the generated section of `document`, or appends the section if there is none.
 pub fn replace_section(document: &str, section: &str) -> String {
     let section = format!("{BEGIN_MARKER}\n{}\n{END_MARKER}", section.trim_end());
+
     match (document.find(BEGIN_MARKER), document.find(END_MARKER)) {
         (Some(begin), Some(end)) if begin < end => {
             format!(
@@ -262,6 +281,7 @@ pub fn load_previous(docs: &Path) -> Result<Value> {
     if !file.exists() {
         return Ok(Value::Null);
     }
+
     let text = fs::read_to_string(&file).with_context(|| file.display().to_string())?;
     serde_json::from_str(&text)
         .with_context(|| format!("{} is not valid JSON: fix it or delete it", file.display()))
@@ -270,12 +290,13 @@ pub fn load_previous(docs: &Path) -> Result<Value> {
 /// Writes `benchmarks.json` and the generated section of `benchmarks.md`. Also updates the README
 /// in the parent directory, if it has the section markers.
 pub fn write(docs: &Path, report: &Value, section: &str) -> Result<()> {
-    let (document, data) = (docs.join("benchmarks.md"), docs.join("benchmarks.json"));
     ensure!(
         docs.is_dir(),
         "--docs {}: no such directory",
         docs.display()
     );
+
+    let document = docs.join("benchmarks.md");
     let old = if document.exists() {
         fs::read_to_string(&document)?
     } else {
@@ -283,6 +304,7 @@ pub fn write(docs: &Path, report: &Value, section: &str) -> Result<()> {
     };
     fs::write(&document, replace_section(&old, section))
         .with_context(|| document.display().to_string())?;
+
     let readme = docs.join("../README.md");
     if let Ok(old) = fs::read_to_string(&readme)
         && old.contains(BEGIN_MARKER)
@@ -290,6 +312,8 @@ pub fn write(docs: &Path, report: &Value, section: &str) -> Result<()> {
         fs::write(&readme, replace_section(&old, &summary_table(report)))
             .with_context(|| readme.display().to_string())?;
     }
+
+    let data = docs.join("benchmarks.json");
     fs::write(&data, format!("{report:#}\n")).with_context(|| data.display().to_string())
 }
 
