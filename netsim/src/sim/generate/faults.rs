@@ -1,0 +1,338 @@
+//! Adds the faults of a profile to a plan: a series of random faults, and a few rare ones.
+
+use super::{Profile, random_time_ms, shuffled};
+use crate::rng::Rng;
+use crate::sim::plan::{Fault, Op, Plan, PlannedFault, PlannedOp, Stall};
+
+/// Number of fault kinds that a profile can enable. See `random_fault`.
+pub const FAULT_KINDS: usize = 27;
+pub const DISK_ROLLBACK_KIND: usize = 14;
+const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
+
+pub fn random_fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
+    let node = rng.index(nodes);
+    let brief = rng.between(50, 6_000);
+    let long = rng.between(2_000, 45_000);
+    let short_or_long = if rng.permille(500) { brief } else { long };
+    match kind {
+        0 => Fault::Crash {
+            node,
+            down_ms: short_or_long,
+            power_loss: false,
+        },
+        1 => Fault::Crash {
+            node,
+            down_ms: short_or_long,
+            power_loss: true,
+        },
+        2 => Fault::CrashLeader {
+            down_ms: short_or_long,
+        },
+        3 => Fault::Restart {
+            node,
+            down_ms: rng.between(1_500, 20_000),
+        },
+        4 => random_partition(nodes, short_or_long, rng),
+        5 => Fault::IsolateLeader {
+            duration_ms: short_or_long,
+            bidirectional: rng.permille(600),
+        },
+        6 => Fault::PacketLoss {
+            permille: rng.between(50, 500) as u32,
+            duration_ms: short_or_long,
+        },
+        7 => Fault::Latency {
+            extra_ms: rng.between(5, 800),
+            duration_ms: short_or_long,
+        },
+        8 => Fault::Pause {
+            node,
+            duration_ms: short_or_long,
+        },
+        9 => Fault::PauseLeader {
+            duration_ms: rng.between(500, 8_000),
+        },
+        10 => Fault::SlowProcess {
+            node,
+            cost_us: rng.between(100, 20_000),
+            duration_ms: short_or_long,
+        },
+        11 => Fault::ClockJump {
+            node,
+            offset_ms: rng.between(0, 7_200_000) as i64 - 3_600_000,
+        },
+        12 => Fault::DiskSlow {
+            node,
+            extra_ms: rng.between(5, 2_000),
+            duration_ms: short_or_long,
+        },
+        // Half of these are short enough that a waiting request still succeeds.
+        13 => Fault::DiskFull {
+            node,
+            duration_ms: if rng.permille(500) {
+                rng.between(200, 1_500)
+            } else {
+                short_or_long
+            },
+        },
+        DISK_ROLLBACK_KIND => Fault::DiskRollback {
+            node,
+            snapshot_age_ms: rng.between(5_000, 60_000),
+            down_ms: rng.between(500, 10_000),
+        },
+        15 => Fault::EngineDown {
+            node,
+            duration_ms: short_or_long,
+        },
+        16 => Fault::EngineRestart {
+            node,
+            duration_ms: brief,
+        },
+        17 => Fault::EngineHang {
+            node,
+            duration_ms: short_or_long,
+        },
+        18 => match rng.below(2) {
+            0 => Fault::PullsFail {
+                node,
+                duration_ms: long,
+            },
+            _ => Fault::StartsFail {
+                node,
+                duration_ms: long,
+            },
+        },
+        19 => match rng.below(2) {
+            0 => Fault::EngineResponsesLost {
+                node,
+                duration_ms: long,
+            },
+            _ => Fault::EngineEventsLost {
+                node,
+                duration_ms: long,
+            },
+        },
+        20 => Fault::IsolateLeaderCrashOthers {
+            duration_ms: rng.between(1_000, 8_000),
+            down_ms: rng.between(20, 600),
+        },
+        21 => Fault::KillContainer {
+            node,
+            nth: rng.index(6),
+        },
+        22 => match rng.below(3) {
+            0 => Fault::NetworkStall {
+                node,
+                duration_ms: short_or_long,
+            },
+            1 => staggered_stalls(nodes, rng),
+            _ => Fault::BandwidthLimit {
+                bytes_per_s: rng.between(2_000, 200_000),
+                duration_ms: short_or_long,
+            },
+        },
+        23 => Fault::RingPartition {
+            order: shuffled(nodes, rng),
+            duration_ms: short_or_long,
+        },
+        24 => Fault::Suspend {
+            node,
+            duration_ms: short_or_long,
+        },
+        25 => Fault::ReplaceMachine {
+            node,
+            down_ms: rng.between(1_000, 20_000),
+        },
+        _ => Fault::Redeliver {
+            permille: rng.between(10, 300) as u32,
+            duration_ms: long,
+        },
+    }
+}
+
+/// Stalls the network of a random half of the nodes at staggered times, and releases them in a
+/// different order. FoundationDB calls this "swizzle-clogging" and found it especially good at
+/// exposing bugs.
+fn staggered_stalls(nodes: usize, rng: &mut Rng) -> Fault {
+    let half = shuffled(nodes, rng).into_iter().take(nodes.div_ceil(2));
+    let stalls = half.map(|node| {
+        let from_ms = rng.between(0, 4_000);
+        Stall {
+            node,
+            from_ms,
+            until_ms: rng.between(4_000, 12_000),
+        }
+    });
+    Fault::StaggeredStalls {
+        stalls: stalls.collect(),
+    }
+}
+
+/// Returns a one-way or two-way partition: two halves, one isolated node, two groups with a bridge
+/// node, or a single pair.
+fn random_partition(nodes: usize, duration_ms: u64, rng: &mut Rng) -> Fault {
+    let order = shuffled(nodes, rng);
+    let half = (nodes / 2).max(1);
+    let (from, to) = match rng.below(4) {
+        0 => (order[..half].to_vec(), order[half..].to_vec()),
+        1 => (order[..1].to_vec(), order[1..].to_vec()),
+        // The node at index `half` is in neither group, so it reaches both.
+        2 => (
+            order[..half].to_vec(),
+            order[(half + 1).min(nodes)..].to_vec(),
+        ),
+        _ => (vec![order[0]], vec![order[nodes - 1]]),
+    };
+    Fault::Partition {
+        from,
+        to,
+        bidirectional: rng.permille(650),
+        duration_ms,
+    }
+}
+
+/// A fault that the regular generator is unlikely to produce. Each one uses its own random stream,
+/// so adding one does not change the rest of a seed's plan.
+pub struct RareFault {
+    /// Seeds the random stream. Do not change it.
+    purpose: &'static str,
+    /// Probability in permille that a plan contains the fault, for the profiles one, swarm, storm
+    /// and rewind.
+    permille: [u32; 4],
+    fault: fn(&Plan, &mut Rng) -> Option<PlannedFault>,
+}
+
+pub const RARE_FAULTS: [RareFault; 7] = [
+    RareFault {
+        purpose: "wall leap",
+        permille: [60, 150, 300, 150],
+        fault: large_clock_jump,
+    },
+    RareFault {
+        purpose: "very narrow",
+        permille: [60, 150, 300, 100],
+        fault: very_low_bandwidth,
+    },
+    RareFault {
+        purpose: "full at work",
+        permille: [60, 150, 300, 150],
+        fault: disk_full_during_request,
+    },
+    RareFault {
+        purpose: "cut at work",
+        permille: [60, 150, 300, 150],
+        fault: isolate_leader_during_update,
+    },
+    RareFault {
+        purpose: "second clock",
+        permille: [300, 300, 300, 300],
+        fault: second_clock_jump,
+    },
+    RareFault {
+        purpose: "disk pressure",
+        permille: [100, 250, 400, 250],
+        fault: disk_pressure_during_request,
+    },
+    RareFault {
+        purpose: "more disk pressure",
+        permille: [0, 100, 300, 100],
+        fault: disk_pressure_during_request,
+    },
+];
+
+impl RareFault {
+    pub fn add_to(&self, plan: &mut Plan, profile: Profile) {
+        let mut rng = Rng::for_purpose(plan.seed, &format!("{} of {}", self.purpose, plan.profile));
+        let permille = match profile {
+            Profile::Calm => 0,
+            Profile::One => self.permille[0],
+            Profile::Swarm => self.permille[1],
+            Profile::Storm => self.permille[2],
+            Profile::Rewind => self.permille[3],
+        };
+        if rng.permille(permille) {
+            plan.faults.extend((self.fault)(plan, &mut rng));
+        }
+    }
+}
+
+/// Moves a wall clock by 2 to 30 days, well beyond `limits::MAX_CLOCK_DRIFT` (one day).
+fn large_clock_jump(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let at_ms = random_time_ms(plan, rng);
+    let offset_ms = rng.between(2 * DAY_MS, 30 * DAY_MS) as i64;
+    let offset_ms = if rng.permille(600) {
+        offset_ms
+    } else {
+        -offset_ms
+    };
+    let (duration_ms, replace_after_ms) = (rng.between(1_000, 40_000), rng.between(1_000, 20_000));
+    let fault = Fault::LargeClockJump {
+        node: rng.index(plan.nodes),
+        offset_ms,
+        duration_ms,
+        replace_after_ms,
+    };
+    Some(PlannedFault { at_ms, fault })
+}
+
+/// Moves a second wall clock by days while the first one is wrong.
+fn second_clock_jump(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let first = plan
+        .faults
+        .iter()
+        .find(|planned| matches!(planned.fault, Fault::LargeClockJump { .. }))?;
+    Some(PlannedFault {
+        at_ms: first.at_ms + rng.below(first.fault.duration_ms()),
+        ..large_clock_jump(plan, rng)?
+    })
+}
+
+/// Limits the bandwidth to little more than an idle cluster needs.
+fn very_low_bandwidth(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let at_ms = random_time_ms(plan, rng);
+    let fault = Fault::BandwidthLimit {
+        bytes_per_s: rng.between(1_000, 4_000),
+        duration_ms: rng.between(5_000, 30_000),
+    };
+    Some(PlannedFault { at_ms, fault })
+}
+
+/// Fills a node's disk just before it receives an operator request, and frees it while the request
+/// is waiting.
+fn disk_full_during_request(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let op = rng.pick(&plan.ops).filter(|op| !op.op.is_join())?;
+    let fault = Fault::DiskFull {
+        node: op.node,
+        duration_ms: rng.between(50, 800),
+    };
+    Some(PlannedFault {
+        at_ms: op.at_ms.saturating_sub(20),
+        fault,
+    })
+}
+
+/// Makes a node short of disk space shortly before an operator's request, which may need new tasks.
+fn disk_pressure_during_request(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let at_ms = rng.pick(&plan.ops)?.at_ms.saturating_sub(rng.below(5_000));
+    let fault = Fault::DiskPressure {
+        node: rng.index(plan.nodes),
+        duration_ms: rng.between(3_000, 60_000),
+    };
+    Some(PlannedFault { at_ms, fault })
+}
+
+/// Isolates the leader just after a service update, so that the next leader plans the same update
+/// again.
+fn isolate_leader_during_update(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let changes: Vec<&PlannedOp> = plan
+        .ops
+        .iter()
+        .filter(|op| matches!(op.op, Op::Update { .. }))
+        .collect();
+    let at_ms = rng.pick(&changes)?.at_ms + rng.between(0, 20);
+    let fault = Fault::IsolateLeader {
+        duration_ms: rng.between(6_000, 20_000),
+        bidirectional: true,
+    };
+    Some(PlannedFault { at_ms, fault })
+}
