@@ -20,16 +20,19 @@ impl Hash {
     /// Mixes a byte string and its length into the hash.
     pub fn mix_bytes(&mut self, bytes: &[u8]) {
         self.mix_u64(bytes.len() as u64);
+
         let (words, rest) = bytes.as_chunks();
-        words
-            .iter()
-            .for_each(|word| self.mix_u64(u64::from_le_bytes(*word)));
+        for word in words {
+            self.mix_u64(u64::from_le_bytes(*word));
+        }
+
+        // The remaining bytes form a little-endian word that is padded with zeros.
         if !rest.is_empty() {
-            self.mix_u64(
-                rest.iter()
-                    .rev()
-                    .fold(0, |word, byte| word << 8 | u64::from(*byte)),
-            );
+            let last_word = rest
+                .iter()
+                .rev()
+                .fold(0, |word, byte| word << 8 | u64::from(*byte));
+            self.mix_u64(last_word);
         }
     }
 }

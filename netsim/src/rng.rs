@@ -7,8 +7,10 @@
 #[derive(Debug, Clone)]
 pub struct Rng([u64; 4]);
 
+/// Advances a SplitMix64 generator, which expands one seed into the four words of the state.
 fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -19,24 +21,30 @@ impl Rng {
     /// Creates the stream for a seed and a purpose. Changing the `purpose` string changes the
     /// stream.
     pub fn for_purpose(seed: u64, purpose: &str) -> Self {
-        let name = purpose.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
-            (h ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01b3)
-        });
+        // This is the FNV-1a hash.
+        let name = purpose
+            .bytes()
+            .fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
+                (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+            });
+
         let mut state = seed ^ name.rotate_left(17);
         Self(std::array::from_fn(|_| split_mix(&mut state)))
     }
 
     /// Returns a uniformly distributed `u64`.
     pub fn next_u64(&mut self) -> u64 {
-        let s = &mut self.0;
-        let result = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
-        let t = s[1] << 17;
-        s[2] ^= s[0];
-        s[3] ^= s[1];
-        s[1] ^= s[2];
-        s[0] ^= s[3];
-        s[2] ^= t;
-        s[3] = s[3].rotate_left(45);
+        let state = &mut self.0;
+        let result = state[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
+
+        let shifted = state[1] << 17;
+        state[2] ^= state[0];
+        state[3] ^= state[1];
+        state[1] ^= state[2];
+        state[0] ^= state[3];
+        state[2] ^= shifted;
+        state[3] = state[3].rotate_left(45);
+
         result
     }
 
@@ -60,13 +68,18 @@ impl Rng {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// Returns true with a probability of `chance` in 1000.
+    /// Returns true with a probability of `chance` in 1000. Draws no number if `chance` is 0.
     pub fn permille(&mut self, chance: u32) -> bool {
-        chance > 0 && self.below(1_000) < u64::from(chance)
+        if chance == 0 {
+            return false;
+        }
+
+        self.below(1_000) < u64::from(chance)
     }
 
     /// Returns an exponentially distributed number with this mean, capped at 20 times the mean.
     pub fn exponential(&mut self, mean: u64) -> u64 {
+        // The range excludes 0, whose logarithm is not finite.
         let uniform = ((self.next_u64() >> 11) as f64 + 1.0) / (1u64 << 53) as f64;
         (-(uniform.ln()) * mean as f64).min(mean as f64 * 20.0) as u64
     }

@@ -17,6 +17,7 @@ const EPOCH_MS: u64 = 1_767_225_600_000;
 /// Converts between true time (microseconds since the start of the run) and one node's clocks.
 #[derive(Debug, Clone)]
 pub struct Clock {
+    /// The drift in parts per million.
     ppm: i64,
     /// True time at which the machine booted.
     booted_at: u64,
@@ -73,14 +74,16 @@ impl Clock {
 
     /// Returns what the node's clocks show at the given true time.
     pub fn now(&self, true_us: u64) -> Now {
-        let until = self
+        let counted_until = self
             .stopped_since
             .map_or(true_us, |since| since.min(true_us));
-        let since = until.saturating_sub(self.booted_at);
-        let mono = since.saturating_add_signed(self.drift(since));
+        let uptime_us = counted_until.saturating_sub(self.booted_at);
+        let mono = uptime_us.saturating_add_signed(self.drift(uptime_us));
+
         let drift_ms = self.drift(true_us) / 1_000;
-        let wall = (EPOCH_MS + true_us / 1_000)
-            .saturating_add_signed(drift_ms.saturating_add(self.wall_offset_ms));
+        let error_ms = drift_ms.saturating_add(self.wall_offset_ms);
+        let wall = (EPOCH_MS + true_us / 1_000).saturating_add_signed(error_ms);
+
         Now {
             mono: MonoTime(mono),
             wall: WallTime(wall),
@@ -98,24 +101,20 @@ impl Clock {
 
     /// Returns an upper bound on every wall time that this clock has shown.
     pub fn latest_wall(&self, true_us: u64) -> WallTime {
-        let now = self.now(true_us).wall.0;
-        WallTime(
-            now.saturating_add(
-                self.max_offset_ms
-                    .saturating_sub(self.wall_offset_ms)
-                    .unsigned_abs(),
-            ),
-        )
+        let now_ms = self.now(true_us).wall.0;
+        let set_back_ms = self.max_offset_ms.saturating_sub(self.wall_offset_ms);
+        WallTime(now_ms.saturating_add(set_back_ms.unsigned_abs()))
     }
 
     /// Returns the first true time at which the monotonic clock shows at least `at`.
     pub fn true_time_of(&self, at: MonoTime) -> u64 {
         let rate = 1_000_000u64.saturating_add_signed(self.ppm).max(1);
-        let since = match at.0.checked_mul(1_000_000) {
+        let uptime_us = match at.0.checked_mul(1_000_000) {
             Some(millionths) => millionths.div_ceil(rate),
             None => (u128::from(at.0) * 1_000_000).div_ceil(u128::from(rate)) as u64,
         };
-        self.booted_at.saturating_add(since).saturating_add(1)
+
+        self.booted_at.saturating_add(uptime_us).saturating_add(1)
     }
 }
 

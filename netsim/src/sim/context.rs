@@ -102,13 +102,14 @@ impl Context {
         self.now + RECOVERY_PERIOD_US >= self.disturbed_until.saturating_add(duration_us)
     }
 
-    /// Returns whether an exemption applies, and records its use. Call it only if the result changes
-    /// the run or suppresses a violation.
+    /// Returns whether an exemption applies, and records its use. Call it only if the result
+    /// changes the run or suppresses a violation.
     pub fn is_exempt(&mut self, exemption: Exemption) -> bool {
         let applies = self.without_exemption != Some(exemption);
         if applies && self.exemptions.insert(exemption) {
             self.log(None, || format!("exemption: {}", exemption.name()));
         }
+
         applies
     }
 
@@ -129,17 +130,17 @@ impl Context {
 
     /// Records a violation, which ends the run. Only the first violation is kept.
     pub fn report_violation(&mut self, invariant: &'static str, message: impl FnOnce() -> String) {
-        if self.violation.is_none() {
-            let violation = TimedViolation {
-                invariant,
-                at: self.now,
-                message: message(),
-            };
-            self.log(None, || {
-                format!("VIOLATION {invariant}: {}", violation.message)
-            });
-            self.violation = Some(violation);
+        if self.violation.is_some() {
+            return;
         }
+
+        let message = message();
+        self.log(None, || format!("VIOLATION {invariant}: {message}"));
+        self.violation = Some(TimedViolation {
+            invariant,
+            at: self.now,
+            message,
+        });
     }
 
     /// Records the result of a check.
@@ -151,8 +152,8 @@ impl Context {
 
     /// Records the result of a check of node `n`.
     pub fn report_for_node(&mut self, n: usize, violation: Option<Violation>) {
-        self.report(violation.map(|Violation { invariant, message }| {
-            Violation::new(invariant, format!("n{n}: {message}"))
-        }));
+        if let Some(Violation { invariant, message }) = violation {
+            self.report_violation(invariant, || format!("n{n}: {message}"));
+        }
     }
 }

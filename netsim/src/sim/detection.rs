@@ -110,12 +110,16 @@ impl fmt::Display for Detection {
 #[cfg(feature = "inject-bugs")]
 fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
     use peer_model::injected_bugs::{Bug, inject, is_injected};
+
     let plan = generate_plan(seed, profile, SIZE);
     let invariant = run(&plan, TraceLevel::Off).violation?.invariant;
+
+    // Repeat the run without the bug.
     let injected = Bug::ALL.iter().copied().find(|bug| is_injected(*bug));
     inject(None);
     let baseline = run(&plan, TraceLevel::Off).violation;
     inject(injected);
+
     baseline
         .is_none_or(|baseline| baseline.invariant != invariant)
         .then_some(invariant)
@@ -140,8 +144,11 @@ impl fmt::Display for DetectionRates {
         let detections: Vec<String> = self
             .detections
             .iter()
-            .map(|(profile, n)| format!("{n} of {} {}", self.seeds_per_profile, profile.name()))
+            .map(|(profile, count)| {
+                format!("{count} of {} {}", self.seeds_per_profile, profile.name())
+            })
             .collect();
+
         let invariants = if invariants.is_empty() {
             "NOT DETECTED".to_owned()
         } else {

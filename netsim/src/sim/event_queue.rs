@@ -18,7 +18,9 @@ pub struct EventQueue<E> {
     later: Heap,
     /// Events are stored outside the heaps, so that reordering a heap does not move them.
     events: Vec<Option<E>>,
+    /// The indexes in `events` to which no heap refers.
     vacant: Vec<usize>,
+    /// Number of events ever scheduled. It orders the events that have the same time.
     count: u64,
 }
 
@@ -42,21 +44,25 @@ impl<E> EventQueue<E> {
         self.events[index] = Some(event);
     }
 
+    /// Adds a heap entry for the time `now + after`. Returns the index at which to store its event.
     fn reserve(&mut self, now: u64, after: u64) -> usize {
-        let index = self.vacant.pop().unwrap_or_else(|| {
-            self.events.push(None);
-            self.events.len() - 1
-        });
+        let index = match self.vacant.pop() {
+            Some(index) => index,
+            None => {
+                self.events.push(None);
+                self.events.len() - 1
+            }
+        };
+
         self.count += 1;
+        let order = u128::from(now + after) << 64 | u128::from(self.count);
         let heap = if after < SOON_US {
             &mut self.soon
         } else {
             &mut self.later
         };
-        heap.push(Reverse((
-            u128::from(now + after) << 64 | u128::from(self.count),
-            index,
-        )));
+        heap.push(Reverse((order, index)));
+
         index
     }
 
@@ -64,18 +70,23 @@ impl<E> EventQueue<E> {
     #[inline]
     pub fn pop_until(&mut self, end: u64) -> Option<(u64, E)> {
         loop {
+            // The entries are reversed, so the greater one is earlier. An empty heap is the least.
             let heap = if self.soon.peek() > self.later.peek() {
                 &mut self.soon
             } else {
                 &mut self.later
             };
+
             let &Reverse((order, index)) = heap.peek()?;
             let at = (order >> 64) as u64;
             if at > end {
                 return None;
             }
+
             heap.pop();
             self.vacant.push(index);
+
+            // A cancelled event has left its heap entry behind.
             if let Some(event) = self.events[index].take() {
                 return Some((at, event));
             }
@@ -84,8 +95,10 @@ impl<E> EventQueue<E> {
 
     /// Cancels every queued event for which `should_cancel` returns true.
     pub fn cancel(&mut self, should_cancel: impl Fn(&E) -> bool) {
-        for event in &mut self.events {
-            event.take_if(|event| should_cancel(event));
+        for slot in &mut self.events {
+            if slot.as_ref().is_some_and(&should_cancel) {
+                *slot = None;
+            }
         }
     }
 }

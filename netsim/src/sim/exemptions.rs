@@ -8,9 +8,15 @@ use serde::{Deserialize, Serialize};
 macro_rules! exemptions {
     ($($(#[$doc:meta])* $exemption:ident = $name:literal),* $(,)?) => {
         /// A situation that the simulator avoids, repairs or does not report.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        #[derive(Serialize, Deserialize, clap::ValueEnum)]
         pub enum Exemption {
-            $($(#[$doc])* #[serde(rename = $name)] #[value(name = $name)] $exemption,)*
+            $(
+                $(#[$doc])*
+                #[serde(rename = $name)]
+                #[value(name = $name)]
+                $exemption,
+            )*
         }
 
         impl Exemption {
@@ -52,7 +58,8 @@ exemptions! {
     FencingWithoutAgent = "fencing-without-agent",
     /// The decisions of two leaders may overcommit a node.
     OvercommittedNode = "overcommitted-node",
-    /// A canary task that only a deposed leader knew counts as stable until the next leader stops it.
+    /// A canary task that only a deposed leader knew counts as stable until the next leader stops
+    /// it.
     CanaryOfDeposedLeader = "canary-of-deposed-leader",
     /// A node with a restored disk may report an earlier status of a task again.
     StatusAfterRestore = "status-after-restore",

@@ -4,7 +4,7 @@ use super::coverage::{Coverage, DISK_ROLLBACK_DETECTED, LEADER_RESIGNED};
 use super::node::Nodes;
 use peer_core::Core;
 use peer_core::io::Notice;
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::Availability;
 
 /// Returns the log line for a notice of node `n`.
@@ -20,14 +20,8 @@ pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {
         }
         Notice::TaskStatus { task, phase, error } => {
             let core = nodes[n].core.as_ref();
-            let task_and_store = core.and_then(|core| {
-                Some((core.inspect().store().task(*task)?, core.inspect().store()))
-            });
-            let service = task_and_store.and_then(|(task, store)| {
-                Some((store.service(task.service)?.name.clone(), task.slot))
-            });
-            let suffix = service
-                .map(|(name, slot)| format!(" of {name} {slot:?}"))
+            let suffix = core
+                .and_then(|core| service_and_slot(core, *task))
                 .unwrap_or_default();
             format!("task {task:?}{suffix} {phase} {error}")
         }
@@ -40,6 +34,14 @@ pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {
             format!("warning: {text}")
         }
     }
+}
+
+/// Returns the text that follows a task's id in the log, or `None` if `core` lacks the records.
+fn service_and_slot(core: &Core, task: TaskId) -> Option<String> {
+    let store = core.inspect().store();
+    let task = store.task(task)?;
+    let service = store.service(task.service)?;
+    Some(format!(" of {} {:?}", service.name, task.slot))
 }
 
 /// Hits the coverage probes for a notice of `core`. `voters` is the previously reported voter set.
@@ -104,11 +106,14 @@ fn is_draining(core: &Core) -> bool {
         .query()
         .nodes()
         .iter()
-        .filter(|v| v.spec.availability == Availability::Drain)
-        .map(|v| v.id)
+        .filter(|node| node.spec.availability == Availability::Drain)
+        .map(|node| node.id)
         .collect();
+
     core.inspect()
         .store()
         .tasks()
-        .any(|t| t.desired.is_live() && t.node.is_some_and(|n| drained.contains(&n)))
+        .filter(|task| task.desired.is_live())
+        .filter_map(|task| task.node)
+        .any(|node| drained.contains(&node))
 }

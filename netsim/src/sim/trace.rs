@@ -103,6 +103,7 @@ impl Trace {
                 .map(|c| if c == column { '*' } else { '.' })
                 .collect();
             let node_label = line.node.map_or("    ".to_owned(), |n| format!("n{n:<3}"));
+
             // Writing to a `String` cannot fail.
             let _ = writeln!(
                 out,
@@ -111,6 +112,7 @@ impl Trace {
                 line.text
             );
         }
+
         out
     }
 }

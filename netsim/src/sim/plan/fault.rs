@@ -327,33 +327,33 @@ impl Fault {
             PowerOffOthers { survivors, .. } => survivors.clone(),
             Crash { node, .. }
             | Restart { node, .. }
+            | Upgrade { node, .. }
+            | Downgrade { node, .. }
             | Pause { node, .. }
-            | SlowProcess { node, .. } => vec![*node],
-            ClockJump { node, .. }
+            | SlowProcess { node, .. }
+            | ClockJump { node, .. }
+            | LargeClockJump { node, .. }
             | DiskSlow { node, .. }
             | DiskFull { node, .. }
-            | DiskRollback { node, .. } => {
-                vec![*node]
-            }
-            EngineDown { node, .. } | EngineRestart { node, .. } | EngineHang { node, .. } => {
-                vec![*node]
-            }
-            PullsFail { node, .. } | StartsFail { node, .. } | EngineResponsesLost { node, .. } => {
-                vec![*node]
-            }
-            EngineEventsLost { node, .. }
+            | DiskPressure { node, .. }
+            | DiskRollback { node, .. }
+            | EngineDown { node, .. }
+            | EngineRestart { node, .. }
+            | EngineHang { node, .. }
+            | PullsFail { node, .. }
+            | StartsFail { node, .. }
+            | EngineResponsesLost { node, .. }
+            | EngineEventsLost { node, .. }
             | KillContainer { node, .. }
-            | NetworkStall { node, .. } => vec![*node],
-            Suspend { node, .. } | ReplaceMachine { node, .. } | LargeClockJump { node, .. } => {
-                vec![*node]
-            }
-            Upgrade { node, .. } | Downgrade { node, .. } | DiskPressure { node, .. } => {
-                vec![*node]
-            }
+            | NetworkStall { node, .. }
+            | Suspend { node, .. }
+            | ReplaceMachine { node, .. } => vec![*node],
+            // These affect the leader.
             CrashLeader { .. }
             | IsolateLeader { .. }
             | IsolateLeaderCrashOthers { .. }
             | PauseLeader { .. } => Vec::new(),
+            // These affect all nodes.
             PacketLoss { .. }
             | Latency { .. }
             | BandwidthLimit { .. }
@@ -372,32 +372,33 @@ impl Fault {
             | Restart { down_ms, .. }
             | Upgrade { down_ms, .. }
             | Downgrade { down_ms, .. }
-            | DiskRollback { down_ms, .. } => *down_ms,
+            | DiskRollback { down_ms, .. }
+            | ReplaceMachine { down_ms, .. } => *down_ms,
             IsolateLeaderCrashOthers { duration_ms, .. }
             | Partition { duration_ms, .. }
             | IsolateLeader { duration_ms, .. }
             | PacketLoss { duration_ms, .. }
-            | Latency { duration_ms, .. } => *duration_ms,
-            Pause { duration_ms, .. }
+            | Latency { duration_ms, .. }
+            | Pause { duration_ms, .. }
             | PauseLeader { duration_ms }
             | SlowProcess { duration_ms, .. }
-            | DiskSlow { duration_ms, .. } => *duration_ms,
-            DiskFull { duration_ms, .. }
+            | LargeClockJump { duration_ms, .. }
+            | DiskSlow { duration_ms, .. }
+            | DiskFull { duration_ms, .. }
+            | DiskPressure { duration_ms, .. }
             | EngineDown { duration_ms, .. }
-            | EngineRestart { duration_ms, .. } => *duration_ms,
-            EngineHang { duration_ms, .. }
+            | EngineRestart { duration_ms, .. }
+            | EngineHang { duration_ms, .. }
             | PullsFail { duration_ms, .. }
-            | StartsFail { duration_ms, .. } => *duration_ms,
-            EngineResponsesLost { duration_ms, .. } | EngineEventsLost { duration_ms, .. } => {
-                *duration_ms
-            }
-            ClockJump { .. } | KillContainer { .. } => 0,
-            LargeClockJump { duration_ms, .. } | DiskPressure { duration_ms, .. } => *duration_ms,
-            NetworkStall { duration_ms, .. }
+            | StartsFail { duration_ms, .. }
+            | EngineResponsesLost { duration_ms, .. }
+            | EngineEventsLost { duration_ms, .. }
+            | NetworkStall { duration_ms, .. }
             | BandwidthLimit { duration_ms, .. }
-            | RingPartition { duration_ms, .. } => *duration_ms,
-            Redeliver { duration_ms, .. } | Suspend { duration_ms, .. } => *duration_ms,
-            ReplaceMachine { down_ms, .. } => *down_ms,
+            | RingPartition { duration_ms, .. }
+            | Redeliver { duration_ms, .. }
+            | Suspend { duration_ms, .. } => *duration_ms,
+            ClockJump { .. } | KillContainer { .. } => 0,
             StaggeredStalls { stalls } => {
                 stalls.iter().map(|stall| stall.until_ms).max().unwrap_or(0)
             }

@@ -81,8 +81,8 @@ pub struct Conditions {
     /// How long tombstones are kept. `None` uses the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tombstone_retention_s: Option<u64>,
-    /// How long a node must be ready before automatic rebalancing uses it. `None` uses the production
-    /// default.
+    /// How long a node must be ready before automatic rebalancing uses it. `None` uses the
+    /// production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance_delay_s: Option<u64>,
     /// Indexes of the nodes that do not take part in the cluster network.
@@ -115,21 +115,34 @@ pub enum PlanError {
 }
 
 impl Plan {
+    /// Adds an operation that `node` receives once, at the time `at_ms`.
+    pub(super) fn add_op(&mut self, at_ms: u64, node: usize, op: Op) {
+        self.ops.push(PlannedOp {
+            at_ms,
+            node,
+            retry_after_ms: None,
+            op,
+        });
+    }
+
     /// Returns the number of nodes, including those that join later.
     pub fn total_nodes(&self) -> usize {
-        self.nodes + self.ops.iter().filter(|o| o.op.is_join()).count()
+        let joins = self.ops.iter().filter(|planned| planned.op.is_join());
+        self.nodes + joins.count()
     }
 
     /// Parses a plan from TOML. Fails if the text is malformed or `nodes` or `secs` is out of
     /// range.
     pub fn parse(text: &str) -> Result<Self, PlanError> {
         let plan: Self = toml::from_str(text)?;
+
         if !(1..=MAX_NODES).contains(&plan.nodes) {
             return Err(PlanError::Nodes(plan.nodes));
         }
         if !(1..=MAX_SECS).contains(&plan.secs) {
             return Err(PlanError::Secs(plan.secs));
         }
+
         Ok(plan)
     }
 

@@ -364,7 +364,8 @@ fn is_no_port(n: &u16) -> bool {
 pub enum Change {
     /// Sets the image.
     Image(String),
-    /// Sets the image and the canary policy, like `peer service update --canary STEPS --image IMAGE`.
+    /// Sets the image and the canary policy, like
+    /// `peer service update --canary STEPS --image IMAGE`.
     Release {
         /// The image name.
         image: String,
