@@ -87,22 +87,22 @@ impl Identity {
     /// Returns the values with which a founder admits this node in its first write.
     pub fn initial_values(&self, hostname: String, founder: NodeId) -> Vec<(Key, Value)> {
         let Endorsement { node, role, .. } = self.chain[0];
-        let (keys, admitted) = (self.keys(), WallTime(0));
         let admission = Admission {
             node,
             role,
-            keys,
+            keys: self.keys(),
             hostname,
             admitted_by: founder,
             token: None,
             source: None,
-            admitted,
+            admitted: WallTime(0),
         };
+
         let mut values = vec![(Key::Admission(node), Value::Admission(admission))];
-        values.extend(
-            (role == Role::Worker)
-                .then(|| (Key::NodeSpec(node), Value::NodeSpec(NodeSpec::new(node)))),
-        );
+        if role == Role::Worker {
+            values.push((Key::NodeSpec(node), Value::NodeSpec(NodeSpec::new(node))));
+        }
+
         values
     }
 
@@ -117,6 +117,7 @@ impl Identity {
         let mut chain = Self::new(node, role).chain;
         chain.extend(self.chain.iter().take(MAX_ENDORSEMENTS - 1));
         members.retain(|_, entry| entry.role == Role::Full);
+
         Self {
             chain,
             full_nodes: members,
@@ -127,13 +128,8 @@ impl Identity {
     /// Replaces the signing key with one that the current key endorses.
     pub fn rotate(&mut self, key_generation: u64) {
         let own = self.chain[0];
-        self.chain.insert(
-            0,
-            Endorsement {
-                key: PublicKey(key_bytes(own.node, key_generation)),
-                ..own
-            },
-        );
+        let key = PublicKey(key_bytes(own.node, key_generation));
+        self.chain.insert(0, Endorsement { key, ..own });
         self.chain.truncate(MAX_ENDORSEMENTS);
         self.key_generation = key_generation;
     }
@@ -153,6 +149,7 @@ impl Roster {
         let Endorsement { node, key, role } = identity.chain[0];
         let mut members = identity.full_nodes.clone();
         members.insert(node, RosterEntry { key, role });
+
         Self {
             members,
             has_records: identity.full_nodes.is_empty(),
@@ -176,20 +173,26 @@ impl Roster {
         // Once the chain has reached a listed node, only that node's earlier keys may follow.
         let mut listed_node = None;
         for endorsement in &peer.chain {
-            if is_removed(endorsement.node)
-                || listed_node.is_some_and(|node| node != endorsement.node)
-            {
+            if is_removed(endorsement.node) {
                 return false;
             }
+            if listed_node.is_some_and(|node| node != endorsement.node) {
+                return false;
+            }
+
             match self.members.get(&endorsement.node) {
+                // A listed key is trusted for its own node. Only a full node may endorse others.
                 Some(entry) if entry.key == endorsement.key => {
                     return endorsement.node == peer.chain[0].node || entry.role == Role::Full;
                 }
+                // The node is listed with another key, which may have endorsed this one.
                 Some(_) => listed_node = Some(endorsement.node),
+                // The node is not listed, so the next endorsement has to support it.
                 None if self.has_records && endorsement.role == Role::Full => {}
                 None => return false,
             }
         }
+
         false
     }
 }

@@ -14,7 +14,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 // These limits match those of the agent's real data plane.
+/// A connection without activity for this long does not delay a drain.
 const DRAIN_IDLE_US: u64 = 3 * SECOND;
+/// The longest wait for the requests that were routed with an earlier table.
 const MAX_IN_TRANSIT_WAIT_US: u64 = 2 * SECOND;
 
 /// One node's data plane.
@@ -32,6 +34,7 @@ pub struct Mesh {
     pub waiting: Vec<u64>,
     /// Open connections to local tasks, by request id, with the time of their last activity.
     open: BTreeMap<TaskId, BTreeMap<u64, u64>>,
+    /// When the latest published table becomes active.
     applies_at: u64,
     /// Until this time, requests routed with the active table may still be in transit.
     in_transit_until: u64,
@@ -43,6 +46,7 @@ impl Mesh {
         for id in self.waiting.drain(..) {
             ctx.schedule_in(0, SimEvent::ClientTry(id));
         }
+
         *self = Self {
             node,
             generation,
@@ -70,6 +74,7 @@ impl Mesh {
         table: Arc<RouteTable>,
     ) {
         self.published = table.clone();
+
         self.applies_at = (ctx.now + 200 + rng.exponential(2 * MS)).max(self.applies_at);
         self.schedule(
             ctx,
@@ -82,6 +87,7 @@ impl Mesh {
     /// is in transit.
     pub fn apply(&mut self, ctx: &mut Context, version: u64, table: Arc<RouteTable>) {
         self.table = table;
+
         let wait = self
             .in_transit_until
             .saturating_sub(ctx.now)
@@ -97,32 +103,34 @@ impl Mesh {
     /// Returns the event for the core if the connections of a task have drained. Otherwise checks
     /// again later.
     pub fn check_drained(&self, ctx: &mut Context, task: TaskId) -> Option<Event> {
-        if self
-            .open
-            .get(&task)
-            .is_none_or(|open| open.values().all(|last| ctx.now - last >= DRAIN_IDLE_US))
-        {
+        let mut last_activities = self.open.get(&task).into_iter().flat_map(BTreeMap::values);
+        if last_activities.all(|at| ctx.now - at >= DRAIN_IDLE_US) {
             return Some(Event::Mesh(MeshEvent::Drained { task }));
         }
+
         self.schedule(ctx, 20 * MS, MeshSimEvent::CheckDrained(task));
         None
     }
 
-    /// Returns the backends of `port` in the order in which the next request tries them, or `None` if
-    /// `table` does not publish the port.
+    /// Returns the backends of `port` in the order in which the next request tries them, or `None`
+    /// if `table` does not publish the port.
     pub fn next_backends<'a>(
         &mut self,
         table: &'a RouteTable,
         port: Port,
     ) -> Option<Vec<&'a Backend>> {
         let mut backends: Vec<&Backend> = table.ports.get(&port)?.iter().collect();
+
         self.round_robin = self.round_robin.wrapping_add(1);
         let first = self.round_robin.checked_rem(backends.len()).unwrap_or(0);
         backends.rotate_left(first);
+
+        // The selected group comes first. The sort is stable, so it keeps the round-robin order.
         if let Some(split) = table.splits.get(&port) {
             let is_canary = self.next_is_canary(port, split.percent);
             backends.sort_by_key(|backend| split.canary.contains(backend.task) != is_canary);
         }
+
         Some(backends)
     }
 

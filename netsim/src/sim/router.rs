@@ -58,8 +58,10 @@ pub struct Router {
     table_generation: u32,
     pending: VecDeque<Update>,
     cached: Vec<CachedAnswer>,
-    /// The peers that were last reported as unreachable, and the generation that got the report.
-    reported: (u32, BTreeSet<NodeId>),
+    /// The peers that were last reported as unreachable.
+    reported_unreachable: BTreeSet<NodeId>,
+    /// The generation of the agent that got that report.
+    reported_generation: u32,
     stall_permille: u32,
     rng: Rng,
 }
@@ -75,7 +77,8 @@ impl Router {
             table_generation: 0,
             pending: VecDeque::new(),
             cached: Vec::new(),
-            reported: (0, BTreeSet::new()),
+            reported_unreachable: BTreeSet::new(),
+            reported_generation: 0,
             stall_permille: plan.conditions.router_stall_permille,
             rng: Rng::for_purpose(plan.seed ^ (node as u64) << 32, "router"),
         }
@@ -86,6 +89,7 @@ impl Router {
         if !self.is_present {
             return NetworkSupport::Unavailable("the machine has no router".to_owned());
         }
+
         let mut public_key = [0; 32];
         public_key[..16].copy_from_slice(&id.as_u128().to_be_bytes());
         NetworkSupport::Available(NodeNetwork {
@@ -126,6 +130,7 @@ impl Router {
                 MAX_STALL_US
             });
         }
+
         let at = (ctx.now + delay).max(self.busy_until().unwrap_or(0));
         self.pending.push_back(Update {
             at,
@@ -136,48 +141,59 @@ impl Router {
         ctx.schedule_at(at, SimEvent::RouterApply { node: self.node });
     }
 
-    /// Applies the updates that are due. Each is reported once the DNS answers that it made obsolete
-    /// have expired.
+    /// Applies the updates that are due. Each is reported once the DNS answers that it made
+    /// obsolete have expired.
     pub fn apply(&mut self, ctx: &mut Context) {
         self.cached.retain(|answer| answer.expires_at > ctx.now);
-        while self
-            .pending
-            .front()
-            .is_some_and(|update| update.at <= ctx.now)
-        {
-            let Some(Update {
-                generation,
-                version,
-                mut changes,
-                ..
-            }) = self.pending.pop_front()
-            else {
-                return;
-            };
-            if std::mem::replace(&mut self.table_generation, generation) != generation {
-                if !self.table.addresses.is_empty() {
-                    ctx.coverage
-                        .hit("a router's table outlived an agent restart");
-                }
-                let mut table = NetworkTable::default();
-                changes
-                    .into_iter()
-                    .for_each(|change| drop(table.apply(change)));
-                changes = self.table.changes_to(&table);
-            }
-            changes
-                .into_iter()
-                .for_each(|change| self.apply_change(change, ctx.now));
-            self.change_count += 1;
-            let at = self
-                .cached
-                .last()
-                .map_or(ctx.now, |answer| answer.expires_at);
-            self.report(ctx, at + 50, generation, NetworkEvent::Applied { version });
+
+        while let Some(update) = self.pending.pop_front_if(|update| update.at <= ctx.now) {
+            self.apply_update(ctx, update);
         }
     }
 
+    fn apply_update(&mut self, ctx: &mut Context, update: Update) {
+        let Update {
+            generation,
+            version,
+            mut changes,
+            ..
+        } = update;
+
+        // The first update of an agent describes its whole table, which replaces the previous one.
+        if self.table_generation != generation {
+            self.table_generation = generation;
+            if !self.table.addresses.is_empty() {
+                ctx.coverage
+                    .hit("a router's table outlived an agent restart");
+            }
+
+            let mut table = NetworkTable::default();
+            for change in changes {
+                table.apply(change);
+            }
+            changes = self.table.changes_to(&table);
+        }
+
+        for change in changes {
+            self.apply_change(change, ctx.now);
+        }
+        self.change_count += 1;
+
+        let caches_expire_at = self
+            .cached
+            .last()
+            .map_or(ctx.now, |answer| answer.expires_at);
+        self.report(
+            ctx,
+            caches_expire_at + 50,
+            generation,
+            NetworkEvent::Applied { version },
+        );
+    }
+
+    /// Applies one change, and records the addresses that it removes from a name as cached.
     fn apply_change(&mut self, change: Change, now: u64) {
+        // The table returns the change that would undo this one.
         let (name, before) = match self.table.apply(change) {
             Change::Name(name, Some(before)) => (name, before),
             Change::NameAddress {
@@ -187,21 +203,25 @@ impl Router {
             } => (name, vec![address]),
             _ => return,
         };
+
         let expires_at = now + dns::TTL.as_micros() as u64;
         let after = self.table.names.get(&name);
-        let removed = before
-            .into_iter()
-            .filter(|address| after.is_none_or(|after| after.binary_search(address).is_err()));
-        self.cached.extend(removed.map(|address| CachedAnswer {
-            name: name.clone(),
-            address,
-            expires_at,
-        }));
+        for address in before {
+            let is_removed = after.is_none_or(|after| after.binary_search(&address).is_err());
+            if is_removed {
+                self.cached.push(CachedAnswer {
+                    name: name.clone(),
+                    address,
+                    expires_at,
+                });
+            }
+        }
     }
 
     /// Reports after a random delay that the connections to a task have ended.
     pub fn await_drained(&mut self, ctx: &mut Context, generation: u32, task: TaskId) {
         ctx.coverage.hit("a router drained a task");
+
         let mean = if self.rng.permille(50) {
             SECOND
         } else {
@@ -228,53 +248,65 @@ impl Router {
             entry.network == network
                 && matches!(&entry.target, Target::Virtual(all) if all.contains(&address))
         });
+        if let Some((prefix, _)) = virtual_ip {
+            return Some(format!("the virtual IP {}", prefix.addr()));
+        }
+
         let name = self
             .table
             .names
             .iter()
             .find(|(name, all)| name.network == network && all.contains(&address));
-        let cached = self
-            .cached
-            .iter()
-            .find(|c| (c.name.network, c.address) == (network, address) && c.expires_at > now);
-        virtual_ip
-            .map(|(prefix, _)| format!("the virtual IP {}", prefix.addr()))
-            .or_else(|| name.map(|(name, _)| format!("the name {}", name.text)))
-            .or_else(|| cached.map(|cached| format!("a cached answer for {}", cached.name.text)))
+        if let Some((name, _)) = name {
+            return Some(format!("the name {}", name.text));
+        }
+
+        let cached = self.cached.iter().find(|answer| {
+            answer.name.network == network && answer.address == address && answer.expires_at > now
+        })?;
+        Some(format!("a cached answer for {}", cached.name.text))
     }
 }
 
-/// Probes the peers of node `n`'s router, and reports a changed result to its agent. A peer responds
-/// if no partition is in the way and its own router accepts packets from `n`.
+/// Probes the peers of node `n`'s router, and reports a changed result to its agent. A peer
+/// responds if no partition is in the way and its own router accepts packets from `n`.
 pub fn probe_peers(ctx: &mut Context, nodes: &mut Nodes, net: &Net, n: usize) {
     let node = &nodes[n];
-    let responds =
-        |o: usize| !net.is_cut_any(n, o) && nodes[o].router.table.peers.contains_key(&node.id);
-    let probed = node
+    if node.core.is_none() {
+        return;
+    }
+
+    let responds = |other: usize| {
+        !net.is_cut_any(n, other) && nodes[other].router.table.peers.contains_key(&node.id)
+    };
+    let unreachable: BTreeSet<NodeId> = node
         .router
         .table
         .peers
         .iter()
         .filter(|(_, peer)| peer.router.is_some())
-        .map(|(id, _)| *id);
-    let unreachable: BTreeSet<NodeId> = probed
+        .map(|(id, _)| *id)
         .filter(|id| !nodes.index_of(*id).is_some_and(responds))
         .collect();
-    let (generation, reported) = (node.generation, &node.router.reported);
+
     // A new generation starts with no unreachable peers.
-    let is_known = if reported.0 == generation {
-        reported.1 == unreachable
+    let generation = node.generation;
+    let is_known = if node.router.reported_generation == generation {
+        node.router.reported_unreachable == unreachable
     } else {
         unreachable.is_empty()
     };
-    if is_known || node.core.is_none() {
+    if is_known {
         return;
     }
+
     if !unreachable.is_empty() {
         ctx.coverage.hit("a router reported an unreachable peer");
     }
+
     let router = &mut nodes[n].router;
-    router.reported = (generation, unreachable.clone());
+    router.reported_generation = generation;
+    router.reported_unreachable = unreachable.clone();
     router.report(
         ctx,
         ctx.now,

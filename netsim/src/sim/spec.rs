@@ -17,19 +17,6 @@ pub fn secret_content(name: &str) -> Vec<u8> {
 
 /// Returns the JSON spec of a service with these settings.
 pub fn spec_json(name: &str, params: &ServiceParams) -> String {
-    let order = if params.start_first {
-        "start-first"
-    } else {
-        "stop-first"
-    };
-    let update = json!({
-        "Parallelism": params.parallelism, "Order": order, "FailureAction": params.on_failure,
-        "Monitor": (params.monitor_ms * NANOS_PER_MS).max(1), "MaxFailureRatio": 0.0, "Delay": 0,
-    });
-    let rollback = json!({
-        "Parallelism": params.parallelism, "Order": order, "FailureAction": "pause",
-        "Monitor": (params.monitor_ms * NANOS_PER_MS).max(1), "MaxFailureRatio": 0.0, "Delay": 0,
-    });
     let mode = match params.replicas {
         Some(replicas) => json!({"Replicated": {"Replicas": replicas}}),
         None => json!({"Global": {}}),
@@ -38,36 +25,83 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
         "Name": name,
         "TaskTemplate": {
             "ContainerSpec": {"Image": params.image, "StopGracePeriod": 5_000 * NANOS_PER_MS},
-            "RestartPolicy": {"Condition": "any", "Delay": params.restart_delay_ms * NANOS_PER_MS, "MaxAttempts": 0},
+            "RestartPolicy": {
+                "Condition": "any",
+                "Delay": params.restart_delay_ms * NANOS_PER_MS,
+                "MaxAttempts": 0,
+            },
             "ForceUpdate": 0,
         },
         "Mode": mode,
     });
+
     if !params.omit_update_config {
-        spec["UpdateConfig"] = update;
-        spec["RollbackConfig"] = rollback;
+        spec["UpdateConfig"] = update_config_json(params, &params.on_failure);
+        spec["RollbackConfig"] = update_config_json(params, "pause");
     }
-    let port = |(number, target, mode): (u16, u16, &str)| json!({"Protocol": "tcp", "TargetPort": target, "PublishedPort": number, "PublishMode": mode});
+
+    add_endpoint(&mut spec, params);
+    add_placement(&mut spec, params);
+    add_labels(&mut spec, params);
+    add_container_options(&mut spec["TaskTemplate"]["ContainerSpec"], params);
+
+    spec.to_string()
+}
+
+fn update_config_json(params: &ServiceParams, failure_action: &str) -> Value {
+    let order = if params.start_first {
+        "start-first"
+    } else {
+        "stop-first"
+    };
+
+    json!({
+        "Parallelism": params.parallelism,
+        "Order": order,
+        "FailureAction": failure_action,
+        "Monitor": (params.monitor_ms * NANOS_PER_MS).max(1),
+        "MaxFailureRatio": 0.0,
+        "Delay": 0,
+    })
+}
+
+/// Returns a published port, or `None` if its number is 0.
+fn port_json(published: u16, target: u16, mode: &str) -> Option<Value> {
+    if published == 0 {
+        return None;
+    }
+
+    Some(json!({
+        "Protocol": "tcp",
+        "TargetPort": target,
+        "PublishedPort": published,
+        "PublishMode": mode,
+    }))
+}
+
+/// Adds the ports, the endpoint mode and the networks.
+fn add_endpoint(spec: &mut Value, params: &ServiceParams) {
     let ports = [
-        (params.second_port, SECOND_PORT, "ingress"),
-        (params.port, 80, "ingress"),
-        (params.preview_port, 80, "ingress"),
-        (params.host_port, 80, "host"),
+        port_json(params.second_port, SECOND_PORT, "ingress"),
+        port_json(params.port, 80, "ingress"),
+        port_json(params.preview_port, 80, "ingress"),
+        port_json(params.host_port, 80, "host"),
     ];
-    let ports: Vec<Value> = ports
-        .into_iter()
-        .filter(|(number, ..)| *number != 0)
-        .map(port)
-        .collect();
+    let ports: Vec<Value> = ports.into_iter().flatten().collect();
     if !ports.is_empty() {
         spec["EndpointSpec"] = json!({"Mode": "vip", "Ports": ports});
     }
+
     if params.dns_round_robin {
         spec["EndpointSpec"]["Mode"] = json!("dnsrr");
     }
     if !params.networks.is_empty() {
         spec["TaskTemplate"]["Networks"] = attachments_json(&params.networks);
     }
+}
+
+/// Adds the reservation and the constraint.
+fn add_placement(spec: &mut Value, params: &ServiceParams) {
     if params.reserve_milli_cpus != 0 {
         spec["TaskTemplate"]["Resources"] =
             json!({"Reservations": {"NanoCPUs": params.reserve_milli_cpus * NANOS_PER_MS}});
@@ -76,6 +110,10 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
         spec["TaskTemplate"]["Placement"] =
             json!({"Constraints": [format!("node.hostname!={name}")]});
     }
+}
+
+/// Adds the labels that select peer's own features.
+fn add_labels(spec: &mut Value, params: &ServiceParams) {
     if params.stop_after_disconnect_s != 0 {
         spec["Labels"] =
             json!({STOP_AFTER_DISCONNECT_LABEL: format!("{}s", params.stop_after_disconnect_s)});
@@ -93,16 +131,21 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
         spec["Labels"][format!("{CANARY_LABEL}.min-requests")] =
             json!(params.min_requests.to_string());
     }
+}
+
+/// Adds the volume and the health check to a `ContainerSpec`.
+fn add_container_options(container: &mut Value, params: &ServiceParams) {
     if let Some(volume) = &params.volume {
-        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
-            json!([{"Type": "volume", "Source": volume, "Target": "/data"}]);
+        container["Mounts"] = json!([{"Type": "volume", "Source": volume, "Target": "/data"}]);
     }
     if params.health_check {
-        spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({
-            "Test": ["CMD", "check"], "Interval": 1_000 * NANOS_PER_MS, "Timeout": 1_000 * NANOS_PER_MS, "Retries": 3,
+        container["Healthcheck"] = json!({
+            "Test": ["CMD", "check"],
+            "Interval": 1_000 * NANOS_PER_MS,
+            "Timeout": 1_000 * NANOS_PER_MS,
+            "Retries": 3,
         });
     }
-    spec.to_string()
 }
 
 fn attachments_json(networks: &[NetworkAttachment]) -> Value {
@@ -119,12 +162,14 @@ pub fn network_json(name: &str, params: &NetworkParams) -> String {
         .iter()
         .map(|subnet| json!({"Subnet": subnet}))
         .collect();
-    let NetworkParams {
-        internal,
-        attachable,
-        ..
-    } = params;
-    json!({"Name": name, "Internal": internal, "Attachable": attachable, "IPAM": {"Config": config}}).to_string()
+
+    let spec = json!({
+        "Name": name,
+        "Internal": params.internal,
+        "Attachable": params.attachable,
+        "IPAM": {"Config": config},
+    });
+    spec.to_string()
 }
 
 /// Returns the spec with `change` applied. Returns `None` if the spec is not valid JSON, if the
@@ -135,6 +180,7 @@ pub fn apply_change(
     secret_id: impl Fn(&str) -> Option<PublicId>,
 ) -> Option<String> {
     let mut spec: Value = serde_json::from_str(spec_json).ok()?;
+
     match change {
         Change::Image(image) => spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image),
         Change::Release { image, steps } => {
@@ -151,10 +197,8 @@ pub fn apply_change(
                 json!([format!("VALUE={PLAINTEXT_MARKER}{value}")]);
         }
         Change::Secret(name) => {
-            let (id, file) = (
-                secret_id(name)?.to_string(),
-                json!({"Name": name, "UID": "0", "GID": "0", "Mode": 0o444}),
-            );
+            let id = secret_id(name)?.to_string();
+            let file = json!({"Name": name, "UID": "0", "GID": "0", "Mode": 0o444});
             spec["TaskTemplate"]["ContainerSpec"]["Secrets"] =
                 json!([{"SecretID": id, "SecretName": name, "File": file}]);
         }
@@ -163,6 +207,7 @@ pub fn apply_change(
             spec["TaskTemplate"]["ForceUpdate"] = json!(count + 1);
         }
     }
+
     Some(spec.to_string())
 }
 

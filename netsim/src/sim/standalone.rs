@@ -48,13 +48,15 @@ impl Standalone {
     /// Returns the containers in the form in which the agent reports them.
     pub fn attachments(&self) -> Attachments {
         let running = self.containers.iter().filter_map(|(name, container)| {
-            let networks = BTreeMap::from([(container.network, (container.address?, Vec::new()))]);
+            let address = container.address?;
+            let networks = BTreeMap::from([(container.network, (address, Vec::new()))]);
             Some(StandaloneContainer {
                 name: name.clone(),
                 networks,
                 forwards_dns: container.forwards_dns,
             })
         });
+
         Attachments {
             networks: self.containers.values().map(|c| c.network).collect(),
             containers: running.collect(),
@@ -64,9 +66,13 @@ impl Standalone {
 
 /// Starts the waiting containers of a node, and reports any change to its agent.
 pub fn synchronize(ctx: &mut Context, node: &mut Node) {
-    let Some(core) = node.core.as_ref().filter(|_| node.router.is_present) else {
+    if !node.router.is_present {
+        return;
+    }
+    let Some(core) = &node.core else {
         return;
     };
+
     let standalone = &mut node.standalone;
     let mut used: Vec<Ipv4Addr> = standalone
         .containers
@@ -78,14 +84,14 @@ pub fn synchronize(ctx: &mut Context, node: &mut Node) {
         container.forwards_dns = attachment
             .as_ref()
             .is_some_and(|attachment| !attachment.subnet.internal);
+
         let block = attachment.and_then(|attachment| attachment.block);
-        if container
-            .address
-            .zip(block)
-            .is_some_and(|(address, block)| block.contains(&address))
+        if let (Some(address), Some(block)) = (container.address, block)
+            && block.contains(&address)
         {
             continue;
         }
+
         container.address =
             block.and_then(|block| block.hosts().find(|address| !used.contains(address)));
         if let Some(address) = container.address {
@@ -93,9 +99,16 @@ pub fn synchronize(ctx: &mut Context, node: &mut Node) {
             used.push(address);
         }
     }
-    let report = (node.generation, standalone.attachments());
-    if standalone.reported.as_ref() != Some(&report) {
-        let event = Box::new(Event::Attachments(report.1.clone()));
+
+    let attachments = standalone.attachments();
+    let is_known = standalone
+        .reported
+        .as_ref()
+        .is_some_and(|(generation, reported)| {
+            *generation == node.generation && *reported == attachments
+        });
+    if !is_known {
+        let event = Box::new(Event::Attachments(attachments.clone()));
         ctx.schedule_in(
             0,
             SimEvent::Report {
@@ -104,6 +117,6 @@ pub fn synchronize(ctx: &mut Context, node: &mut Node) {
                 event,
             },
         );
-        standalone.reported = Some(report);
+        standalone.reported = Some((node.generation, attachments));
     }
 }
