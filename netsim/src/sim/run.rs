@@ -1,10 +1,14 @@
 //! Runs a plan and collects the result.
 
+use super::clock::SECOND;
 use super::coverage::Coverage;
 use super::exemptions::Exemption;
+use super::node::Nodes;
 use super::plan::Plan;
 use super::trace::Trace;
 use super::world::World;
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The result and the statistics of one run.
@@ -22,13 +26,13 @@ pub struct Outcome {
     /// Seconds from the end of the faults until the cluster converged.
     pub convergence_secs: u64,
     /// For each invariant, the last time it did not hold yet, in seconds after the faults ended.
-    pub recovery_secs: std::collections::BTreeMap<&'static str, u64>,
+    pub recovery_secs: BTreeMap<&'static str, u64>,
     /// Number of client requests that were served.
     pub requests: u64,
     /// Number of client requests that failed. A failure during a fault is not a violation.
     pub failed_requests: u64,
     /// The number of containers of each image that were running at the end.
-    pub running_images: std::collections::BTreeMap<String, usize>,
+    pub running_images: BTreeMap<String, usize>,
     /// Number of messages sent between nodes.
     pub messages: u64,
     /// Number of bytes sent between nodes.
@@ -36,7 +40,7 @@ pub struct Outcome {
     /// The coverage probes that the run reached.
     pub coverage: Coverage,
     /// The exemptions that the run used.
-    pub exemptions: std::collections::BTreeSet<Exemption>,
+    pub exemptions: BTreeSet<Exemption>,
     /// The event log as text. Empty with [`TraceLevel::Off`].
     pub trace_text: String,
     /// The structured event log, from which the timeline is drawn. Empty with [`TraceLevel::Off`].
@@ -71,54 +75,81 @@ pub fn run(plan: &Plan, trace_level: TraceLevel) -> Outcome {
     let mut world = World::new(plan);
     world.ctx.trace.enabled = trace_level != TraceLevel::Off;
     world.ctx.trace.verbose = trace_level == TraceLevel::Verbose;
+
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
     if let Err(panic) = result {
-        let message = panic.downcast_ref::<String>().cloned();
-        let message = message
-            .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()))
-            .unwrap_or_default();
-        world.ctx.report_violation("panic", || message);
+        world
+            .ctx
+            .report_violation("panic", || panic_message(&*panic));
     }
-    let violation = world.ctx.violation.take().map(|v| ViolationReport {
-        invariant: v.invariant.to_owned(),
-        at_us: v.at,
-        message: v.message,
+
+    collect_outcome(plan, world)
+}
+
+/// Returns the text of a panic, or an empty string if its payload is not a string.
+fn panic_message(payload: &(dyn Any + Send)) -> String {
+    if let Some(text) = payload.downcast_ref::<String>() {
+        text.clone()
+    } else if let Some(text) = payload.downcast_ref::<&str>() {
+        (*text).to_owned()
+    } else {
+        String::new()
+    }
+}
+
+fn collect_outcome(plan: &Plan, world: World) -> Outcome {
+    let World {
+        ctx,
+        cluster,
+        clients,
+        convergence,
+        events,
+        ..
+    } = world;
+
+    let violation = ctx.violation.map(|violation| ViolationReport {
+        invariant: violation.invariant.to_owned(),
+        at_us: violation.at,
+        message: violation.message,
     });
-    let secs = world.ctx.now / 1_000_000;
-    let mut running_images = std::collections::BTreeMap::new();
-    let containers = world
-        .cluster
-        .nodes
-        .iter()
-        .flat_map(|node| node.engine.containers.values());
-    for container in containers.filter(|container| container.is_running()) {
-        *running_images
-            .entry(container.plan.spec.container.image.clone())
-            .or_default() += 1;
-    }
+    let converged_at_secs = convergence.converged_at.map_or(0, |at| at / SECOND);
+    let trace_text = if ctx.trace.enabled {
+        ctx.trace.render(cluster.nodes.len())
+    } else {
+        String::new()
+    };
+
     Outcome {
         violation,
-        hash: world.cluster.hash.0,
-        events: world.events,
-        node_secs: secs * world.cluster.nodes.len() as u64,
-        convergence_secs: world
-            .convergence
-            .converged_at
-            .map_or(0, |at| at / 1_000_000)
-            .saturating_sub(plan.secs),
-        recovery_secs: std::mem::take(&mut world.convergence.recovery_secs),
-        requests: world.clients.served,
-        failed_requests: world.clients.failed,
-        running_images,
-        messages: world.cluster.net.sent,
-        bytes: world.cluster.net.bytes,
-        trace_text: if world.ctx.trace.enabled {
-            world.ctx.trace.render(world.cluster.nodes.len())
-        } else {
-            String::new()
-        },
-        coverage: std::mem::take(&mut world.ctx.coverage),
-        exemptions: std::mem::take(&mut world.ctx.exemptions),
-        trace: std::mem::take(&mut world.ctx.trace),
+        hash: cluster.hash.0,
+        events,
+        node_secs: ctx.now / SECOND * cluster.nodes.len() as u64,
+        convergence_secs: converged_at_secs.saturating_sub(plan.secs),
+        recovery_secs: convergence.recovery_secs,
+        requests: clients.served,
+        failed_requests: clients.failed,
+        running_images: count_running_images(&cluster.nodes),
+        messages: cluster.net.sent,
+        bytes: cluster.net.bytes,
+        trace_text,
+        coverage: ctx.coverage,
+        exemptions: ctx.exemptions,
+        trace: ctx.trace,
     }
+}
+
+/// Returns the number of running containers of each image.
+fn count_running_images(nodes: &Nodes) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for container in nodes
+        .iter()
+        .flat_map(|node| node.engine.containers.values())
+    {
+        if container.is_running() {
+            let image = container.plan.spec.container.image.clone();
+            *counts.entry(image).or_default() += 1;
+        }
+    }
+
+    counts
 }

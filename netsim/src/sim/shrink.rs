@@ -12,55 +12,81 @@ use super::run::{TraceLevel, run};
 pub fn shrink(
     plan: &Plan,
     invariant: &str,
-    mut budget: usize,
+    budget: usize,
     on_progress: &mut dyn FnMut(&Plan),
 ) -> (Plan, usize) {
-    let mut best = plan.clone();
-    let mut runs = 0;
-    let mut fails = |candidate: &Plan, budget: &mut usize| {
-        if *budget == 0 {
-            return false;
-        }
-        *budget -= 1;
-        runs += 1;
-        run(candidate, TraceLevel::Off)
-            .violation
-            .is_some_and(|v| v.invariant == invariant)
+    let mut shrinker = Shrinker {
+        invariant,
+        budget,
+        runs: 0,
+        on_progress,
     };
+    let mut best = plan.clone();
+
+    // One reduction can enable another, so repeat until nothing changes.
     loop {
         let before = best.clone();
-        for part in [Part::Faults, Part::Ops] {
-            let mut chunk = part.len(&best).div_ceil(2).max(1);
-            loop {
-                let mut at = 0;
-                while at < part.len(&best) {
-                    let candidate = part.without(&best, at, chunk);
-                    if fails(&candidate, &mut budget) {
-                        best = candidate;
-                        on_progress(&best);
-                    } else {
-                        at += chunk;
-                    }
-                }
-                if chunk == 1 {
-                    break;
-                }
-                chunk = chunk.div_ceil(2);
-            }
-        }
-        simplify(&mut best, |candidate| {
-            let fails = fails(candidate, &mut budget);
-            if fails {
-                on_progress(candidate);
-            }
-            fails
-        });
-        if best == before || budget == 0 {
-            return (best, runs);
+        shrinker.remove_entries(&mut best, Part::Faults);
+        shrinker.remove_entries(&mut best, Part::Ops);
+        simplify(&mut best, |candidate| shrinker.try_candidate(candidate));
+
+        if best == before || shrinker.runs == budget {
+            return (best, shrinker.runs);
         }
     }
 }
 
+/// Runs candidate plans within a budget.
+struct Shrinker<'a> {
+    invariant: &'a str,
+    /// The maximum number of runs.
+    budget: usize,
+    runs: usize,
+    on_progress: &'a mut dyn FnMut(&Plan),
+}
+
+impl Shrinker<'_> {
+    /// Returns whether a plan still violates the invariant, and reports it as progress if so.
+    /// Returns false once the budget is used up.
+    fn try_candidate(&mut self, candidate: &Plan) -> bool {
+        if self.runs == self.budget {
+            return false;
+        }
+
+        self.runs += 1;
+        let violation = run(candidate, TraceLevel::Off).violation;
+        let still_fails = violation.is_some_and(|violation| violation.invariant == self.invariant);
+        if still_fails {
+            (self.on_progress)(candidate);
+        }
+
+        still_fails
+    }
+
+    /// Removes the entries that the violation does not need. Tries half of them at once first,
+    /// and then halves that number down to single entries.
+    fn remove_entries(&mut self, best: &mut Plan, part: Part) {
+        let mut chunk = part.len(best).div_ceil(2).max(1);
+        loop {
+            let mut at = 0;
+            while at < part.len(best) {
+                let candidate = part.without(best, at, chunk);
+                if self.try_candidate(&candidate) {
+                    *best = candidate;
+                } else {
+                    at += chunk;
+                }
+            }
+
+            if chunk == 1 {
+                return;
+            }
+            chunk = chunk.div_ceil(2);
+        }
+    }
+}
+
+/// A list of entries in a plan.
 #[derive(Clone, Copy)]
 enum Part {
     Faults,
@@ -75,6 +101,7 @@ impl Part {
         }
     }
 
+    /// Returns a copy of the plan without `count` entries, starting at the index `at`.
     fn without(self, plan: &Plan, at: usize, count: usize) -> Plan {
         let mut plan = plan.clone();
         let end = (at + count).min(self.len(&plan));
@@ -82,6 +109,7 @@ impl Part {
             Part::Faults => drop(plan.faults.drain(at..end)),
             Part::Ops => drop(plan.ops.drain(at..end)),
         }
+
         plan
     }
 }
@@ -98,29 +126,30 @@ fn simplify(best: &mut Plan, mut still_fails: impl FnMut(&Plan) -> bool) {
 }
 
 const SIMPLIFICATIONS: [fn(&mut Plan); 12] = [
-    |p| p.secs = p.secs.min(needed_secs(p)),
-    |p| p.secs = (p.secs / 2).max(1),
-    |p| p.nodes = (p.nodes - 1).max(1),
-    |p| p.conditions.loss_permille = 0,
-    |p| p.conditions.duplicate_permille = 0,
-    |p| p.conditions.wall_offset_ms = 0,
-    |p| p.conditions.drift_ppm = 0,
-    |p| p.conditions.keep_nodes_down = false,
-    |p| p.conditions.client_interval_ms = 0,
-    |p| p.conditions.jitter_us = 200,
-    |p| p.conditions.disk_latency_us = 300,
-    |p| p.conditions.engine_latency_us = 10_000,
+    |plan| plan.secs = plan.secs.min(needed_secs(plan)),
+    |plan| plan.secs = (plan.secs / 2).max(1),
+    |plan| plan.nodes = (plan.nodes - 1).max(1),
+    |plan| plan.conditions.loss_permille = 0,
+    |plan| plan.conditions.duplicate_permille = 0,
+    |plan| plan.conditions.wall_offset_ms = 0,
+    |plan| plan.conditions.drift_ppm = 0,
+    |plan| plan.conditions.keep_nodes_down = false,
+    |plan| plan.conditions.client_interval_ms = 0,
+    |plan| plan.conditions.jitter_us = 200,
+    |plan| plan.conditions.disk_latency_us = 300,
+    |plan| plan.conditions.engine_latency_us = 10_000,
 ];
 
 /// Returns a time five seconds after the last planned operation or fault has ended.
 fn needed_secs(plan: &Plan) -> u64 {
-    let faults = plan.faults.iter().map(|f| f.at_ms + f.fault.duration_ms());
-    faults
-        .chain(plan.ops.iter().map(|o| o.at_ms))
-        .max()
-        .unwrap_or(0)
-        / 1_000
-        + 5
+    let fault_ends = plan
+        .faults
+        .iter()
+        .map(|planned| planned.at_ms + planned.fault.duration_ms());
+    let op_times = plan.ops.iter().map(|planned| planned.at_ms);
+    let last_ms = fault_ends.chain(op_times).max().unwrap_or(0);
+
+    last_ms / 1_000 + 5
 }
 
 #[cfg(test)]
