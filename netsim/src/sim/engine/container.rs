@@ -1,9 +1,14 @@
 //! Simulated containers, and the behaviours of their images.
 
-use crate::sim::clock::SECOND;
-use peer_model::engine::{ContainerPlan, ContainerState, Health};
+use crate::rng::Rng;
+use crate::sim::clock::{MS, SECOND};
+use crate::sim::event::EngineSimEvent;
+use crate::sim::trace::TimelineEvent;
+use peer_model::engine::{ContainerPlan, ContainerState, Health, ObservedContainer};
 use peer_model::ids::ObjectId;
+use peer_model::spec::Healthcheck;
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 /// A port on which no simulated image listens.
 const CLOSED_PORT: u16 = 1;
@@ -11,6 +16,9 @@ const CLOSED_PORT: u16 = 1;
 pub const SECOND_PORT: u16 = 81;
 /// How long after its first port a `-late` container opens its second.
 const LATE_PORT_DELAY_US: u64 = 8 * SECOND;
+/// How long a `-sick` container without a health check runs. It is shorter than
+/// [`peer_model::limits::PORT_WAIT`], so the task fails without having been ready.
+const SICK_LIFETIME_US: u64 = 55 * SECOND;
 
 /// The behaviour of a simulated image. The suffix of the image name selects it, as in `app:3-sick`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +66,11 @@ impl ImageBehavior {
         }
     }
 
+    /// Returns whether the tasks of the image fail in every attempt.
+    pub fn is_broken(self) -> bool {
+        matches!(self, Self::Crashing | Self::NeverReady | Self::Missing)
+    }
+
     /// Returns whether a canary release of the image may be rolled back without any fault.
     pub fn has_defect(self) -> bool {
         !matches!(self, Self::Healthy | Self::SlowStart | Self::IgnoresSigterm)
@@ -67,7 +80,7 @@ impl ImageBehavior {
 /// A simulated container.
 #[derive(Debug, Clone)]
 pub struct Container {
-    pub(super) id: String,
+    id: String,
     /// The configuration from which the container was created.
     pub plan: ContainerPlan,
     /// The behaviour of its image.
@@ -87,10 +100,27 @@ pub struct Container {
     /// Whether its service publishes a port, which must accept connections before the task is
     /// ready.
     pub published: bool,
-    pub(super) address: Option<IpAddr>,
+    address: Option<IpAddr>,
 }
 
 impl Container {
+    /// Creates a container that has not been started.
+    pub(super) fn new(plan: &ContainerPlan, published: bool, address: Ipv4Addr) -> Self {
+        Self {
+            id: format!("{:x}-{}", plan.task.as_u128(), plan.attempt),
+            behavior: ImageBehavior::from_name(&plan.spec.container.image),
+            plan: plan.clone(),
+            state: ContainerState::Created,
+            accepts_at: u64::MAX,
+            stopping: false,
+            killed: false,
+            start_count: 0,
+            requests: 0,
+            published,
+            address: Some(IpAddr::V4(address)),
+        }
+    }
+
     /// Returns whether the container is running.
     pub fn is_running(&self) -> bool {
         matches!(self.state, ContainerState::Running { .. })
@@ -116,15 +146,136 @@ impl Container {
 
     /// Returns whether the container would serve a request at `now`.
     pub fn serves(&self, now: u64) -> bool {
-        self.is_running()
-            && !self.stopping
-            && self.accepts_at <= now
-            && !matches!(
-                self.state,
-                ContainerState::Running {
-                    health: Health::Unhealthy | Health::Starting
-                }
-            )
+        let is_healthy = match self.state {
+            ContainerState::Running { health } => {
+                !matches!(health, Health::Unhealthy | Health::Starting)
+            }
+            _ => false,
+        };
+
+        is_healthy && !self.stopping && self.accepts_at <= now
+    }
+
+    /// Returns the container's entry in a container list.
+    pub(super) fn observe(&self, name: &str) -> ObservedContainer {
+        ObservedContainer {
+            name: name.to_owned(),
+            id: self.id.clone(),
+            task: self.plan.task,
+            attempt: self.plan.attempt,
+            state: self.state.clone(),
+            pid: self
+                .is_running()
+                .then(|| 1_000 + i64::from(self.start_count)),
+            address: self.address.filter(|_| self.is_running()),
+            named_resources: String::new(),
+            bound_ports: Vec::new(),
+        }
+    }
+
+    /// Returns the timeline event for the start or the exit that has just happened on `node`.
+    pub(super) fn timeline_event(&self, node: usize) -> TimelineEvent {
+        TimelineEvent::Container {
+            node,
+            task: self.plan.name.clone(),
+            image: self.plan.spec.container.image.clone(),
+            running: self.is_running(),
+        }
+    }
+
+    fn health_check(&self) -> Option<&Healthcheck> {
+        let check = self.plan.spec.container.healthcheck.as_ref();
+        check.filter(|check| !check.test.is_empty())
+    }
+
+    /// Puts the container into the running state, and decides when it accepts connections.
+    pub(super) fn start(&mut self, now: u64, fate: &StartFate) {
+        self.start_count += 1;
+        self.stopping = false;
+        self.killed = false;
+        self.requests = 0;
+
+        let has_health_check = self.health_check().is_some();
+        let health = if has_health_check {
+            Health::Starting
+        } else {
+            Health::None
+        };
+        self.state = ContainerState::Running { health };
+
+        self.accepts_at = match self.behavior {
+            // Without a port or a health check, nothing tests readiness.
+            _ if !self.published && !has_health_check => now,
+            ImageBehavior::Crashing | ImageBehavior::NeverReady => u64::MAX,
+            ImageBehavior::SlowStart => now + fate.slow_start_us,
+            _ => now + fate.quick_start_us,
+        };
+    }
+
+    /// Returns the exit or the health result that follows a start at `now`, with its true time.
+    pub(super) fn event_after_start(
+        &self,
+        now: u64,
+        fate: &StartFate,
+    ) -> Option<(u64, EngineSimEvent)> {
+        if self.behavior == ImageBehavior::Crashing {
+            let code = i64::from(!fate.exits_cleanly);
+            return Some((now + fate.crash_after_us, self.exit_event(code)));
+        }
+
+        let healthy = self.behavior != ImageBehavior::NeverReady;
+        if let Some(check) = self.health_check() {
+            let interval = check.interval.max(Duration::from_millis(200)).as_micros() as u64;
+            let at = if healthy {
+                self.accepts_at.max(now + interval)
+            } else {
+                now + interval * u64::from(check.retries.max(1))
+            };
+            let event = EngineSimEvent::Health {
+                name: self.plan.name.clone(),
+                start_count: self.start_count,
+                healthy,
+            };
+            return Some((at, event));
+        }
+
+        if !healthy && self.published {
+            return Some((now + SICK_LIFETIME_US, self.exit_event(1)));
+        }
+
+        None
+    }
+
+    /// Returns the event that ends the container's current run.
+    pub(super) fn exit_event(&self, code: i64) -> EngineSimEvent {
+        EngineSimEvent::Exits {
+            name: self.plan.name.clone(),
+            start_count: self.start_count,
+            code,
+        }
+    }
+}
+
+/// The random choices for one start of a container. Its image's behaviour selects those that apply.
+pub(super) struct StartFate {
+    /// The time until a normal container accepts connections.
+    quick_start_us: u64,
+    /// The time until a `-slow` container accepts connections.
+    slow_start_us: u64,
+    /// The time until a `-bad` container exits.
+    crash_after_us: u64,
+    /// Whether a `-bad` container exits with the code 0.
+    exits_cleanly: bool,
+}
+
+impl StartFate {
+    pub(super) fn draw(rng: &mut Rng) -> Self {
+        Self {
+            quick_start_us: rng.exponential(150 * MS),
+            slow_start_us: rng.between(SECOND, 6 * SECOND),
+            crash_after_us: rng.exponential(300 * MS),
+            exits_cleanly: rng.permille(200),
+        }
     }
 }
 

@@ -19,22 +19,44 @@ pub use container::{Container, ImageBehavior, SECOND_PORT, overlay_addresses};
 use super::clock::{Clock, MS, SECOND};
 use super::context::Context;
 use super::event::{EngineSimEvent, SimEvent};
-use super::trace::TimelineEvent;
 use crate::rng::Rng;
+use container::StartFate;
 use peer_core::Core;
-use peer_model::engine::*;
+use peer_model::engine::{
+    ContainerPlan, ContainerState, EngineEvent, EngineInfo, EngineOp, Health, LastListing,
+    ObservedContainer, OpError, OpId,
+};
 use peer_model::ids::TaskId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
+/// The interval of the driver's periodic container list.
 const LIST_INTERVAL_US: u64 = 10 * SECOND;
+/// The minimum delay between a change and the container list that reports it.
 const CHANGE_DEBOUNCE_US: u64 = 25 * MS;
+/// The exit code of a process that was ended by SIGKILL.
+const SIGKILL_EXIT_CODE: i64 = 137;
 /// The driver reports a hung engine as unreachable after this time.
 const HANG_TIMEOUT_US: u64 = 8 * SECOND;
-/// How long a `-sick` container without a health check runs. It is shorter than
-/// [`peer_model::limits::PORT_WAIT`], so the task fails without having been ready.
-const SICK_LIFETIME_US: u64 = 55 * SECOND;
+
+/// What an outage of the engine does to its containers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outage {
+    /// They keep running.
+    KeepsContainers,
+    /// They are killed, as in a restart of the engine.
+    KillsContainers,
+}
+
+/// The reason why a container has exited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ExitCause {
+    /// The container exited by itself, or the agent stopped or removed it.
+    Normal,
+    /// A fault killed it.
+    Fault,
+}
 
 /// An operation that the engine has not completed yet.
 pub struct PendingOp {
@@ -89,6 +111,17 @@ impl Host<'_> {
         );
     }
 
+    /// Returns whether the service of a container publishes a port. Assumes that it does if the
+    /// agent is not running or does not have the service.
+    fn publishes_port(self, plan: &ContainerPlan) -> bool {
+        let Some(core) = self.core else {
+            return true;
+        };
+
+        let service = core.inspect().store().service(plan.service);
+        service.is_none_or(|service| !core.inspect().ports(service).is_empty())
+    }
+
     /// Sends the result of an operation to the agent, unless the agent has restarted since it
     /// submitted the operation.
     pub fn respond(self, ctx: &mut Context, pending: &PendingOp, result: Result<(), OpError>) {
@@ -118,6 +151,7 @@ pub struct Engine {
     pub containers: BTreeMap<String, Container>,
     /// The version of the data in each volume. Every start of a container on the volume changes it.
     pub volumes: BTreeMap<String, u64>,
+    /// The pending operations by number.
     pending: BTreeMap<u64, PendingOp>,
     /// Completion time of the last operation on each container. Operations on one container run in
     /// order, even across agent restarts.
@@ -181,18 +215,10 @@ impl Engine {
     }
 
     fn snapshot(&self) -> Vec<ObservedContainer> {
-        let observed = |(name, c): (&String, &Container)| ObservedContainer {
-            name: name.clone(),
-            id: c.id.clone(),
-            task: c.plan.task,
-            attempt: c.plan.attempt,
-            state: c.state.clone(),
-            pid: c.is_running().then(|| 1_000 + i64::from(c.start_count)),
-            address: c.address.filter(|_| c.is_running()),
-            named_resources: String::new(),
-            bound_ports: Vec::new(),
-        };
-        self.containers.iter().map(observed).collect()
+        self.containers
+            .iter()
+            .map(|(name, container)| container.observe(name))
+            .collect()
     }
 
     /// Returns the container with this name if it is running.
@@ -218,6 +244,7 @@ impl Engine {
     pub fn attach(&mut self, ctx: &mut Context, host: Host<'_>) {
         self.reported_up = false;
         self.snapshot_at = None;
+
         let after = 2 * MS + self.rng.exponential(10 * MS);
         host.schedule_in(ctx, after, EngineSimEvent::Connect);
         host.schedule_in(
@@ -237,27 +264,20 @@ impl Engine {
         operation: EngineOp,
         not_before: u64,
     ) {
-        let (now, generation, mean) = (ctx.now, host.generation, self.mean_latency_us);
-        self.operations += u64::from(!matches!(
-            operation,
-            EngineOp::List | EngineOp::Probe { .. }
-        ));
+        if !matches!(operation, EngineOp::List | EngineOp::Probe { .. }) {
+            self.operations += 1;
+        }
+
         if !self.reported_up {
             let result = Err(OpError::Unreachable("no such engine".to_owned()));
             host.notify(ctx, EngineEvent::Done { op, result });
             return;
         }
-        let duration = match &operation {
-            EngineOp::Pull { image, .. } if !self.images.contains(image) => {
-                self.rng.exponential(mean * 30)
-            }
-            EngineOp::Start { .. } => self.rng.exponential(mean * 3),
-            EngineOp::List => 2 * MS,
-            _ => self.rng.exponential(mean),
-        };
-        self.last_op_number += 1;
-        let number = self.last_op_number;
-        let mut at = (now.max(not_before) + MS + duration).max(self.hung_until);
+
+        let begins_at = ctx.now.max(not_before) + MS;
+        let mut at = (begins_at + self.duration_of(&operation)).max(self.hung_until);
+
+        // Keep the order of the operations on one container.
         if let EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } =
             &operation
         {
@@ -265,16 +285,30 @@ impl Engine {
             at = at.max(*busy_until + 1);
             *busy_until = at;
         }
-        self.pending.insert(
-            number,
-            PendingOp {
-                op,
-                operation,
-                submitted_at: now,
-                generation,
-            },
-        );
+
+        self.last_op_number += 1;
+        let number = self.last_op_number;
+        let pending = PendingOp {
+            op,
+            operation,
+            submitted_at: ctx.now,
+            generation: host.generation,
+        };
+        self.pending.insert(number, pending);
         host.schedule_at(ctx, at, EngineSimEvent::Process(number));
+    }
+
+    /// Returns a random duration for an operation, in microseconds.
+    fn duration_of(&mut self, operation: &EngineOp) -> u64 {
+        let mean = self.mean_latency_us;
+        match operation {
+            EngineOp::Pull { image, .. } if !self.images.contains(image) => {
+                self.rng.exponential(mean * 30)
+            }
+            EngineOp::Start { .. } => self.rng.exponential(mean * 3),
+            EngineOp::List => 2 * MS,
+            _ => self.rng.exponential(mean),
+        }
     }
 
     /// Handles a scheduled event. Returns the event for the core, if there is one.
@@ -299,13 +333,14 @@ impl Engine {
             EngineSimEvent::Snapshot(generation) => {
                 self.snapshot_at = None;
                 let responds = self.reported_up && self.up && self.hung_until <= ctx.now;
-                return (responds && host.generation == generation)
-                    .then(|| self.snapshot())
-                    .map(|containers| EngineEvent::Changed(self.last_listing.replace(containers)));
+                if responds && host.generation == generation {
+                    let changes = self.last_listing.replace(self.snapshot());
+                    return Some(EngineEvent::Changed(changes));
+                }
             }
             EngineSimEvent::PeriodicList(generation) => {
                 if host.generation == generation && host.core.is_some() {
-                    self.schedule_snapshot(ctx, host, true);
+                    self.schedule_snapshot(ctx, host);
                     host.schedule_in(
                         ctx,
                         LIST_INTERVAL_US,
@@ -317,27 +352,18 @@ impl Engine {
                 name,
                 start_count,
                 code,
-            } => self.exit(ctx, host, &name, start_count, code, false),
+            } => self.exit(ctx, host, &name, start_count, code, ExitCause::Normal),
             EngineSimEvent::Health {
                 name,
                 start_count,
                 healthy,
             } => {
-                let now = ctx.now;
-                if let Some(c) = self
-                    .containers
-                    .get_mut(&name)
-                    .filter(|c| c.start_count == start_count && c.is_running())
-                {
-                    let health = if healthy {
-                        Health::Healthy
-                    } else {
-                        Health::Unhealthy
-                    };
-                    c.state = ContainerState::Running { health };
-                    c.accepts_at = c.accepts_at.min(now);
-                    self.schedule_snapshot(ctx, host, false);
-                }
+                let health = if healthy {
+                    Health::Healthy
+                } else {
+                    Health::Unhealthy
+                };
+                self.set_health(ctx, host, &name, start_count, health);
             }
             EngineSimEvent::Connect => self.connect(ctx, host),
             EngineSimEvent::HangTimeout => {
@@ -346,37 +372,69 @@ impl Engine {
                 }
             }
         }
+
         None
     }
 
-    /// Schedules a container list because something may have changed. If `force` is false, a fault
-    /// can suppress it.
-    fn schedule_snapshot(&mut self, ctx: &mut Context, host: Host<'_>, force: bool) {
-        let now = ctx.now;
-        if !self.reported_up
-            || self.snapshot_at.is_some()
-            || (!force && self.events_lost_until > now)
-        {
+    /// Returns a container if it is running and has not been restarted since `start_count`.
+    fn current_run(&mut self, name: &str, start_count: u32) -> Option<&mut Container> {
+        let container = self.containers.get_mut(name);
+        container.filter(|container| container.start_count == start_count && container.is_running())
+    }
+
+    /// Applies the result of a health check.
+    fn set_health(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        name: &str,
+        start_count: u32,
+        health: Health,
+    ) {
+        let Some(container) = self.current_run(name, start_count) else {
+            return;
+        };
+
+        container.state = ContainerState::Running { health };
+        container.accepts_at = container.accepts_at.min(ctx.now);
+        self.report_change(ctx, host);
+    }
+
+    /// Schedules a container list because a container has changed, unless a fault loses the event.
+    fn report_change(&mut self, ctx: &mut Context, host: Host<'_>) {
+        if self.events_lost_until <= ctx.now {
+            self.schedule_snapshot(ctx, host);
+        }
+    }
+
+    /// Schedules a container list, unless the driver is disconnected or one is already scheduled.
+    fn schedule_snapshot(&mut self, ctx: &mut Context, host: Host<'_>) {
+        if !self.reported_up || self.snapshot_at.is_some() {
             return;
         }
-        let at = now + CHANGE_DEBOUNCE_US + self.rng.exponential(3 * MS);
+
+        let at = ctx.now + CHANGE_DEBOUNCE_US + self.rng.exponential(3 * MS);
         self.snapshot_at = Some(at);
         host.schedule_at(ctx, at, EngineSimEvent::Snapshot(host.generation));
     }
 
+    /// Connects the driver if the engine responds, and reports that with a container list.
     fn connect(&mut self, ctx: &mut Context, host: Host<'_>) {
-        if !self.up || self.reported_up || self.hung_until > ctx.now || host.core.is_none() {
+        if self.reported_up || host.core.is_none() {
             return;
         }
-        self.reported_up = true;
-        let outlived = host.generation > 1 && self.containers.values().any(Container::is_running);
-        let snapshot = EngineEvent::Observed(self.snapshot());
-        if outlived {
+        if !self.up || self.hung_until > ctx.now {
+            return;
+        }
+
+        if host.generation > 1 && self.containers.values().any(Container::is_running) {
             ctx.coverage
                 .hit("containers outlived an agent restart or an engine outage");
         }
+
+        self.reported_up = true;
         host.notify(ctx, EngineEvent::Reachable(engine_info()));
-        host.notify(ctx, snapshot);
+        host.notify(ctx, EngineEvent::Observed(self.snapshot()));
     }
 
     /// Disconnects the driver and fails all pending operations. They still take effect later.
@@ -386,7 +444,9 @@ impl Engine {
             // Suppress a second response when the operation runs.
             pending.generation = 0;
         }
-        if std::mem::take(&mut self.reported_up) {
+
+        if self.reported_up {
+            self.reported_up = false;
             host.notify(ctx, EngineEvent::Unreachable(reason.to_owned()));
         }
     }
@@ -406,6 +466,7 @@ impl Engine {
         self.starts_fail_until = 0;
         self.replies_lost_until = 0;
         self.events_lost_until = 0;
+
         if !self.up {
             self.recover(ctx, host);
         }
@@ -421,7 +482,14 @@ impl Engine {
     /// Kills all running containers.
     pub fn kill_all(&mut self, ctx: &mut Context, host: Host<'_>) {
         for (name, start_count) in self.running_containers() {
-            self.exit(ctx, host, &name, start_count, 137, true);
+            self.exit(
+                ctx,
+                host,
+                &name,
+                start_count,
+                SIGKILL_EXIT_CODE,
+                ExitCause::Fault,
+            );
         }
     }
 
@@ -429,7 +497,14 @@ impl Engine {
     pub fn kill_nth(&mut self, ctx: &mut Context, host: Host<'_>, nth: usize) {
         let running = self.running_containers();
         if let Some((name, start_count)) = running.get(nth % running.len().max(1)) {
-            self.exit(ctx, host, name, *start_count, 137, true);
+            self.exit(
+                ctx,
+                host,
+                name,
+                *start_count,
+                SIGKILL_EXIT_CODE,
+                ExitCause::Fault,
+            );
         }
     }
 
@@ -447,6 +522,7 @@ impl Engine {
         if self.back_at > ctx.now {
             return;
         }
+
         self.up = true;
         let after = self.rng.exponential(300 * MS);
         host.schedule_in(ctx, after, EngineSimEvent::Connect);
@@ -472,6 +548,7 @@ impl Engine {
             host.schedule_at(ctx, self.hung_until, EngineSimEvent::Process(number));
             return None;
         }
+
         self.pending.remove(&number)
     }
 
@@ -502,6 +579,7 @@ impl Engine {
             ctx.coverage.hit("an engine response was lost");
             result = Err(OpError::Unreachable("broken pipe".to_owned()));
         }
+
         host.respond(ctx, pending, result);
     }
 
@@ -513,58 +591,60 @@ impl Engine {
         host: Host<'_>,
         pending: &PendingOp,
     ) -> Option<u64> {
-        let now = ctx.now;
         match &pending.operation {
             EngineOp::Stop {
                 name,
                 grace,
                 signal,
-            } => {
-                let container = self.containers.get_mut(name).filter(|c| c.is_running())?;
-                if container.stopping {
-                    return Some(20 * MS);
-                }
-                container.stopping = true;
-                let (start_count, ignores_sigterm, has_requests) = (
-                    container.start_count,
-                    container.behavior == ImageBehavior::IgnoresSigterm,
-                    container.requests > 0,
-                );
-                let grace = grace.as_micros() as u64;
-                let killed = signal.as_deref() == Some("SIGKILL");
-                let duration = match (ignores_sigterm, has_requests) {
-                    _ if killed => MS,
-                    (true, _) => grace,
-                    (false, true) => grace.min(400 * MS),
-                    (false, false) => self.rng.exponential(60 * MS).min(grace),
-                };
-                let code = if ignores_sigterm || killed { 137 } else { 0 };
-                host.schedule_in(
-                    ctx,
-                    duration,
-                    EngineSimEvent::Exits {
-                        name: name.clone(),
-                        start_count,
-                        code,
-                    },
-                );
-                Some(duration + MS)
-            }
+            } => self.poll_stop(ctx, host, name, *grace, signal.as_deref()),
             EngineOp::Probe {
                 name,
                 ports,
                 timeout,
             } => {
                 let container = self.containers.get(name)?;
-                let opens = match container.state {
-                    ContainerState::Exited { .. } => return None,
-                    _ => ports.iter().map(|port| container.opens_at(*port)).min()?,
-                };
-                let until = opens.min(pending.submitted_at + timeout.as_micros() as u64);
-                (until > now).then(|| until - now)
+                if matches!(container.state, ContainerState::Exited { .. }) {
+                    return None;
+                }
+
+                // A probe ends when its first port opens, or when it times out.
+                let opens_at = ports.iter().map(|port| container.opens_at(*port)).min()?;
+                let until = opens_at.min(pending.submitted_at + timeout.as_micros() as u64);
+                (until > ctx.now).then(|| until - ctx.now)
             }
             _ => None,
         }
+    }
+
+    /// Signals a container and schedules its exit, unless it is already stopping. Returns the time
+    /// until the next poll, or `None` if the container is not running.
+    fn poll_stop(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        name: &str,
+        grace: Duration,
+        signal: Option<&str>,
+    ) -> Option<u64> {
+        let container = self.containers.get_mut(name).filter(|c| c.is_running())?;
+        if container.stopping {
+            return Some(20 * MS);
+        }
+
+        container.stopping = true;
+        let grace_us = grace.as_micros() as u64;
+        let (exits_after, code) = if signal == Some("SIGKILL") {
+            (MS, SIGKILL_EXIT_CODE)
+        } else if container.behavior == ImageBehavior::IgnoresSigterm {
+            (grace_us, SIGKILL_EXIT_CODE)
+        } else if container.requests > 0 {
+            (grace_us.min(400 * MS), 0)
+        } else {
+            (grace_us.min(self.rng.exponential(60 * MS)), 0)
+        };
+        host.schedule_in(ctx, exits_after, container.exit_event(code));
+
+        Some(exits_after + MS)
     }
 
     /// Applies an operation to the engine. The caller decides whether the agent receives the
@@ -575,233 +655,170 @@ impl Engine {
         host: Host<'_>,
         operation: &EngineOp,
     ) -> Result<(), OpError> {
-        let refused = |text: String| Err(OpError::Refused(text));
-        let now = ctx.now;
         match operation {
-            EngineOp::Pull { image, .. } => {
-                if ImageBehavior::from_name(image) == ImageBehavior::Missing {
-                    return refused(format!("manifest for {image} not found"));
-                }
-                if self.pulls_fail_until > now && !self.images.contains(image) {
-                    return refused(format!("pulling {image}: registry unreachable"));
-                }
-                self.images.insert(image.clone());
-                Ok(())
-            }
-            EngineOp::Create(plan) => {
-                let published = host
-                    .core
-                    .and_then(|c| {
-                        Some(
-                            c.inspect()
-                                .ports(c.inspect().store().service(plan.service)?),
-                        )
-                    })
-                    .is_none_or(|ports| !ports.is_empty());
-                if let Some(existing) = self.containers.get(&plan.name) {
-                    let same =
-                        existing.plan.task == plan.task && existing.plan.attempt == plan.attempt;
-                    return if same {
-                        Ok(())
-                    } else {
-                        refused(format!("{} is already in use", plan.name))
-                    };
-                }
-                let image = &plan.spec.container.image;
-                if !self.images.contains(image) {
-                    return refused(format!("No such image: {image}"));
-                }
-                if let Some(network) = plan
-                    .networks
-                    .iter()
-                    .find(|network| network.spec_json.is_none())
-                {
-                    return refused(format!("network {} was removed", network.name));
-                }
-                self.last_address = self.last_address.wrapping_add(1);
-                let [high, low] = self.last_address.to_be_bytes();
-                let container = Container {
-                    id: format!("{:x}-{}", plan.task.as_u128(), plan.attempt),
-                    behavior: ImageBehavior::from_name(&plan.spec.container.image),
-                    plan: (**plan).clone(),
-                    state: ContainerState::Created,
-                    accepts_at: u64::MAX,
-                    stopping: false,
-                    killed: false,
-                    start_count: 0,
-                    requests: 0,
-                    published,
-                    address: Some(IpAddr::V4(Ipv4Addr::new(172, 17, high, low))),
-                };
-                self.containers.insert(plan.name.clone(), container);
-                self.schedule_snapshot(ctx, host, false);
-                Ok(())
-            }
+            EngineOp::Pull { image, .. } => self.pull(image, ctx.now),
+            EngineOp::Create(plan) => self.create(ctx, host, plan),
             EngineOp::Start { name } => self.start(ctx, host, name),
+            // `remaining_wait` has already waited for the container's exit.
             EngineOp::Stop { .. } => Ok(()),
             EngineOp::Remove { name } => {
-                if let Some(c) = self.containers.get(name)
-                    && c.is_running()
-                {
-                    let start_count = c.start_count;
-                    self.exit(ctx, host, name, start_count, 137, false);
-                }
-                if self.containers.remove(name).is_some() {
-                    self.schedule_snapshot(ctx, host, false);
-                    self.end_probes(ctx, host, name);
-                }
+                self.remove(ctx, host, name);
                 Ok(())
             }
-            EngineOp::Probe { name, ports, .. } => match self.containers.get(name) {
-                None => refused(format!("No such container: {name}")),
-                Some(Container {
-                    state: ContainerState::Exited { code, .. },
-                    ..
-                }) => refused(format!("the container exited with {code}")),
-                Some(c) => {
-                    let closed: BTreeSet<u16> = ports
-                        .iter()
-                        .copied()
-                        .filter(|port| c.opens_at(*port) > now)
-                        .collect();
-                    if closed.is_empty() {
-                        Ok(())
-                    } else {
-                        Err(OpError::PortsClosed(closed))
-                    }
-                }
-            },
+            EngineOp::Probe { name, ports, .. } => self.probe(name, ports.iter().copied(), ctx.now),
             EngineOp::List => {
-                let snapshot = EngineEvent::Observed(self.snapshot());
-                host.schedule_in(
-                    ctx,
-                    0,
-                    EngineSimEvent::Notify(host.generation, Box::new(snapshot)),
-                );
+                host.notify(ctx, EngineEvent::Observed(self.snapshot()));
                 Ok(())
             }
         }
     }
 
+    fn pull(&mut self, image: &str, now: u64) -> Result<(), OpError> {
+        if ImageBehavior::from_name(image) == ImageBehavior::Missing {
+            return refused(format!("manifest for {image} not found"));
+        }
+        if self.pulls_fail_until > now && !self.images.contains(image) {
+            return refused(format!("pulling {image}: registry unreachable"));
+        }
+
+        self.images.insert(image.to_owned());
+        Ok(())
+    }
+
+    fn create(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        plan: &ContainerPlan,
+    ) -> Result<(), OpError> {
+        // Creating the same container twice succeeds.
+        if let Some(existing) = self.containers.get(&plan.name) {
+            if existing.plan.task == plan.task && existing.plan.attempt == plan.attempt {
+                return Ok(());
+            }
+            return refused(format!("{} is already in use", plan.name));
+        }
+
+        let image = &plan.spec.container.image;
+        if !self.images.contains(image) {
+            return refused(format!("No such image: {image}"));
+        }
+        if let Some(network) = plan
+            .networks
+            .iter()
+            .find(|network| network.spec_json.is_none())
+        {
+            return refused(format!("network {} was removed", network.name));
+        }
+
+        self.last_address = self.last_address.wrapping_add(1);
+        let [high, low] = self.last_address.to_be_bytes();
+        let address = Ipv4Addr::new(172, 17, high, low);
+        let container = Container::new(plan, host.publishes_port(plan), address);
+        self.containers.insert(plan.name.clone(), container);
+
+        self.report_change(ctx, host);
+        Ok(())
+    }
+
     fn start(&mut self, ctx: &mut Context, host: Host<'_>, name: &str) -> Result<(), OpError> {
-        let now = ctx.now;
-        let fails = self.starts_fail_until > now && self.rng.permille(600);
-        let (quick, slow) = (
-            self.rng.exponential(150 * MS),
-            self.rng.between(SECOND, 6 * SECOND),
-        );
-        let (crash_after, exits_cleanly) = (self.rng.exponential(300 * MS), self.rng.permille(200));
-        let Some(c) = self.containers.get_mut(name) else {
-            return Err(OpError::Refused(format!("No such container: {name}")));
+        // Every attempt draws these numbers. Moving the draws would change the run of every seed.
+        let fails = if self.starts_fail_until > ctx.now {
+            self.rng.permille(600)
+        } else {
+            false
         };
-        if c.is_running() {
+        let fate = StartFate::draw(&mut self.rng);
+
+        let Some(container) = self.containers.get(name) else {
+            return refused(format!("No such container: {name}"));
+        };
+        if container.is_running() {
             return Ok(());
         }
-        let ports: Vec<u16> = c
-            .plan
+        self.check_conflicts(&container.plan)?;
+        if fails {
+            return refused("OCI runtime create failed".to_owned());
+        }
+
+        let Some(container) = self.containers.get_mut(name) else {
+            return Ok(());
+        };
+        container.start(ctx.now, &fate);
+        ctx.mark(|| container.timeline_event(host.node));
+        if let Some((at, event)) = container.event_after_start(ctx.now, &fate) {
+            host.schedule_at(ctx, at, event);
+        }
+
+        self.report_change(ctx, host);
+        Ok(())
+    }
+
+    /// Fails if a running container has one of the addresses or host ports in `plan`.
+    fn check_conflicts(&self, plan: &ContainerPlan) -> Result<(), OpError> {
+        let running = self.containers.values().filter(|c| c.is_running());
+
+        let addresses: Vec<_> = overlay_addresses(plan).collect();
+        let mut used_addresses = running.clone().flat_map(|c| overlay_addresses(&c.plan));
+        if used_addresses.any(|used| addresses.contains(&used)) {
+            return refused("Address already in use".to_owned());
+        }
+
+        let ports: Vec<u16> = plan
             .host_ports
             .iter()
-            .map(|p| p.published)
-            .filter(|p| *p != 0)
+            .map(|port| port.published)
+            .filter(|port| *port != 0)
             .collect();
-        let addresses: Vec<_> = overlay_addresses(&c.plan).collect();
-        let has_address = |c: &Container| {
-            c.is_running() && overlay_addresses(&c.plan).any(|a| addresses.contains(&a))
-        };
-        if self.containers.values().any(has_address) {
-            return Err(OpError::Refused("Address already in use".to_owned()));
+        let mut used_ports = running.flat_map(|c| &c.plan.host_ports);
+        if used_ports.any(|used| ports.contains(&used.published)) {
+            let text = "driver failed programming external connectivity: port is already allocated";
+            return refused(text.to_owned());
         }
-        let binds = |c: &Container| {
-            c.is_running()
-                && c.plan
-                    .host_ports
-                    .iter()
-                    .any(|p| ports.contains(&p.published))
-        };
-        if self.containers.values().any(binds) {
-            return Err(OpError::Refused(
-                "driver failed programming external connectivity: port is already allocated"
-                    .to_owned(),
-            ));
-        }
-        let Some(c) = self.containers.get_mut(name) else {
-            return Ok(());
-        };
-        if fails {
-            return Err(OpError::Refused("OCI runtime create failed".to_owned()));
-        }
-        let published = c.published;
-        c.start_count += 1;
-        c.stopping = false;
-        c.killed = false;
-        c.requests = 0;
-        let health_check = c
-            .plan
-            .spec
-            .container
-            .healthcheck
-            .as_ref()
-            .filter(|h| !h.test.is_empty())
-            .cloned();
-        let health = if health_check.is_some() {
-            Health::Starting
-        } else {
-            Health::None
-        };
-        c.state = ContainerState::Running { health };
-        c.accepts_at = match c.behavior {
-            // Without a port or a health check, nothing tests readiness.
-            _ if !published && health_check.is_none() => now,
-            ImageBehavior::Crashing | ImageBehavior::NeverReady => u64::MAX,
-            ImageBehavior::SlowStart => now + slow,
-            _ => now + quick,
-        };
-        let (start_count, behavior, ready) = (c.start_count, c.behavior, c.accepts_at);
-        let image = &c.plan.spec.container.image;
-        ctx.mark(|| TimelineEvent::Container {
-            node: host.node,
-            task: c.plan.name.clone(),
-            image: image.clone(),
-            running: true,
-        });
-        if behavior == ImageBehavior::Crashing {
-            let code = i64::from(!exits_cleanly);
-            host.schedule_in(
-                ctx,
-                crash_after,
-                EngineSimEvent::Exits {
-                    name: name.to_owned(),
-                    start_count,
-                    code,
-                },
-            );
-        } else if let Some(check) = health_check {
-            let interval = check.interval.max(Duration::from_millis(200)).as_micros() as u64;
-            let healthy = behavior != ImageBehavior::NeverReady;
-            let at = if healthy {
-                ready.max(now + interval)
-            } else {
-                now + interval * u64::from(check.retries.max(1))
-            };
-            host.schedule_at(
-                ctx,
-                at,
-                EngineSimEvent::Health {
-                    name: name.to_owned(),
-                    start_count,
-                    healthy,
-                },
-            );
-        } else if behavior == ImageBehavior::NeverReady && published {
-            let exit = EngineSimEvent::Exits {
-                name: name.to_owned(),
-                start_count,
-                code: 1,
-            };
-            host.schedule_in(ctx, SICK_LIFETIME_US, exit);
-        }
-        self.schedule_snapshot(ctx, host, false);
+
         Ok(())
+    }
+
+    /// Removes a container, and kills it first if it is running.
+    fn remove(&mut self, ctx: &mut Context, host: Host<'_>, name: &str) {
+        let Some(container) = self.containers.get(name) else {
+            return;
+        };
+
+        if container.is_running() {
+            let start_count = container.start_count;
+            self.exit(
+                ctx,
+                host,
+                name,
+                start_count,
+                SIGKILL_EXIT_CODE,
+                ExitCause::Normal,
+            );
+        }
+
+        self.containers.remove(name);
+        self.report_change(ctx, host);
+        self.end_probes(ctx, host, name);
+    }
+
+    /// Succeeds if all of these ports of a container accept connections.
+    fn probe(&self, name: &str, ports: impl Iterator<Item = u16>, now: u64) -> Result<(), OpError> {
+        let Some(container) = self.containers.get(name) else {
+            return refused(format!("No such container: {name}"));
+        };
+        if let ContainerState::Exited { code, .. } = &container.state {
+            return refused(format!("the container exited with {code}"));
+        }
+
+        let closed: BTreeSet<u16> = ports
+            .filter(|port| container.opens_at(*port) > now)
+            .collect();
+        if closed.is_empty() {
+            Ok(())
+        } else {
+            Err(OpError::PortsClosed(closed))
+        }
     }
 
     /// Ends a container, unless it has been restarted since `start_count`.
@@ -812,47 +829,40 @@ impl Engine {
         name: &str,
         start_count: u32,
         code: i64,
-        killed: bool,
+        cause: ExitCause,
     ) {
-        let wall = host.clock.now(ctx.now).wall;
-        let Some(c) = self
-            .containers
-            .get_mut(name)
-            .filter(|c| c.start_count == start_count && c.is_running())
-        else {
+        let Some(container) = self.current_run(name, start_count) else {
             return;
         };
-        c.state = ContainerState::Exited {
+
+        container.state = ContainerState::Exited {
             code,
             error: String::new(),
-            at: wall,
+            at: host.clock.now(ctx.now).wall,
         };
-        c.accepts_at = u64::MAX;
-        c.killed = killed;
-        let image = &c.plan.spec.container.image;
-        ctx.mark(|| TimelineEvent::Container {
-            node: host.node,
-            task: c.plan.name.clone(),
-            image: image.clone(),
-            running: false,
-        });
-        self.schedule_snapshot(ctx, host, false);
+        container.accepts_at = u64::MAX;
+        container.killed = cause == ExitCause::Fault;
+        ctx.mark(|| container.timeline_event(host.node));
+
+        self.report_change(ctx, host);
         self.end_probes(ctx, host, name);
     }
 
     /// Wakes the pending readiness probes of a container that has exited or was removed, so that
     /// they fail immediately.
     fn end_probes(&self, ctx: &mut Context, host: Host<'_>, name: &str) {
-        let is_probe = |op: &PendingOp| matches!(&op.operation, EngineOp::Probe { name: probed, .. } if probed == name);
-        let pending = self.pending.iter();
-        let numbers: Vec<u64> = pending
-            .filter(|(_, op)| is_probe(op))
-            .map(|(number, _)| *number)
-            .collect();
-        for number in numbers {
-            host.schedule_in(ctx, MS, EngineSimEvent::Process(number));
+        for (number, pending) in &self.pending {
+            if let EngineOp::Probe { name: probed, .. } = &pending.operation
+                && probed == name
+            {
+                host.schedule_in(ctx, MS, EngineSimEvent::Process(*number));
+            }
         }
     }
+}
+
+fn refused(text: String) -> Result<(), OpError> {
+    Err(OpError::Refused(text))
 }
 
 fn engine_info() -> EngineInfo {
