@@ -25,6 +25,29 @@ use std::ops::{Deref, DerefMut};
 /// A node that handles more events than this in one second is in a busy loop (violation `storm`).
 const MAX_EVENTS_PER_SECOND: u32 = 60_000;
 
+/// The minimum delay of a core's timer.
+const MIN_TIMER_DELAY_US: u64 = 100;
+
+/// The way in which an agent's process ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProcessEnd {
+    /// The agent shuts down and closes its connections.
+    Graceful,
+    /// The process is killed. The machine and its containers keep running.
+    Crash,
+    /// The machine reboots, which also kills its containers.
+    PowerLoss,
+}
+
+/// One run of a node's agent, from its start until its process ends.
+#[derive(Debug, Clone, Copy)]
+pub struct AgentProcess {
+    /// The node's index.
+    pub node: usize,
+    /// The node's [`Node::generation`] during that run.
+    pub generation: u32,
+}
+
 /// A simulated machine and its agent. All times are true time in microseconds.
 pub struct Node {
     /// The node's position in [`Nodes`].
@@ -107,20 +130,20 @@ pub struct Node {
 impl Node {
     fn new(index: usize, plan: &Plan, rng: &mut Rng) -> Self {
         let conditions = &plan.conditions;
-        let ppm = rng.below(2 * u64::from(conditions.drift_ppm) + 1) as i64
-            - i64::from(conditions.drift_ppm);
-        let offset_ms =
-            rng.below(2 * conditions.wall_offset_ms + 1) as i64 - conditions.wall_offset_ms as i64;
+        let ppm = random_error(rng, u64::from(conditions.drift_ppm));
+        let offset_ms = random_error(rng, conditions.wall_offset_ms);
+        let id = NodeId::from_u128(rng.next_u128());
+
         let restores_disks = plan
             .faults
             .iter()
-            .any(|f| matches!(f.fault, Fault::DiskRollback { .. }));
-        let id = NodeId::from_u128(rng.next_u128());
+            .any(|planned| matches!(planned.fault, Fault::DiskRollback { .. }));
         let planned_role = if index > 0 && conditions.workers.contains(&index) {
             Role::Worker
         } else {
             Role::Full
         };
+
         Self {
             index,
             id,
@@ -165,6 +188,24 @@ impl Node {
     /// Returns whether this generation of the agent is still running.
     pub fn is_running(&self, generation: u32) -> bool {
         self.generation == generation && self.core.is_some()
+    }
+
+    /// Returns the agent's latest run.
+    pub fn process(&self) -> AgentProcess {
+        AgentProcess {
+            node: self.index,
+            generation: self.generation,
+        }
+    }
+
+    /// Returns whether the process is frozen at the true time `now`.
+    pub fn is_paused(&self, now: u64) -> bool {
+        self.paused_until > now
+    }
+
+    /// Returns whether the agent is running and is not frozen.
+    pub fn is_awake(&self, now: u64) -> bool {
+        self.core.is_some() && !self.is_paused(now)
     }
 
     /// Returns whether the agent is running, and is a worker according to its own records.
@@ -225,7 +266,8 @@ impl Node {
 
     /// Undoes a large clock jump.
     pub fn correct_clock(&mut self) {
-        self.clock.jump(-std::mem::take(&mut self.clock_jump_ms));
+        self.clock.jump(-self.clock_jump_ms);
+        self.clock_jump_ms = 0;
     }
 
     /// Offers an event to the process. Returns the time at which to offer it again if the process
@@ -238,9 +280,11 @@ impl Node {
             }
             return None;
         }
+
         if matches!(event, SimEvent::LinkTimeout { .. }) {
             return None;
         }
+
         self.queued_until = if self.queued_until > now {
             self.queued_until.min(free_at)
         } else {
@@ -254,6 +298,7 @@ impl Node {
         let Some(core) = self.core.as_mut() else {
             return false;
         };
+
         self.events_this_second += 1;
         core.handle(event, self.clock.now(now));
         true
@@ -274,10 +319,13 @@ impl Node {
         if !self.is_running(generation) || self.wake_at > ctx.now {
             return None;
         }
+
         self.wake_at = u64::MAX;
+
         if self.deadline().is_some_and(|due| due <= ctx.now) {
             return Some(Event::Wake);
         }
+
         self.schedule_wake(ctx);
         None
     }
@@ -285,8 +333,8 @@ impl Node {
     /// Sets the timer to the core's deadline, unless it already expires earlier.
     pub fn schedule_wake(&mut self, ctx: &mut Context) {
         let Some(at) = self.deadline() else { return };
-        // Timers have a minimum delay of 100 µs.
-        let at = at.max(ctx.now + 100);
+        let at = at.max(ctx.now + MIN_TIMER_DELAY_US);
+
         if at < self.wake_at {
             self.wake_at = at;
             ctx.schedule_at(
@@ -301,8 +349,14 @@ impl Node {
 
     /// Returns the core's deadline in true time.
     fn deadline(&self) -> Option<u64> {
-        Some(self.clock.true_time_of(self.core.as_ref()?.deadline()?))
+        let deadline = self.core.as_ref()?.deadline()?;
+        Some(self.clock.true_time_of(deadline))
     }
+}
+
+/// Returns a random clock error in `-max..=max`.
+fn random_error(rng: &mut Rng, max: u64) -> i64 {
+    rng.below(2 * max + 1) as i64 - max as i64
 }
 
 /// All machines, including those that join later. Dereferences to a slice.
@@ -314,29 +368,37 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Returns whether the pending writes of a node must survive: it is running, has its original
-    /// disk, its writes are not rejected, and it has not withdrawn writes after a demotion.
-    pub fn is_intact(&self, id: NodeId) -> bool {
-        let node = self
-            .index_of(id)
-            .map(|n| &self[n])
-            .filter(|node| node.id == id && !node.has_discarded_records);
-        node.is_some_and(|node| {
-            node.core.is_some() && !node.gone && !node.was_restored && !node.writes_rejected
-        })
-    }
-
     /// Creates the machines of a plan, with random ids and clock errors. No agent is running yet.
     pub fn new(plan: &Plan, rng: &mut Rng) -> Self {
         let nodes: Vec<Node> = (0..plan.total_nodes())
             .map(|index| Node::new(index, plan, rng))
             .collect();
         let by_id = nodes.iter().map(|node| (node.id, node.index)).collect();
+
         Self {
             nodes,
             by_id,
             replaced: Vec::new(),
         }
+    }
+
+    /// Returns whether the pending writes of a node must survive: it is running, has its original
+    /// disk, its writes are not rejected, and it has not withdrawn writes after a demotion.
+    pub fn is_intact(&self, id: NodeId) -> bool {
+        let Some(n) = self.index_of(id) else {
+            return false;
+        };
+
+        let node = &self[n];
+        let is_running_member = node.id == id && node.core.is_some() && !node.gone;
+        let may_lose_writes =
+            node.was_restored || node.writes_rejected || node.has_discarded_records;
+        is_running_member && !may_lose_writes
+    }
+
+    /// Returns whether the machine of a node was replaced, or is outside the cluster.
+    pub fn is_lost(&self, id: NodeId) -> bool {
+        self.index_of(id).is_none_or(|n| self[n].gone)
     }
 
     /// Returns the index of the node with this id, or `None` if its machine was replaced.
@@ -355,8 +417,8 @@ impl Nodes {
         self.nodes
             .iter()
             .enumerate()
-            .filter(|(_, n)| !n.gone)
-            .filter_map(|(i, n)| Some((i, n.core.as_ref()?)))
+            .filter(|(_, node)| !node.gone)
+            .filter_map(|(n, node)| Some((n, node.core.as_ref()?)))
     }
 
     /// Returns the node that holds the lease according to its own clock.
@@ -365,14 +427,18 @@ impl Nodes {
             .position(|node| !node.gone && node.held_term(now).is_some())
     }
 
-    /// Returns the nodes that can respond to a client, starting at index `from` and wrapping around.
+    /// Like [`Nodes::leader`], but also returns the leader's core.
+    pub fn leader_core(&self, now: u64) -> Option<(usize, &Core)> {
+        let leader = self.leader(now)?;
+        Some((leader, self[leader].core.as_ref()?))
+    }
+
+    /// Returns the nodes that can respond to a client, starting at index `from` and wrapping
+    /// around.
     pub fn responsive(&self, from: usize, now: u64) -> impl Iterator<Item = usize> {
-        let responds = move |node: &Node| {
-            node.core.is_some() && node.paused_until <= now && node.restart_at.is_none()
-        };
         (0..self.len())
             .map(move |n| (from + n) % self.len())
-            .filter(move |n| responds(&self[*n]))
+            .filter(move |n| self[*n].is_awake(now) && self[*n].restart_at.is_none())
     }
 
     /// Changes the id of machine `n`, which has not joined yet. Returns the previous id.
@@ -387,16 +453,20 @@ impl Nodes {
     pub fn replace(&mut self, n: usize, id: NodeId) {
         let old = self.set_id(n, id);
         self.replaced.push(old);
+
         let node = &mut self.nodes[n];
         node.is_founding_member = false;
         node.first_boot = None;
         node.banned.clear();
+
         node.correct_clock();
         node.clock.reset_max_offset();
+
         node.writes_rejected = false;
         node.was_restored = false;
         node.has_discarded_records = false;
         node.starts_from_snapshot = false;
+
         node.disk.wipe();
         node.engine.wipe();
         node.router.reset();
