@@ -3,16 +3,18 @@
 //! It starts and stops the agents, passes events to their cores, and executes the effects. Each
 //! effect passes the relevant checks and then goes to a simulated driver.
 
+use super::check::membership::LivenessNotice;
 use super::check::{self, Checkers};
 use super::clock::MS;
 use super::context::Context;
-use super::disk::Writes;
+use super::disk::{Blob, Writes};
+use super::engine::Outage;
 use super::event::{EngineSimEvent, SimEvent};
 use super::exemptions::Exemption;
 use super::joins::Joins;
-use super::metrics::{self, Metrics};
+use super::metrics::{self, DownNotice, Metrics};
 use super::net::Net;
-use super::node::Nodes;
+use super::node::{Nodes, ProcessEnd};
 use super::notices;
 use super::plan::Plan;
 use super::requests::{PendingRequest, Requests};
@@ -26,7 +28,7 @@ use peer_core::io::{
 };
 use peer_model::audit::Actor;
 use peer_model::engine::{EngineOp, OpError, OpId};
-use peer_model::ids::{ClusterId, NodeId};
+use peer_model::ids::{ClusterId, NodeId, TaskId};
 use peer_model::lineage::WriteId;
 use peer_model::node::Availability;
 use peer_model::record::{Key, Value};
@@ -36,6 +38,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The delay before the next attempt to start an agent that could not start.
+const START_RETRY_US: u64 = 500 * MS;
 
 /// The system under test: the machines, the network between them, and the checkers that observe
 /// them.
@@ -76,6 +81,7 @@ impl Cluster {
     pub fn new(plan: &Plan) -> Self {
         let mut rng = Rng::for_purpose(plan.seed, "world");
         let nodes = Nodes::new(plan, &mut rng);
+
         let mut timing = Timing::default();
         if let Some(secs) = plan.conditions.tombstone_retention_s {
             timing.tombstone_retention = Duration::from_secs(secs);
@@ -83,6 +89,7 @@ impl Cluster {
         if let Some(secs) = plan.conditions.rebalance_delay_s {
             timing.rebalance_delay = Duration::from_secs(secs);
         }
+
         Self {
             id: ClusterId::from_u128(rng.next_u128()),
             net: Net::new(plan),
@@ -102,32 +109,46 @@ impl Cluster {
         }
     }
 
-    /// Starts node `n`'s agent from the contents of its disk. A new machine joins first. Tries again
-    /// later if there is no member to join through, or if it is not yet safe to start from a restored
-    /// disk.
+    /// Starts node `n`'s agent from the contents of its disk. A new machine joins first. Tries
+    /// again later if there is no member to join through, or if it is not yet safe to start from a
+    /// restored disk.
     pub fn start(&mut self, ctx: &mut Context, n: usize) {
         if self.nodes[n].core.is_some() || self.nodes[n].gone {
             return;
         }
-        if self.nodes[n].disk.image().is_empty() && self.nodes[n].first_boot.is_none() {
-            if !self.nodes[n].is_founding_member {
-                return self.joins.start(ctx, n, self.nodes[n].id);
-            } else if n == 0 {
+
+        let node = &self.nodes[n];
+        let is_new_machine = node.disk.image().is_empty() && node.first_boot.is_none();
+        if is_new_machine {
+            // The join starts the agent when it has succeeded.
+            if !node.is_founding_member {
+                self.joins.start(ctx, n, node.id);
+                return;
+            }
+
+            if n == 0 {
                 self.nodes[n].first_boot = Some(first_boot(None, self.founding_admissions()));
             } else if let Some(contact) = self.find_contact(n) {
                 self.enroll(n, contact, self.nodes[n].planned_role);
             } else {
-                return ctx.schedule_in(500 * MS, SimEvent::Start { node: n });
+                ctx.schedule_in(START_RETRY_US, SimEvent::Start { node: n });
+                return;
             }
         }
-        if self.nodes[n].starts_from_snapshot
-            && (self.is_cut_from_any_node(n) || self.only_crashed_leader_has_last_term(n))
-            && ctx.is_exempt(Exemption::RestoredNodeIsolated)
-        {
-            return ctx.schedule_in(500 * MS, SimEvent::Start { node: n });
+
+        if self.is_unsafe_restored_start(n) && ctx.is_exempt(Exemption::RestoredNodeIsolated) {
+            ctx.schedule_in(START_RETRY_US, SimEvent::Start { node: n });
+            return;
         }
+
         self.nodes[n].starts_from_snapshot = false;
+        self.boot(ctx, n);
+    }
+
+    /// Boots node `n`'s core and connects it to its engine.
+    fn boot(&mut self, ctx: &mut Context, n: usize) {
         self.check.before_start(ctx, &self.nodes[n]);
+
         let image = self.nodes[n].disk.image().to_map();
         let first = if image.is_empty() {
             self.nodes[n].first_boot.clone()
@@ -135,6 +156,7 @@ impl Cluster {
             None
         };
         let boot = self.boot_config(n, image, first);
+
         let node = &mut self.nodes[n];
         node.begin_generation(ctx);
         match Core::boot(boot, node.clock.now(ctx.now)) {
@@ -142,21 +164,26 @@ impl Cluster {
             Err(peer_core::BootError::Outdated(_)) if !node.runs_next_release() => {
                 ctx.coverage.hit("an outdated agent refused to start");
                 node.installed_release = super::releases::NEXT_RELEASE;
-                return ctx.schedule_in(500 * MS, SimEvent::Start { node: n });
+                ctx.schedule_in(START_RETRY_US, SimEvent::Start { node: n });
+                return;
             }
             Err(error) => {
-                return ctx.report_violation("boot", || {
+                ctx.report_violation("boot", || {
                     format!("n{n} failed to start from its own disk: {error}")
                 });
+                return;
             }
         }
+
         ctx.log(Some(n), || {
             format!("started (generation {})", node.generation)
         });
         ctx.mark(|| TimelineEvent::AgentRunning(n, true));
+
         self.check.after_start(ctx, &mut self.nodes, n);
         let (engine, host) = self.nodes[n].engine_and_host();
         engine.attach(ctx, host);
+
         self.after_event(ctx, n);
     }
 
@@ -167,7 +194,9 @@ impl Cluster {
         durable: BTreeMap<Vec<u8>, Vec<u8>>,
         first: Option<FirstBoot>,
     ) -> Boot {
-        let (entropy, identity) = (self.random_secret(), &self.nodes[n].identity);
+        let entropy = self.random_secret();
+        let identity = &self.nodes[n].identity;
+
         Boot {
             cluster: self.id,
             node: self.nodes[n].id,
@@ -213,22 +242,23 @@ impl Cluster {
 
     /// Returns a full node from which the initial node `n` can get the member table.
     fn find_contact(&self, n: usize) -> Option<usize> {
-        let is_ready = |(other, core): &(usize, &Core)| {
-            !self.net.is_cut_any(n, *other)
-                && core.query().has_settings()
-                && !self.nodes[*other].is_worker()
-        };
-        self.nodes
-            .running_cores()
-            .find(is_ready)
-            .map(|(other, _)| other)
+        for (other, core) in self.nodes.running_cores() {
+            let is_ready = core.query().has_settings() && !self.nodes[other].is_worker();
+            if is_ready && !self.net.is_cut_any(n, other) {
+                return Some(other);
+            }
+        }
+
+        None
     }
 
-    /// Gives machine `n` the credential and the members that node `sponsor` sends after an admission.
+    /// Gives machine `n` the credential and the members that node `sponsor` sends after an
+    /// admission.
     pub fn enroll(&mut self, n: usize, sponsor: usize, role: Role) {
         let Some(query) = self.nodes[sponsor].core.as_ref().map(Core::query) else {
             return;
         };
+
         let mut members = query.member_table();
         members.retain(|member| query.role(member.node) == Role::Full);
         let roster = if self.net.checks_credentials {
@@ -236,12 +266,14 @@ impl Cluster {
         } else {
             BTreeMap::new()
         };
+
         let identity = self.nodes[sponsor].identity.endorse(
             self.nodes[n].id,
             role,
             roster,
             query.node_key_generation(),
         );
+
         self.nodes[n].identity = identity;
         self.nodes[n].first_boot = Some(first_boot(Some(members), Vec::new()));
         self.check.keys.record_join(self.nodes[n].id, role);
@@ -254,15 +286,30 @@ impl Cluster {
             .core
             .as_ref()
             .map_or(0, |core| core.query().node_key_generation());
-        let can_rotate =
-            node.paused_until.max(node.disk.full_until) <= ctx.now && !node.removal_noticed;
-        if generation > node.identity.key_generation && can_rotate {
-            ctx.log(Some(n), || "replaces its signing key".to_owned());
-            ctx.coverage.hit("a node replaced its signing key");
-            node.identity.rotate(generation);
-            let event = Event::SigningKeyChanged(node.identity.signing_key());
-            self.dispatch(ctx, n, event);
+        if generation <= node.identity.key_generation {
+            return;
         }
+
+        let is_disk_full = node.disk.full_until > ctx.now;
+        if is_disk_full || node.is_paused(ctx.now) || node.removal_noticed {
+            return;
+        }
+
+        ctx.log(Some(n), || "replaces its signing key".to_owned());
+        ctx.coverage.hit("a node replaced its signing key");
+        node.identity.rotate(generation);
+        let event = Event::SigningKeyChanged(node.identity.signing_key());
+        self.dispatch(ctx, n, event);
+    }
+
+    /// Returns whether node `n` would start from a restored disk, and may be unable to reach the
+    /// nodes that have the state which it has forgotten.
+    fn is_unsafe_restored_start(&self, n: usize) -> bool {
+        if !self.nodes[n].starts_from_snapshot {
+            return false;
+        }
+
+        self.is_cut_from_any_node(n) || self.only_crashed_leader_has_last_term(n)
     }
 
     /// Returns whether a partition separates `node` from any running node.
@@ -283,43 +330,47 @@ impl Cluster {
         let Some((term, leader)) = self.check.lease.last_leader() else {
             return false;
         };
+
         let leader = &self.nodes[leader];
         let will_restart = leader.id == term.node
             && leader.core.is_none()
             && !leader.gone
             && !leader.starts_from_snapshot;
+        if !will_restart {
+            return false;
+        }
+
         let has_term = |n: usize| {
-            self.nodes[n]
-                .disk
-                .image()
-                .lease()
-                .is_some_and(|lease| lease.promised >= term)
+            let lease = self.nodes[n].disk.image().lease();
+            lease.is_some_and(|lease| lease.promised >= term)
         };
-        will_restart
-            && !has_term(node)
-            && !self.nodes.running_cores().any(|(other, _)| has_term(other))
+        !has_term(node) && !self.nodes.running_cores().any(|(other, _)| has_term(other))
     }
 
-    /// Ends node `n`'s process. With `power_loss`, the machine reboots and its containers are
-    /// killed too.
-    pub fn stop_process(&mut self, ctx: &mut Context, n: usize, graceful: bool, power_loss: bool) {
+    /// Ends node `n`'s process, if it is running.
+    pub fn stop_process(&mut self, ctx: &mut Context, n: usize, end: ProcessEnd) {
         let node = &mut self.nodes[n];
         self.check.before_stop(node);
-        if node.core.take().is_none() {
+        if node.core.is_none() {
             return;
         }
+
+        node.core = None;
         ctx.mark(|| TimelineEvent::AgentRunning(n, false));
         ctx.mark(|| TimelineEvent::Lease(n, None));
+
         node.disk.crash(&mut self.disk_rng);
-        if power_loss {
+        if end == ProcessEnd::PowerLoss {
             node.clock.reboot(ctx.now);
             node.router.reset();
             node.standalone.containers.clear();
         }
+
         self.requests.abandon(n);
         self.check.after_stop(ctx, &mut self.nodes, n);
-        self.net.close_links_of(ctx, n, graceful, power_loss);
-        if power_loss {
+        self.net.close_links_of(ctx, n, end);
+
+        if end == ProcessEnd::PowerLoss {
             let (engine, host) = self.nodes[n].engine_and_host();
             engine.power_cut(ctx, host);
         }
@@ -328,15 +379,18 @@ impl Cluster {
     /// Replaces a machine with an empty one, which joins under a new node id when it starts. Also
     /// checks that an agent refuses to start with the old id and an empty disk.
     pub fn replace_machine(&mut self, ctx: &mut Context, n: usize) {
-        self.stop_process(ctx, n, false, true);
+        self.stop_process(ctx, n, ProcessEnd::PowerLoss);
+
         let boot = self.boot_config(n, BTreeMap::new(), None);
         if Core::boot(boot, self.nodes[n].clock.now(ctx.now)).is_ok() {
-            return ctx.report_violation("boot", || {
+            ctx.report_violation("boot", || {
                 format!("n{n} started with its old id and an empty disk")
             });
+            return;
         }
-        self.nodes
-            .replace(n, NodeId::from_u128(self.rng.next_u128()));
+
+        let new_id = NodeId::from_u128(self.rng.next_u128());
+        self.nodes.replace(n, new_id);
         ctx.drop_in_flight_messages(n);
         self.check.on_machine_replaced(&self.nodes[n]);
     }
@@ -354,14 +408,11 @@ impl Cluster {
         request: Request,
         pending: Option<PendingRequest>,
     ) {
-        let store = self.nodes[n]
-            .core
+        let base = pending
             .as_ref()
-            .map(|core| core.inspect().store());
-        let base = store
-            .zip(pending.as_ref())
-            .and_then(|(store, pending)| Some(store.record(&pending.key)?.write_id()));
+            .and_then(|pending| self.current_version(n, &pending.key));
         let id = self.requests.register(pending);
+
         self.check.tokens.record_request(
             id,
             &request,
@@ -369,6 +420,7 @@ impl Cluster {
             self.nodes[n].clock.now(ctx.now).wall,
         );
         self.check.keys.record_request(&request);
+
         let actor = Some(Actor {
             client: "operator".to_owned(),
             source: "simulator".to_owned(),
@@ -377,22 +429,61 @@ impl Cluster {
         self.requests.record_proposal(id, &self.nodes, base);
     }
 
+    /// Returns the id of the write whose version of `key` node `n` has.
+    fn current_version(&self, n: usize, key: &Key) -> Option<WriteId> {
+        let core = self.nodes[n].core.as_ref()?;
+        let record = core.inspect().store().record(key)?;
+        Some(record.write_id())
+    }
+
+    /// Passes a message to this generation of node `to`. Drops it if the receiver has restarted or
+    /// has banned the sender, or if the sender has left the cluster.
+    pub fn deliver(
+        &mut self,
+        ctx: &mut Context,
+        from: usize,
+        to: usize,
+        generation: u32,
+        bytes: Vec<u8>,
+    ) {
+        let sender = &self.nodes[from];
+        let receiver = &self.nodes[to];
+        if receiver.generation != generation {
+            return;
+        }
+        if sender.gone || receiver.banned.contains_key(&sender.id) {
+            return;
+        }
+
+        let event = Event::Message {
+            from: sender.id,
+            bytes,
+        };
+        self.dispatch(ctx, to, event);
+    }
+
     /// Passes an event to node `n`'s core, executes the resulting effects and runs the checks. Does
     /// nothing if the agent is not running.
     pub fn dispatch(&mut self, ctx: &mut Context, n: usize, event: Event) {
         if let Some(captured_events) = &mut self.captured_events {
             captured_events.push((n, event));
-        } else if self.nodes[n].handle(event, ctx.now) {
+            return;
+        }
+
+        let was_handled = self.nodes[n].handle(event, ctx.now);
+        if was_handled {
             self.hash.mix_u64(ctx.now << 8 | n as u64);
             self.after_event(ctx, n);
         }
     }
 
+    /// Executes the effects of node `n`'s core, sets its timer and runs the checks.
     fn after_event(&mut self, ctx: &mut Context, n: usize) {
         while let Some(effect) = self.nodes[n].core.as_mut().and_then(Core::poll_effect) {
             self.execute_effect(ctx, n, effect);
         }
         self.nodes[n].schedule_wake(ctx);
+
         self.check.after_event(ctx, &self.nodes, n);
         if let Some(metrics) = &mut self.metrics {
             metrics.observe(&self.nodes[n], ctx.now);
@@ -450,17 +541,23 @@ impl Cluster {
                 self.net.close_refused(ctx, &self.nodes, n);
             }
             Effect::Notice(notice) => self.handle_notice(ctx, n, notice),
-            Effect::Stopped => {
-                ctx.log(Some(n), || "stopped".to_owned());
-                if self.nodes[n].removal_noticed {
-                    self.nodes[n].gone = true;
-                    self.nodes[n].router.reset();
-                }
-                self.stop_process(ctx, n, true, false);
-                if let Some(at) = self.nodes[n].restart_at {
-                    ctx.schedule_at(at, SimEvent::Start { node: n });
-                }
-            }
+            Effect::Stopped => self.finish_shutdown(ctx, n),
+        }
+    }
+
+    /// Ends the process of an agent that has shut down, and schedules its restart if one is
+    /// planned.
+    fn finish_shutdown(&mut self, ctx: &mut Context, n: usize) {
+        ctx.log(Some(n), || "stopped".to_owned());
+        if self.nodes[n].removal_noticed {
+            self.nodes[n].gone = true;
+            self.nodes[n].router.reset();
+        }
+
+        self.stop_process(ctx, n, ProcessEnd::Graceful);
+
+        if let Some(at) = self.nodes[n].restart_at {
+            ctx.schedule_at(at, SimEvent::Start { node: n });
         }
     }
 
@@ -472,26 +569,40 @@ impl Cluster {
             &self.voters,
             &notice,
         );
+
         self.check
             .releases
             .check_notice(ctx, &self.nodes[n], &notice);
         super::releases::upgrade_if_outdated(ctx, &mut self.nodes[n]);
+
         match notice {
             Notice::Removed => self.nodes[n].removal_noticed = true,
             Notice::LeaseLost { .. } => check::lease::check_lease_lost(ctx, &self.nodes, n),
             Notice::NodeUp(node) => {
                 self.check.rebalance.record_node_up(n, node, ctx.now);
-                self.check
-                    .membership
-                    .check_liveness_notice(ctx, &self.nodes, n, node, true);
+                self.check.membership.check_liveness_notice(
+                    ctx,
+                    &self.nodes,
+                    n,
+                    node,
+                    LivenessNotice::Up,
+                );
             }
             Notice::NodeDown(node) => {
                 if let Some(metrics) = &mut self.metrics {
-                    metrics.downs.push((ctx.now, n, node));
+                    metrics.downs.push(DownNotice {
+                        at: ctx.now,
+                        observer: n,
+                        node,
+                    });
                 }
-                self.check
-                    .membership
-                    .check_liveness_notice(ctx, &self.nodes, n, node, false);
+                self.check.membership.check_liveness_notice(
+                    ctx,
+                    &self.nodes,
+                    n,
+                    node,
+                    LivenessNotice::Down,
+                );
             }
             Notice::VoterSetChanged { voters } => {
                 check::lease::check_voter_count(
@@ -531,48 +642,53 @@ impl Cluster {
     ) {
         self.check.ids.check_persist_id(ctx, n, id);
         self.check.keys.check_disk_write(ctx, n, &writes);
+
         for (key, value) in &writes {
             self.hash.mix_bytes(key);
             self.hash.mix_bytes(value.as_deref().unwrap_or_default());
         }
-        let writes: Writes = match &mut self.metrics {
-            Some(metrics) => writes
-                .into_iter()
-                .map(|(k, v)| (metrics.intern_blob(k), v.map(|v| metrics.intern_blob(v))))
-                .collect(),
-            None => writes
-                .into_iter()
-                .map(|(k, v)| (k.into(), v.map(Into::into)))
-                .collect(),
-        };
+
+        let writes: Writes = writes
+            .into_iter()
+            .map(|(key, value)| {
+                (
+                    self.store_blob(key),
+                    value.map(|value| self.store_blob(value)),
+                )
+            })
+            .collect();
         let node = &mut self.nodes[n];
         if node.disk.accepts(is_retry) {
             self.check.on_write(n, id, &writes);
             node.disk.issue(id, writes);
         }
-        let (at, fails) =
+
+        let outcome =
             node.disk
                 .schedule_write(ctx.now, is_retry, self.disk_latency_us, &mut self.disk_rng);
         let generation = node.generation;
-        if fails {
+        let event = if outcome.fails {
             ctx.coverage.hit("a disk was full");
-            ctx.schedule_at(
-                at,
-                SimEvent::WriteFailed {
-                    node: n,
-                    generation,
-                    id,
-                },
-            );
+            SimEvent::WriteFailed {
+                node: n,
+                generation,
+                id,
+            }
         } else {
-            ctx.schedule_at(
-                at,
-                SimEvent::Written {
-                    node: n,
-                    generation,
-                    id,
-                },
-            );
+            SimEvent::Written {
+                node: n,
+                generation,
+                id,
+            }
+        };
+        ctx.schedule_at(outcome.finishes_at, event);
+    }
+
+    /// Converts a key or a value for a disk. In a benchmark, all disks share one copy of it.
+    fn store_blob(&mut self, bytes: Vec<u8>) -> Blob {
+        match &mut self.metrics {
+            Some(metrics) => metrics.intern_blob(bytes),
+            None => bytes.into(),
         }
     }
 
@@ -588,32 +704,28 @@ impl Cluster {
         self.nodes[n].disk.discard(id);
         self.check.disks[n].discard(id);
         self.nodes[n].write_failed_at = ctx.now;
-        self.dispatch(
-            ctx,
-            n,
-            Event::PersistFailed {
-                id,
-                reason: "no space left on device".to_owned(),
-            },
-        );
+
+        let reason = "no space left on device".to_owned();
+        self.dispatch(ctx, n, Event::PersistFailed { id, reason });
     }
 
     /// Submits an operation to node `n`'s engine.
     pub fn engine_submit(&mut self, ctx: &mut Context, n: usize, op: OpId, operation: EngineOp) {
         self.check.ids.check_op_id(ctx, n, op);
         check::tasks::check_engine_op(ctx, &self.nodes, &self.check.records, n, &operation);
+
         let mut not_before = 0;
         if let EngineOp::Create(plan) = &operation {
             self.check.addresses.check_create(ctx, &self.nodes, n, plan);
             check::keys::check_container(ctx, &self.nodes[n], plan);
+
             // The driver first connects the router to the container's networks. The router handles
             // that request after the updates that it has already received.
-            not_before = self.nodes[n]
-                .router
-                .busy_until()
-                .filter(|_| !plan.networks.is_empty())
-                .unwrap_or(0);
+            if !plan.networks.is_empty() {
+                not_before = self.nodes[n].router.busy_until().unwrap_or(0);
+            }
         }
+
         let (engine, host) = self.nodes[n].engine_and_host();
         engine.submit(ctx, host, op, operation, not_before);
     }
@@ -623,6 +735,7 @@ impl Cluster {
         if let EngineSimEvent::Process(number) = event {
             return self.engine_process(ctx, n, number);
         }
+
         let (engine, host) = self.nodes[n].engine_and_host();
         if let Some(event) = engine.handle(ctx, host, event) {
             self.dispatch(ctx, n, Event::Engine(event));
@@ -635,6 +748,8 @@ impl Cluster {
         let Some(pending) = engine.take_operation(ctx, host, number) else {
             return;
         };
+
+        // A stop signals its container when it is first processed, and then waits for the exit.
         let signalled = match &pending.operation {
             EngineOp::Stop { name, .. }
                 if engine.running_container(name).is_some_and(|c| !c.stopping) =>
@@ -650,6 +765,7 @@ impl Cluster {
             }
             return;
         }
+
         let result = self.engine_execute(ctx, n, &pending.operation);
         let (engine, host) = self.nodes[n].engine_and_host();
         engine.finish(ctx, host, &pending, result);
@@ -662,40 +778,40 @@ impl Cluster {
         n: usize,
         operation: &EngineOp,
     ) -> Result<(), OpError> {
-        let running_task = |nodes: &Nodes, name: &str| {
-            nodes[n].engine.running_container(name).map(|c| c.plan.task)
-        };
-        let mut starting = None;
-        match operation {
-            EngineOp::Remove { name } if running_task(&self.nodes, name).is_some() => {
-                self.check.budgets.check_stop(ctx, &self.nodes, n, name);
-            }
-            EngineOp::Start { name } if running_task(&self.nodes, name).is_none() => {
-                starting = Some(name)
-            }
-            _ => {}
+        if let EngineOp::Remove { name } = operation
+            && self.running_task(n, name).is_some()
+        {
+            self.check.budgets.check_stop(ctx, &self.nodes, n, name);
         }
+
+        let starting = match operation {
+            EngineOp::Start { name } if self.running_task(n, name).is_none() => Some(name),
+            _ => None,
+        };
         let (engine, host) = self.nodes[n].engine_and_host();
         let result = engine.execute(ctx, host, operation);
-        if let Some(task) = starting.and_then(|name| running_task(&self.nodes, name)) {
+
+        if let Some(task) = starting.and_then(|name| self.running_task(n, name)) {
             check::tasks::check_started(ctx, &self.nodes, n, task);
             self.check
                 .volumes
                 .check_started(ctx, &mut self.nodes, n, task);
         }
+
         result
+    }
+
+    /// Returns the task of node `n`'s container with this name, if that container is running.
+    fn running_task(&self, n: usize, name: &str) -> Option<TaskId> {
+        let container = self.nodes[n].engine.running_container(name)?;
+        Some(container.plan.task)
     }
 
     /// Stops node `n`'s engine for `duration_us`. Each pending operation fails, and takes effect
     /// now or never.
-    pub fn engine_down(
-        &mut self,
-        ctx: &mut Context,
-        n: usize,
-        duration_us: u64,
-        kills_containers: bool,
-    ) {
+    pub fn engine_down(&mut self, ctx: &mut Context, n: usize, duration_us: u64, outage: Outage) {
         const REASON: &str = "connection refused";
+
         for pending in self.nodes[n].engine.go_down(ctx, duration_us) {
             if self.nodes[n].engine.rng.permille(500) {
                 // The driver never receives the real result.
@@ -704,22 +820,23 @@ impl Cluster {
             let (_, host) = self.nodes[n].engine_and_host();
             host.respond(ctx, &pending, Err(OpError::Unreachable(REASON.to_owned())));
         }
+
         let (engine, host) = self.nodes[n].engine_and_host();
         engine.disconnect(ctx, host, REASON);
-        if kills_containers {
+        if outage == Outage::KillsContainers {
             engine.kill_all(ctx, host);
         }
+
         ctx.schedule_in(duration_us, SimEvent::EngineRecovered { node: n });
     }
 }
 
 fn first_boot(members: Option<Vec<MemberEntry>>, initial_values: Vec<(Key, Value)>) -> FirstBoot {
-    let (availability, labels) = (Availability::Active, BTreeMap::new());
     FirstBoot {
         members,
         initial_values,
         network_settings: Default::default(),
-        availability,
-        labels,
+        availability: Availability::Active,
+        labels: BTreeMap::new(),
     }
 }

@@ -4,6 +4,8 @@
 //! against both the simulated and the real drivers, so that the two cannot diverge.
 
 use super::clock::SECOND;
+use super::engine::Outage;
+use super::node::ProcessEnd;
 use super::plan::{Conditions, Plan};
 use super::world::World;
 use peer_core::io::{Event, PersistId};
@@ -57,12 +59,14 @@ impl DriverHarness {
             ops: Vec::new(),
             faults: Vec::new(),
         };
+
         let mut world = World::new(&plan);
         world.cluster.captured_events = Some(Vec::new());
         let mut harness = Self {
             world,
             received: (0..nodes).map(|_| VecDeque::new()).collect(),
         };
+
         // The cores boot, but receive no events afterwards.
         harness
             .advance_until(|harness| harness.world.cluster.nodes.running_cores().count() == nodes);
@@ -73,19 +77,22 @@ impl DriverHarness {
     fn advance_until(&mut self, done: impl Fn(&Self) -> bool) -> bool {
         let end = self.world.ctx.now + TIMEOUT_US;
         while !done(self) {
-            if self.world.ctx.now > end || !self.world.advance(u64::MAX) {
+            if self.world.ctx.now > end {
                 return false;
             }
-            for (node, event) in self
-                .world
-                .cluster
-                .captured_events
-                .iter_mut()
-                .flat_map(|events| events.drain(..))
-            {
-                self.received[node].push_back(event);
+
+            let has_advanced = self.world.advance(u64::MAX);
+            if !has_advanced {
+                return false;
+            }
+
+            if let Some(events) = &mut self.world.cluster.captured_events {
+                for (node, event) in events.drain(..) {
+                    self.received[node].push_back(event);
+                }
             }
         }
+
         true
     }
 
@@ -115,14 +122,13 @@ impl DriverHarness {
 
     /// Makes a node's engine unreachable, or reachable again. Its containers keep running.
     pub fn engine_outage(&mut self, node: usize, down: bool) {
+        let World { ctx, cluster, .. } = &mut self.world;
         if down {
-            self.world
-                .cluster
-                .engine_down(&mut self.world.ctx, node, TIMEOUT_US, false);
+            cluster.engine_down(ctx, node, TIMEOUT_US, Outage::KeepsContainers);
         } else {
-            let (engine, host) = self.world.cluster.nodes[node].engine_and_host();
-            engine.back_at = self.world.ctx.now;
-            engine.recover(&mut self.world.ctx, host);
+            let (engine, host) = cluster.nodes[node].engine_and_host();
+            engine.back_at = ctx.now;
+            engine.recover(ctx, host);
         }
     }
 
@@ -157,9 +163,13 @@ impl DriverHarness {
 
     /// Ends a node's process, either gracefully or by a crash. The machine keeps running.
     pub fn stop(&mut self, node: usize, graceful: bool) {
-        self.world
-            .cluster
-            .stop_process(&mut self.world.ctx, node, graceful, false);
+        let end = if graceful {
+            ProcessEnd::Graceful
+        } else {
+            ProcessEnd::Crash
+        };
+        let World { ctx, cluster, .. } = &mut self.world;
+        cluster.stop_process(ctx, node, end);
         self.received[node].clear();
     }
 
@@ -170,13 +180,9 @@ impl DriverHarness {
 
     /// Makes node `by` reject all connections with `node`.
     pub fn ban(&mut self, by: usize, node: usize) {
-        let banned = self.world.cluster.nodes[node].id;
-        self.world.cluster.nodes[by]
-            .banned
-            .insert(banned, Vec::new());
-        self.world
-            .cluster
-            .net
-            .close_refused(&mut self.world.ctx, &self.world.cluster.nodes, by);
+        let World { ctx, cluster, .. } = &mut self.world;
+        let banned = cluster.nodes[node].id;
+        cluster.nodes[by].banned.insert(banned, Vec::new());
+        cluster.net.close_refused(ctx, &cluster.nodes, by);
     }
 }

@@ -63,14 +63,25 @@ impl PersistedState for DiskImage {
     }
 }
 
+/// The outcome of a batch of writes, which is decided when the batch is issued.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteOutcome {
+    /// The true time at which the core receives the result.
+    pub finishes_at: u64,
+    /// Whether the result is an error.
+    pub fails: bool,
+}
+
 /// One node's disk. All times are true time in microseconds.
 #[derive(Debug, Default)]
 pub struct Disk {
     image: DiskImage,
+    /// The batches that were issued but are not durable yet, oldest first.
     pending: VecDeque<(PersistId, Writes)>,
     /// Keys written since the last call to `take_touched_keys`. `None` before the first call and
     /// after a rollback, when any key may have changed.
     touched: Option<IndexSet<Blob, FixedState>>,
+    /// Earlier contents, each with its time, oldest first.
     snapshots: VecDeque<(u64, DiskImage)>,
     keeps_snapshots: bool,
     /// Writes fail until this time.
@@ -111,22 +122,29 @@ impl Disk {
         is_retry || !self.has_failed_write
     }
 
-    /// Decides the outcome of the next batch. Returns when it finishes, and whether it fails.
+    /// Decides the outcome of the next batch.
     pub fn schedule_write(
         &mut self,
         now: u64,
         is_retry: bool,
         mean_latency_us: u64,
         rng: &mut Rng,
-    ) -> (u64, bool) {
-        let slow = if self.slow_until > now {
+    ) -> WriteOutcome {
+        let extra_us = if self.slow_until > now {
             rng.exponential(self.slow_us)
         } else {
             0
         };
-        self.has_failed_write = self.full_until > now || !self.accepts(is_retry);
-        self.busy_until = (now + 50 + rng.exponential(mean_latency_us) + slow).max(self.busy_until);
-        (self.busy_until, self.has_failed_write)
+        let latency_us = 50 + rng.exponential(mean_latency_us) + extra_us;
+        self.busy_until = self.busy_until.max(now + latency_us);
+
+        let is_full = self.full_until > now;
+        self.has_failed_write = is_full || !self.accepts(is_retry);
+
+        WriteOutcome {
+            finishes_at: self.busy_until,
+            fails: self.has_failed_write,
+        }
     }
 
     /// Queues a batch. It is not durable until it completes.
@@ -136,19 +154,24 @@ impl Disk {
 
     /// Makes this batch and all earlier batches durable.
     pub fn complete(&mut self, id: PersistId, now: u64) {
-        if self.keeps_snapshots
-            && self
-                .snapshots
-                .back()
-                .is_none_or(|(at, _)| now - at >= SNAPSHOT_INTERVAL_US)
-        {
-            self.snapshots.push_back((now, self.image.clone()));
-            if self.snapshots.len() > MAX_SNAPSHOTS {
-                self.snapshots.pop_front();
-            }
+        if self.keeps_snapshots {
+            self.take_snapshot_if_due(now);
         }
+
         while let Some((_, writes)) = self.pending.pop_front_if(|(first, _)| *first <= id) {
             self.apply(&writes);
+        }
+    }
+
+    fn take_snapshot_if_due(&mut self, now: u64) {
+        let latest = self.snapshots.back();
+        if latest.is_some_and(|(at, _)| now - at < SNAPSHOT_INTERVAL_US) {
+            return;
+        }
+
+        self.snapshots.push_back((now, self.image.clone()));
+        if self.snapshots.len() > MAX_SNAPSHOTS {
+            self.snapshots.pop_front();
         }
     }
 
@@ -166,10 +189,12 @@ impl Disk {
 
     /// Simulates a crash: applies a random prefix of the queued batches and discards the rest.
     pub fn crash(&mut self, rng: &mut Rng) {
-        let arrived = rng.index(self.pending.len() + 1);
-        for (_, writes) in self.pending.drain(..).take(arrived).collect::<Vec<_>>() {
+        let kept = rng.index(self.pending.len() + 1);
+        let pending = std::mem::take(&mut self.pending);
+        for (_, writes) in pending.into_iter().take(kept) {
             self.apply(&writes);
         }
+
         self.busy_until = 0;
         self.has_failed_write = false;
     }
@@ -183,6 +208,7 @@ impl Disk {
     /// false if there is none.
     pub fn restore_snapshot(&mut self, now: u64, min_age: u64) -> bool {
         self.touched = None;
+
         let Some((_, image)) = self
             .snapshots
             .iter()
@@ -191,6 +217,7 @@ impl Disk {
         else {
             return false;
         };
+
         self.image = image.clone();
         self.snapshots.clear();
         true

@@ -4,10 +4,12 @@
 use super::clock::{MS, SECOND};
 use super::cluster::Cluster;
 use super::context::Context;
+use super::engine::Outage;
 use super::event::SimEvent;
 use super::exemptions::Exemption;
-use super::node::{Node, Nodes};
-use super::plan::{Fault, Plan, PlannedFault, Stall};
+use super::net::NetworkStall;
+use super::node::{Node, Nodes, ProcessEnd};
+use super::plan::{Fault, Plan, PlannedFault};
 use super::releases::NEXT_RELEASE;
 use super::trace::TimelineEvent;
 use peer_core::Core;
@@ -20,12 +22,15 @@ use peer_model::voter_set::VoterSet;
 use peer_model::wire::version::VersionRange;
 use std::collections::BTreeMap;
 
+/// The (sender, receiver) pairs of nodes between which a partition blocks the traffic.
+type Cuts = Vec<(usize, usize)>;
+
 /// The faults of a plan.
 pub struct FaultInjector {
     faults: Vec<PlannedFault>,
     keep_nodes_down: bool,
-    /// The blocked (sender, receiver) pairs of each active partition, by fault index.
-    cuts: BTreeMap<usize, Vec<(usize, usize)>>,
+    /// The active partitions by fault index.
+    cuts: BTreeMap<usize, Cuts>,
 }
 
 impl FaultInjector {
@@ -34,6 +39,7 @@ impl FaultInjector {
         for (index, fault) in plan.faults.iter().enumerate() {
             ctx.schedule_at(fault.at_ms * MS, SimEvent::Fault(index));
         }
+
         Self {
             faults: plan.faults.clone(),
             keep_nodes_down: plan.conditions.keep_nodes_down,
@@ -46,203 +52,78 @@ impl FaultInjector {
         if ctx.faults_ended {
             return;
         }
+
         let fault = self.faults[fault_index].fault.clone();
-        let node_count = cluster.nodes.len();
-        let duration_us = fault.duration_ms() * MS;
-        let is_checked = matches!(fault, Fault::PowerOffOthers { .. }) && ctx.is_fault_free();
-        cluster
-            .check
-            .survivors
-            .record_fault(ctx.now, is_checked.then_some(duration_us));
-        ctx.mark_disturbed(duration_us);
-        if fault.disrupts_communication() {
-            ctx.mark_disconnected(duration_us);
-        }
-        ctx.log(None, || format!("fault: {fault:?}"));
-        mark_on_timeline(ctx, &cluster.nodes, &fault);
-        let schedule_end =
-            |ctx: &mut Context| ctx.schedule_in(duration_us, SimEvent::EndFault(fault_index));
-        let until = ctx.now + duration_us;
+        record_start(ctx, cluster, &fault);
+
         match fault {
-            Fault::Crash {
-                node, power_loss, ..
-            } => crash(ctx, cluster, node % node_count, duration_us, power_loss),
-            Fault::CrashLeader { .. } => {
-                if let Some(node) = cluster.nodes.leader(ctx.now) {
-                    crash(ctx, cluster, node, duration_us, false);
-                }
+            Fault::Partition { .. }
+            | Fault::RingPartition { .. }
+            | Fault::IsolateLeader { .. }
+            | Fault::IsolateLeaderCrashOthers { .. } => {
+                self.start_partition(ctx, cluster, fault_index, &fault)
             }
-            Fault::PowerOffOthers { survivors, .. } => {
-                for node in (0..node_count)
-                    .filter(|n| survivors.iter().all(|survivor| survivor % node_count != *n))
-                {
-                    crash(ctx, cluster, node, duration_us, true);
-                }
+            Fault::PacketLoss { .. }
+            | Fault::Latency { .. }
+            | Fault::BandwidthLimit { .. }
+            | Fault::Redeliver { .. }
+            | Fault::NetworkStall { .. }
+            | Fault::StaggeredStalls { .. } => {
+                start_network_fault(ctx, cluster, fault_index, &fault)
             }
-            Fault::Restart { node, .. } => restart(ctx, cluster, node % node_count, duration_us),
-            Fault::Upgrade { node, .. } => {
-                install(ctx, cluster, node % node_count, NEXT_RELEASE, duration_us)
+            Fault::Crash { .. }
+            | Fault::CrashLeader { .. }
+            | Fault::PowerOffOthers { .. }
+            | Fault::Restart { .. }
+            | Fault::Upgrade { .. }
+            | Fault::Downgrade { .. }
+            | Fault::Pause { .. }
+            | Fault::PauseLeader { .. }
+            | Fault::SlowProcess { .. } => start_process_fault(ctx, cluster, &fault),
+            Fault::ClockJump { .. }
+            | Fault::LargeClockJump { .. }
+            | Fault::DiskSlow { .. }
+            | Fault::DiskFull { .. }
+            | Fault::DiskPressure { .. }
+            | Fault::DiskRollback { .. }
+            | Fault::Suspend { .. }
+            | Fault::ReplaceMachine { .. } => {
+                start_machine_fault(ctx, cluster, fault_index, &fault)
             }
-            Fault::Downgrade { node, .. } => install(
-                ctx,
-                cluster,
-                node % node_count,
-                VersionRange::CURRENT,
-                duration_us,
-            ),
-            Fault::Partition {
-                from,
-                to,
-                bidirectional,
-                ..
-            } => {
-                let pairs: Vec<(usize, usize)> = from
-                    .iter()
-                    .flat_map(|a| to.iter().map(move |b| (a % node_count, b % node_count)))
-                    .collect();
-                self.cut_pairs(ctx, cluster, fault_index, pairs, bidirectional);
-                schedule_end(ctx);
-            }
-            Fault::IsolateLeader { bidirectional, .. } => {
-                if let Some(leader) = cluster.nodes.leader(ctx.now) {
-                    let pairs = (0..node_count)
-                        .filter(|n| *n != leader)
-                        .map(|n| (leader, n))
-                        .collect();
-                    self.cut_pairs(ctx, cluster, fault_index, pairs, bidirectional);
-                    schedule_end(ctx);
-                }
-            }
-            Fault::IsolateLeaderCrashOthers { down_ms, .. } => {
-                if let Some(leader) = cluster.nodes.leader(ctx.now) {
-                    let others: Vec<usize> = (0..node_count).filter(|n| *n != leader).collect();
-                    self.cut_pairs(
-                        ctx,
-                        cluster,
-                        fault_index,
-                        others.iter().map(|n| (leader, *n)).collect(),
-                        true,
-                    );
-                    schedule_end(ctx);
-                    for node in others {
-                        crash(ctx, cluster, node, down_ms * MS, false);
-                    }
-                }
-            }
-            Fault::PacketLoss { permille, .. } => {
-                cluster.net.loss_permille = permille;
-                schedule_end(ctx);
-            }
-            Fault::Latency { extra_ms, .. } => {
-                cluster.net.extra_us = extra_ms * MS;
-                schedule_end(ctx);
-            }
-            Fault::Pause { node, .. } => cluster.nodes[node % node_count].pause(until),
-            Fault::PauseLeader { .. } => {
-                if let Some(node) = cluster.nodes.leader(ctx.now) {
-                    cluster.nodes[node].pause(until);
-                }
-            }
-            Fault::SlowProcess { node, cost_us, .. } => {
-                cluster.nodes[node % node_count].slow_until = until;
-                cluster.nodes[node % node_count].slow_cost_us = cost_us;
-            }
-            Fault::ClockJump { node, offset_ms } => {
-                cluster.nodes[node % node_count].clock.jump(offset_ms)
-            }
-            Fault::LargeClockJump {
-                node, offset_ms, ..
-            } => {
-                if start_large_clock_jump(ctx, cluster, node % node_count, offset_ms) {
-                    schedule_end(ctx);
-                }
-            }
-            Fault::DiskSlow { node, extra_ms, .. } => {
-                cluster.nodes[node % node_count].disk.slow_until = until;
-                cluster.nodes[node % node_count].disk.slow_us = extra_ms * MS;
-            }
-            Fault::DiskFull { node, .. } => {
-                cluster.nodes[node % node_count].disk.full_until = until
-            }
-            Fault::DiskPressure { node, .. } => {
-                cluster.nodes[node % node_count].short_of_space_until = Some(until)
-            }
-            Fault::DiskRollback {
-                node,
-                snapshot_age_ms,
-                ..
-            } => {
-                roll_back_disk(
-                    ctx,
-                    cluster,
-                    node % node_count,
-                    snapshot_age_ms * MS,
-                    duration_us,
-                );
-            }
-            Fault::EngineDown { node, .. } => {
-                cluster.engine_down(ctx, node % node_count, duration_us, false)
-            }
-            Fault::EngineRestart { node, .. } => {
-                cluster.engine_down(ctx, node % node_count, duration_us, true)
-            }
-            Fault::EngineHang { node, .. } => {
-                hang_engine(ctx, cluster, node % node_count, duration_us)
-            }
-            Fault::PullsFail { node, .. } => {
-                cluster.nodes[node % node_count].engine.pulls_fail_until = until
-            }
-            Fault::StartsFail { node, .. } => {
-                cluster.nodes[node % node_count].engine.starts_fail_until = until
-            }
-            Fault::EngineResponsesLost { node, .. } => {
-                cluster.nodes[node % node_count].engine.replies_lost_until = until
-            }
-            Fault::EngineEventsLost { node, .. } => {
-                cluster.nodes[node % node_count].engine.events_lost_until = until
-            }
-            Fault::NetworkStall { node, .. } => {
-                cluster.net.stalls.push((node % node_count, ctx.now, until))
-            }
-            Fault::StaggeredStalls { stalls } => {
-                let to_interval = |s: &Stall| {
-                    (
-                        s.node % node_count,
-                        ctx.now + s.from_ms * MS,
-                        ctx.now + s.until_ms * MS,
-                    )
-                };
-                let stalls: Vec<_> = stalls.iter().map(to_interval).collect();
-                cluster.net.stalls.extend(stalls);
-            }
-            Fault::BandwidthLimit { bytes_per_s, .. } => {
-                cluster.net.bytes_per_s = bytes_per_s.max(1_000);
-                schedule_end(ctx);
-            }
-            Fault::RingPartition { order, .. } => {
-                let ring: Vec<usize> = order.iter().map(|n| n % node_count).collect();
-                let pairs = distant_pairs(&ring);
-                self.cut_pairs(ctx, cluster, fault_index, pairs, true);
-                schedule_end(ctx);
-            }
-            Fault::Redeliver { permille, .. } => {
-                cluster.net.redeliver_permille = permille;
-                schedule_end(ctx);
-            }
-            Fault::Suspend { node, .. } => {
-                let node = node % node_count;
-                ctx.coverage.hit("a machine was suspended");
-                cluster.nodes[node].pause(until);
-                cluster.nodes[node].clock.suspend(ctx.now);
-                hang_engine(ctx, cluster, node, duration_us);
-                schedule_end(ctx);
-            }
-            Fault::ReplaceMachine { node, .. } => {
-                replace_machine(ctx, cluster, node % node_count, duration_us)
-            }
-            Fault::KillContainer { node, nth } => {
-                let (engine, host) = cluster.nodes[node % node_count].engine_and_host();
-                engine.kill_nth(ctx, host, nth);
+            Fault::EngineDown { .. }
+            | Fault::EngineRestart { .. }
+            | Fault::EngineHang { .. }
+            | Fault::PullsFail { .. }
+            | Fault::StartsFail { .. }
+            | Fault::EngineResponsesLost { .. }
+            | Fault::EngineEventsLost { .. }
+            | Fault::KillContainer { .. } => start_engine_fault(ctx, cluster, &fault),
+        }
+    }
+
+    /// Starts a partition, and schedules its end.
+    fn start_partition(
+        &mut self,
+        ctx: &mut Context,
+        cluster: &mut Cluster,
+        fault_index: usize,
+        fault: &Fault,
+    ) {
+        let Some(cuts) = partition_cuts(&cluster.nodes, fault, ctx.now) else {
+            return;
+        };
+
+        for (from, to) in &cuts {
+            cluster.net.cut(ctx, *from, *to);
+        }
+        self.cuts.insert(fault_index, cuts);
+        schedule_end(ctx, fault_index, fault);
+
+        if let Fault::IsolateLeaderCrashOthers { down_ms, .. } = fault
+            && let Some(leader) = cluster.nodes.leader(ctx.now)
+        {
+            for node in (0..cluster.nodes.len()).filter(|n| *n != leader) {
+                crash(ctx, cluster, node, down_ms * MS, ProcessEnd::Crash);
             }
         }
     }
@@ -255,8 +136,8 @@ impl FaultInjector {
                 replace_after_ms,
                 ..
             } => {
-                let (node, replace_after_ms) = (node % cluster.nodes.len(), *replace_after_ms);
-                end_large_clock_jump(ctx, cluster, fault_index, node, replace_after_ms);
+                let node = node % cluster.nodes.len();
+                end_large_clock_jump(ctx, cluster, fault_index, node, *replace_after_ms);
             }
             Fault::Partition { .. }
             | Fault::RingPartition { .. }
@@ -276,30 +157,9 @@ impl FaultInjector {
         }
     }
 
-    fn cut_pairs(
-        &mut self,
-        ctx: &mut Context,
-        cluster: &mut Cluster,
-        fault_index: usize,
-        pairs: Vec<(usize, usize)>,
-        bidirectional: bool,
-    ) {
-        let mut cut = Vec::new();
-        for (a, b) in pairs.into_iter().filter(|(a, b)| a != b) {
-            cut.push((a, b));
-            if bidirectional {
-                cut.push((b, a));
-            }
-        }
-        for (a, b) in &cut {
-            cluster.net.cut(ctx, *a, *b);
-        }
-        self.cuts.insert(fault_index, cut);
-    }
-
     fn reconnect_pairs(&mut self, ctx: &mut Context, cluster: &mut Cluster, fault_index: usize) {
-        for (a, b) in self.cuts.remove(&fault_index).unwrap_or_default() {
-            cluster.net.reconnect(ctx, &cluster.nodes, a, b);
+        for (from, to) in self.cuts.remove(&fault_index).unwrap_or_default() {
+            cluster.net.reconnect(ctx, &cluster.nodes, from, to);
         }
     }
 
@@ -308,40 +168,321 @@ impl FaultInjector {
     pub fn end_all(&mut self, ctx: &mut Context, cluster: &mut Cluster) {
         ctx.faults_ended = true;
         ctx.mark_disturbed(0);
+
         for fault_index in self.cuts.keys().copied().collect::<Vec<_>>() {
             self.reconnect_pairs(ctx, cluster, fault_index);
         }
         cluster.net.end_degradations();
+
         // Let pauses run to their end, so that the deferred events keep their order.
         for node in cluster.nodes.iter_mut() {
-            node.clock.resume(ctx.now);
-            node.correct_clock();
-            node.slow_until = 0;
-            node.disk.full_until = 0;
-            node.short_of_space_until = node.short_of_space_until.and(Some(0));
-            node.disk.slow_until = 0;
-            let (engine, host) = node.engine_and_host();
-            engine.end_faults(ctx, host);
+            repair_machine(ctx, node);
         }
-        let down: Vec<usize> = (0..cluster.nodes.len())
-            .filter(|n| cluster.nodes[*n].core.is_none() && !cluster.nodes[*n].gone)
-            .collect();
-        let mut dead = Vec::new();
-        for node in down {
-            if self.keep_nodes_down
-                && cluster.nodes[node].generation > 0
-                && quorum_survives_without(cluster, node, &dead)
-            {
-                dead.push(node);
-                cluster.nodes[node].gone = true;
-            } else {
-                ctx.schedule_in(MS, SimEvent::Start { node });
-            }
-        }
+
+        let dead = self.restart_stopped_nodes(ctx, cluster);
         ctx.log(None, || {
             format!("FAULTS ENDED; nodes that stay down: {dead:?}")
         });
         remove_replaced(ctx, cluster);
+    }
+
+    /// Starts the stopped nodes again. Returns those that stay down instead.
+    fn restart_stopped_nodes(&self, ctx: &mut Context, cluster: &mut Cluster) -> Vec<usize> {
+        let mut dead = Vec::new();
+        for n in 0..cluster.nodes.len() {
+            let node = &cluster.nodes[n];
+            if node.core.is_some() || node.gone {
+                continue;
+            }
+
+            let may_stay_down = self.keep_nodes_down && node.generation > 0;
+            if may_stay_down && quorum_survives_without(cluster, n, &dead) {
+                dead.push(n);
+                cluster.nodes[n].gone = true;
+            } else {
+                ctx.schedule_in(MS, SimEvent::Start { node: n });
+            }
+        }
+
+        dead
+    }
+}
+
+/// Ends the faults of a machine's clock, disk and engine, and the slowness of its process.
+fn repair_machine(ctx: &mut Context, node: &mut Node) {
+    node.clock.resume(ctx.now);
+    node.correct_clock();
+    node.slow_until = 0;
+    node.disk.full_until = 0;
+    node.disk.slow_until = 0;
+
+    // The node must keep measuring its free space, so that its disk pressure ends.
+    if node.short_of_space_until.is_some() {
+        node.short_of_space_until = Some(0);
+    }
+
+    let (engine, host) = node.engine_and_host();
+    engine.end_faults(ctx, host);
+}
+
+/// Informs the checks and the event log about a fault that starts now.
+fn record_start(ctx: &mut Context, cluster: &mut Cluster, fault: &Fault) {
+    let duration_us = fault.duration_ms() * MS;
+
+    // R2 applies only to a power failure in an otherwise fault-free cluster.
+    let is_checked = matches!(fault, Fault::PowerOffOthers { .. }) && ctx.is_fault_free();
+    cluster
+        .check
+        .survivors
+        .record_fault(ctx.now, is_checked.then_some(duration_us));
+
+    ctx.mark_disturbed(duration_us);
+    if fault.disrupts_communication() {
+        ctx.mark_disconnected(duration_us);
+    }
+
+    ctx.log(None, || format!("fault: {fault:?}"));
+    mark_on_timeline(ctx, &cluster.nodes, fault);
+}
+
+/// Schedules the call of [`FaultInjector::end`] for a fault that starts now.
+fn schedule_end(ctx: &mut Context, fault_index: usize, fault: &Fault) {
+    ctx.schedule_in(fault.duration_ms() * MS, SimEvent::EndFault(fault_index));
+}
+
+/// Returns what a partition blocks. Returns `None` for any other fault, and if there is no leader
+/// to isolate.
+fn partition_cuts(nodes: &Nodes, fault: &Fault, now: u64) -> Option<Cuts> {
+    let count = nodes.len();
+    match fault {
+        Fault::Partition {
+            from,
+            to,
+            bidirectional,
+            ..
+        } => {
+            let pairs = from
+                .iter()
+                .flat_map(|a| to.iter().map(move |b| (a % count, b % count)))
+                .collect();
+            Some(directed_cuts(pairs, *bidirectional))
+        }
+        Fault::IsolateLeader { bidirectional, .. } => {
+            Some(directed_cuts(leader_pairs(nodes, now)?, *bidirectional))
+        }
+        Fault::IsolateLeaderCrashOthers { .. } => {
+            Some(directed_cuts(leader_pairs(nodes, now)?, true))
+        }
+        Fault::RingPartition { order, .. } => {
+            let ring: Vec<usize> = order.iter().map(|n| n % count).collect();
+            Some(directed_cuts(distant_pairs(&ring), true))
+        }
+        _ => None,
+    }
+}
+
+/// Pairs the leader with each node. Returns `None` if there is no leader.
+fn leader_pairs(nodes: &Nodes, now: u64) -> Option<Vec<(usize, usize)>> {
+    let leader = nodes.leader(now)?;
+    Some((0..nodes.len()).map(|n| (leader, n)).collect())
+}
+
+/// Returns the directions to block between pairs of nodes. A node is never cut off from itself.
+fn directed_cuts(pairs: Vec<(usize, usize)>, bidirectional: bool) -> Cuts {
+    let mut cuts = Vec::new();
+    for (from, to) in pairs.into_iter().filter(|(from, to)| from != to) {
+        cuts.push((from, to));
+        if bidirectional {
+            cuts.push((to, from));
+        }
+    }
+
+    cuts
+}
+
+/// Starts a fault that degrades the network without partitioning it.
+fn start_network_fault(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    fault_index: usize,
+    fault: &Fault,
+) {
+    let Cluster { nodes, net, .. } = cluster;
+
+    match fault {
+        Fault::PacketLoss { permille, .. } => {
+            net.loss_permille = *permille;
+            schedule_end(ctx, fault_index, fault);
+        }
+        Fault::Latency { extra_ms, .. } => {
+            net.extra_us = extra_ms * MS;
+            schedule_end(ctx, fault_index, fault);
+        }
+        Fault::BandwidthLimit { bytes_per_s, .. } => {
+            net.bytes_per_s = (*bytes_per_s).max(1_000);
+            schedule_end(ctx, fault_index, fault);
+        }
+        Fault::Redeliver { permille, .. } => {
+            net.redeliver_permille = *permille;
+            schedule_end(ctx, fault_index, fault);
+        }
+        Fault::NetworkStall { node, duration_ms } => {
+            net.stalls.push(NetworkStall {
+                node: node % nodes.len(),
+                period: ctx.now..ctx.now + duration_ms * MS,
+            });
+        }
+        Fault::StaggeredStalls { stalls } => {
+            for stall in stalls {
+                net.stalls.push(NetworkStall {
+                    node: stall.node % nodes.len(),
+                    period: ctx.now + stall.from_ms * MS..ctx.now + stall.until_ms * MS,
+                });
+            }
+        }
+        _ => unreachable!("not a network fault: {fault:?}"),
+    }
+}
+
+/// Starts a fault that stops, freezes or slows down agents.
+fn start_process_fault(ctx: &mut Context, cluster: &mut Cluster, fault: &Fault) {
+    let count = cluster.nodes.len();
+    let duration_us = fault.duration_ms() * MS;
+    let until = ctx.now + duration_us;
+
+    match fault {
+        Fault::Crash {
+            node, power_loss, ..
+        } => {
+            let end = if *power_loss {
+                ProcessEnd::PowerLoss
+            } else {
+                ProcessEnd::Crash
+            };
+            crash(ctx, cluster, node % count, duration_us, end);
+        }
+        Fault::CrashLeader { .. } => {
+            if let Some(node) = cluster.nodes.leader(ctx.now) {
+                crash(ctx, cluster, node, duration_us, ProcessEnd::Crash);
+            }
+        }
+        Fault::PowerOffOthers { survivors, .. } => {
+            for node in 0..count {
+                if survivors.iter().all(|survivor| survivor % count != node) {
+                    crash(ctx, cluster, node, duration_us, ProcessEnd::PowerLoss);
+                }
+            }
+        }
+        Fault::Restart { node, .. } => restart(ctx, cluster, node % count, duration_us),
+        Fault::Upgrade { node, .. } => {
+            install(ctx, cluster, node % count, NEXT_RELEASE, duration_us)
+        }
+        Fault::Downgrade { node, .. } => install(
+            ctx,
+            cluster,
+            node % count,
+            VersionRange::CURRENT,
+            duration_us,
+        ),
+        Fault::Pause { node, .. } => cluster.nodes[node % count].pause(until),
+        Fault::PauseLeader { .. } => {
+            if let Some(node) = cluster.nodes.leader(ctx.now) {
+                cluster.nodes[node].pause(until);
+            }
+        }
+        Fault::SlowProcess { node, cost_us, .. } => {
+            let node = &mut cluster.nodes[node % count];
+            node.slow_until = until;
+            node.slow_cost_us = *cost_us;
+        }
+        _ => unreachable!("not a process fault: {fault:?}"),
+    }
+}
+
+/// Starts a fault that affects a clock, a disk or a whole machine.
+fn start_machine_fault(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    fault_index: usize,
+    fault: &Fault,
+) {
+    let count = cluster.nodes.len();
+    let duration_us = fault.duration_ms() * MS;
+    let until = ctx.now + duration_us;
+
+    match fault {
+        Fault::ClockJump { node, offset_ms } => cluster.nodes[node % count].clock.jump(*offset_ms),
+        Fault::LargeClockJump {
+            node, offset_ms, ..
+        } => {
+            let has_jumped = start_large_clock_jump(ctx, cluster, node % count, *offset_ms);
+            if has_jumped {
+                schedule_end(ctx, fault_index, fault);
+            }
+        }
+        Fault::DiskSlow { node, extra_ms, .. } => {
+            let disk = &mut cluster.nodes[node % count].disk;
+            disk.slow_until = until;
+            disk.slow_us = extra_ms * MS;
+        }
+        Fault::DiskFull { node, .. } => cluster.nodes[node % count].disk.full_until = until,
+        Fault::DiskPressure { node, .. } => {
+            cluster.nodes[node % count].short_of_space_until = Some(until)
+        }
+        Fault::DiskRollback {
+            node,
+            snapshot_age_ms,
+            ..
+        } => {
+            let min_age_us = snapshot_age_ms * MS;
+            roll_back_disk(ctx, cluster, node % count, min_age_us, duration_us);
+        }
+        Fault::Suspend { node, .. } => {
+            let node = node % count;
+            ctx.coverage.hit("a machine was suspended");
+            cluster.nodes[node].pause(until);
+            cluster.nodes[node].clock.suspend(ctx.now);
+            hang_engine(ctx, cluster, node, duration_us);
+            schedule_end(ctx, fault_index, fault);
+        }
+        Fault::ReplaceMachine { node, .. } => {
+            replace_machine(ctx, cluster, node % count, duration_us)
+        }
+        _ => unreachable!("not a machine fault: {fault:?}"),
+    }
+}
+
+/// Starts a fault that affects an engine or its containers.
+fn start_engine_fault(ctx: &mut Context, cluster: &mut Cluster, fault: &Fault) {
+    let count = cluster.nodes.len();
+    let duration_us = fault.duration_ms() * MS;
+    let until = ctx.now + duration_us;
+
+    match fault {
+        Fault::EngineDown { node, .. } => {
+            cluster.engine_down(ctx, node % count, duration_us, Outage::KeepsContainers)
+        }
+        Fault::EngineRestart { node, .. } => {
+            cluster.engine_down(ctx, node % count, duration_us, Outage::KillsContainers)
+        }
+        Fault::EngineHang { node, .. } => hang_engine(ctx, cluster, node % count, duration_us),
+        Fault::PullsFail { node, .. } => {
+            cluster.nodes[node % count].engine.pulls_fail_until = until
+        }
+        Fault::StartsFail { node, .. } => {
+            cluster.nodes[node % count].engine.starts_fail_until = until
+        }
+        Fault::EngineResponsesLost { node, .. } => {
+            cluster.nodes[node % count].engine.replies_lost_until = until
+        }
+        Fault::EngineEventsLost { node, .. } => {
+            cluster.nodes[node % count].engine.events_lost_until = until
+        }
+        Fault::KillContainer { node, nth } => {
+            let (engine, host) = cluster.nodes[node % count].engine_and_host();
+            engine.kill_nth(ctx, host, *nth);
+        }
+        _ => unreachable!("not an engine fault: {fault:?}"),
     }
 }
 
@@ -357,10 +498,16 @@ fn mark_on_timeline(ctx: &mut Context, nodes: &Nodes, fault: &Fault) {
                 | Fault::RingPartition { .. }
                 | Fault::Redeliver { .. }
         );
+
+        // Any other fault that names no node affects the leader.
         let mut affected: Vec<usize> = fault.nodes().into_iter().map(|n| n % nodes.len()).collect();
-        if affected.is_empty() && !affects_all_nodes {
-            affected.extend(nodes.leader(now));
+        if affected.is_empty()
+            && !affects_all_nodes
+            && let Some(leader) = nodes.leader(now)
+        {
+            affected.push(leader);
         }
+
         TimelineEvent::Fault {
             nodes: affected,
             until: now + fault.duration_ms() * MS,
@@ -373,12 +520,19 @@ fn mark_on_timeline(ctx: &mut Context, nodes: &Nodes, fault: &Fault) {
 fn distant_pairs(ring: &[usize]) -> Vec<(usize, usize)> {
     // Each node reaches this many neighbours on each side, which gives it a majority.
     let reach = (ring.len() / 2).div_ceil(2);
-    let apart = |a: usize, b: usize| a.abs_diff(b).min(ring.len() - a.abs_diff(b)) > reach;
-    let all_pairs = (0..ring.len()).flat_map(|a| (0..a).map(move |b| (a, b)));
-    all_pairs
-        .filter(|(a, b)| apart(*a, *b))
-        .map(|(a, b)| (ring[a], ring[b]))
-        .collect()
+
+    let mut pairs = Vec::new();
+    for later in 0..ring.len() {
+        for earlier in 0..later {
+            let steps = later - earlier;
+            let distance = steps.min(ring.len() - steps);
+            if distance > reach {
+                pairs.push((ring[later], ring[earlier]));
+            }
+        }
+    }
+
+    pairs
 }
 
 fn hang_engine(ctx: &mut Context, cluster: &mut Cluster, n: usize, duration_us: u64) {
@@ -394,18 +548,23 @@ fn roll_back_disk(
     min_age_us: u64,
     down_us: u64,
 ) {
-    if cluster.nodes[n].gone
-        || cannot_recover_promises(cluster, n) && ctx.is_exempt(Exemption::RestoreWithoutVoters)
-    {
+    if cluster.nodes[n].gone {
         return;
     }
-    cluster.stop_process(ctx, n, false, true);
+    if cannot_recover_promises(cluster, n) && ctx.is_exempt(Exemption::RestoreWithoutVoters) {
+        return;
+    }
+
+    cluster.stop_process(ctx, n, ProcessEnd::PowerLoss);
+
     let node = &mut cluster.nodes[n];
-    if node.disk.restore_snapshot(ctx.now, min_age_us) {
+    let is_restored = node.disk.restore_snapshot(ctx.now, min_age_us);
+    if is_restored {
         node.was_restored = true;
         node.starts_from_snapshot = true;
         cluster.check.on_disk_restored(node);
     }
+
     ctx.schedule_in(down_us, SimEvent::Start { node: n });
 }
 
@@ -417,14 +576,17 @@ fn start_large_clock_jump(
     n: usize,
     offset_ms: i64,
 ) -> bool {
-    let is_ahead = offset_ms > 0;
-    if cluster.nodes[n].core.is_none()
-        || cluster.nodes[n].clock_jump_ms != 0
-        || cluster.nodes[n].writes_rejected
-        || is_ahead && !may_destroy(ctx, cluster, n)
-    {
+    let node = &cluster.nodes[n];
+    let has_earlier_jump = node.clock_jump_ms != 0 || node.writes_rejected;
+    if node.core.is_none() || has_earlier_jump {
         return false;
     }
+
+    let is_ahead = offset_ms > 0;
+    if is_ahead && !may_destroy(ctx, cluster, n) {
+        return false;
+    }
+
     ctx.coverage.hit(if is_ahead {
         "a wall clock was days ahead"
     } else {
@@ -451,10 +613,18 @@ fn end_large_clock_jump(
             ctx.mark_disturbed(replace_after_ms * MS);
             ctx.schedule_in(replace_after_ms * MS, SimEvent::EndFault(fault_index));
         }
-    } else if cluster.nodes[n].gone {
+        return;
+    }
+
+    if cluster.nodes[n].gone {
         cluster.nodes[n].writes_rejected = false;
-    } else if cluster.nodes[n].writes_rejected && ctx.is_exempt(Exemption::ClockWasAhead) {
+        return;
+    }
+
+    if cluster.nodes[n].writes_rejected && ctx.is_exempt(Exemption::ClockWasAhead) {
         replace_machine(ctx, cluster, n, SECOND);
+
+        // The machine was not replaced, because the quorum still needs it.
         if cluster.nodes[n].writes_rejected {
             ctx.mark_disturbed(SECOND);
             ctx.schedule_in(SECOND, SimEvent::EndFault(fault_index));
@@ -464,43 +634,51 @@ fn end_large_clock_jump(
 
 /// Replaces a machine with an empty one if a quorum survives without it.
 fn replace_machine(ctx: &mut Context, cluster: &mut Cluster, n: usize, duration_us: u64) {
-    if cluster.nodes[n].gone || cluster.nodes[n].generation == 0 || !may_destroy(ctx, cluster, n) {
+    if cluster.nodes[n].gone || cluster.nodes[n].generation == 0 {
         return;
     }
+    if !may_destroy(ctx, cluster, n) {
+        return;
+    }
+
     cluster.replace_machine(ctx, n);
     ctx.coverage
         .hit("a machine was replaced by one with an empty disk");
     ctx.schedule_in(duration_us, SimEvent::Start { node: n });
 }
 
+/// Returns whether machine `n` may be lost: the quorum does not need it, or the plan switches that
+/// exemption off.
 fn may_destroy(ctx: &mut Context, cluster: &Cluster, n: usize) -> bool {
-    quorum_survives_without(cluster, n, &[]) || !ctx.is_exempt(Exemption::QuorumLoss)
-}
-
-fn crash(
-    ctx: &mut Context,
-    cluster: &mut Cluster,
-    node: usize,
-    duration_us: u64,
-    power_loss: bool,
-) {
-    if cluster.nodes[node].core.is_some() {
-        ctx.log(Some(node), || {
-            if power_loss {
-                "POWER CUT".into()
-            } else {
-                "KILLED".into()
-            }
-        });
-        cluster.stop_process(ctx, node, false, power_loss);
-        ctx.schedule_in(duration_us, SimEvent::Start { node });
+    if quorum_survives_without(cluster, n, &[]) {
+        return true;
     }
+
+    !ctx.is_exempt(Exemption::QuorumLoss)
 }
 
+/// Ends a running agent without a shutdown, and starts it again after `duration_us`.
+fn crash(ctx: &mut Context, cluster: &mut Cluster, node: usize, duration_us: u64, end: ProcessEnd) {
+    if cluster.nodes[node].core.is_none() {
+        return;
+    }
+
+    let text = if end == ProcessEnd::PowerLoss {
+        "POWER CUT"
+    } else {
+        "KILLED"
+    };
+    ctx.log(Some(node), || text.to_owned());
+    cluster.stop_process(ctx, node, end);
+    ctx.schedule_in(duration_us, SimEvent::Start { node });
+}
+
+/// Stops a running agent gracefully, and starts it again after `duration_us`.
 fn restart(ctx: &mut Context, cluster: &mut Cluster, node: usize, duration_us: u64) {
     if cluster.nodes[node].core.is_none() || cluster.nodes[node].restart_at.is_some() {
         return;
     }
+
     // Allow at least one second for the graceful shutdown.
     let restart_at = ctx.now + duration_us.max(SECOND);
     cluster.nodes[node].restart_at = Some(restart_at);
@@ -508,6 +686,7 @@ fn restart(ctx: &mut Context, cluster: &mut Cluster, node: usize, duration_us: u
     ctx.schedule_at(restart_at, SimEvent::Start { node });
 }
 
+/// Installs a release on a node and restarts its agent.
 fn install(
     ctx: &mut Context,
     cluster: &mut Cluster,
@@ -528,6 +707,7 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
     if cluster.nodes.replaced.is_empty() || !cluster.nodes.iter().any(|node| node.was_restored) {
         return;
     }
+
     let Some(node) = cluster
         .nodes
         .responsive(0, ctx.now)
@@ -538,27 +718,28 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
     let Some(core) = cluster.nodes[node].core.as_ref() else {
         return;
     };
-    let is_removed = |id: &NodeId| {
-        let value = core
-            .inspect()
-            .store()
-            .record(&Key::NodeSpec(*id))
-            .and_then(|record| record.value.as_ref());
-        matches!(value, Some(Value::NodeSpec(spec)) if spec.removed)
-    };
+
     let remaining: Vec<NodeId> = cluster
         .nodes
         .replaced
         .iter()
         .copied()
-        .filter(|id| !is_removed(id))
+        .filter(|id| !has_removal(core, *id))
         .collect();
     if remaining.is_empty() || !ctx.is_exempt(Exemption::LostMachinesAfterRestore) {
         return;
     }
+
     for id in remaining {
         cluster.request(ctx, node, Request::RemoveNode { id, force: true }, None);
     }
+}
+
+/// Returns whether `core` has the record that removes node `id`.
+fn has_removal(core: &Core, id: NodeId) -> bool {
+    let record = core.inspect().store().record(&Key::NodeSpec(id));
+    let value = record.and_then(|record| record.value.as_ref());
+    matches!(value, Some(Value::NodeSpec(spec)) if spec.removed)
 }
 
 /// Powers off a removed node that cannot discover its removal, as its operator would.
@@ -567,35 +748,42 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
 /// was restored to a time before any current member joined, it has no member to contact, and no
 /// member contacts it.
 pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
-    let is_stranded = |(n, core): &(usize, &Core)| {
-        let node = &cluster.nodes[*n];
-        let mut others = cluster
-            .nodes
-            .iter()
-            .filter(|other| other.id != node.id && !other.gone)
-            .peekable();
-        node.was_restored
-            && others.peek().is_some()
-            && others.all(|other| {
-                other.banned.contains_key(&node.id)
-                    && core
-                        .inspect()
-                        .membership()
-                        .member_generation(other.id)
-                        .is_none()
-            })
-    };
-    let Some((n, _)) = cluster.nodes.running_cores().find(is_stranded) else {
+    let nodes = &cluster.nodes;
+    let stranded = nodes
+        .running_cores()
+        .find(|(n, core)| is_stranded(nodes, &nodes[*n], core));
+    let Some((n, _)) = stranded else {
         return;
     };
     if !ctx.is_exempt(Exemption::StrandedNode) {
         return;
     }
+
     ctx.log(Some(n), || {
         "powered off: it was removed and has no member to contact".to_owned()
     });
     cluster.nodes[n].gone = true;
-    cluster.stop_process(ctx, n, false, true);
+    cluster.stop_process(ctx, n, ProcessEnd::PowerLoss);
+}
+
+/// Returns whether all other members have banned a restored node, and its core lists none of them.
+fn is_stranded(nodes: &Nodes, node: &Node, core: &Core) -> bool {
+    if !node.was_restored {
+        return false;
+    }
+
+    let others: Vec<&Node> = nodes
+        .iter()
+        .filter(|other| other.id != node.id && !other.gone)
+        .collect();
+    if others.is_empty() {
+        return false;
+    }
+
+    let membership = core.inspect().membership();
+    others.iter().all(|other| {
+        other.banned.contains_key(&node.id) && membership.member_generation(other.id).is_none()
+    })
 }
 
 /// Returns whether `node` could not recover its promises after a disk rollback.
@@ -604,13 +792,8 @@ pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
 /// recovering themselves. Neither is possible if a voter is permanently lost and too few others
 /// remain (seed 32494, profile rewind, 600 s).
 fn cannot_recover_promises(cluster: &Cluster, node: usize) -> bool {
-    let lost = |voter: &NodeId| {
-        cluster
-            .nodes
-            .index_of(*voter)
-            .is_none_or(|n| cluster.nodes[n].gone)
-    };
-    cluster.voters.iter().any(lost) && !quorum_survives_without(cluster, node, &[])
+    let has_lost_voter = cluster.voters.iter().any(|id| cluster.nodes.is_lost(*id));
+    has_lost_voter && !quorum_survives_without(cluster, node, &[])
 }
 
 /// Returns whether every relevant voter set keeps a majority without `node` and the nodes in
@@ -619,62 +802,79 @@ fn cannot_recover_promises(cluster: &Cluster, node: usize) -> bool {
 /// This includes the committed voter set, because the leader reverts to it if a change is not
 /// confirmed in time (seed 30368, profile rewind, 600 s).
 fn quorum_survives_without(cluster: &Cluster, node: usize, dead: &[usize]) -> bool {
-    let on_disk = |n: &Node| n.disk.image().lease().map(|lease| lease.voter_set);
-    let in_use = |n: &Node| {
-        n.core
-            .as_ref()
-            .map(|c| c.inspect().lease().voter_set().clone())
-    };
-    let known: Vec<VoterSet> = cluster
+    let remaining: Vec<NodeId> = cluster
         .nodes
         .iter()
-        .flat_map(|n| [on_disk(n), in_use(n)])
-        .flatten()
+        .filter(|other| other.index != node && !dead.contains(&other.index))
+        .filter(|other| can_vote(cluster, other))
+        .map(|other| other.id)
         .collect();
-    let latest = known.iter().map(|set| set.id).max();
-    let is_relevant =
-        |set: &&VoterSet| Some(set.id) == latest || set.voters.contains(&cluster.nodes[node].id);
-    let remaining: Vec<_> = (0..cluster.nodes.len())
-        .filter(|n| *n != node && !dead.contains(n) && !cluster.nodes[*n].gone)
-        // A node with a restored disk cannot vote until it has recovered its promises.
-        .filter(|n| {
-            !cluster.nodes[*n].starts_from_snapshot
-                && cluster.nodes[*n]
-                    .core
-                    .as_ref()
-                    .is_none_or(|c| !c.inspect().lease().is_recovering())
-        })
-        // A node whose writes are rejected will be replaced. A removed node is already banned
-        // by others (seed 234, profile one).
-        .filter(|n| !cluster.nodes[*n].writes_rejected)
-        .filter(|n| {
-            !cluster
-                .nodes
-                .iter()
-                .any(|other| other.banned.contains_key(&cluster.nodes[*n].id))
-        })
-        .map(|n| cluster.nodes[n].id)
-        .filter(|id| !is_worker_anywhere(cluster, *id))
-        .collect();
-    let committed_has_majority = cluster
-        .voters
-        .iter()
-        .filter(|v| remaining.contains(v))
-        .count()
-        * 2
-        > cluster.voters.len();
-    known
-        .iter()
-        .filter(is_relevant)
+    if remaining.len() < 2 {
+        return false;
+    }
+
+    let remaining_voters = cluster.voters.iter().filter(|id| remaining.contains(id));
+    if remaining_voters.count() * 2 <= cluster.voters.len() {
+        return false;
+    }
+
+    // The loss affects the latest voter set, and every older one that contains the node.
+    let sets = known_voter_sets(&cluster.nodes);
+    let latest = sets.iter().map(|set| set.id).max();
+    sets.iter()
+        .filter(|set| Some(set.id) == latest || set.voters.contains(&cluster.nodes[node].id))
         .all(|set| set.is_majority(&remaining))
-        && committed_has_majority
-        && remaining.len() >= 2
+}
+
+/// Returns the voter sets that the nodes have on disk or in memory.
+fn known_voter_sets(nodes: &Nodes) -> Vec<VoterSet> {
+    let mut sets = Vec::new();
+    for node in nodes.iter() {
+        if let Some(lease) = node.disk.image().lease() {
+            sets.push(lease.voter_set);
+        }
+        if let Some(core) = &node.core {
+            sets.push(core.inspect().lease().voter_set().clone());
+        }
+    }
+
+    sets
+}
+
+/// Returns whether a quorum can rely on a node, once that node is running.
+fn can_vote(cluster: &Cluster, node: &Node) -> bool {
+    if node.gone {
+        return false;
+    }
+
+    // A node with a restored disk cannot vote until it has recovered its promises.
+    let core = node.core.as_ref();
+    if node.starts_from_snapshot || core.is_some_and(|core| core.inspect().lease().is_recovering())
+    {
+        return false;
+    }
+
+    // A node whose writes are rejected will be replaced.
+    if node.writes_rejected {
+        return false;
+    }
+
+    // A removed node is already banned by others (seed 234, profile one).
+    if cluster
+        .nodes
+        .iter()
+        .any(|other| other.banned.contains_key(&node.id))
+    {
+        return false;
+    }
+
+    !is_worker_anywhere(cluster, node.id)
 }
 
 /// Returns whether any node has a record in memory or on disk that makes `id` a worker.
 fn is_worker_anywhere(cluster: &Cluster, id: NodeId) -> bool {
+    let key = Key::Admission(id);
     cluster.nodes.iter().filter(|node| !node.gone).any(|node| {
-        let key = Key::Admission(id);
         let value = match &node.core {
             Some(core) => core.inspect().store().get(&key).cloned(),
             None => node

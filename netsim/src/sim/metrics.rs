@@ -16,9 +16,9 @@ use std::sync::{Arc, OnceLock};
 /// The measurements collected during a benchmark.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// "Node down" notices: the true time, the index of the reporting node, and the node marked
-    /// down.
-    pub downs: Vec<(u64, usize, NodeId)>,
+    /// The "node down" notices of all nodes, in time order.
+    pub downs: Vec<DownNotice>,
+    /// The version whose propagation is measured.
     watched: Option<(Key, Hlc)>,
     /// The true time at which each node received the watched version.
     pub reached: Vec<Option<u64>>,
@@ -27,6 +27,17 @@ pub struct Metrics {
     blobs: BTreeSet<Blob>,
     /// Number of blobs that remained after unused ones were last dropped.
     blobs_after_prune: usize,
+}
+
+/// A node's report that another node is down.
+#[derive(Debug, Clone, Copy)]
+pub struct DownNotice {
+    /// The true time of the report.
+    pub at: u64,
+    /// The index of the reporting node.
+    pub observer: usize,
+    /// The node that was marked down.
+    pub node: NodeId,
 }
 
 /// The subsystem that a message belongs to. Used as an index into [`Traffic`].
@@ -40,54 +51,76 @@ pub enum MessageKind {
     Lease,
 }
 
-/// Message and byte counts for each [`MessageKind`].
-pub type Traffic = [(u64, u64); 3];
+/// The number and the total size of some messages.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MessageCount {
+    /// Number of messages.
+    pub messages: u64,
+    /// Their total size.
+    pub bytes: u64,
+}
+
+/// The counts for each [`MessageKind`].
+pub type Traffic = [MessageCount; 3];
 
 /// Adds one encoded message to the counts.
 pub fn count(traffic: &mut Traffic, bytes: &[u8]) {
-    let (messages, total) = &mut traffic[message_kind(bytes) as usize];
-    *messages += 1;
-    *total += bytes.len() as u64;
+    let count = &mut traffic[message_kind(bytes) as usize];
+    count.messages += 1;
+    count.bytes += bytes.len() as u64;
 }
 
-/// Classifies an encoded message by its variant tag, which follows the format and version bytes.
+/// The position of a message's variant tag, which follows the format and version bytes.
+const TAG_POSITION: usize = 2;
+
+/// Classifies an encoded message by its variant tag.
 fn message_kind(bytes: &[u8]) -> MessageKind {
     static TAGS: OnceLock<Vec<(u8, MessageKind)>> = OnceLock::new();
-    let tags = TAGS.get_or_init(|| {
-        let ballot = Term {
-            round: 0,
-            node: NodeId::from_u128(0),
-        };
-        let membership_messages = [
-            Message::Gossip(Vec::new()),
-            Message::Members {
-                members: Vec::new(),
-                reply_requested: false,
-            },
-            Message::Leaving,
-            Message::MemberHashes {
-                buckets: Vec::new(),
-            },
-            Message::MemberBuckets {
-                bucket_count: 1,
-                buckets: BTreeSet::new(),
-                members: Vec::new(),
-                reply_requested: false,
-            },
-        ];
-        let tag = |message: &Message| codec::encode(message).get(2).copied().unwrap_or_default();
-        let mut tags: Vec<(u8, MessageKind)> = membership_messages
-            .iter()
-            .map(|m| (tag(m), MessageKind::Members))
-            .collect();
-        tags.push((
-            tag(&Message::Lease(LeaseMessage::Release { ballot })),
-            MessageKind::Lease,
-        ));
-        tags
-    });
-    let found = tags.iter().find(|(tag, _)| Some(tag) == bytes.get(2));
+
+    let tags = TAGS.get_or_init(known_tags);
+    let found = tags
+        .iter()
+        .find(|(tag, _)| Some(tag) == bytes.get(TAG_POSITION));
     found.map_or(MessageKind::Records, |(_, kind)| *kind)
+}
+
+/// Returns the tags of the membership and lease messages, by encoding one message of each variant.
+fn known_tags() -> Vec<(u8, MessageKind)> {
+    let ballot = Term {
+        round: 0,
+        node: NodeId::from_u128(0),
+    };
+    let membership_messages = [
+        Message::Gossip(Vec::new()),
+        Message::Members {
+            members: Vec::new(),
+            reply_requested: false,
+        },
+        Message::Leaving,
+        Message::MemberHashes {
+            buckets: Vec::new(),
+        },
+        Message::MemberBuckets {
+            bucket_count: 1,
+            buckets: BTreeSet::new(),
+            members: Vec::new(),
+            reply_requested: false,
+        },
+    ];
+    let lease_message = Message::Lease(LeaseMessage::Release { ballot });
+
+    let mut tags = Vec::new();
+    for message in &membership_messages {
+        tags.push((tag_of(message), MessageKind::Members));
+    }
+    tags.push((tag_of(&lease_message), MessageKind::Lease));
+
+    tags
+}
+
+fn tag_of(message: &Message) -> u8 {
+    let bytes = codec::encode(message);
+    bytes.get(TAG_POSITION).copied().unwrap_or_default()
 }
 
 /// Blobs of this size or larger are not interned.
@@ -109,20 +142,24 @@ thread_local! {
 /// share no objects.
 pub fn intern_record(record: Record) -> Arc<Record> {
     INTERNER.with_borrow_mut(|interner| {
+        // Drop the records that no core uses whenever their number has doubled.
         if interner.records.len() > 2 * interner.len_after_prune + 10_000 {
             interner
                 .records
                 .retain(|_, record| Arc::strong_count(record) > 1);
             interner.len_after_prune = interner.records.len();
         }
-        match interner.records.get(&record.position()) {
-            Some(known) if **known == record => known.clone(),
-            _ => {
-                let (position, record) = (record.position(), Arc::new(record));
-                interner.records.insert(position, record.clone());
-                record
-            }
+
+        let position = record.position();
+        if let Some(known) = interner.records.get(&position)
+            && **known == record
+        {
+            return known.clone();
         }
+
+        let record = Arc::new(record);
+        interner.records.insert(position, record.clone());
+        record
     })
 }
 
@@ -132,10 +169,13 @@ impl Metrics {
         if let Some(known) = self.blobs.get(bytes.as_slice()) {
             return known.clone();
         }
+
+        // Drop the blobs that no disk uses whenever their number has doubled.
         if self.blobs.len() > 2 * self.blobs_after_prune + 10_000 {
             self.blobs.retain(|blob| Rc::strong_count(blob) > 1);
             self.blobs_after_prune = self.blobs.len();
         }
+
         let blob: Blob = bytes.into();
         if blob.len() < MAX_INTERNED_BYTES {
             self.blobs.insert(blob.clone());
@@ -147,7 +187,9 @@ impl Metrics {
     pub fn watch(&mut self, nodes: &Nodes, now: u64, key: Key, version: Hlc) {
         self.reached = vec![None; nodes.len()];
         self.watched = Some((key, version));
-        nodes.iter().for_each(|node| self.observe(node, now));
+        for node in nodes.iter() {
+            self.observe(node, now);
+        }
     }
 
     /// Stops the recording that [`Metrics::watch`] started.
@@ -160,14 +202,14 @@ impl Metrics {
         let (Some((key, version)), Some(core)) = (&self.watched, &node.core) else {
             return;
         };
+
         let reached = &mut self.reached[node.index];
-        if reached.is_none()
-            && core
-                .inspect()
-                .store()
-                .index(key)
-                .is_some_and(|stored| stored >= *version)
-        {
+        if reached.is_some() {
+            return;
+        }
+
+        let stored = core.inspect().store().index(key);
+        if stored.is_some_and(|stored| stored >= *version) {
             *reached = Some(now);
         }
     }

@@ -10,7 +10,7 @@ use super::clock::{MS, SECOND};
 use super::context::Context;
 use super::event::SimEvent;
 use super::metrics::{self, Traffic};
-use super::node::Nodes;
+use super::node::{Nodes, ProcessEnd};
 use super::plan::{Conditions, Plan};
 use super::trace::TimelineEvent;
 use crate::rng::Rng;
@@ -18,6 +18,7 @@ use peer_core::io::Event;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message};
+use std::ops::Range;
 
 /// Idle timeout of a connection. This and the handshake timeout match the agent's transport.
 const IDLE_TIMEOUT_US: u64 = 15 * SECOND;
@@ -35,13 +36,50 @@ const MAX_REDELIVERY_DELAY_US: u64 = 8 * SECOND;
 /// Maximum number of messages queued during a handshake. The oldest are dropped first.
 const MAX_QUEUED: usize = 1_024;
 
+/// A message that waits for a handshake.
+#[derive(Debug)]
+struct QueuedMessage {
+    datagram: bool,
+    bytes: Vec<u8>,
+}
+
+/// The two ends of an established connection, in the direction of a message.
+#[derive(Debug, Clone, Copy)]
+struct Connection {
+    from: usize,
+    to: usize,
+    /// The generation of the receiver when the connection was established.
+    generation: u32,
+}
+
+impl Connection {
+    /// Schedules the arrival of a message `delay` microseconds from now.
+    fn deliver_in(self, ctx: &mut Context, delay: u64, bytes: Vec<u8>) {
+        let event = SimEvent::Deliver {
+            from: self.from,
+            to: self.to,
+            generation: self.generation,
+            bytes,
+        };
+        ctx.schedule_in(delay, event);
+    }
+}
+
+/// A period in which all traffic to and from a node is held back.
+#[derive(Debug, Clone)]
+pub struct NetworkStall {
+    /// The node's index.
+    pub node: usize,
+    /// The period in true time.
+    pub period: Range<u64>,
+}
+
 #[derive(Debug, Default)]
 enum LinkState {
     #[default]
     Idle,
-    /// The handshake is in progress. Holds the queued messages, each with a flag that is true for a
-    /// datagram.
-    Dialing(Vec<(bool, Vec<u8>)>),
+    /// The handshake is in progress.
+    Dialing(Vec<QueuedMessage>),
     Up {
         /// The generation of the peer when the connection was established.
         generation: u32,
@@ -65,6 +103,23 @@ struct Link {
     free_at: u64,
 }
 
+impl Link {
+    fn is_up(&self) -> bool {
+        matches!(self.state, LinkState::Up { .. })
+    }
+
+    fn is_dialing(&self) -> bool {
+        matches!(self.state, LinkState::Dialing(_))
+    }
+
+    /// Closes the link, cancels its idle timeout and drops its undelivered messages.
+    fn close(&mut self) {
+        self.state = LinkState::Idle;
+        self.closes_at = None;
+        self.undelivered.clear();
+    }
+}
+
 /// The links between all nodes, and the active network faults.
 pub struct Net {
     nodes: usize,
@@ -83,9 +138,8 @@ pub struct Net {
     pub bytes_per_s: u64,
     /// Probability in permille that a message is delivered again later.
     pub redeliver_permille: u32,
-    /// Network stalls: the node index, and the start and end of the period in which its traffic is
-    /// delayed.
-    pub stalls: Vec<(usize, u64, u64)>,
+    /// The past, active and future network stalls.
+    pub stalls: Vec<NetworkStall>,
     /// Total number of handshakes started.
     pub dials: u64,
     /// Total number of messages sent.
@@ -101,6 +155,7 @@ impl Net {
     pub fn new(plan: &Plan) -> Self {
         let nodes = plan.total_nodes();
         let links = (0..nodes * nodes).map(|_| None).collect();
+
         Self {
             nodes,
             links,
@@ -137,35 +192,45 @@ impl Net {
         self.links[from * self.nodes + to].get_or_insert_default()
     }
 
+    /// Returns a link without allocating it.
+    fn existing_link(&self, from: usize, to: usize) -> Option<&Link> {
+        self.links[from * self.nodes + to].as_deref()
+    }
+
     /// Returns whether the link from `from` to `to` is established and still needed. The transport
     /// closes other links on a timer. The simulator does so when it next uses the link.
     pub fn is_open(&self, nodes: &Nodes, from: usize, to: usize, now: u64) -> bool {
-        let link = |a: usize, b: usize| self.links[a * self.nodes + b].as_deref();
-        let is_recent =
-            |a, b| link(a, b).is_some_and(|link| now < link.last_sent_at + UNUSED_TIMEOUT_US);
-        let is_kept = || {
-            nodes[from]
-                .core
-                .as_ref()
-                .is_some_and(|c| c.query().regular_peers().contains(&nodes[to].id))
-        };
-        link(from, to).is_some_and(|link| matches!(link.state, LinkState::Up { .. }))
-            && (is_recent(from, to) || is_recent(to, from) || is_kept())
+        if !self.existing_link(from, to).is_some_and(Link::is_up) {
+            return false;
+        }
+
+        if self.was_used_recently(from, to, now) || self.was_used_recently(to, from, now) {
+            return true;
+        }
+
+        let core = nodes[from].core.as_ref();
+        core.is_some_and(|core| core.query().regular_peers().contains(&nodes[to].id))
+    }
+
+    fn was_used_recently(&self, from: usize, to: usize, now: u64) -> bool {
+        self.existing_link(from, to)
+            .is_some_and(|link| now < link.last_sent_at + UNUSED_TIMEOUT_US)
     }
 
     /// Returns whether a partition blocks traffic from `from` to `to`.
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.links[from * self.nodes + to]
-            .as_ref()
+        self.existing_link(from, to)
             .is_some_and(|link| link.cuts > 0)
     }
 
     /// Returns the end of the longest active stall that affects either node.
     fn stalled_until(&self, from: usize, to: usize, now: u64) -> Option<u64> {
-        let active = self.stalls.iter().filter(|(node, began, until)| {
-            (*node == from || *node == to) && (*began..*until).contains(&now)
-        });
-        active.map(|(_, _, until)| *until).max()
+        self.stalls
+            .iter()
+            .filter(|stall| stall.node == from || stall.node == to)
+            .filter(|stall| stall.period.contains(&now))
+            .map(|stall| stall.period.end)
+            .max()
     }
 
     /// Returns the delay that the bandwidth limit adds to a message, or `None` if a datagram is
@@ -181,12 +246,14 @@ impl Net {
         if self.bytes_per_s == 0 {
             return Some(0);
         }
+
         let delay = bytes as u64 * SECOND / self.bytes_per_s;
         let link = self.link(from, to);
         let queue_delay = link.free_at.saturating_sub(now);
         if datagram && queue_delay > MAX_QUEUE_DELAY_US {
             return None;
         }
+
         link.free_at = now + queue_delay + delay;
         Some(queue_delay + delay)
     }
@@ -206,6 +273,18 @@ impl Net {
         self.rng.permille(self.loss_permille)
     }
 
+    /// Sends a reliable message.
+    pub fn send_reliable(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        from: usize,
+        to: usize,
+        bytes: Vec<u8>,
+    ) {
+        self.send(ctx, nodes, from, to, false, bytes);
+    }
+
     /// Sends a datagram or a reliable message, and dials the link first if necessary.
     pub fn send(
         &mut self,
@@ -219,50 +298,71 @@ impl Net {
         self.sent += 1;
         self.bytes += bytes.len() as u64;
         metrics::count(&mut self.traffic, &bytes);
+
         if nodes[from].banned.contains_key(&nodes[to].id) {
             return;
         }
+
         let is_open = self.is_open(nodes, from, to, ctx.now);
         let link = self.link(from, to);
         link.last_sent_at = ctx.now;
-        if !is_open && matches!(link.state, LinkState::Up { .. }) {
-            (link.state, link.closes_at) = (LinkState::Idle, None);
-            link.undelivered.clear();
+
+        // The transport would already have closed this unused link on a timer.
+        if !is_open && link.is_up() {
+            link.close();
         }
+
         match &mut link.state {
             LinkState::Up { generation } => {
-                let generation = *generation;
-                self.transmit(ctx, nodes, (from, to), generation, datagram, bytes);
+                let connection = Connection {
+                    from,
+                    to,
+                    generation: *generation,
+                };
+                self.transmit(ctx, nodes, connection, datagram, bytes);
             }
             LinkState::Dialing(queue) => {
-                queue.push((datagram, bytes));
+                queue.push(QueuedMessage { datagram, bytes });
                 if queue.len() > MAX_QUEUED {
                     queue.remove(0);
                 }
             }
-            LinkState::Idle => {
-                self.dials += 1;
-                let link = self.link(from, to);
-                link.epoch += 1;
-                link.state = LinkState::Dialing(vec![(datagram, bytes)]);
-                let epoch = link.epoch;
-                let mut delay = self.latency() + self.latency() + self.latency();
-                while delay < HANDSHAKE_TIMEOUT_US
-                    && (self.is_packet_lost() || self.is_packet_lost())
-                {
-                    delay += 200 * MS;
-                }
-                ctx.schedule_in(
-                    delay,
-                    SimEvent::Dialed {
-                        from,
-                        to,
-                        epoch,
-                        began: ctx.now,
-                    },
-                );
-            }
+            LinkState::Idle => self.dial(ctx, from, to, QueuedMessage { datagram, bytes }),
         }
+    }
+
+    /// Starts a handshake, after which `first_message` is sent.
+    fn dial(&mut self, ctx: &mut Context, from: usize, to: usize, first_message: QueuedMessage) {
+        self.dials += 1;
+        let link = self.link(from, to);
+        link.epoch += 1;
+        link.state = LinkState::Dialing(vec![first_message]);
+        let epoch = link.epoch;
+
+        // A handshake takes three one-way trips. A lost packet in either direction delays it.
+        let mut delay = self.latency() + self.latency() + self.latency();
+        while delay < HANDSHAKE_TIMEOUT_US && self.is_round_trip_lost() {
+            delay += 200 * MS;
+        }
+
+        ctx.schedule_in(
+            delay,
+            SimEvent::Dialed {
+                from,
+                to,
+                epoch,
+                began: ctx.now,
+            },
+        );
+    }
+
+    fn is_round_trip_lost(&mut self) -> bool {
+        // The response exists only if the request has arrived.
+        if self.is_packet_lost() {
+            return true;
+        }
+
+        self.is_packet_lost()
     }
 
     /// Completes or retries a handshake. Returns an event for the core of `from` if the peer
@@ -276,99 +376,117 @@ impl Net {
         epoch: u32,
         began: u64,
     ) -> Option<Event> {
-        if self.link(from, to).epoch != epoch
-            || !matches!(self.link(from, to).state, LinkState::Dialing(_))
-        {
+        let link = self.link(from, to);
+        if link.epoch != epoch || !link.is_dialing() {
             return None;
         }
-        let (local_id, peer_id) = (nodes[from].id, nodes[to].id);
-        let refused =
-            nodes[to].banned.contains_key(&local_id) || nodes[from].banned.contains_key(&peer_id);
-        let reachable = nodes[to].core.is_some()
-            && !self.is_cut_any(from, to)
-            && nodes[to].paused_until <= ctx.now;
-        let is_accepted = self.accepts(nodes, from, to);
-        let is_trusted = is_accepted && self.accepts(nodes, to, from);
-        if !reachable || refused || !is_trusted {
-            let until = began
-                + if reachable {
-                    ADMISSION_WAIT_US
-                } else {
-                    HANDSHAKE_TIMEOUT_US
-                };
-            if !refused && until > ctx.now {
-                // Retry the handshake with backoff until it times out.
-                let backoff = (ctx.now - began).max(50 * MS);
-                ctx.schedule_in(
-                    backoff.min(until - ctx.now),
-                    SimEvent::Dialed {
-                        from,
-                        to,
-                        epoch,
-                        began,
-                    },
-                );
-                return None;
-            }
-            self.link(from, to).state = LinkState::Idle;
-            if reachable && !refused {
-                ctx.log_verbose(Some(from), || {
-                    format!("no link to n{to}: a credential is not accepted")
-                });
-                ctx.coverage
-                    .hit("an unlisted node had its connection rejected");
-            }
-            if let Some(record) = nodes[to]
-                .banned
-                .get(&local_id)
-                .filter(|_| reachable && is_accepted)
-            {
-                ctx.log(Some(from), || {
-                    format!("n{to} rejected the connection: this node was removed")
-                });
-                ctx.coverage
-                    .hit("a removed node had its connection rejected");
-                return Some(Event::RemovalRecord {
-                    from: peer_id,
-                    bytes: record.clone(),
-                });
-            }
+
+        let dialer = &nodes[from];
+        let peer = &nodes[to];
+        let is_banned =
+            peer.banned.contains_key(&dialer.id) || dialer.banned.contains_key(&peer.id);
+        let is_reachable = peer.is_awake(ctx.now) && !self.is_cut_any(from, to);
+        let dialer_accepts_peer = self.accepts(nodes, from, to);
+        let is_trusted = dialer_accepts_peer && self.accepts(nodes, to, from);
+        if is_reachable && is_trusted && !is_banned {
+            self.establish(ctx, nodes, from, to);
             return None;
         }
-        if self.checks_credentials && !nodes[to].roster.contains(local_id) {
+
+        // Retry the handshake with backoff until it times out. A ban is final.
+        let timeout = if is_reachable {
+            ADMISSION_WAIT_US
+        } else {
+            HANDSHAKE_TIMEOUT_US
+        };
+        let gives_up_at = began + timeout;
+        if !is_banned && gives_up_at > ctx.now {
+            let backoff = (ctx.now - began).max(50 * MS);
+            let delay = backoff.min(gives_up_at - ctx.now);
+            ctx.schedule_in(
+                delay,
+                SimEvent::Dialed {
+                    from,
+                    to,
+                    epoch,
+                    began,
+                },
+            );
+            return None;
+        }
+
+        self.link(from, to).state = LinkState::Idle;
+        if !is_reachable {
+            return None;
+        }
+
+        if !is_banned {
+            ctx.log_verbose(Some(from), || {
+                format!("no link to n{to}: a credential is not accepted")
+            });
+            ctx.coverage
+                .hit("an unlisted node had its connection rejected");
+            return None;
+        }
+
+        // A removed node receives its removal record only from a peer that it accepts.
+        if !dialer_accepts_peer {
+            return None;
+        }
+
+        let record = peer.banned.get(&dialer.id)?;
+        ctx.log(Some(from), || {
+            format!("n{to} rejected the connection: this node was removed")
+        });
+        ctx.coverage
+            .hit("a removed node had its connection rejected");
+        Some(Event::RemovalRecord {
+            from: peer.id,
+            bytes: record.clone(),
+        })
+    }
+
+    /// Opens both directions after a successful handshake, and sends the queued messages.
+    fn establish(&mut self, ctx: &mut Context, nodes: &Nodes, from: usize, to: usize) {
+        if self.checks_credentials && !nodes[to].roster.contains(nodes[from].id) {
             ctx.coverage
                 .hit("a node accepted an unlisted node because of its endorsement");
         }
-        let (local_generation, peer_generation) = (nodes[from].generation, nodes[to].generation);
+
+        let generation = nodes[to].generation;
         let link = self.link(from, to);
-        let queue = match std::mem::replace(
-            &mut link.state,
-            LinkState::Up {
-                generation: peer_generation,
-            },
-        ) {
-            LinkState::Dialing(queue) => queue,
-            _ => Vec::new(),
-        };
+        let previous_state = std::mem::replace(&mut link.state, LinkState::Up { generation });
         link.closes_at = None;
+
         // The peer uses the same connection. It replaces any connection to an earlier generation of
         // this node.
+        let dialer_generation = nodes[from].generation;
         let reverse = self.link(to, from);
-        if !matches!(reverse.state, LinkState::Dialing(_)) {
-            if !matches!(reverse.state, LinkState::Up { generation } if generation == local_generation)
-            {
+        if !reverse.is_dialing() {
+            let was_connected = matches!(
+            reverse.state,
+            LinkState::Up { generation } if generation == dialer_generation
+            );
+            if !was_connected {
                 reverse.undelivered.clear();
             }
             reverse.state = LinkState::Up {
-                generation: local_generation,
+                generation: dialer_generation,
             };
             reverse.epoch += 1;
             reverse.closes_at = None;
         }
-        for (datagram, bytes) in queue {
-            self.transmit(ctx, nodes, (from, to), peer_generation, datagram, bytes);
+
+        if let LinkState::Dialing(queue) = previous_state {
+            let connection = Connection {
+                from,
+                to,
+                generation,
+            };
+            for message in queue {
+                self.transmit(ctx, nodes, connection, message.datagram, message.bytes);
+            }
         }
-        None
     }
 
     /// Returns whether `node` accepts the credential of `peer`.
@@ -380,20 +498,27 @@ impl Net {
         }
     }
 
+    /// Sends a message on an established connection, subject to the active faults.
     fn transmit(
         &mut self,
         ctx: &mut Context,
         nodes: &Nodes,
-        (from, to): (usize, usize),
-        generation: u32,
+        connection: Connection,
         datagram: bool,
         bytes: Vec<u8>,
     ) {
-        if nodes[to].generation != generation || nodes[to].core.is_none() {
+        let Connection {
+            from,
+            to,
+            generation,
+        } = connection;
+
+        if !nodes[to].is_running(generation) {
             ctx.coverage.hit("a link was half-open");
             self.schedule_link_timeout(ctx, from, to, IDLE_TIMEOUT_US);
             return;
         }
+
         if self.is_cut(from, to) {
             if !datagram {
                 self.link(from, to).undelivered.push(bytes);
@@ -401,61 +526,35 @@ impl Net {
             self.schedule_link_timeout(ctx, from, to, IDLE_TIMEOUT_US);
             return;
         }
+
         let mut delay = self.latency();
         let Some(queued) = self.bandwidth_delay(from, to, datagram, bytes.len(), ctx.now) else {
             ctx.coverage.hit("a bandwidth limit dropped a datagram");
             return;
         };
         delay += queued;
-        if !self.stalls.is_empty()
-            && let Some(until) = self.stalled_until(from, to, ctx.now)
-        {
+        if let Some(until) = self.stalled_until(from, to, ctx.now) {
             delay += until - ctx.now;
         }
-        let redeliver_permille = self.redeliver_permille;
-        if self.rng.permille(redeliver_permille) {
+
+        if self.rng.permille(self.redeliver_permille) {
             let later = delay + self.rng.below(MAX_REDELIVERY_DELAY_US);
             ctx.coverage.hit("a message was redelivered later");
-            ctx.schedule_in(
-                later,
-                SimEvent::Deliver {
-                    from,
-                    to,
-                    generation,
-                    bytes: bytes.clone(),
-                },
-            );
+            connection.deliver_in(ctx, later, bytes.clone());
         }
+
         if datagram {
             if self.is_packet_lost() {
                 return;
             }
-            let duplicate_permille = self.conditions.duplicate_permille;
-            if self.rng.permille(duplicate_permille) {
+            if self.rng.permille(self.conditions.duplicate_permille) {
                 let later = delay + self.latency();
-                ctx.schedule_in(
-                    later,
-                    SimEvent::Deliver {
-                        from,
-                        to,
-                        generation,
-                        bytes: bytes.clone(),
-                    },
-                );
+                connection.deliver_in(ctx, later, bytes.clone());
             }
         } else {
-            // Each packet may be lost, and is retransmitted with exponential backoff.
-            let packets = 1 + bytes.len() / 1_200;
-            let mut wait = RESEND_US;
-            for _ in 0..packets.min(8) {
-                while wait < 4 * SECOND && self.is_packet_lost() {
-                    delay += wait;
-                    wait *= 2;
-                }
-            }
-            // Add the transfer time at about 100 MB/s.
-            delay += bytes.len() as u64 / 100;
+            delay += self.reliable_transfer_time(bytes.len());
         }
+
         if ctx.trace.enabled
             && let Some(label) = timeline_label(&bytes)
         {
@@ -467,23 +566,31 @@ impl Net {
                 label,
             });
         }
-        ctx.schedule_in(
-            delay,
-            SimEvent::Deliver {
-                from,
-                to,
-                generation,
-                bytes,
-            },
-        );
+        connection.deliver_in(ctx, delay, bytes);
     }
 
+    /// Returns the time that a reliable message of this size takes in addition to the latency.
+    fn reliable_transfer_time(&mut self, bytes: usize) -> u64 {
+        // Each packet may be lost, and is retransmitted with exponential backoff.
+        let packets = 1 + bytes / 1_200;
+        let mut delay = 0;
+        let mut wait = RESEND_US;
+        for _ in 0..packets.min(8) {
+            while wait < 4 * SECOND && self.is_packet_lost() {
+                delay += wait;
+                wait *= 2;
+            }
+        }
+
+        // Add the transfer time at about 100 MB/s.
+        delay + bytes as u64 / 100
+    }
+
+    /// Closes an established link `after` microseconds from now, unless it closes earlier.
     fn schedule_link_timeout(&mut self, ctx: &mut Context, from: usize, to: usize, after: u64) {
         let at = ctx.now + after;
         let link = self.link(from, to);
-        if matches!(link.state, LinkState::Up { .. })
-            && link.closes_at.is_none_or(|closes_at| closes_at > at)
-        {
+        if link.is_up() && link.closes_at.is_none_or(|closes_at| closes_at > at) {
             link.closes_at = Some(at);
             let epoch = link.epoch;
             ctx.schedule_at(at, SimEvent::LinkTimeout { from, to, epoch });
@@ -502,15 +609,14 @@ impl Net {
         let now = ctx.now;
         let is_open = self.is_open(nodes, from, to, now);
         let link = self.link(from, to);
-        if link.epoch != epoch
-            || link.closes_at != Some(now)
-            || !matches!(link.state, LinkState::Up { .. })
-        {
+        let is_due = link.epoch == epoch && link.closes_at == Some(now);
+        if !is_due || !link.is_up() {
             return None;
         }
-        link.state = LinkState::Idle;
-        link.undelivered.clear();
-        link.closes_at = None;
+
+        link.close();
+
+        // An unused link closes without an event.
         is_open.then(|| Event::LinkLost { node: nodes[to].id })
     }
 
@@ -528,57 +634,54 @@ impl Net {
         if self.is_cut_any(from, to) {
             return;
         }
-        for (a, b) in [(from, to), (to, from)] {
-            let (generation, alive) = (nodes[b].generation, nodes[b].core.is_some());
-            let link = self.link(a, b);
-            let LinkState::Up {
-                generation: connected_generation,
-            } = link.state
-            else {
-                continue;
-            };
-            if connected_generation != generation || !alive {
-                continue;
-            }
-            link.closes_at = None;
-            let undelivered = std::mem::take(&mut link.undelivered);
-            for bytes in undelivered {
-                let delay = self.latency() + self.rng.exponential(500 * MS);
-                ctx.schedule_in(
-                    delay,
-                    SimEvent::Deliver {
-                        from: a,
-                        to: b,
-                        generation,
-                        bytes,
-                    },
-                );
-            }
+
+        self.resume_link(ctx, nodes, from, to);
+        self.resume_link(ctx, nodes, to, from);
+    }
+
+    /// Cancels a link's idle timeout and delivers its blocked messages, unless the link has closed
+    /// or the receiver has stopped during the partition.
+    fn resume_link(&mut self, ctx: &mut Context, nodes: &Nodes, from: usize, to: usize) {
+        let link = self.link(from, to);
+        let LinkState::Up { generation } = link.state else {
+            return;
+        };
+        if !nodes[to].is_running(generation) {
+            return;
+        }
+
+        link.closes_at = None;
+        let connection = Connection {
+            from,
+            to,
+            generation,
+        };
+        for bytes in std::mem::take(&mut link.undelivered) {
+            let delay = self.latency() + self.rng.exponential(500 * MS);
+            connection.deliver_in(ctx, delay, bytes);
         }
     }
 
     /// Closes the links of a node whose process has ended. Its peers detect that immediately after
     /// a graceful shutdown. After a crash they may detect it quickly, if the machine reports the
     /// closed port. Otherwise they wait for the idle timeout.
-    pub fn close_links_of(
-        &mut self,
-        ctx: &mut Context,
-        node: usize,
-        graceful: bool,
-        power_loss: bool,
-    ) {
-        for other in (0..self.nodes).filter(|o| *o != node) {
+    pub fn close_links_of(&mut self, ctx: &mut Context, node: usize, end: ProcessEnd) {
+        for other in (0..self.nodes).filter(|other| *other != node) {
             let link = self.link(node, other);
-            link.state = LinkState::Idle;
+            link.close();
             link.epoch += 1;
-            link.undelivered.clear();
-            link.closes_at = None;
-            let after = if graceful {
-                self.latency()
-            } else if !power_loss && self.rng.permille(500) {
-                self.latency() * 2 + self.rng.exponential(SECOND)
-            } else {
-                IDLE_TIMEOUT_US
+
+            let after = match end {
+                ProcessEnd::Graceful => self.latency(),
+                ProcessEnd::Crash => {
+                    let reports_closed_port = self.rng.permille(500);
+                    if reports_closed_port {
+                        self.latency() * 2 + self.rng.exponential(SECOND)
+                    } else {
+                        IDLE_TIMEOUT_US
+                    }
+                }
+                ProcessEnd::PowerLoss => IDLE_TIMEOUT_US,
             };
             self.schedule_link_timeout(ctx, other, node, after);
         }
@@ -587,18 +690,19 @@ impl Net {
     /// Closes the links from `node` to the nodes that it has banned or no longer accepts.
     pub fn close_refused(&mut self, ctx: &mut Context, nodes: &Nodes, node: usize) {
         for other in 0..nodes.len() {
-            let link = self.links[node * self.nodes + other].as_deref();
-            let is_up = link.is_some_and(|link| matches!(link.state, LinkState::Up { .. }));
+            let was_up = self.existing_link(node, other).is_some_and(Link::is_up);
             let is_refused =
-                is_up && nodes[other].core.is_some() && !self.accepts(nodes, node, other);
-            if !is_refused && !nodes[node].banned.contains_key(&nodes[other].id) {
+                was_up && nodes[other].core.is_some() && !self.accepts(nodes, node, other);
+            let is_banned = nodes[node].banned.contains_key(&nodes[other].id);
+            if !is_refused && !is_banned {
                 continue;
             }
+
             let link = self.link(node, other);
-            let was_up = matches!(link.state, LinkState::Up { .. });
             link.state = LinkState::Idle;
             link.epoch += 1;
             link.undelivered.clear();
+
             if was_up {
                 let delay = self.latency();
                 self.schedule_link_timeout(ctx, other, node, delay);

@@ -16,6 +16,15 @@ use std::time::Duration;
 /// Upper bound on the delay between two announcements.
 const MAX_ANNOUNCE_DELAY: Duration = Duration::from_secs(7);
 
+/// What a node reports about another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LivenessNotice {
+    /// The other node is up.
+    Up,
+    /// The other node is down.
+    Down,
+}
+
 /// The membership generations that the nodes have seen. Vectors are indexed by node.
 #[derive(Debug)]
 pub struct MembershipChecker {
@@ -44,12 +53,11 @@ impl MembershipChecker {
 
     /// Forgets the view of a node whose process is about to end.
     pub fn on_process_end(&mut self, node: &Node) {
+        let core = node.core.as_ref();
+        let generation = core.map_or(0, |core| core.inspect().membership().generation());
         let latest = self.last_generations.entry(node.id).or_default();
-        *latest = node
-            .core
-            .as_ref()
-            .map_or(0, |core| core.inspect().membership().generation())
-            .max(*latest);
+        *latest = generation.max(*latest);
+
         self.histories[node.index].clear();
     }
 
@@ -60,47 +68,40 @@ impl MembershipChecker {
         nodes: &Nodes,
         n: usize,
         node: NodeId,
-        up: bool,
+        notice: LivenessNotice,
     ) {
         let Some(core) = nodes[n].core.as_ref() else {
             return;
         };
-        // A "down" decision belongs to the generation that `n` had before this event. If the event
-        // made `n` rejoin, the decision no longer counts.
-        let (own_generation, previous_generation) = (
-            core.inspect().membership().generation(),
-            self.own_generations[n],
-        );
+
         // Read the current state, because the notice may have become outdated within the same
         // event.
-        let Some((generation, liveness)) = core.inspect().membership().member_generation(node)
-        else {
+        let membership = core.inspect().membership();
+        let Some((generation, liveness)) = membership.member_generation(node) else {
             return;
         };
-        let history = &mut self.histories[n];
-        let mut violation = None;
-        // No node rejoins because of a worker's verdict, so the worker withdraws that verdict instead.
+
+        // No node rejoins because of a worker's verdict, so the worker withdraws that verdict
+        // instead.
         let is_final = !nodes[n].is_worker();
-        if up && liveness <= Liveness::Suspect {
-            violation = history
-                .check_up(own_generation, node, generation)
-                .filter(|_| is_final);
-            history.mark_seen_up(node);
-        } else if !up && liveness == Liveness::Down && history.was_seen_up(node) && is_final {
-            history.mark_down(previous_generation, node, generation);
-        }
-        ctx.report_for_node(n, violation);
-        if !up
-            && ctx.is_fault_free()
-            && is_running_member(nodes, n)
-            && nodes
-                .index_of(node)
-                .is_some_and(|o| is_running_member(nodes, o))
-        {
-            let other = nodes.index_of(node);
-            ctx.report_violation("M5", || {
-                format!("n{n} marked the running node n{other:?} down during a fault-free period")
-            });
+        let history = &mut self.histories[n];
+        match notice {
+            LivenessNotice::Up if liveness <= Liveness::Suspect => {
+                let violation = history.check_up(membership.generation(), node, generation);
+                history.mark_seen_up(node);
+                if is_final {
+                    ctx.report_for_node(n, violation);
+                }
+            }
+            LivenessNotice::Up => {}
+            LivenessNotice::Down => {
+                // The decision belongs to the generation that `n` had before this event. If the
+                // event made `n` rejoin, the decision no longer counts.
+                if is_final && liveness == Liveness::Down && history.was_seen_up(node) {
+                    history.mark_down(self.own_generations[n], node, generation);
+                }
+                check_false_positive(ctx, nodes, n, node);
+            }
         }
     }
 
@@ -109,53 +110,76 @@ impl MembershipChecker {
         let Some(core) = nodes[n].core.as_ref() else {
             return;
         };
-        let history = &mut self.histories[n];
-        let mut violation = None;
+
+        let membership = core.inspect().membership();
+        let mut first_violation = None;
         let mut refuted = false;
-        for member in core.inspect().membership().members() {
-            let Some((generation, liveness)) =
-                core.inspect().membership().member_generation(member.node)
-            else {
+        for member in membership.members() {
+            let Some((generation, liveness)) = membership.member_generation(member.node) else {
                 continue;
             };
-            let actual = nodes.index_of(member.node).map(|o| &nodes[o]);
-            let actual = actual
-                .and_then(|node| node.core.as_ref())
-                .map_or(0, |core| core.inspect().membership().generation());
-            let actual = self
-                .last_generations
-                .get(&member.node)
-                .copied()
-                .unwrap_or(0)
-                .max(actual);
+
+            let actual = self.actual_generation(nodes, member.node);
+            let history = &mut self.histories[n];
             refuted |= history.track_suspicion(member.node, generation, liveness);
-            violation = violation.or(history.observe(member.node, generation, actual));
+            let violation = history.observe(member.node, generation, actual);
+            first_violation = first_violation.or(violation);
         }
-        let alone = core.inspect().membership().live_count() == 0;
+
         if refuted {
             ctx.coverage.hit("a false suspicion was refuted");
         }
-        if violation.is_some() || !alone {
-            return ctx.report_for_node(n, violation);
+        ctx.report_for_node(n, first_violation);
+
+        if membership.live_count() == 0 {
+            self.check_isolated(ctx, &nodes[n], core);
         }
-        let forgotten = history.known_nodes().find(|node| {
-            !core.query().is_removed(*node)
-                && core
-                    .inspect()
-                    .membership()
-                    .member_generation(*node)
-                    .is_none()
+    }
+
+    /// Returns the latest generation that a node has really had.
+    fn actual_generation(&self, nodes: &Nodes, id: NodeId) -> u64 {
+        let core = nodes.index_of(id).and_then(|n| nodes[n].core.as_ref());
+        let current = core.map_or(0, |core| core.inspect().membership().generation());
+        let ended = self.last_generations.get(&id).copied().unwrap_or(0);
+        current.max(ended)
+    }
+
+    /// Checks M6 for a node that sees no other member as up.
+    fn check_isolated(&self, ctx: &mut Context, node: &Node, core: &Core) {
+        let n = node.index;
+        let membership = core.inspect().membership();
+        let forgotten = self.histories[n].known_nodes().find(|id| {
+            !core.query().is_removed(*id) && membership.member_generation(*id).is_none()
         });
-        let now = nodes[n].clock.now(ctx.now).mono;
-        let late = core.inspect().membership().next_announce_at() > now + MAX_ANNOUNCE_DELAY;
+        let now = node.clock.now(ctx.now).mono;
+        let late = membership.next_announce_at() > now + MAX_ANNOUNCE_DELAY;
+
         if forgotten.is_some() || late {
-            ctx.report_violation("M6", || format!("n{n} is isolated and cannot rejoin; forgotten member: {forgotten:?}, next announcement too late: {late}"));
+            ctx.report_violation("M6", || {
+                format!(
+                    "n{n} is isolated and cannot rejoin; forgotten member: {forgotten:?}, \
+                     next announcement too late: {late}"
+                )
+            });
         }
     }
 }
 
+/// Checks M5 when node `n` has marked `node` down.
+fn check_false_positive(ctx: &mut Context, nodes: &Nodes, n: usize, node: NodeId) {
+    if !ctx.is_fault_free() || !is_running_member(&nodes[n]) {
+        return;
+    }
+
+    let other = nodes.index_of(node);
+    if other.is_some_and(|other| is_running_member(&nodes[other])) {
+        ctx.report_violation("M5", || {
+            format!("n{n} marked the running node n{other:?} down during a fault-free period")
+        });
+    }
+}
+
 /// Returns whether the node is running, is still a member, and is not shutting down.
-fn is_running_member(nodes: &Nodes, n: usize) -> bool {
-    let node = &nodes[n];
+fn is_running_member(node: &Node) -> bool {
     node.core.is_some() && !node.gone && node.restart_at.is_none()
 }

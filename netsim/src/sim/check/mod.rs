@@ -18,7 +18,7 @@ pub mod history;
 pub mod keys;
 pub mod lease;
 mod limits;
-mod membership;
+pub mod membership;
 pub mod mesh;
 mod network;
 mod rebalance;
@@ -44,8 +44,9 @@ use limits::IdChecker;
 use membership::MembershipChecker;
 use peer_core::Core;
 use peer_core::io::{PersistId, Timing};
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Record, Term, Value};
+use peer_model::task::{Task, TaskPhase};
 use rebalance::RebalanceChecker;
 use records::RecordChecker;
 use releases::ReleaseChecker;
@@ -209,23 +210,28 @@ impl Checkers {
     pub fn after_event(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
         let term_before = self.lease.term(n);
         self.lease.check_after_event(ctx, nodes, n);
+
         let Some(core) = nodes[n].core.as_ref() else {
             return;
         };
+
         self.membership.record_generation(n, core);
         if self.lease.term(n).is_some() {
             self.records
                 .record_leader_voters(ctx.now, core.inspect().lease().voter_set());
         }
+
         let changes = core.change_count();
-        if changes != self.progress[n].changes {
-            self.progress[n].changes = changes;
-            self.check_new_records(ctx, nodes, n, core, term_before);
-            self.tasks.record_rollout_versions(n, core);
-            canary_routes::check_routes(ctx, nodes, n, core, &self.canaries);
-            if !self.skip_expensive {
-                self.keys.check_node(ctx, &nodes[n], core);
-            }
+        if changes == self.progress[n].changes {
+            return;
+        }
+
+        self.progress[n].changes = changes;
+        self.check_new_records(ctx, nodes, n, core, term_before);
+        self.tasks.record_rollout_versions(n, core);
+        canary_routes::check_routes(ctx, nodes, n, core, &self.canaries);
+        if !self.skip_expensive {
+            self.keys.check_node(ctx, &nodes[n], core);
         }
     }
 
@@ -238,12 +244,15 @@ impl Checkers {
         core: &Core,
         term_before: Option<Term>,
     ) {
-        let (latest_seq, checked_seq) = (core.inspect().store().own_seq(), self.progress[n].seq);
+        let latest_seq = core.inspect().store().own_seq();
+        let checked_seq = self.progress[n].seq;
         if latest_seq <= checked_seq {
             return;
         }
+
         self.progress[n].seq = latest_seq;
         let new_records: Vec<&Record> = core.inspect().store().written_since(checked_seq).collect();
+
         for record in &new_records {
             self.records.record_write(ctx, nodes, record);
             self.history.record_write(record);
@@ -252,6 +261,7 @@ impl Checkers {
             self.keys.check_record(ctx, n, record);
             ctx.log_verbose(Some(n), || describe_write(nodes, record));
             self.analysis.check_record(ctx, n, core, record);
+
             match &record.value {
                 Some(Value::Task(task)) => {
                     self.budgets.record_cancelled_replacement(nodes, n, task)
@@ -262,6 +272,7 @@ impl Checkers {
                 _ => {}
             }
         }
+
         addresses::check_decisions(ctx, n, core, &new_records);
         self.canaries
             .check_decisions(ctx, &nodes[n], core, &new_records);
@@ -279,8 +290,10 @@ impl Checkers {
         if self.skip_expensive {
             return;
         }
+
         let n = self.next_node;
         self.next_node = (n + 1) % nodes.len();
+
         self.records.check_versions(ctx, nodes, n);
         self.membership.check_generations(ctx, nodes, n);
         limits::check_sizes(ctx, nodes, n);
@@ -299,8 +312,10 @@ impl Checkers {
         {
             addresses::check_leader(ctx, n, core);
         }
+
         for (node, checked) in nodes.iter().zip(&mut self.checked_tables) {
-            if std::mem::replace(checked, node.router.change_count) != node.router.change_count {
+            if *checked != node.router.change_count {
+                *checked = node.router.change_count;
                 network::check_isolation(ctx, node);
             }
         }
@@ -313,14 +328,35 @@ impl Checkers {
     }
 }
 
+/// Iterates over the tasks that are desired to be ready or running in a core's records.
+fn live_tasks(core: &Core) -> impl Iterator<Item = &Task> {
+    let tasks = core.inspect().store().tasks();
+    tasks.filter(|task| task.desired.is_live())
+}
+
+/// Like [`live_tasks`], but only for one service.
+fn live_tasks_of(core: &Core, service: ServiceId) -> impl Iterator<Item = &Task> {
+    live_tasks(core).filter(move |task| task.service == service)
+}
+
+/// Returns whether a core has the status `running` for a task.
+fn is_reported_running(core: &Core, task: TaskId) -> bool {
+    let status = core.inspect().store().status(task);
+    status.is_some_and(|status| status.phase == TaskPhase::Running)
+}
+
+/// Returns the line for a new record in the verbose log.
 fn describe_write(nodes: &Nodes, record: &Record) -> String {
     match &record.value {
         Some(Value::Task(task)) => {
-            let (id, desired, reason) = (task.id, task.desired.as_str(), &task.message);
-            let at = task.node.and_then(|node| nodes.index_of(node));
+            let node = task.node.and_then(|node| nodes.index_of(node));
             format!(
-                "write {}: {id:?} in {:?} on {at:?}: {desired} {reason}",
-                record.seq, task.slot
+                "write {}: {:?} in {:?} on {node:?}: {} {}",
+                record.seq,
+                task.id,
+                task.slot,
+                task.desired.as_str(),
+                task.message
             )
         }
         Some(value @ (Value::Volume(_) | Value::Rebalance(_) | Value::CanaryCommand(_))) => {

@@ -29,6 +29,13 @@ pub struct Options {
     pub losses: Vec<u32>,
 }
 
+impl Options {
+    /// Returns whether the row with this name is to be measured.
+    pub fn is_selected(&self, row: &str) -> bool {
+        self.rows.is_empty() || self.rows.iter().any(|selected| selected == row)
+    }
+}
+
 /// The names of all rows.
 pub const ROWS: &[&str] = &[
     "idle",
@@ -66,6 +73,7 @@ impl FromStr for ClusterSize {
             .ok()
             .filter(|count| (1..=MAX_NODES).contains(count));
         let nodes = count.ok_or_else(|| InvalidNodeCount(nodes.to_owned()))?;
+
         let rows = rows
             .split('+')
             .filter(|row| !row.is_empty())
@@ -105,13 +113,16 @@ pub fn estimate(nodes: usize, crashes: usize) -> Estimate {
     let baseline = resident_bytes();
     let (mut cluster, form_secs, _) = BenchCluster::join(nodes, 1);
     cluster.run(20_000_000);
+
     let idle_bytes_per_sec = cluster.measure_idle_traffic(20).bytes;
     let memory_mib = mib(memory_per_node(&cluster, nodes, baseline));
+    let (detection, _) = cluster.measure_crash_detection(crashes);
+
     Estimate {
         form_secs,
         memory_mib,
         idle_bytes_per_sec,
-        detection: cluster.measure_crash_detection(crashes).0,
+        detection,
     }
 }
 
@@ -130,10 +141,13 @@ fn mib(bytes: u64) -> f64 {
 pub fn measure_scheduling(nodes: usize, cpu: fn() -> f64) -> Option<Measurement> {
     let tasks = nodes * 50;
     let result = scheduler_bench::run(nodes, tasks, cpu)?;
+
     let text = format!(
-        "{} tasks on {} nodes in {:.0} ms simulated, {:.2} CPU-s on the leader; planning again takes {:.0} ms",
+        "{} tasks on {} nodes in {:.0} ms simulated, {:.2} CPU-s on the leader; \
+         planning again takes {:.0} ms",
         result.placed, result.nodes_used, result.took_ms, result.cpu_secs, result.replan_ms
     );
+
     Some(Measurement {
         row: "schedule 50 tasks per node".to_owned(),
         nodes,
@@ -148,136 +162,166 @@ pub fn measure(
     options: &Options,
     on_result: &mut dyn FnMut(&Measurement),
 ) -> Vec<Measurement> {
-    let mut measurements = Vec::new();
-    let mut record = |row: &str, text: String| {
-        let measurement = Measurement {
-            row: row.to_owned(),
-            nodes,
-            text,
-        };
-        on_result(&measurement);
-        measurements.push(measurement);
+    let baseline = resident_bytes();
+    let (cluster, membership_secs, records_secs) = BenchCluster::join(nodes, options.seed);
+    let mut column = Column {
+        cluster,
+        nodes,
+        options,
+        on_result,
+        measurements: Vec::new(),
     };
-    let is_selected = |row: &str| options.rows.is_empty() || options.rows.iter().any(|r| r == row);
-    let memory = resident_bytes();
-    let (mut cluster, membership_secs, records_secs) = BenchCluster::join(nodes, options.seed);
-    record(
+    column.record(
         "simultaneous join: membership complete",
         format!("{membership_secs:.1} s"),
     );
-    record(
+    column.record(
         "simultaneous join: records replicated",
         format!("{records_secs:.1} s"),
     );
-    cluster.run(20_000_000);
-    if is_selected("idle") {
-        let traffic = cluster.measure_idle_traffic(20);
-        record(
+    column.cluster.run(20_000_000);
+
+    if options.is_selected("idle") {
+        column.measure_idle();
+    }
+    column.measure_memory(baseline);
+    if options.is_selected("update") {
+        let times = column.cluster.measure_update_propagation(5);
+        let row = "update reaches each node, p50 / p99 / max";
+        column.record(row, format_quantiles(&times));
+    }
+    if options.is_selected("partition") {
+        let secs = column.cluster.measure_partition_recovery(30);
+        let row = "recovery after a 30 s partition into halves";
+        column.record(row, format!("{secs:.1} s"));
+    }
+
+    for permille in &options.losses {
+        column.measure_with_loss(*permille);
+    }
+    column.cluster.set_packet_loss(0);
+
+    if options.is_selected("stalls") {
+        column.measure_stalls();
+    }
+    if options.is_selected("overload") {
+        column.measure_overload();
+    }
+    if options.is_selected("failover") {
+        let times = column.cluster.measure_failover(options.leader_crashes);
+        let row = "leader failover after a crash, p50 / p99 / max";
+        column.record(row, format_quantiles(&times));
+    }
+
+    if let Some(violation) = column.cluster.violation() {
+        column.record("VIOLATION", violation);
+    }
+    column.measurements
+}
+
+/// The measurements of one cluster size, which form one column of the table.
+struct Column<'a> {
+    cluster: BenchCluster,
+    nodes: usize,
+    options: &'a Options,
+    on_result: &'a mut dyn FnMut(&Measurement),
+    measurements: Vec<Measurement>,
+}
+
+impl Column<'_> {
+    fn record(&mut self, row: &str, text: String) {
+        let measurement = Measurement {
+            row: row.to_owned(),
+            nodes: self.nodes,
+            text,
+        };
+        (self.on_result)(&measurement);
+        self.measurements.push(measurement);
+    }
+
+    fn measure_idle(&mut self) {
+        let traffic = self.cluster.measure_idle_traffic(20);
+        self.record(
             "idle traffic, bytes per node and second",
             format_idle_traffic(&traffic),
         );
-        record(
+        self.record(
             "idle links of the node with the most",
             traffic.max_links.to_string(),
         );
     }
-    let (total, records) = (
-        memory_per_node(&cluster, nodes, memory),
-        cluster.record_bytes(),
-    );
-    let text = format!(
-        "{:.2} MiB, of which records about {:.2}",
-        mib(total),
-        mib(records)
-    );
-    record("memory per node, including the simulated disk", text);
-    if is_selected("update") {
-        let times = cluster.measure_update_propagation(5);
-        record(
-            "update reaches each node, p50 / p99 / max",
-            format_quantiles(&times),
+
+    /// `baseline` is the resident memory before the cluster was created.
+    fn measure_memory(&mut self, baseline: u64) {
+        let total = mib(memory_per_node(&self.cluster, self.nodes, baseline));
+        let records = mib(self.cluster.record_bytes());
+        self.record(
+            "memory per node, including the simulated disk",
+            format!("{total:.2} MiB, of which records about {records:.2}"),
         );
     }
-    if is_selected("partition") {
-        record(
-            "recovery after a 30 s partition into halves",
-            format!("{:.1} s", cluster.measure_partition_recovery(30)),
-        );
-    }
-    for permille in &options.losses {
-        cluster.set_packet_loss(*permille);
-        let percent = f64::from(*permille) / 10.0;
-        if is_selected("detect") {
-            let (times, false_positives) = cluster.measure_crash_detection(options.crashes);
-            record(
-                &format!("crash detection at {percent} % loss, p50 / p99 / max"),
-                format_quantiles(&times),
-            );
+
+    /// Measures the selected rows that depend on the packet loss rate.
+    fn measure_with_loss(&mut self, permille: u32) {
+        self.cluster.set_packet_loss(permille);
+        let percent = f64::from(permille) / 10.0;
+
+        if self.options.is_selected("detect") {
+            let (times, false_positives) =
+                self.cluster.measure_crash_detection(self.options.crashes);
+            let row = format!("crash detection at {percent} % loss, p50 / p99 / max");
+            self.record(&row, format_quantiles(&times));
             if false_positives > 0 {
-                record(
-                    &format!("false positives during crash detection at {percent} % loss"),
-                    false_positives.to_string(),
-                );
+                let row = format!("false positives during crash detection at {percent} % loss");
+                self.record(&row, false_positives.to_string());
             }
         }
-        if is_selected("false-positives") {
-            let secs = (options.hours * 3_600.0 / nodes as f64).ceil() as u64;
-            let false_positives = cluster.measure_false_positives(secs);
-            let hours = secs as f64 * nodes as f64 / 3_600.0;
-            record(
-                &format!("false positives at {percent} % loss"),
-                format!("{false_positives} in {hours:.0} node-hours"),
-            );
+
+        if self.options.is_selected("false-positives") {
+            let secs = (self.options.hours * 3_600.0 / self.nodes as f64).ceil() as u64;
+            let false_positives = self.cluster.measure_false_positives(secs);
+            let hours = secs as f64 * self.nodes as f64 / 3_600.0;
+            let row = format!("false positives at {percent} % loss");
+            self.record(&row, format!("{false_positives} in {hours:.0} node-hours"));
         }
     }
-    cluster.set_packet_loss(0);
-    if is_selected("stalls") {
-        for length in [1_000, 1_800, 5_000] {
-            let (detected, false_positives, recovery_times) =
-                cluster.measure_stalls(options.crashes, length);
+
+    fn measure_stalls(&mut self) {
+        let stalls = self.options.crashes;
+        for length_ms in [1_000, 1_800, 5_000] {
+            let result = self.cluster.measure_stalls(stalls, length_ms);
+
+            let secs = length_ms as f64 / 1e3;
+            let row = format!("marked down during a {secs:.1} s pause; recovery p50 / p99 / max");
             let text = format!(
-                "{detected} of {} ({false_positives} others); {}",
-                options.crashes,
-                format_quantiles(&recovery_times)
+                "{} of {stalls} ({} others); {}",
+                result.detected,
+                result.false_positives,
+                format_quantiles(&result.recovery_times)
             );
-            record(
-                &format!(
-                    "marked down during a {:.1} s pause; recovery p50 / p99 / max",
-                    length as f64 / 1e3
-                ),
-                text,
-            );
+            self.record(&row, text);
         }
     }
-    if is_selected("overload") {
+
+    fn measure_overload(&mut self) {
         for cost_ms in [20, 100, 400] {
+            let false_positives = self.cluster.measure_overload(cost_ms, 40);
             let row = format!("false positives in 40 s if every event takes {cost_ms} ms");
-            record(&row, cluster.measure_overload(cost_ms, 40).to_string());
+            self.record(&row, false_positives.to_string());
         }
     }
-    if is_selected("failover") {
-        let times = cluster.measure_failover(options.leader_crashes);
-        record(
-            "leader failover after a crash, p50 / p99 / max",
-            format_quantiles(&times),
-        );
-    }
-    if let Some(violation) = cluster.violation() {
-        record("VIOLATION", violation);
-    }
-    measurements
 }
 
 fn format_quantiles(times: &Durations) -> String {
-    let (p50, p99, last) = (
-        times.quantile(0.5),
-        times.quantile(0.99),
-        times.quantile(1.0),
-    );
-    if last < 0.1 {
-        return format!("{:.1} / {:.1} / {:.1} ms", p50 * 1e3, p99 * 1e3, last * 1e3);
+    let p50 = times.quantile(0.5);
+    let p99 = times.quantile(0.99);
+    let max = times.quantile(1.0);
+
+    if max < 0.1 {
+        format!("{:.1} / {:.1} / {:.1} ms", p50 * 1e3, p99 * 1e3, max * 1e3)
+    } else {
+        format!("{p50:.2} / {p99:.2} / {max:.2} s")
     }
-    format!("{p50:.2} / {p99:.2} / {last:.2} s")
 }
 
 fn format_idle_traffic(traffic: &IdleTraffic) -> String {
@@ -292,18 +336,22 @@ fn format_idle_traffic(traffic: &IdleTraffic) -> String {
 pub fn table(measurements: &[Measurement]) -> String {
     let mut sizes: Vec<usize> = measurements.iter().map(|m| m.nodes).collect();
     sizes.dedup();
+
     let mut rows: Vec<&str> = Vec::new();
     for measurement in measurements {
         if !rows.contains(&measurement.row.as_str()) {
             rows.push(&measurement.row);
         }
     }
+
+    // Writing to a `String` cannot fail.
     let mut text = String::from("| |");
     for size in &sizes {
         let _ = write!(text, " {size} nodes |");
     }
     text.push_str("\n|---|");
     text.push_str(&"---|".repeat(sizes.len()));
+
     for row in rows {
         let _ = write!(text, "\n| {row} |");
         for size in &sizes {
@@ -313,6 +361,7 @@ pub fn table(measurements: &[Measurement]) -> String {
             let _ = write!(text, " {} |", found.map_or("", |m| m.text.as_str()));
         }
     }
+
     text.push('\n');
     text
 }
@@ -329,9 +378,9 @@ fn resident_bytes() -> u64 {
     let Ok(text) = std::io::read_to_string(file) else {
         return 0;
     };
-    text.split_whitespace()
-        .nth(1)
-        .and_then(|pages| pages.parse::<u64>().ok())
-        .unwrap_or(0)
-        * 4_096
+
+    // The second field is the number of resident pages.
+    let field = text.split_whitespace().nth(1);
+    let pages: u64 = field.and_then(|field| field.parse().ok()).unwrap_or(0);
+    pages * 4_096
 }
