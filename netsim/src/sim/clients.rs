@@ -6,32 +6,46 @@
 use super::check::mesh::{RequestFailure, check_failed_request};
 use super::clock::{MS, SECOND};
 use super::context::Context;
-use super::event::SimEvent;
+use super::event::{Destination, SimEvent};
 use super::net::Net;
 use super::node::Nodes;
 use super::plan::Plan;
 use crate::rng::Rng;
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::TaskId;
 use peer_model::spec::Protocol;
 use std::collections::{BTreeMap, BTreeSet};
 
 // These limits match those of the agent's real data plane.
+/// The maximum number of backends that a request tries.
 const MAX_TRIES: usize = 4;
+/// How long a request waits for a backend that accepts it.
 const NO_BACKEND_TIMEOUT_US: u64 = 5 * SECOND;
+/// How long a connection to an unreachable node takes to fail.
 const CONNECT_TIMEOUT_US: u64 = SECOND;
 
 /// A client request in progress.
 #[derive(Debug)]
 struct ClientRequest {
+    /// The published port.
     port: u16,
+    /// The node at which the request entered the cluster.
     node: usize,
+    /// The generation of that node's agent.
     generation: u32,
     tried: BTreeSet<TaskId>,
     started_at: u64,
     /// The errors of the attempts so far.
     errors: Vec<String>,
-    /// The backend that is serving the request: node index, container name and start count.
-    backend: Option<(usize, String, u32)>,
+    /// The container that is serving the request.
+    backend: Option<ServingContainer>,
+}
+
+/// One run of a container that has accepted a request.
+#[derive(Debug, Clone)]
+struct ServingContainer {
+    node: usize,
+    name: String,
+    start_count: u32,
 }
 
 /// The simulated clients of the published ports.
@@ -67,25 +81,29 @@ impl Clients {
         if self.interval_us == 0 {
             return;
         }
+
         let wait = self.rng.exponential(self.interval_us).max(50);
         ctx.schedule_in(wait, SimEvent::NewClientRequest);
+
         let up: Vec<usize> = (0..nodes.len())
-            .filter(|n| nodes[*n].core.is_some() && nodes[*n].paused_until <= ctx.now)
+            .filter(|n| nodes[*n].is_awake(ctx.now))
             .collect();
         let Some(node) = self.rng.pick(&up).copied() else {
             return;
         };
+
         let ports: Vec<u16> = nodes[node]
             .mesh
             .table
             .ports
             .keys()
-            .filter(|(p, _)| *p == Protocol::Tcp)
-            .map(|(_, n)| *n)
+            .filter(|(protocol, _)| *protocol == Protocol::Tcp)
+            .map(|(_, port)| *port)
             .collect();
         let Some(port) = self.rng.pick(&ports).copied() else {
             return;
         };
+
         self.last_id += 1;
         let id = self.last_id;
         let request = ClientRequest {
@@ -122,6 +140,7 @@ impl Clients {
         let Some(request) = self.open.get_mut(&id) else {
             return;
         };
+
         let node = request.node;
         if !nodes[node].is_running(request.generation) {
             // The entry node has stopped. No guarantee covers this, so it does not count as a
@@ -129,18 +148,25 @@ impl Clients {
             self.open.remove(&id);
             return;
         }
+
         let mesh = &mut nodes[node].mesh;
         let table = mesh.table.clone();
         let Some(backends) = mesh.next_backends(&table, (Protocol::Tcp, request.port)) else {
+            // The port is no longer published.
             self.open.remove(&id);
             return;
         };
-        let chosen = backends.iter().find(|b| !request.tried.contains(&b.task));
+
+        let chosen = backends
+            .iter()
+            .find(|backend| !request.tried.contains(&backend.task));
         let Some(backend) = chosen.filter(|_| request.tried.len() < MAX_TRIES) else {
             if now >= request.started_at + NO_BACKEND_TIMEOUT_US {
                 self.fail(ctx, id, RequestFailure::NoBackend);
                 return;
             }
+
+            // Start another round once every backend has refused the request.
             if request.tried.len() >= backends.len() {
                 request.tried.clear();
             }
@@ -151,6 +177,7 @@ impl Clients {
             }
             return;
         };
+
         request.tried.insert(backend.task);
         let target = nodes.index_of(backend.node);
         let delay = if target == Some(node) {
@@ -159,15 +186,13 @@ impl Clients {
             net.latency() * 2
         };
         nodes[node].mesh.track_in_transit(now + delay);
-        ctx.schedule_in(
-            delay,
-            SimEvent::ClientArrive {
-                id,
-                task: backend.task,
-                at: backend.node,
-                port: backend.target,
-            },
-        );
+
+        let destination = Destination {
+            task: backend.task,
+            node: backend.node,
+            port: backend.target,
+        };
+        ctx.schedule_in(delay, SimEvent::ClientArrive { id, destination });
     }
 
     /// Handles a request that reaches its backend, which accepts or refuses it.
@@ -177,71 +202,73 @@ impl Clients {
         nodes: &mut Nodes,
         net: &Net,
         id: u64,
-        (task, backend_node, port): (TaskId, NodeId, u16),
+        destination: Destination,
     ) {
+        let Destination { task, port, .. } = destination;
         let now = ctx.now;
         let Some(request) = self.open.get(&id) else {
             return;
         };
-        let from = request.node;
-        let Some(target) = nodes.index_of(backend_node) else {
+
+        let Some(target) = nodes.index_of(destination.node) else {
             return;
         };
-        let reachable =
-            from == target || (!net.is_cut_any(from, target) && nodes[target].core.is_some());
-        if !reachable || nodes[target].paused_until > now {
-            self.refuse(
-                ctx,
-                id,
-                CONNECT_TIMEOUT_US,
-                format!("n{target} is unreachable"),
-            );
+
+        let is_local = request.node == target;
+        let is_connected = !net.is_cut_any(request.node, target) && nodes[target].core.is_some();
+        let is_reachable = is_local || is_connected;
+        if !is_reachable || nodes[target].is_paused(now) {
+            let reason = format!("n{target} is unreachable");
+            self.refuse(ctx, id, CONNECT_TIMEOUT_US, reason);
             return;
         }
+
+        // A node accepts a request from another node only for a task in its own route table.
         let node = &mut nodes[target];
-        let admitted = from == target
-            || node
-                .mesh
-                .table
+        let table = &node.mesh.table;
+        if !is_local
+            && !table
                 .local_targets
-                .contains_key(&(task, (Protocol::Tcp, port)));
-        if !admitted
-            && !node
-                .mesh
-                .table
-                .ports
-                .contains_key(&(Protocol::Tcp, request.port))
+                .contains_key(&(task, (Protocol::Tcp, port)))
         {
-            // An operator has just added or removed the port, and only one of the two nodes has the
-            // change. This is no error of a replica: the port has no backend here.
-            return ctx.schedule_in(MS, SimEvent::ClientTry(id));
+            if table.ports.contains_key(&(Protocol::Tcp, request.port)) {
+                let reason = format!("task {task} on n{target} is not in its node's route table");
+                self.refuse(ctx, id, MS, reason);
+            } else {
+                // An operator has just added or removed the port, and only one of the two nodes
+                // has the change. The replica is not at fault, so no error is recorded.
+                ctx.schedule_in(MS, SimEvent::ClientTry(id));
+            }
+            return;
         }
-        let serving = node
+
+        let accepting = node
             .engine
             .containers
             .iter_mut()
-            .find(|(_, c)| c.plan.task == task && c.is_running());
-        let Some((name, container)) =
-            serving.filter(|(_, c)| admitted && c.opens_at(port) <= now && !c.stopping)
-        else {
-            let reason = if admitted {
-                "refused the connection"
-            } else {
-                "is not in its node's route table"
-            };
-            self.refuse(ctx, id, MS, format!("task {task} on n{target} {reason}"));
+            .find(|(_, container)| container.plan.task == task && container.is_running())
+            .filter(|(_, container)| container.opens_at(port) <= now && !container.stopping);
+        let Some((name, container)) = accepting else {
+            let reason = format!("task {task} on n{target} refused the connection");
+            self.refuse(ctx, id, MS, reason);
             return;
         };
+
         container.requests += 1;
-        let (name, start_count) = (name.clone(), container.start_count);
         node.mesh.open_connection(task, id, now);
         if let Some(request) = self.open.get_mut(&id) {
-            request.backend = Some((target, name, start_count));
+            request.backend = Some(ServingContainer {
+                node: target,
+                name: name.clone(),
+                start_count: container.start_count,
+            });
         }
+
         let delay = MS + self.rng.exponential(30 * MS);
         ctx.schedule_in(delay, SimEvent::ClientDone { id, task });
     }
 
+    /// Records a failed attempt, and tries the next backend `after` microseconds from now.
     fn refuse(&mut self, ctx: &mut Context, id: u64, after: u64, reason: String) {
         if let Some(request) = self.open.get_mut(&id) {
             request.errors.push(reason);
@@ -251,28 +278,26 @@ impl Clients {
 
     /// Ends a request that its backend has finished. It fails if the container exited meanwhile.
     pub fn finish(&mut self, ctx: &mut Context, nodes: &mut Nodes, id: u64, task: TaskId) {
-        let Some((target, name, start_count)) = self.open.get(&id).and_then(|r| r.backend.clone())
-        else {
+        let request = self.open.get(&id);
+        let Some(backend) = request.and_then(|request| request.backend.clone()) else {
             return;
         };
-        let node = &mut nodes[target];
+
+        let node = &mut nodes[backend.node];
         node.mesh.close_connection(task, id);
-        let container = node
-            .engine
-            .containers
-            .get_mut(&name)
-            .filter(|c| c.start_count == start_count);
-        let (alive, killed) = match container {
-            Some(c) => {
-                c.requests = c.requests.saturating_sub(1);
-                (c.is_running(), c.killed)
-            }
-            None => (false, false),
+
+        let container = node.engine.containers.get_mut(&backend.name);
+        let Some(container) = container.filter(|c| c.start_count == backend.start_count) else {
+            self.fail(ctx, id, RequestFailure::ContainerExited);
+            return;
         };
-        if alive {
+        container.requests = container.requests.saturating_sub(1);
+
+        if container.is_running() {
             self.served += 1;
             self.open.remove(&id);
-        } else if killed {
+        } else if container.killed {
+            // A fault has killed the container, so the request does not count as a failure.
             self.open.remove(&id);
         } else {
             self.fail(ctx, id, RequestFailure::ContainerExited);
@@ -283,6 +308,7 @@ impl Clients {
         let Some(request) = self.open.remove(&id) else {
             return;
         };
+
         self.failed += 1;
         check_failed_request(
             ctx,

@@ -114,12 +114,8 @@ pub enum SimEvent {
     ClientArrive {
         /// The request's id.
         id: u64,
-        /// The backend's task.
-        task: TaskId,
-        /// The backend's node.
-        at: NodeId,
-        /// The container port.
-        port: u16,
+        /// The backend.
+        destination: Destination,
     },
     /// A backend finishes a client request.
     ClientDone {
@@ -161,6 +157,17 @@ impl SimEvent {
             _ => None,
         }
     }
+}
+
+/// The backend to which a client request was routed.
+#[derive(Debug, Clone, Copy)]
+pub struct Destination {
+    /// The backend's task.
+    pub task: TaskId,
+    /// The backend's node.
+    pub node: NodeId,
+    /// The container port.
+    pub port: u16,
 }
 
 /// A scheduled event of the simulated engine.

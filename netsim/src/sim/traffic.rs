@@ -29,6 +29,13 @@ const FLAKY_PERMILLE: u32 = 200;
 /// How many times slower a `-sluggish` container responds.
 const SLUGGISH_FACTOR: u64 = 5;
 
+/// The two groups of backends of a split port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Group {
+    Stable,
+    Canary,
+}
+
 /// A backend as one node experiences it during one second.
 #[derive(Debug)]
 pub struct Target {
@@ -68,57 +75,44 @@ impl Traffic {
         n: usize,
     ) {
         let node = &nodes[n];
-        if !self.has_clients
-            || node.mesh.table.splits.is_empty()
-            || node.core.is_none()
-            || node.paused_until > ctx.now
-        {
+        if !self.has_clients || node.mesh.table.splits.is_empty() {
             return;
         }
-        let (table, generation) = (node.mesh.table.clone(), node.generation);
+        if !node.is_awake(ctx.now) {
+            return;
+        }
+
+        let table = node.mesh.table.clone();
+        let generation = node.generation;
         let mut report: BTreeMap<TaskId, TrafficCounts> = BTreeMap::new();
         for (port, split) in &table.splits {
-            let targets = |backends: &Backends, is_canary| -> Vec<Target> {
-                let target = |backend: &Backend| {
-                    let behavior = connect(nodes, net, ctx.now, n, backend);
-                    Target {
-                        task: backend.task,
-                        is_canary,
-                        behavior,
-                        counts: TrafficCounts::default(),
-                    }
-                };
-                backends.iter().map(target).collect()
-            };
-            let (mut stable, mut canary) =
-                (targets(&split.stable, false), targets(&split.canary, true));
+            let mut stable = targets(nodes, net, ctx.now, n, &split.stable, Group::Stable);
+            let mut canary = targets(nodes, net, ctx.now, n, &split.canary, Group::Canary);
+
             let is_http = table.options(*port).is_http();
             for _ in 0..REQUESTS_PER_SECOND {
-                let is_canary = nodes[n].mesh.next_is_canary(*port, split.percent);
-                self.send_request(
-                    if is_canary {
-                        [&mut canary, &mut stable]
-                    } else {
-                        [&mut stable, &mut canary]
-                    },
-                    is_http,
-                );
+                let groups = if nodes[n].mesh.next_is_canary(*port, split.percent) {
+                    [&mut canary, &mut stable]
+                } else {
+                    [&mut stable, &mut canary]
+                };
+                self.send_request(groups, is_http);
             }
-            for target in stable
-                .iter()
-                .chain(&canary)
-                .filter(|target| target.counts != TrafficCounts::default())
-            {
-                check.record_traffic(ctx, &nodes[n], target);
-                report.entry(target.task).or_default().add(&target.counts);
+
+            for target in stable.iter().chain(&canary) {
+                if target.counts != TrafficCounts::default() {
+                    check.record_traffic(ctx, &nodes[n], target);
+                    report.entry(target.task).or_default().add(&target.counts);
+                }
             }
         }
+
         if !report.is_empty() {
-            let event = Box::new(Event::Mesh(MeshEvent::Traffic(
-                report.into_iter().collect(),
-            )));
+            let counts = report.into_iter().collect();
+            let event = Box::new(Event::Mesh(MeshEvent::Traffic(counts)));
+            let delay = self.rng.below(REPORT_DELAY_US);
             ctx.schedule_in(
-                self.rng.below(REPORT_DELAY_US),
+                delay,
                 SimEvent::Report {
                     node: n,
                     generation,
@@ -131,7 +125,8 @@ impl Traffic {
     /// Tries the backends of both groups in order until one accepts the connection.
     fn send_request(&mut self, groups: [&mut Vec<Target>; 2], is_http: bool) {
         for group in groups {
-            let (first, len) = (self.rng.index(group.len()), group.len());
+            let len = group.len();
+            let first = self.rng.index(len);
             for index in first..first + len {
                 let target = &mut group[index % len];
                 self.count_attempt(target, is_http);
@@ -142,32 +137,49 @@ impl Traffic {
         }
     }
 
-    fn count_attempt(
-        &mut self,
-        Target {
-            behavior, counts, ..
-        }: &mut Target,
-        is_http: bool,
-    ) {
-        let fails = behavior.is_none_or(|behavior| {
-            behavior == ImageBehavior::Flaky && self.rng.permille(FLAKY_PERMILLE)
-        });
+    /// Adds one attempt to the counts of a backend: a request on an HTTP port, or else a
+    /// connection.
+    fn count_attempt(&mut self, target: &mut Target, is_http: bool) {
+        let fails = match target.behavior {
+            None => true,
+            Some(ImageBehavior::Flaky) => self.rng.permille(FLAKY_PERMILLE),
+            Some(_) => false,
+        };
+
+        let counts = &mut target.counts;
         if is_http {
-            let factor = if *behavior == Some(ImageBehavior::Sluggish) {
-                SLUGGISH_FACTOR
-            } else {
-                1
-            };
+            let mut latency_us = self.rng.between(10 * MS, 30 * MS);
+            if target.behavior == Some(ImageBehavior::Sluggish) {
+                latency_us *= SLUGGISH_FACTOR;
+            }
             counts.requests += 1;
             counts.errors += u64::from(fails);
-            counts.latency.record(Duration::from_micros(
-                factor * self.rng.between(10 * MS, 30 * MS),
-            ));
+            counts.latency.record(Duration::from_micros(latency_us));
         } else {
             counts.connections += 1;
             counts.failed_connections += u64::from(fails);
         }
     }
+}
+
+/// Returns the backends of a group as node `n` finds them, with empty counts.
+fn targets(
+    nodes: &Nodes,
+    net: &Net,
+    now: u64,
+    n: usize,
+    backends: &Backends,
+    group: Group,
+) -> Vec<Target> {
+    backends
+        .iter()
+        .map(|backend| Target {
+            task: backend.task,
+            is_canary: group == Group::Canary,
+            behavior: connect(nodes, net, now, n, backend),
+            counts: TrafficCounts::default(),
+        })
+        .collect()
 }
 
 /// Returns the behaviour of a backend's container if node `n` can connect to it.
@@ -178,14 +190,15 @@ fn connect(
     n: usize,
     backend: &Backend,
 ) -> Option<ImageBehavior> {
-    let o = nodes.index_of(backend.node)?;
-    let is_reachable =
-        o == n || !net.is_cut_any(n, o) && nodes[o].core.is_some() && nodes[o].paused_until <= now;
-    let mut containers = nodes[o]
+    let host = nodes.index_of(backend.node)?;
+    let is_connected = !net.is_cut_any(n, host) && nodes[host].is_awake(now);
+    if host != n && !is_connected {
+        return None;
+    }
+
+    nodes[host]
         .engine
         .running(backend.task)
-        .filter(|_| is_reachable);
-    containers
-        .find(|c| !c.stopping && c.opens_at(backend.target) <= now)
+        .find(|container| !container.stopping && container.opens_at(backend.target) <= now)
         .map(|container| container.behavior)
 }

@@ -64,10 +64,12 @@ impl World {
     /// `after`.
     pub fn for_benchmark(plan: &Plan, after: u64) -> Self {
         let mut world = Self::with_start_times(plan, |node| if node == 0 { 0 } else { after });
+
         world.cluster.metrics = Some(Metrics::default());
         world.cluster.check.skip_expensive = true;
         world.cluster.net.checks_credentials = false;
         // Disable the checks that apply only to fault-free periods. Sweeps cover those.
+
         world.ctx.disturbed_until = u64::MAX;
         world
     }
@@ -75,25 +77,28 @@ impl World {
     fn with_start_times(plan: &Plan, start_time: impl Fn(usize) -> u64) -> Self {
         let mut ctx = Context::default();
         ctx.without_exemption = plan.without_exemption;
+
         let cluster = Cluster::new(plan);
         for node in 0..cluster.nodes.len() {
             ctx.schedule_at(start_time(node), SimEvent::Start { node });
         }
+
         let workload = Workload::new(&mut ctx, plan);
         let faults = FaultInjector::new(&mut ctx, plan);
         ctx.schedule_at(5 * SECOND, SimEvent::NewClientRequest);
         ctx.schedule_at(SECOND, SimEvent::Tick);
+
         let faults_end_at = plan.secs * SECOND;
         let convergence =
             ConvergenceChecker::new(faults_end_at, cluster.timing.tombstone_retention);
-        let (clients, traffic) = (Clients::new(plan), Traffic::new(plan));
+
         Self {
             ctx,
             cluster,
             workload,
             faults,
-            clients,
-            traffic,
+            clients: Clients::new(plan),
+            traffic: Traffic::new(plan),
             convergence,
             faults_end_at,
             events: 0,
@@ -102,15 +107,21 @@ impl World {
 
     /// Processes events until the cluster has converged or an invariant is violated.
     pub fn run(&mut self) {
-        while self.convergence.converged_at.is_none()
-            && self.ctx.violation.is_none()
-            && self.advance(u64::MAX)
-        {}
+        while self.convergence.converged_at.is_none() && self.ctx.violation.is_none() {
+            if !self.advance(u64::MAX) {
+                break;
+            }
+        }
     }
 
     /// Processes all events up to the true time `end`, unless a violation occurs first.
     pub fn run_to(&mut self, end: u64) {
-        while self.ctx.violation.is_none() && self.advance(end) {}
+        while self.ctx.violation.is_none() {
+            if !self.advance(end) {
+                break;
+            }
+        }
+
         self.ctx.now = end;
     }
 
@@ -119,16 +130,16 @@ impl World {
         let Some(event) = self.ctx.next_event(end) else {
             return false;
         };
-        match event
-            .process()
-            .and_then(|n| self.cluster.nodes[n].defer(&event, self.ctx.now))
+
+        if let Some(n) = event.process()
+            && let Some(at) = self.cluster.nodes[n].defer(&event, self.ctx.now)
         {
-            Some(at) => self.ctx.schedule_at(at, event),
-            None => {
-                self.events += 1;
-                self.handle(event);
-            }
+            self.ctx.schedule_at(at, event);
+            return true;
         }
+
+        self.events += 1;
+        self.handle(event);
         true
     }
 
@@ -143,6 +154,7 @@ impl World {
             ..
         } = self;
         let Cluster { nodes, net, .. } = cluster;
+
         match event {
             SimEvent::Start { node } => cluster.start(ctx, node),
             SimEvent::Wake { node, generation } => {
@@ -155,19 +167,7 @@ impl World {
                 to,
                 generation,
                 bytes,
-            } => {
-                let (sender, receiver) = (&nodes[from], &nodes[to]);
-                if receiver.generation == generation
-                    && !sender.gone
-                    && !receiver.banned.contains_key(&sender.id)
-                {
-                    let event = Event::Message {
-                        from: sender.id,
-                        bytes,
-                    };
-                    cluster.dispatch(ctx, to, event);
-                }
-            }
+            } => cluster.deliver(ctx, from, to, generation, bytes),
             SimEvent::Dialed {
                 from,
                 to,
@@ -183,6 +183,7 @@ impl World {
                     cluster.dispatch(ctx, from, event);
                 }
             }
+            // Drop the events of an agent process that has ended.
             SimEvent::Written {
                 node, generation, ..
             }
@@ -197,32 +198,7 @@ impl World {
             } if !nodes[node].is_running(generation) => {}
             SimEvent::Written { node, id, .. } => cluster.complete_write(ctx, node, id),
             SimEvent::WriteFailed { node, id, .. } => cluster.fail_write(ctx, node, id),
-            SimEvent::Mesh {
-                node,
-                event: MeshSimEvent::Apply(version, table),
-                ..
-            } => {
-                check_not_emptied(ctx, nodes, net, node, &table);
-                check_ports_open(ctx, nodes, node, &table);
-                nodes[node].mesh.apply(ctx, version, table);
-                clients.retry_waiting(ctx, nodes, node);
-            }
-            SimEvent::Mesh {
-                node,
-                event: MeshSimEvent::Applied(version),
-                ..
-            } => {
-                cluster.dispatch(ctx, node, Event::Mesh(MeshEvent::Applied { version }));
-            }
-            SimEvent::Mesh {
-                node,
-                event: MeshSimEvent::CheckDrained(task),
-                ..
-            } => {
-                if let Some(event) = nodes[node].mesh.check_drained(ctx, task) {
-                    cluster.dispatch(ctx, node, event);
-                }
-            }
+            SimEvent::Mesh { node, event, .. } => self.handle_mesh_event(node, event),
             SimEvent::RouterApply { node } => nodes[node].router.apply(ctx),
             SimEvent::Report { node, event, .. } => cluster.dispatch(ctx, node, *event),
             SimEvent::Engine { node, event } => cluster.engine_event(ctx, node, event),
@@ -232,8 +208,8 @@ impl World {
             }
             SimEvent::NewClientRequest => clients.start_request(ctx, nodes, net),
             SimEvent::ClientTry(id) => clients.try_backend(ctx, nodes, net, id),
-            SimEvent::ClientArrive { id, task, at, port } => {
-                clients.arrive(ctx, nodes, net, id, (task, at, port))
+            SimEvent::ClientArrive { id, destination } => {
+                clients.arrive(ctx, nodes, net, id, destination)
             }
             SimEvent::ClientDone { id, task } => clients.finish(ctx, nodes, id, task),
             SimEvent::Join(node) => joins::advance(ctx, cluster, node),
@@ -245,9 +221,37 @@ impl World {
         }
     }
 
+    fn handle_mesh_event(&mut self, n: usize, event: MeshSimEvent) {
+        let Self {
+            ctx,
+            cluster,
+            clients,
+            ..
+        } = self;
+
+        match event {
+            MeshSimEvent::Apply(version, table) => {
+                check_not_emptied(ctx, &cluster.nodes, &cluster.net, n, &table);
+                check_ports_open(ctx, &cluster.nodes, n, &table);
+                cluster.nodes[n].mesh.apply(ctx, version, table);
+                clients.retry_waiting(ctx, &mut cluster.nodes, n);
+            }
+            MeshSimEvent::Applied(version) => {
+                cluster.dispatch(ctx, n, Event::Mesh(MeshEvent::Applied { version }));
+            }
+            MeshSimEvent::CheckDrained(task) => {
+                if let Some(event) = cluster.nodes[n].mesh.check_drained(ctx, task) {
+                    cluster.dispatch(ctx, n, event);
+                }
+            }
+        }
+    }
+
+    /// Does the work that is due once per second.
     fn tick(&mut self) {
         let Self { ctx, cluster, .. } = self;
         ctx.schedule_in(SECOND, SimEvent::Tick);
+
         for n in 0..cluster.nodes.len() {
             cluster.nodes[n].check_event_rate(ctx);
             cluster.rotate_key_if_due(ctx, n);
@@ -263,15 +267,12 @@ impl World {
             standalone::synchronize(ctx, &mut cluster.nodes[n]);
             disk_space::measure(ctx, &cluster.nodes[n]);
         }
+
         cluster.check.each_second(ctx, &mut cluster.nodes);
         self.workload.moves.advance(ctx, cluster);
+
         if ctx.faults_ended {
-            faults::remove_replaced(ctx, cluster);
-            joins::remove_abandoned(ctx, cluster);
-            faults::power_off_stranded_node(ctx, cluster);
-            workload::recreate_missing_network(ctx, cluster);
-            workload::end_waiting_releases(ctx, cluster);
-            volumes::release_lost(ctx, cluster);
+            make_operator_repairs(ctx, cluster);
             self.convergence.check(ctx, &cluster.nodes, &cluster.check);
             if self.convergence.converged_at.is_some() {
                 releases::check_feature_available(ctx, cluster);
@@ -280,4 +281,14 @@ impl World {
             self.faults.end_all(ctx, cluster);
         }
     }
+}
+
+/// Takes the actions that are expected of operators, without which a cluster may not converge.
+fn make_operator_repairs(ctx: &mut Context, cluster: &mut Cluster) {
+    faults::remove_replaced(ctx, cluster);
+    joins::remove_abandoned(ctx, cluster);
+    faults::power_off_stranded_node(ctx, cluster);
+    workload::recreate_missing_network(ctx, cluster);
+    workload::end_waiting_releases(ctx, cluster);
+    volumes::release_lost(ctx, cluster);
 }
