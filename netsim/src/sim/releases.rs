@@ -44,22 +44,23 @@ pub fn build_write(
             bytes: codec::encode_nested(&id),
         },
     };
-    let (key, store) = (
-        Key::Unknown(Box::new(raw_key.clone())),
-        node.core.as_ref()?.inspect().store(),
-    );
+    let key = Key::Unknown(Box::new(raw_key.clone()));
+
+    let store = node.core.as_ref()?.inspect().store();
+    if version.is_none() && store.get(&key).is_none() {
+        return None;
+    }
+
     // The contents differ for each write.
     let value = version.map(|version| RawValue {
         version,
         bytes: codec::encode_nested(&(node.id, store.own_seq())),
     });
-    (value.is_some() || store.get(&key).is_some()).then_some((
-        Request::WriteUnknown {
-            key: raw_key,
-            value,
-        },
-        key,
-    ))
+    let request = Request::WriteUnknown {
+        key: raw_key,
+        value,
+    };
+    Some((request, key))
 }
 
 /// Returns true if the node's agent is running, although it has stored a minimum protocol version
@@ -78,25 +79,24 @@ pub fn upgrade_if_outdated(ctx: &mut Context, node: &mut Node) {
     if is_outdated(node) && node.restart_at.is_none() {
         ctx.coverage.hit("an outdated agent stopped");
         let restart_at = ctx.now + SECOND;
-        (node.installed_release, node.restart_at) = (NEXT_RELEASE, Some(restart_at));
+        node.installed_release = NEXT_RELEASE;
+        node.restart_at = Some(restart_at);
         ctx.schedule_at(restart_at, SimEvent::Start { node: node.index });
     }
 }
 
 /// Sends a message whose variant has the position `tag`, from node `from` to node `to`.
 pub fn send_message(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: usize, tag: u32) {
-    if from != to && to < cluster.nodes.len() {
-        ctx.coverage
-            .hit("a node sent a message with an unknown tag");
-        cluster.net.send(
-            ctx,
-            &cluster.nodes,
-            from,
-            to,
-            false,
-            codec::encode(&(tag, "contents")),
-        );
+    if from == to || to >= cluster.nodes.len() {
+        return;
     }
+
+    ctx.coverage
+        .hit("a node sent a message with an unknown tag");
+    let bytes = codec::encode(&(tag, "contents"));
+    cluster
+        .net
+        .send_reliable(ctx, &cluster.nodes, from, to, bytes);
 }
 
 /// Checks F1 in a converged cluster: if all members run the next release, every node accepts its
@@ -107,9 +107,11 @@ pub fn check_feature_available(ctx: &mut Context, cluster: &mut Cluster) {
             format!("n{} runs a release below the cluster's minimum", node.index)
         });
     }
+
     if !cluster.check.releases.is_upgrade_complete(&cluster.nodes) {
         return;
     }
+
     let running: Vec<usize> = cluster
         .nodes
         .running_cores()
@@ -126,14 +128,13 @@ pub fn check_feature_available(ctx: &mut Context, cluster: &mut Cluster) {
         let Some((request, key)) = write else {
             continue;
         };
+
         ctx.coverage
             .hit("a cluster converged with all members upgraded");
         cluster.request(ctx, n, request, None);
-        if cluster.nodes[n]
-            .core
-            .as_ref()
-            .is_some_and(|core| core.inspect().store().get(&key).is_none())
-        {
+
+        let core = cluster.nodes[n].core.as_ref();
+        if core.is_some_and(|core| core.inspect().store().get(&key).is_none()) {
             ctx.report_violation("F1", || {
                 format!("n{n} refused the new feature, although all members support it")
             });

@@ -6,7 +6,7 @@ use super::check::releases::check_refusal;
 use super::context::Context;
 use super::node::Nodes;
 use peer_core::inspect::PersistedState;
-use peer_core::io::{Reply, RequestError, RequestId};
+use peer_core::io::{Reply, RequestError, RequestId, WriteReceipt};
 use peer_model::lineage::WriteId;
 use peer_model::record::Key;
 use std::collections::BTreeMap;
@@ -43,7 +43,10 @@ impl Requests {
     pub fn register(&mut self, request: Option<PendingRequest>) -> RequestId {
         self.last_id += 1;
         let id = RequestId(self.last_id);
-        self.pending.extend(request.map(|request| (id, request)));
+        if let Some(request) = request {
+            self.pending.insert(id, request);
+        }
+
         id
     }
 
@@ -53,6 +56,7 @@ impl Requests {
         let Some(PendingRequest { node, key, .. }) = self.pending.get(&id) else {
             return;
         };
+
         let record = nodes[*node]
             .core
             .as_ref()
@@ -89,67 +93,93 @@ impl Requests {
     ) {
         check.ids.check_single_reply(ctx, node, id);
         check.tokens.record_reply(id, &reply);
+
         let Some(request) = self.pending.remove(&id) else {
             return;
         };
         let write = self.writes.remove(&id);
+
         let response = match reply {
-            Ok(accepted) => {
-                let pending = accepted.pending().is_some();
-                ctx.log(Some(node), || {
-                    let warnings: Vec<_> = accepted
-                        .warnings
-                        .iter()
-                        .map(|warning| &warning.message)
-                        .collect();
-                    format!("op {} accepted, warnings: {warnings:?}", request.op)
-                });
-                if pending {
-                    ctx.coverage.hit("a write was accepted as pending");
-                    match &write {
-                        Some(write) => {
-                            let on_disk = nodes[node].disk.image().record(&write.key);
-                            check
-                                .history
-                                .check_pending_write(ctx, node, write, on_disk.as_ref());
-                        }
-                        None => check.records.check_pending_unordered(
-                            ctx,
-                            nodes,
-                            node,
-                            request.key,
-                            accepted.index,
-                        ),
-                    }
-                    Some(Response::Pending)
-                } else {
-                    if nodes[node].write_failed_at > request.sent_at {
-                        ctx.coverage
-                            .hit("a write was acknowledged after a full disk had failed it");
-                    }
-                    check
-                        .records
-                        .check_committed_write(ctx, nodes, &request, accepted.index);
-                    Some(Response::Acknowledged)
-                }
-            }
+            Ok(receipt) => Some(check_accepted(
+                ctx,
+                nodes,
+                check,
+                node,
+                request,
+                write.as_ref(),
+                &receipt,
+            )),
             Err(error) => {
                 ctx.coverage.hit("a write was rejected");
                 check_refusal(ctx, &nodes[node], &error);
-                let text = error.to_string();
-                ctx.log(Some(node), || format!("op {} rejected: {text}", request.op));
-                // A write that was not saved is applied when the disk recovers.
-                (!matches!(error, RequestError::NotSaved { .. })).then_some(Response::Rejected)
+                ctx.log(Some(node), || {
+                    format!("op {} rejected: {error}", request.op)
+                });
+
+                match error {
+                    // A write that was not saved is applied when the disk recovers.
+                    RequestError::NotSaved { .. } => None,
+                    _ => Some(Response::Rejected),
+                }
             }
         };
-        if let Some((write, response)) = write.zip(response) {
-            if response == Response::Rejected {
-                ctx.coverage.hit("a write lost a race");
-            }
-            if response == Response::Acknowledged {
-                check.canaries.record_acknowledgement(ctx, write.id);
-            }
-            check.history.check_response(ctx, write, response);
+
+        let (Some(write), Some(response)) = (write, response) else {
+            return;
+        };
+        match response {
+            Response::Rejected => ctx.coverage.hit("a write lost a race"),
+            Response::Acknowledged => check.canaries.record_acknowledgement(ctx, write.id),
+            Response::Pending => {}
         }
+        check.history.check_response(ctx, write, response);
     }
+}
+
+/// Checks that an accepted write is as durable as its receipt states. `write` is the proposal that
+/// the request has made, if any.
+fn check_accepted(
+    ctx: &mut Context,
+    nodes: &Nodes,
+    check: &mut Checkers,
+    node: usize,
+    request: PendingRequest,
+    write: Option<&OperatorWrite>,
+    receipt: &WriteReceipt,
+) -> Response {
+    ctx.log(Some(node), || {
+        let warnings: Vec<_> = receipt
+            .warnings
+            .iter()
+            .map(|warning| &warning.message)
+            .collect();
+        format!("op {} accepted, warnings: {warnings:?}", request.op)
+    });
+
+    if receipt.pending().is_some() {
+        ctx.coverage.hit("a write was accepted as pending");
+        match write {
+            Some(write) => {
+                let on_disk = nodes[node].disk.image().record(&write.key);
+                check
+                    .history
+                    .check_pending_write(ctx, node, write, on_disk.as_ref());
+            }
+            None => {
+                check
+                    .records
+                    .check_pending_unordered(ctx, nodes, node, request.key, receipt.index)
+            }
+        }
+        return Response::Pending;
+    }
+
+    if nodes[node].write_failed_at > request.sent_at {
+        ctx.coverage
+            .hit("a write was acknowledged after a full disk had failed it");
+    }
+    check
+        .records
+        .check_committed_write(ctx, nodes, &request, receipt.index);
+    Response::Acknowledged
 }

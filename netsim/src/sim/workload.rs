@@ -9,19 +9,22 @@ use super::engine::ImageBehavior;
 use super::event::SimEvent;
 use super::exemptions::Exemption;
 use super::node::Nodes;
-use super::plan::{NetworkParams, Op, Plan, PlannedOp};
+use super::plan::{Change, NetworkParams, Op, Plan, PlannedOp};
 use super::releases;
 use super::requests::PendingRequest;
 use super::spec;
 use super::volumes::{self, VolumeMoves};
+use peer_core::Core;
+use peer_core::inspect::Inspector;
 use peer_core::io::Request;
 use peer_crypto::TokenSecret;
 use peer_model::canary::CanaryPhase;
-use peer_model::ids::{NodeId, ObjectId, ServiceId};
+use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::network::NetworkSettings;
 use peer_model::node::{Availability, Liveness};
 use peer_model::object::ObjectKind;
 use peer_model::record::Key;
+use peer_model::rollout::Rollout;
 use peer_model::spec::Mode;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
@@ -29,8 +32,8 @@ use peer_model::wire::message::Message;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// After the faults have ended, operators wait this long before they promote a release with a defect.
-/// The analysis must reject it in that time if it has enough traffic (C7).
+/// After the faults have ended, operators wait this long before they promote a release with a
+/// defect. The analysis must reject it in that time if it has enough traffic (C7).
 const ANALYSIS_WAIT_US: u64 = 40 * SECOND;
 
 /// The operations of a plan.
@@ -51,6 +54,7 @@ impl Workload {
         for (index, op) in plan.ops.iter().enumerate() {
             ctx.schedule_at(op.at_ms * MS, SimEvent::Op(index));
         }
+
         Self {
             ops: plan.ops.clone(),
             initial_nodes: plan.nodes,
@@ -76,112 +80,124 @@ impl Workload {
         if ctx.faults_ended {
             return;
         }
+
         let planned = self.ops[op_index].clone();
         if let Op::Join { token } = &planned.op {
-            return self.join(ctx, cluster, op_index, token.as_deref());
+            self.join(ctx, cluster, op_index, token.as_deref());
+            return;
         }
+
         let Some(node) = receiver_of(&planned.op, &cluster.nodes, planned.node, ctx.now) else {
             return;
         };
+
         match &planned.op {
             Op::RunContainer { container, network } if cluster.nodes[node].router.is_present => {
-                ctx.log(Some(node), || format!("operator: {:?}", planned.op));
-                return cluster.nodes[node]
-                    .standalone
-                    .run(container, network_id(cluster.id, network));
+                log_op(ctx, Some(node), &planned.op);
+                let network = network_id(cluster.id, network);
+                cluster.nodes[node].standalone.run(container, network);
             }
             Op::RemoveContainer { container } => {
-                ctx.log(None, || format!("operator: {:?}", planned.op));
-                return cluster
-                    .nodes
-                    .iter_mut()
-                    .for_each(|node| _ = node.standalone.containers.remove(container));
+                log_op(ctx, None, &planned.op);
+                for node in cluster.nodes.iter_mut() {
+                    node.standalone.containers.remove(container);
+                }
             }
             Op::MoveVolume {
                 volume,
                 target,
                 copy_ms,
-            } => {
-                return self
-                    .moves
-                    .start(ctx, cluster, node, volume, *target, *copy_ms);
-            }
-            Op::ReleaseVolume { volume } => return volumes::release(ctx, cluster, node, volume),
+            } => self
+                .moves
+                .start(ctx, cluster, node, volume, *target, *copy_ms),
+            Op::ReleaseVolume { volume } => volumes::release(ctx, cluster, node, volume),
             Op::SendUnknown { target, tag } => {
-                return releases::send_message(ctx, cluster, node, *target, *tag);
+                releases::send_message(ctx, cluster, node, *target, *tag)
             }
-            Op::RequestAllKeys { target } => return request_all_keys(ctx, cluster, node, *target),
+            Op::RequestAllKeys { target } => request_all_keys(ctx, cluster, node, *target),
             Op::AbandonedJoin { token } => {
-                let Some(secret) = self.tokens.get(token) else {
-                    return;
-                };
-                ctx.log(None, || format!("operator: {:?}", planned.op));
-                return cluster
-                    .joins
-                    .start_without_machine(ctx, secret.public_key(cluster.id));
+                if let Some(secret) = self.tokens.get(token) {
+                    log_op(ctx, None, &planned.op);
+                    let token = secret.public_key(cluster.id);
+                    cluster.joins.start_without_machine(ctx, token);
+                }
             }
             Op::ReadToken { token, worker } => {
-                let query = cluster.nodes[node].core.as_ref().map(|core| core.query());
-                let Some(secret) = query.and_then(|query| query.standing_token(role(*worker)).ok())
-                else {
-                    return;
-                };
-                ctx.log(Some(node), || format!("operator: {:?}", planned.op));
-                cluster
-                    .check
-                    .tokens
-                    .record_standing_token(secret.id(cluster.id));
-                self.tokens.insert(token.clone(), secret);
-                return;
+                let core = cluster.nodes[node].core.as_ref();
+                let secret = core.and_then(|core| core.query().standing_token(role(*worker)).ok());
+                if let Some(secret) = secret {
+                    log_op(ctx, Some(node), &planned.op);
+                    cluster
+                        .check
+                        .tokens
+                        .record_standing_token(secret.id(cluster.id));
+                    self.tokens.insert(token.clone(), secret);
+                }
             }
             Op::CreateToken { token, .. } => {
-                _ = self
-                    .tokens
-                    .insert(token.clone(), TokenSecret(cluster.random_secret()))
+                let secret = TokenSecret(cluster.random_secret());
+                self.tokens.insert(token.clone(), secret);
+                self.send_request(ctx, cluster, node, op_index);
             }
-            _ => {}
+            _ => self.send_request(ctx, cluster, node, op_index),
         }
-        let Some((request, key)) = build_request(cluster, node, &planned.op, &self.tokens) else {
-            ctx.log(Some(node), || {
-                format!("operator: nothing to do for {:?}", planned.op)
-            });
+    }
+
+    /// Sends the request of a planned operation to `node`, and schedules its retry if it has one.
+    fn send_request(
+        &mut self,
+        ctx: &mut Context,
+        cluster: &mut Cluster,
+        node: usize,
+        op_index: usize,
+    ) {
+        let PlannedOp {
+            op, retry_after_ms, ..
+        } = &self.ops[op_index];
+        let Some((request, key)) = build_request(cluster, node, op, &self.tokens) else {
+            ctx.log(Some(node), || format!("operator: nothing to do for {op:?}"));
             return;
         };
-        if matches!(planned.op, Op::RemoveNode { .. } | Op::Demote { .. }) {
+
+        if may_remove_voter(op) {
             if is_removal_unsafe(cluster, node, &request)
                 && ctx.is_exempt(Exemption::RemovalDuringFailure)
             {
                 ctx.log(Some(node), || {
-                    format!(
-                        "operator: skips {:?}, because it could lose the quorum",
-                        planned.op
-                    )
+                    format!("operator: skips {op:?}, because it could lose the quorum")
                 });
                 return;
             }
+
             // A removal loses replicas, and a demotion can end a lease, so both count as faults.
             ctx.mark_disturbed(0);
         }
-        if let Some(after) = planned.retry_after_ms {
+
+        if let Some(after_ms) = retry_after_ms {
             self.retries
                 .insert(op_index, (request.clone(), key.clone()));
-            ctx.schedule_in(after * MS, SimEvent::RetryOp(op_index));
+            ctx.schedule_in(after_ms * MS, SimEvent::RetryOp(op_index));
         }
-        ctx.log(Some(node), || format!("operator: {:?}", planned.op));
+
+        log_op(ctx, Some(node), op);
         submit(ctx, cluster, node, op_index, request, key);
     }
 
     /// Sends the same request again, to another node if possible.
     pub fn retry(&mut self, ctx: &mut Context, cluster: &mut Cluster, op_index: usize) {
-        let Some((request, key)) = self.retries.remove(&op_index).filter(|_| !ctx.faults_ended)
-        else {
+        let Some((request, key)) = self.retries.remove(&op_index) else {
             return;
         };
+        if ctx.faults_ended {
+            return;
+        }
+
         let planned = &self.ops[op_index];
         let Some(node) = receiver_of(&planned.op, &cluster.nodes, planned.node + 1, ctx.now) else {
             return;
         };
-        if matches!(planned.op, Op::RemoveNode { .. } | Op::Demote { .. }) {
+
+        if may_remove_voter(&planned.op) {
             if is_removal_unsafe(cluster, node, &request)
                 && ctx.is_exempt(Exemption::RemovalDuringFailure)
             {
@@ -189,6 +205,7 @@ impl Workload {
             }
             ctx.mark_disturbed(0);
         }
+
         ctx.coverage.hit("an operator retried a request");
         ctx.log(Some(node), || format!("operator: retries op {op_index}"));
         submit(ctx, cluster, node, op_index, request, key);
@@ -196,20 +213,33 @@ impl Workload {
 
     /// Starts the next node that was not part of the initial cluster.
     fn join(&self, ctx: &mut Context, cluster: &mut Cluster, op_index: usize, token: Option<&str>) {
-        let earlier = self.ops.iter().enumerate().filter(|(n, o)| {
-            o.op.is_join() && (o.at_ms, *n) < (self.ops[op_index].at_ms, op_index)
-        });
-        let node = self.initial_nodes + earlier.count();
+        // Joins that are planned for the same time run in the order of the plan.
+        let position = (self.ops[op_index].at_ms, op_index);
+        let earlier_joins = self
+            .ops
+            .iter()
+            .enumerate()
+            .filter(|(index, other)| other.op.is_join() && (other.at_ms, *index) < position);
+        let node = self.initial_nodes + earlier_joins.count();
+
         ctx.log(Some(node), || "joins".to_owned());
         ctx.coverage.hit("a node joined a running cluster");
         cluster.nodes[node].gone = false;
-        let secret = token.and_then(|token| self.tokens.get(token));
-        cluster
-            .joins
-            .planned_tokens
-            .extend(secret.map(|secret| (node, secret.public_key(cluster.id))));
+
+        if let Some(secret) = token.and_then(|token| self.tokens.get(token)) {
+            let token = secret.public_key(cluster.id);
+            cluster.joins.planned_tokens.insert(node, token);
+        }
         ctx.schedule_in(MS, SimEvent::Start { node });
     }
+}
+
+fn log_op(ctx: &mut Context, node: Option<usize>, op: &Op) {
+    ctx.log(node, || format!("operator: {op:?}"));
+}
+
+fn may_remove_voter(op: &Op) -> bool {
+    matches!(op, Op::RemoveNode { .. } | Op::Demote { .. })
 }
 
 fn role(is_worker: bool) -> Role {
@@ -230,13 +260,13 @@ fn receiver_of(op: &Op, nodes: &Nodes, from: usize, now: u64) -> Option<usize> {
 
 /// Sends a request for the data keys of all tasks from the worker `from`, as a hostile agent would.
 fn request_all_keys(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: usize) {
-    let Some(core) = cluster.nodes[from]
-        .core
-        .as_ref()
-        .filter(|_| from != to && to < cluster.nodes.len())
-    else {
+    if from == to || to >= cluster.nodes.len() {
+        return;
+    }
+    let Some(core) = &cluster.nodes[from].core else {
         return;
     };
+
     let tasks = core
         .inspect()
         .store()
@@ -244,19 +274,16 @@ fn request_all_keys(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: u
         .filter(|task| task.desired.is_live())
         .map(|task| task.id)
         .collect();
+
     ctx.log(Some(from), || {
         format!("requests the data keys of all tasks from n{to}")
     });
     ctx.coverage
         .hit("a worker requested the keys of other nodes' tasks");
-    cluster.net.send(
-        ctx,
-        &cluster.nodes,
-        from,
-        to,
-        false,
-        codec::encode(&Message::DataKeyRequest { tasks }),
-    );
+    let bytes = codec::encode(&Message::DataKeyRequest { tasks });
+    cluster
+        .net
+        .send_reliable(ctx, &cluster.nodes, from, to, bytes);
 }
 
 /// Creates a network again that was removed although a service needs it, as an operator would.
@@ -264,91 +291,101 @@ fn request_all_keys(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: u
 /// A node refuses to remove a network that is in use, but another node may have accepted the
 /// service at the same time.
 pub fn recreate_missing_network(ctx: &mut Context, cluster: &mut Cluster) {
-    let Some(leader) = cluster.nodes.leader(ctx.now) else {
+    let Some((leader, core)) = cluster.nodes.leader_core(ctx.now) else {
         return;
     };
-    let Some(inspector) = cluster.nodes[leader]
-        .core
-        .as_ref()
-        .map(|core| core.inspect())
-    else {
-        return;
-    };
-    let store = inspector.store();
-    let live = store.tasks().filter(|task| task.desired.is_live());
-    let specs = live.filter_map(|task| inspector.parsed_spec(task.revision));
-    let names = specs
-        .flat_map(|spec| &spec.task.container.networks)
-        .map(|reference| &reference.target);
-    let exists = |name: &String| {
-        store
-            .objects(ObjectKind::Network)
-            .any(|network| network.name == *name)
-    };
-    let Some(name) = names.filter(|name| !exists(name)).min() else {
+    let Some(name) = first_missing_network(core.inspect()) else {
         return;
     };
     if !ctx.is_exempt(Exemption::RemovedNetworkInUse) {
         return;
     }
+
     let op = Op::CreateNetwork {
         network: name.clone(),
         spec: NetworkParams::default(),
     };
-    ctx.log(Some(leader), || format!("operator: {op:?}"));
+    log_op(ctx, Some(leader), &op);
     if let Some((request, _)) = build_request(cluster, leader, &op, &BTreeMap::new()) {
         cluster.request(ctx, leader, request, None);
     }
 }
 
+/// Returns the alphabetically first network that a live task needs, but that does not exist.
+fn first_missing_network(inspector: Inspector<'_>) -> Option<&String> {
+    let store = inspector.store();
+    let exists = |name: &String| {
+        store
+            .objects(ObjectKind::Network)
+            .any(|network| network.name == *name)
+    };
+
+    store
+        .tasks()
+        .filter(|task| task.desired.is_live())
+        .filter_map(|task| inspector.parsed_spec(task.revision))
+        .flat_map(|spec| &spec.task.container.networks)
+        .map(|reference| &reference.target)
+        .filter(|name| !exists(name))
+        .min()
+}
+
 /// Promotes the canary releases that wait for an operator, and aborts those that wait for replicas.
 pub fn end_waiting_releases(ctx: &mut Context, cluster: &mut Cluster) {
-    let Some(leader) = cluster.nodes.leader(ctx.now) else {
+    let Some((leader, core)) = cluster.nodes.leader_core(ctx.now) else {
         return;
     };
-    let Some(inspector) = cluster.nodes[leader]
-        .core
-        .as_ref()
-        .map(|core| core.inspect())
-    else {
+
+    let inspector = core.inspect();
+    let op = inspector
+        .store()
+        .rollouts()
+        .find_map(|rollout| awaited_canary_op(ctx, inspector, rollout));
+    let Some(op) = op else {
         return;
     };
-    let store = inspector.store();
-    let op = store.rollouts().find_map(|rollout| {
-        let (canary, spec) = (rollout.active_canary()?, inspector.parsed_spec(rollout.to)?);
-        let command = store
-            .canary_command(rollout.service)
-            .filter(|command| command.canary == canary.id);
-        let service = spec.name.clone();
-        if spec.mode == Mode::Replicated(0) {
-            return command
-                .is_none_or(|command| !command.abort)
-                .then_some(Op::AbortCanary { service });
-        }
-        let is_waiting = canary.phase == CanaryPhase::Running
-            && spec
-                .canary
-                .as_ref()?
-                .steps
-                .get(usize::from(canary.step))?
-                .duration
-                .is_none()
-            && command
-                .is_none_or(|command| !command.abort && command.promoted_steps <= canary.step);
-        let has_defect = ImageBehavior::from_name(&spec.task.container.image).has_defect();
-        let is_due = !has_defect || ctx.is_calm_for(ANALYSIS_WAIT_US);
-        (is_waiting && is_due).then_some(Op::PromoteCanary {
-            service,
-            full: false,
-        })
-    });
-    if let Some((request, _)) = op
-        .as_ref()
-        .and_then(|op| build_request(cluster, leader, op, &BTreeMap::new()))
-    {
+
+    if let Some((request, _)) = build_request(cluster, leader, &op, &BTreeMap::new()) {
         ctx.log(Some(leader), || format!("operator: {request:?}"));
         cluster.request(ctx, leader, request, None);
     }
+}
+
+/// Returns the operation without which the canary release of a rollout does not continue.
+fn awaited_canary_op(ctx: &Context, inspector: Inspector<'_>, rollout: &Rollout) -> Option<Op> {
+    let canary = rollout.active_canary()?;
+    let spec = inspector.parsed_spec(rollout.to)?;
+    let command = inspector
+        .store()
+        .canary_command(rollout.service)
+        .filter(|command| command.canary == canary.id);
+    if command.is_some_and(|command| command.abort) {
+        return None;
+    }
+
+    let service = spec.name.clone();
+    if spec.mode == Mode::Replicated(0) {
+        return Some(Op::AbortCanary { service });
+    }
+
+    // Only a running step without a duration waits for a promotion.
+    let step = spec.canary.as_ref()?.steps.get(usize::from(canary.step))?;
+    if canary.phase != CanaryPhase::Running || step.duration.is_some() {
+        return None;
+    }
+    if command.is_some_and(|command| command.promoted_steps > canary.step) {
+        return None;
+    }
+
+    let has_defect = ImageBehavior::from_name(&spec.task.container.image).has_defect();
+    if has_defect && !ctx.is_calm_for(ANALYSIS_WAIT_US) {
+        return None;
+    }
+
+    Some(Op::PromoteCanary {
+        service,
+        full: false,
+    })
 }
 
 /// Returns whether a node removal through `node` could destroy the quorum although `node` considers
@@ -371,30 +408,40 @@ fn is_removal_unsafe(cluster: &Cluster, node: usize, request: &Request) -> bool 
     let Some(core) = cluster.nodes[node].core.as_ref() else {
         return false;
     };
-    if matches!(request, Request::RemoveNode { id, .. } if core.inspect().lease().voter_set().voters.iter().eq([id]))
-        && core.inspect().membership().worker_count() > 0
-    {
+    let voter_set = core.inspect().lease().voter_set();
+    let membership = core.inspect().membership();
+
+    let removes_only_voter = matches!(
+    request,
+    Request::RemoveNode { id, .. } if voter_set.voters.iter().eq([id])
+    );
+    if removes_only_voter && membership.worker_count() > 0 {
         return true;
     }
-    let appears_up = |id: &NodeId| {
-        core.inspect()
-            .membership()
-            .member_generation(*id)
-            .is_some_and(|(_, liveness)| liveness <= Liveness::Suspect)
-    };
-    let is_behind = cluster.nodes.running_cores().any(|(_, other)| {
-        other.inspect().lease().voter_set().id > core.inspect().lease().voter_set().id
-    });
-    let replacement_due = cluster.nodes.iter().any(|node| node.writes_rejected);
-    is_behind
-        || replacement_due
-        || cluster
-            .nodes
-            .replaced
-            .iter()
-            .any(|id| core.inspect().lease().voter_set().voters.contains(id) && appears_up(id))
+
+    let has_outdated_voter_set = cluster
+        .nodes
+        .running_cores()
+        .any(|(_, other)| other.inspect().lease().voter_set().id > voter_set.id);
+    if has_outdated_voter_set {
+        return true;
+    }
+
+    if cluster.nodes.iter().any(|node| node.writes_rejected) {
+        return true;
+    }
+
+    // A voter's machine was replaced, and the node has not detected that yet.
+    cluster
+        .nodes
+        .replaced
+        .iter()
+        .filter(|id| voter_set.voters.contains(id))
+        .filter_map(|id| membership.member_generation(*id))
+        .any(|(_, liveness)| liveness <= Liveness::Suspect)
 }
 
+/// Sends the request of the operation with the index `op`, so that its reply is checked.
 fn submit(
     ctx: &mut Context,
     cluster: &mut Cluster,
@@ -420,195 +467,231 @@ fn build_request(
     op: &Op,
     tokens: &BTreeMap<String, TokenSecret>,
 ) -> Option<(Request, Key)> {
-    let core = cluster.nodes[node].core.as_ref()?;
-    let id = |name: &str| ServiceId::from_name(cluster.id, name);
-    let target = |n: usize| cluster.nodes.get(n).map(|node| node.id);
-    let secret_id = |name: &str| ObjectId::from_name(cluster.id, ObjectKind::Secret, name);
-    Some(match op {
+    let builder = RequestBuilder {
+        cluster,
+        core: cluster.nodes[node].core.as_ref()?,
+        tokens,
+    };
+
+    match op {
         Op::Create { service, spec } => {
-            let spec_json = spec::spec_json(service, spec);
-            (
-                Request::CreateService {
-                    spec_json,
-                    auth: None,
-                },
-                Key::Service(id(service)),
-            )
-        }
-        Op::Update { service, change } => {
-            let view = core.query().service(id(service))?;
-            let secret = |name: &str| {
-                core.inspect()
-                    .store()
-                    .object(ObjectKind::Secret, secret_id(name))
+            let request = Request::CreateService {
+                spec_json: spec::spec_json(service, spec),
+                auth: None,
             };
-            let spec_json = spec::apply_change(&view.spec_json, change, |name| {
-                Some(secret(name)?.public_id())
-            })?;
-            let version = Some(view.index);
-            let id = id(service);
-            (
-                Request::UpdateService {
-                    id,
-                    version,
-                    spec_json,
-                    auth: None,
-                },
-                Key::Service(id),
-            )
+            Some((request, Key::Service(builder.service_id(service))))
         }
+        Op::Update { service, change } => builder.update_service(service, change),
         Op::Rollback { service } => {
-            let id = id(service);
-            (
-                Request::RollbackService {
-                    id,
-                    version: None,
-                    to: None,
-                },
-                Key::Service(id),
-            )
-        }
-        Op::PromoteCanary { service, full } => {
-            let id = id(service);
-            (
-                Request::PromoteCanary {
-                    id,
-                    change: None,
-                    step: None,
-                    full: *full,
-                },
-                Key::CanaryCommand(id),
-            )
-        }
-        Op::AbortCanary { service } => {
-            let id = id(service);
-            (
-                Request::AbortCanary { id, change: None },
-                Key::CanaryCommand(id),
-            )
-        }
-        Op::RemoveService { service } => {
-            let id = id(service);
-            (Request::RemoveService { id }, Key::Service(id))
-        }
-        Op::Availability { target: n, to } => {
-            let id = target(*n)?;
-            let availability: Availability = to.parse().ok()?;
-            let request = Request::UpdateNode {
+            let id = builder.service_id(service);
+            let request = Request::RollbackService {
                 id,
                 version: None,
-                availability: Some(availability),
-                labels: None,
-                name: None,
-                role: None,
+                to: None,
             };
-            (request, Key::NodeSpec(id))
+            Some((request, Key::Service(id)))
         }
-        Op::CreateNetwork { network, spec } => {
-            let (kind, spec_json) = (ObjectKind::Network, spec::network_json(network, spec));
-            let key = Key::Object(kind, network_id(cluster.id, network));
-            (
-                Request::CreateObject {
-                    kind,
-                    spec_json,
-                    data: Vec::new(),
-                },
-                key,
-            )
+        Op::PromoteCanary { service, full } => {
+            let id = builder.service_id(service);
+            let request = Request::PromoteCanary {
+                id,
+                change: None,
+                step: None,
+                full: *full,
+            };
+            Some((request, Key::CanaryCommand(id)))
         }
+        Op::AbortCanary { service } => {
+            let id = builder.service_id(service);
+            let request = Request::AbortCanary { id, change: None };
+            Some((request, Key::CanaryCommand(id)))
+        }
+        Op::RemoveService { service } => {
+            let id = builder.service_id(service);
+            Some((Request::RemoveService { id }, Key::Service(id)))
+        }
+        Op::Rebalance { service } => builder.rebalance(service),
+        Op::RebalancePolicy { to } => {
+            let request = Request::SetRebalancePolicy(to.parse().ok()?);
+            Some((request, Key::RebalancePolicy))
+        }
+
+        Op::Availability { target, to } => builder.set_availability(*target, to),
+        Op::Promote { target } => builder.set_role(*target, Role::Full),
+        Op::Demote { target } => builder.set_role(*target, Role::Worker),
+        Op::RemoveNode { target } => {
+            let id = cluster.nodes.get(*target)?.id;
+            Some((Request::RemoveNode { id, force: true }, Key::NodeSpec(id)))
+        }
+
+        Op::CreateNetwork { network, spec } => Some(builder.create_network(network, spec)),
         Op::RemoveNetwork { network } => {
-            let (kind, id) = (ObjectKind::Network, network_id(cluster.id, network));
-            (Request::RemoveObject { kind, id }, Key::Object(kind, id))
+            let kind = ObjectKind::Network;
+            let id = network_id(cluster.id, network);
+            Some((Request::RemoveObject { kind, id }, Key::Object(kind, id)))
         }
-        &Op::NetworkSettings {
-            ref pool,
+        Op::NetworkSettings {
+            pool,
             subnet_prefix_len,
             encrypted,
         } => {
-            let address_pools = vec![pool.parse().ok()?];
             let settings = NetworkSettings {
-                address_pools,
-                subnet_prefix_len,
-                encrypted,
+                address_pools: vec![pool.parse().ok()?],
+                subnet_prefix_len: *subnet_prefix_len,
+                encrypted: *encrypted,
                 direct_ports: false,
             };
-            (Request::SetNetworkSettings(settings), Key::NetworkSettings)
+            Some((Request::SetNetworkSettings(settings), Key::NetworkSettings))
         }
-        Op::Rebalance { service } => {
-            let id = id(service);
-            let moves = core
-                .query()
-                .rebalance_plan(&[id])
-                .pop()?
-                .ok()
-                .filter(|moves| !moves.is_empty())?;
-            (Request::Rebalance { id, moves }, Key::Rebalance(id))
-        }
-        Op::RebalancePolicy { to } => (
-            Request::SetRebalancePolicy(to.parse().ok()?),
-            Key::RebalancePolicy,
-        ),
-        Op::CreateSecret { secret } => {
-            let (kind, spec_json) = (
-                ObjectKind::Secret,
-                serde_json::json!({"Name": secret}).to_string(),
-            );
-            let request = Request::CreateObject {
-                kind,
-                spec_json,
-                data: spec::secret_content(secret),
-            };
-            (request, Key::Object(kind, secret_id(secret)))
-        }
-        &Op::CreateToken {
-            ref token,
+
+        Op::CreateSecret { secret } => Some(builder.create_secret(secret)),
+        Op::CreateToken {
+            token,
             worker,
             lifetime_s,
             max_uses,
-        } => {
-            let (secret, lifetime) = (*tokens.get(token)?, Duration::from_secs(lifetime_s));
-            let request = Request::CreateToken {
-                secret,
-                role: role(worker),
-                lifetime,
-                max_uses,
-            };
-            (request, Key::JoinToken(secret.id(cluster.id)))
-        }
+        } => builder.create_token(token, role(*worker), *lifetime_s, *max_uses),
         Op::RevokeToken { token } => {
             let id = tokens.get(token)?.id(cluster.id);
-            (Request::RevokeToken { id }, Key::JoinToken(id))
+            Some((Request::RevokeToken { id }, Key::JoinToken(id)))
         }
-        Op::RotateTokens => (Request::RotateTokens, Key::Cluster),
-        Op::RotateNodeKeys => (Request::RotateNodeKeys, Key::Cluster),
-        Op::RotateClusterKey => (Request::RotateClusterKey, Key::KeyRotation),
-        Op::Promote { target: n } | Op::Demote { target: n } => {
-            let (id, role) = (target(*n)?, role(matches!(op, Op::Demote { .. })));
-            let role = Some(
-                core.query()
-                    .admission(id)
-                    .filter(|admission| admission.role != role)
-                    .map(|_| role)?,
-            );
-            let request = Request::UpdateNode {
-                id,
-                version: None,
-                availability: None,
-                labels: None,
-                name: None,
-                role,
-            };
-            (request, Key::Admission(id))
-        }
-        Op::AbandonedJoin { .. } | Op::ReadToken { .. } | Op::RequestAllKeys { .. } => return None,
-        Op::Join { .. } | Op::RunContainer { .. } | Op::RemoveContainer { .. } => return None,
-        Op::MoveVolume { .. } | Op::ReleaseVolume { .. } | Op::SendUnknown { .. } => return None,
+        Op::RotateTokens => Some((Request::RotateTokens, Key::Cluster)),
+        Op::RotateNodeKeys => Some((Request::RotateNodeKeys, Key::Cluster)),
+        Op::RotateClusterKey => Some((Request::RotateClusterKey, Key::KeyRotation)),
+
         Op::WriteUnknown { kind, id, version } => {
-            releases::build_write(&cluster.nodes[node], *kind, *id, *version)?
+            releases::build_write(&cluster.nodes[node], *kind, *id, *version)
         }
-        Op::RemoveNode { target: n } => {
-            let id = target(*n)?;
-            (Request::RemoveNode { id, force: true }, Key::NodeSpec(id))
+
+        // These operations are not a single request to a core.
+        Op::AbandonedJoin { .. }
+        | Op::ReadToken { .. }
+        | Op::RequestAllKeys { .. }
+        | Op::Join { .. }
+        | Op::RunContainer { .. }
+        | Op::RemoveContainer { .. }
+        | Op::MoveVolume { .. }
+        | Op::ReleaseVolume { .. }
+        | Op::SendUnknown { .. } => None,
+    }
+}
+
+/// The state from which an operator builds a request. The methods return the request and the key
+/// that it writes.
+struct RequestBuilder<'a> {
+    cluster: &'a Cluster,
+    /// The core of the node that receives the request.
+    core: &'a Core,
+    tokens: &'a BTreeMap<String, TokenSecret>,
+}
+
+impl RequestBuilder<'_> {
+    fn service_id(&self, name: &str) -> ServiceId {
+        ServiceId::from_name(self.cluster.id, name)
+    }
+
+    fn secret_id(&self, name: &str) -> ObjectId {
+        ObjectId::from_name(self.cluster.id, ObjectKind::Secret, name)
+    }
+
+    /// Applies a change to the node's current version of a service.
+    fn update_service(&self, service: &str, change: &Change) -> Option<(Request, Key)> {
+        let id = self.service_id(service);
+        let view = self.core.query().service(id)?;
+        let store = self.core.inspect().store();
+        let spec_json = spec::apply_change(&view.spec_json, change, |name| {
+            let secret = store.object(ObjectKind::Secret, self.secret_id(name))?;
+            Some(secret.public_id())
+        })?;
+
+        let request = Request::UpdateService {
+            id,
+            version: Some(view.index),
+            spec_json,
+            auth: None,
+        };
+        Some((request, Key::Service(id)))
+    }
+
+    /// Requests the moves that the node plans for a service, if there are any.
+    fn rebalance(&self, service: &str) -> Option<(Request, Key)> {
+        let id = self.service_id(service);
+        let moves = self.core.query().rebalance_plan(&[id]).pop()?.ok()?;
+        if moves.is_empty() {
+            return None;
         }
-    })
+
+        Some((Request::Rebalance { id, moves }, Key::Rebalance(id)))
+    }
+
+    fn set_availability(&self, target: usize, availability: &str) -> Option<(Request, Key)> {
+        let id = self.cluster.nodes.get(target)?.id;
+        let availability: Availability = availability.parse().ok()?;
+
+        let request = Request::UpdateNode {
+            id,
+            version: None,
+            availability: Some(availability),
+            labels: None,
+            name: None,
+            role: None,
+        };
+        Some((request, Key::NodeSpec(id)))
+    }
+
+    /// Changes the role of an admitted node, unless it already has that role.
+    fn set_role(&self, target: usize, role: Role) -> Option<(Request, Key)> {
+        let id = self.cluster.nodes.get(target)?.id;
+        if self.core.query().admission(id)?.role == role {
+            return None;
+        }
+
+        let request = Request::UpdateNode {
+            id,
+            version: None,
+            availability: None,
+            labels: None,
+            name: None,
+            role: Some(role),
+        };
+        Some((request, Key::Admission(id)))
+    }
+
+    fn create_network(&self, name: &str, params: &NetworkParams) -> (Request, Key) {
+        let kind = ObjectKind::Network;
+        let request = Request::CreateObject {
+            kind,
+            spec_json: spec::network_json(name, params),
+            data: Vec::new(),
+        };
+        let id = network_id(self.cluster.id, name);
+        (request, Key::Object(kind, id))
+    }
+
+    fn create_secret(&self, name: &str) -> (Request, Key) {
+        let kind = ObjectKind::Secret;
+        let request = Request::CreateObject {
+            kind,
+            spec_json: serde_json::json!({"Name": name}).to_string(),
+            data: spec::secret_content(name),
+        };
+        (request, Key::Object(kind, self.secret_id(name)))
+    }
+
+    fn create_token(
+        &self,
+        name: &str,
+        role: Role,
+        lifetime_s: u64,
+        max_uses: Option<u32>,
+    ) -> Option<(Request, Key)> {
+        let secret = *self.tokens.get(name)?;
+        let request = Request::CreateToken {
+            secret,
+            role,
+            lifetime: Duration::from_secs(lifetime_s),
+            max_uses,
+        };
+        Some((request, Key::JoinToken(secret.id(self.cluster.id))))
+    }
 }
