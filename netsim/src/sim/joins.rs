@@ -9,6 +9,7 @@ use super::cluster::Cluster;
 use super::context::Context;
 use super::event::SimEvent;
 use super::identity::Identity;
+use super::node::AgentProcess;
 use super::releases::NEXT_RELEASE;
 use crate::rng::Rng;
 use peer_core::io::{AdmissionError, Candidate, Reply, Request, RequestError, RequestId};
@@ -34,6 +35,7 @@ pub struct Joins {
     rng: Rng,
 }
 
+/// The state of one join.
 #[derive(Debug)]
 struct Attempt {
     /// The joining machine, or `None` for a client that never starts an agent.
@@ -45,15 +47,34 @@ struct Attempt {
     request: Option<OpenRequest>,
 }
 
+impl Attempt {
+    fn new(machine: Option<usize>, token: Option<PublicKey>) -> Self {
+        Self {
+            machine,
+            token,
+            due_at: 0,
+            request: None,
+        }
+    }
+}
+
+/// The two requests of a join, in the order in which they are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// [`Request::UseToken`], which only a token with a limit needs.
+    UseToken,
+    /// [`Request::Admit`].
+    Admit,
+}
+
 /// A request that the leader's join service has passed to its core.
 #[derive(Debug)]
 struct OpenRequest {
     id: RequestId,
-    /// The leader's index, and the generation of its agent.
-    leader: (usize, u32),
+    leader: AgentProcess,
     /// The token's role.
     role: Role,
-    is_admission: bool,
+    step: Step,
     reply: Option<Reply>,
 }
 
@@ -71,114 +92,93 @@ impl Joins {
 
     /// Starts the join of machine `n` under the id `node`, unless it is in progress.
     pub fn start(&mut self, ctx: &mut Context, n: usize, node: NodeId) {
-        if !self.attempts.contains_key(&node) {
-            let token = self.planned_tokens.remove(&n);
-            self.schedule(
-                ctx,
-                node,
-                Attempt {
-                    machine: Some(n),
-                    token,
-                    due_at: 0,
-                    request: None,
-                },
-                0,
-            );
+        if self.attempts.contains_key(&node) {
+            return;
         }
+
+        let token = self.planned_tokens.remove(&n);
+        self.schedule(ctx, node, Attempt::new(Some(n), token), 0);
     }
 
     /// Starts the join of a client that never starts an agent.
     pub fn start_without_machine(&mut self, ctx: &mut Context, token: PublicKey) {
         let node = NodeId::from_u128(self.rng.next_u128());
         self.abandoned.push(node);
-        self.schedule(
-            ctx,
-            node,
-            Attempt {
-                machine: None,
-                token: Some(token),
-                due_at: 0,
-                request: None,
-            },
-            0,
-        );
+        self.schedule(ctx, node, Attempt::new(None, Some(token)), 0);
     }
 
     /// Passes a core's reply to the attempt that is waiting for it, if any.
     pub fn handle_reply(&mut self, ctx: &mut Context, id: RequestId, reply: &Reply) {
         for (node, attempt) in &mut self.attempts {
             if let Some(request) = attempt.request.as_mut().filter(|request| request.id == id) {
-                (request.reply, attempt.due_at) = (Some(reply.clone()), ctx.now);
+                request.reply = Some(reply.clone());
+                attempt.due_at = ctx.now;
                 ctx.schedule_in(0, SimEvent::Join(*node));
             }
         }
     }
 
-    fn schedule(&mut self, ctx: &mut Context, node: NodeId, attempt: Attempt, after_us: u64) {
-        self.attempts.insert(
-            node,
-            Attempt {
-                due_at: ctx.now + after_us,
-                ..attempt
-            },
-        );
+    /// Stores an attempt, and schedules its next step.
+    fn schedule(&mut self, ctx: &mut Context, node: NodeId, mut attempt: Attempt, after_us: u64) {
+        attempt.due_at = ctx.now + after_us;
+        self.attempts.insert(node, attempt);
         ctx.schedule_in(after_us, SimEvent::Join(node));
     }
 }
 
 /// Takes the next step of the join of `node`, if it is due.
 pub fn advance(ctx: &mut Context, cluster: &mut Cluster, node: NodeId) {
-    if cluster
-        .joins
-        .attempts
-        .get(&node)
-        .is_none_or(|attempt| attempt.due_at > ctx.now)
-    {
+    // The timeout of a request stays in the event queue after its reply has arrived.
+    let attempt = cluster.joins.attempts.get(&node);
+    if attempt.is_none_or(|attempt| attempt.due_at > ctx.now) {
         return;
     }
     let Some(mut attempt) = cluster.joins.attempts.remove(&node) else {
         return;
     };
-    let is_wanted = attempt.machine.map_or(!ctx.faults_ended, |n| {
-        cluster.nodes[n].id == node && !cluster.nodes[n].gone
-    });
-    if !is_wanted {
-        return cluster
-            .joins
-            .abandoned
-            .extend(attempt.machine.map(|_| node));
+
+    match attempt.machine {
+        // The machine was replaced or has left the cluster since the join began.
+        Some(n) if cluster.nodes[n].id != node || cluster.nodes[n].gone => {
+            cluster.joins.abandoned.push(node);
+            return;
+        }
+        // A client without a machine gives up when the faults end.
+        None if ctx.faults_ended => return,
+        _ => {}
     }
-    let Some(OpenRequest {
-        leader: (leader, generation),
+
+    match attempt.request.take() {
+        Some(request) => finish_request(ctx, cluster, node, attempt, request),
+        None => contact_leader(ctx, cluster, node, attempt),
+    }
+}
+
+/// Continues a join whose request has a reply or has timed out.
+fn finish_request(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    node: NodeId,
+    attempt: Attempt,
+    request: OpenRequest,
+) {
+    let OpenRequest {
+        leader,
         role,
-        is_admission,
+        step,
         reply,
         ..
-    }) = attempt.request.take()
-    else {
-        return contact_leader(ctx, cluster, node, attempt);
-    };
-    let is_connected =
-        cluster.nodes[leader].is_running(generation) && can_reach(ctx, cluster, &attempt, leader);
+    } = request;
+    let is_connected = cluster.nodes[leader.node].is_running(leader.generation)
+        && can_reach(ctx, cluster, &attempt, leader.node);
+
     match reply.filter(|_| is_connected) {
-        Some(Ok(receipt)) if receipt.pending().is_none() && is_admission => {
-            ctx.log(Some(leader), || {
-                format!("admitted {} as {role:?}", cluster.nodes.name(node))
-            });
-            ctx.coverage.hit(if role == Role::Full {
-                "a full node was admitted"
-            } else {
-                "a worker was admitted"
-            });
-            if let Some(n) = attempt.machine {
-                cluster.enroll(n, leader, role);
-                cluster.start(ctx, n);
-            }
-        }
-        Some(Ok(receipt)) if receipt.pending().is_none() => {
-            send(ctx, cluster, node, attempt, (leader, role), true)
-        }
+        Some(Ok(receipt)) if receipt.pending().is_none() => match step {
+            Step::UseToken => send(ctx, cluster, node, attempt, leader.node, role, Step::Admit),
+            Step::Admit => complete(ctx, cluster, node, &attempt, leader.node, role),
+        },
         Some(Err(error)) => handle_refusal(ctx, cluster, node, attempt, &error),
+        // The write is only pending, or the reply did not arrive.
         Some(Ok(_)) | None => {
             ctx.coverage.hit("a join was interrupted and repeated");
             cluster.joins.schedule(ctx, node, attempt, RETRY_DELAY_US);
@@ -186,11 +186,37 @@ pub fn advance(ctx: &mut Context, cluster: &mut Cluster, node: NodeId) {
     }
 }
 
+/// Starts the agent of a machine whose admission is committed.
+fn complete(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    node: NodeId,
+    attempt: &Attempt,
+    leader: usize,
+    role: Role,
+) {
+    ctx.log(Some(leader), || {
+        format!("admitted {} as {role:?}", cluster.nodes.name(node))
+    });
+    ctx.coverage.hit(if role == Role::Full {
+        "a full node was admitted"
+    } else {
+        "a worker was admitted"
+    });
+
+    if let Some(n) = attempt.machine {
+        cluster.enroll(n, leader, role);
+        cluster.start(ctx, n);
+    }
+}
+
+/// Returns whether the joining client can reach node `other`. No partition affects a client without
+/// a machine.
 fn can_reach(ctx: &Context, cluster: &Cluster, attempt: &Attempt, other: usize) -> bool {
-    cluster.nodes[other].paused_until <= ctx.now
-        && attempt
-            .machine
-            .is_none_or(|n| !cluster.net.is_cut_any(n, other))
+    let is_cut = attempt
+        .machine
+        .is_some_and(|n| cluster.net.is_cut_any(n, other));
+    !is_cut && !cluster.nodes[other].is_paused(ctx.now)
 }
 
 /// Sends the first request of an attempt to a node that considers itself the leader.
@@ -203,41 +229,49 @@ fn contact_leader(ctx: &mut Context, cluster: &mut Cluster, node: NodeId, mut at
         .filter(|(_, core)| core.inspect().is_leading())
         .collect();
     let Some(&(leader, core)) = cluster.joins.rng.pick(&leaders) else {
-        return cluster.joins.schedule(ctx, node, attempt, RETRY_DELAY_US);
+        cluster.joins.schedule(ctx, node, attempt, RETRY_DELAY_US);
+        return;
     };
-    if let (None, Some(n)) = (attempt.token, attempt.machine) {
+
+    if attempt.token.is_none()
+        && let Some(n) = attempt.machine
+    {
         let secret = core.query().standing_token(cluster.nodes[n].planned_role);
         attempt.token = secret.ok().map(|secret| secret.public_key(cluster.id));
     }
-    match attempt
-        .token
-        .map(|token| core.query().check_token(&token, node))
-    {
-        Some(Ok(valid)) => send(
-            ctx,
-            cluster,
-            node,
-            attempt,
-            (leader, valid.role),
-            !valid.is_limited,
-        ),
-        Some(Err(error)) => handle_refusal(ctx, cluster, node, attempt, &error),
-        None => cluster.joins.schedule(ctx, node, attempt, RETRY_DELAY_US),
+    let Some(token) = attempt.token else {
+        cluster.joins.schedule(ctx, node, attempt, RETRY_DELAY_US);
+        return;
+    };
+
+    match core.query().check_token(&token, node) {
+        Ok(valid) => {
+            let step = if valid.is_limited {
+                Step::UseToken
+            } else {
+                Step::Admit
+            };
+            send(ctx, cluster, node, attempt, leader, valid.role, step);
+        }
+        Err(error) => handle_refusal(ctx, cluster, node, attempt, &error),
     }
 }
 
-/// Sends [`Request::Admit`] if `is_admission` is set, and otherwise [`Request::UseToken`].
+/// Sends the request of a step to the leader, and schedules its timeout.
 fn send(
     ctx: &mut Context,
     cluster: &mut Cluster,
     node: NodeId,
     mut attempt: Attempt,
-    (leader, role): (usize, Role),
-    is_admission: bool,
+    leader: usize,
+    role: Role,
+    step: Step,
 ) {
     let Some(token) = attempt.token else { return };
-    let request = if is_admission {
-        Request::Admit(Box::new(Candidate {
+
+    let request = match step {
+        Step::UseToken => Request::UseToken { token, node },
+        Step::Admit => Request::Admit(Box::new(Candidate {
             node,
             keys: Identity::new(node, role).keys(),
             token,
@@ -249,16 +283,15 @@ fn send(
                 .machine
                 .map_or(NEXT_RELEASE, |n| cluster.nodes[n].installed_release),
             availability: Availability::Active,
-        }))
-    } else {
-        Request::UseToken { token, node }
+        })),
     };
-    let (id, generation) = (cluster.next_request_id(), cluster.nodes[leader].generation);
+
+    // Store the attempt first, because the core may reply while it handles the request.
     attempt.request = Some(OpenRequest {
-        id,
-        leader: (leader, generation),
+        id: cluster.next_request_id(),
+        leader: cluster.nodes[leader].process(),
         role,
-        is_admission,
+        step,
         reply: None,
     });
     cluster
@@ -267,6 +300,8 @@ fn send(
     cluster.request(ctx, leader, request, None);
 }
 
+/// Starts again under a new node id if the token or the id was refused. Repeats the attempt after
+/// any other error.
 fn handle_refusal(
     ctx: &mut Context,
     cluster: &mut Cluster,
@@ -275,6 +310,7 @@ fn handle_refusal(
     error: &RequestError,
 ) {
     ctx.log_verbose(attempt.machine, || format!("join refused: {error}"));
+
     match error {
         RequestError::Admission(AdmissionError::InvalidToken(state)) => {
             ctx.coverage.hit(refusal_probe(*state))
@@ -287,14 +323,15 @@ fn handle_refusal(
             if let (RequestError::OutdatedAgent(_), Some(n)) = (error, attempt.machine) {
                 cluster.nodes[n].installed_release = NEXT_RELEASE;
             }
-            return cluster.joins.schedule(ctx, node, attempt, RETRY_DELAY_US);
+            cluster.joins.schedule(ctx, node, attempt, RETRY_DELAY_US);
+            return;
         }
     }
+
     if let Some(n) = attempt.machine {
         cluster.joins.abandoned.push(node);
-        cluster
-            .nodes
-            .set_id(n, NodeId::from_u128(cluster.joins.rng.next_u128()));
+        let new_id = NodeId::from_u128(cluster.joins.rng.next_u128());
+        cluster.nodes.set_id(n, new_id);
         ctx.schedule_in(RETRY_DELAY_US, SimEvent::Start { node: n });
     }
 }
@@ -311,16 +348,14 @@ fn refusal_probe(state: TokenState) -> &'static str {
 /// Removes one listed node that was admitted but never started, as an operator would. Such a node
 /// is a member that has not announced a release, so it blocks new features.
 pub fn remove_abandoned(ctx: &mut Context, cluster: &mut Cluster) {
-    let Some(leader) = cluster
-        .nodes
-        .leader(ctx.now)
-        .filter(|n| cluster.nodes[*n].paused_until <= ctx.now)
-    else {
+    let Some((leader, core)) = cluster.nodes.leader_core(ctx.now) else {
         return;
     };
-    let Some(query) = cluster.nodes[leader].core.as_ref().map(|core| core.query()) else {
+    if cluster.nodes[leader].is_paused(ctx.now) {
         return;
-    };
+    }
+
+    let query = core.query();
     let is_listed = |id: &NodeId| query.node(*id).is_some() && !query.is_removed(*id);
     if let Some(id) = cluster.joins.abandoned.iter().copied().find(is_listed) {
         ctx.log(Some(leader), || {

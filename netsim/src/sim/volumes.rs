@@ -6,7 +6,7 @@
 use super::clock::{MS, SECOND};
 use super::cluster::Cluster;
 use super::context::Context;
-use super::node::Node;
+use super::node::{AgentProcess, Node};
 use super::requests::PendingRequest;
 use peer_core::io::{Request, VolumeChange};
 use peer_core::view::VolumeView;
@@ -26,8 +26,8 @@ pub struct VolumeMoves {
 #[derive(Debug)]
 struct Move {
     volume: String,
-    /// The coordinating node's index, and the generation of its agent.
-    coordinator: (usize, u32),
+    /// The agent that coordinates the move.
+    coordinator: AgentProcess,
     source: NodeId,
     target: NodeId,
     /// The version of the binding that has the hold.
@@ -35,6 +35,7 @@ struct Move {
     copy_us: u64,
     /// When the copy is complete. `None` until it has begun.
     copied_at: Option<u64>,
+    /// When the coordinator starts to cancel the hold, if the hold still exists.
     deadline: u64,
 }
 
@@ -57,6 +58,7 @@ impl VolumeMoves {
         let Some(old) = view_of(&cluster.nodes[n], volume).filter(is_movable) else {
             return;
         };
+
         submit(
             ctx,
             cluster,
@@ -70,9 +72,10 @@ impl VolumeMoves {
         else {
             return;
         };
+
         self.moves.push(Move {
             volume: volume.to_owned(),
-            coordinator: (n, cluster.nodes[n].generation),
+            coordinator: cluster.nodes[n].process(),
             source: held.binding.node,
             target,
             hold: held.index,
@@ -84,74 +87,87 @@ impl VolumeMoves {
 
     /// Advances all moves. Must be called once per second.
     pub fn advance(&mut self, ctx: &mut Context, cluster: &mut Cluster) {
-        self.moves
-            .retain_mut(|running| running.advance(ctx, cluster));
+        for mut running in std::mem::take(&mut self.moves) {
+            let continues = running.advance(ctx, cluster);
+            if continues {
+                self.moves.push(running);
+            }
+        }
     }
 }
 
 impl Move {
     /// Takes the next step. Returns false when the move has ended.
     fn advance(&mut self, ctx: &mut Context, cluster: &mut Cluster) -> bool {
-        let (n, generation) = self.coordinator;
-        if !cluster.nodes[n].is_running(generation) {
+        let n = self.coordinator.node;
+        if !cluster.nodes[n].is_running(self.coordinator.generation) {
             return false;
         }
-        if cluster.nodes[n].paused_until > ctx.now {
+        if cluster.nodes[n].is_paused(ctx.now) {
             return true;
         }
-        // Both ends take part only while their own records show the hold.
-        let with_hold = |id: NodeId| {
-            let node = cluster.nodes.index_of(id)?;
-            Some((
-                node,
-                view_of(&cluster.nodes[node], &self.volume)
-                    .filter(|view| view.index == self.hold)?,
-            ))
-        };
-        match (
-            self.copied_at,
-            with_hold(self.source),
-            with_hold(self.target),
-        ) {
-            _ if ctx.now >= self.deadline => {
-                submit(
-                    ctx,
-                    cluster,
-                    n,
-                    &self.volume,
-                    self.hold,
-                    VolumeChange::Resume,
-                );
-                // The node rejects the request while its disk is failing.
-                return view_of(&cluster.nodes[n], &self.volume)
-                    .is_some_and(|view| view.index == self.hold);
-            }
-            (None, Some((source, view)), Some((target, _))) => {
-                let engine = &cluster.nodes[source].engine;
-                if view.tasks.is_empty() && engine.users_of(&self.volume).next().is_none() {
-                    let version = engine.volumes.get(&self.volume).copied().unwrap_or(0);
-                    cluster.nodes[target]
-                        .engine
-                        .volumes
-                        .insert(self.volume.clone(), version);
-                    self.copied_at = Some(ctx.now + self.copy_us);
-                }
-            }
-            (Some(copied_at), ..) if copied_at <= ctx.now => {
+
+        if ctx.now >= self.deadline {
+            self.submit(ctx, cluster, VolumeChange::Resume);
+
+            // The node rejects the request while its disk is failing.
+            return self.held_view(&cluster.nodes[n]).is_some();
+        }
+
+        match self.copied_at {
+            None => self.try_copy(ctx, cluster),
+            Some(copied_at) if copied_at <= ctx.now => {
                 ctx.coverage.hit("a volume was copied to another node");
-                submit(
-                    ctx,
-                    cluster,
-                    n,
-                    &self.volume,
-                    self.hold,
-                    VolumeChange::Bind(self.target),
-                );
+                self.submit(ctx, cluster, VolumeChange::Bind(self.target));
+
+                // The next step ends the move, and cancels the hold if this request has failed.
                 self.deadline = ctx.now;
             }
-            _ => {}
+            Some(_) => {}
         }
+
         true
+    }
+
+    /// Begins the copy if both ends are ready and the source no longer uses the volume.
+    fn try_copy(&mut self, ctx: &Context, cluster: &mut Cluster) {
+        let nodes = &mut cluster.nodes;
+        let (Some(source), Some(target)) =
+            (nodes.index_of(self.source), nodes.index_of(self.target))
+        else {
+            return;
+        };
+
+        // Both ends take part only while their own records show the hold.
+        let Some(source_view) = self.held_view(&nodes[source]) else {
+            return;
+        };
+        if self.held_view(&nodes[target]).is_none() {
+            return;
+        }
+
+        let engine = &nodes[source].engine;
+        if !source_view.tasks.is_empty() || engine.users_of(&self.volume).next().is_some() {
+            return;
+        }
+
+        let version = engine.volumes.get(&self.volume).copied().unwrap_or(0);
+        nodes[target]
+            .engine
+            .volumes
+            .insert(self.volume.clone(), version);
+        self.copied_at = Some(ctx.now + self.copy_us);
+    }
+
+    /// Returns a node's view of the volume, if it has the version with this move's hold.
+    fn held_view(&self, node: &Node) -> Option<VolumeView> {
+        view_of(node, &self.volume).filter(|view| view.index == self.hold)
+    }
+
+    /// Sends a change of the held binding to the coordinator.
+    fn submit(&self, ctx: &mut Context, cluster: &mut Cluster, change: VolumeChange) {
+        let n = self.coordinator.node;
+        submit(ctx, cluster, n, &self.volume, self.hold, change);
     }
 }
 
@@ -166,23 +182,15 @@ pub fn release(ctx: &mut Context, cluster: &mut Cluster, n: usize, volume: &str)
 
 /// Releases the volumes whose machines are permanently lost, as the waiting tasks advise.
 pub fn release_lost(ctx: &mut Context, cluster: &mut Cluster) {
-    let Some(leader) = cluster.nodes.leader(ctx.now) else {
+    let Some((leader, core)) = cluster.nodes.leader_core(ctx.now) else {
         return;
     };
-    let Some(core) = cluster.nodes[leader].core.as_ref() else {
-        return;
-    };
-    let is_lost = |node: NodeId| {
-        cluster
-            .nodes
-            .index_of(node)
-            .is_none_or(|n| cluster.nodes[n].gone)
-    };
+
     let lost = core
         .inspect()
         .store()
         .volumes()
-        .find(|binding| is_lost(binding.node) && binding.hold.is_none());
+        .find(|binding| cluster.nodes.is_lost(binding.node) && binding.hold.is_none());
     if let Some(volume) = lost.map(|binding| binding.name.clone()) {
         release(ctx, cluster, leader, &volume);
     }
@@ -197,6 +205,7 @@ fn view_of(node: &Node, volume: &str) -> Option<VolumeView> {
         .find(|view| view.binding.name == volume)
 }
 
+/// Sends a change that is based on this version of a volume's binding to `node`.
 fn submit(
     ctx: &mut Context,
     cluster: &mut Cluster,
@@ -208,8 +217,10 @@ fn submit(
     ctx.log(Some(node), || {
         format!("operator: {change:?} of volume {volume}")
     });
+
     let pending = PendingRequest {
         node,
+        // The request is not an operation of the plan.
         op: usize::MAX,
         sent_at: ctx.now,
         key: Key::Volume(volume.to_owned()),
