@@ -46,11 +46,13 @@ impl DiskModel {
                 is_valid = prefix == *image;
             }
         }
+
         self.acknowledged.clone_from(image);
         if !is_valid {
             ctx.report_violation("S5", || {
                 format!(
-                    "n{n} restarted from a disk state that is not its acknowledged writes plus a prefix of the rest"
+                    "n{n} restarted from a disk state that is not its acknowledged writes \
+                     plus a prefix of the rest"
                 )
             });
         }
@@ -69,12 +71,14 @@ pub fn check_acknowledgement(ctx: &mut Context, nodes: &Nodes, n: usize, bytes: 
     let Some(acknowledged) = peer_core::inspect::acknowledged_in(bytes) else {
         return;
     };
+
     let image = nodes[n].disk.image();
     // A log with no remaining records is no longer on the disk.
     let on_disk = |log| image.log(log);
     let not_durable = acknowledged
         .iter()
         .find(|(log, number)| on_disk(**log).is_some_and(|disk| disk < **number));
+
     if let Some((log, number)) = not_durable {
         let text = format!(
             "n{n} acknowledged entry {number} of {log:?}, but its disk has {:?}",

@@ -47,15 +47,15 @@ pub struct HistoryChecker {
 impl HistoryChecker {
     /// Records a new record of a node.
     pub fn record_write(&mut self, record: &Record) {
-        // The node may have written several versions in one event, of which only the last is stored.
+        // The node may have written several versions in one event, of which only the last is
+        // stored.
         for pair in record.lineage.writes().windows(2) {
             self.bases.entry(pair[0]).or_insert(pair[1]);
         }
+
         if record.is_release() {
-            self.released
-                .extend(std::iter::successors(Some(record.write_id()), |id| {
-                    self.bases.get(id).copied()
-                }));
+            let writes: Vec<WriteId> = self.ancestry(record).collect();
+            self.released.extend(writes);
         }
     }
 
@@ -66,23 +66,29 @@ impl HistoryChecker {
 
     /// Records a response, and checks that no other write of the same version was acknowledged.
     pub fn check_response(&mut self, ctx: &mut Context, write: OperatorWrite, response: Response) {
-        let is_rival = |(other, other_response): &&(OperatorWrite, Response)| {
-            let is_earlier_history = other.base.is_none() && self.released.contains(&other.id);
-            *other_response == Response::Acknowledged
-                && (&other.key, other.base) == (&write.key, write.base)
-                && !is_earlier_history
-        };
-        if let Some((rival, _)) = self
-            .responses
-            .iter()
-            .find(is_rival)
-            .filter(|_| response == Response::Acknowledged)
+        if response == Response::Acknowledged
+            && let Some(rival) = self.acknowledged_rival(&write)
         {
             ctx.report_violation("S7", || {
                 format!("both {rival:?} and {:?} were acknowledged", write.id)
             });
         }
+
         self.responses.push((write, response));
+    }
+
+    /// Returns an acknowledged write that is based on the same version as `write`.
+    fn acknowledged_rival(&self, write: &OperatorWrite) -> Option<&OperatorWrite> {
+        // After a release, a key is created again. That does not compete with its first creation.
+        let is_earlier_history =
+            |other: &OperatorWrite| other.base.is_none() && self.released.contains(&other.id);
+
+        self.responses
+            .iter()
+            .filter(|(_, response)| *response == Response::Acknowledged)
+            .map(|(other, _)| other)
+            .filter(|other| other.key == write.key && other.base == write.base)
+            .find(|other| !is_earlier_history(other))
     }
 
     /// Checks S3 for a write that node `n` accepted as pending. The write must be on that node's
@@ -104,9 +110,13 @@ impl HistoryChecker {
         }
     }
 
-    fn is_based_on(&self, record: &Record, write: WriteId) -> bool {
+    /// Iterates over the write that produced a record, the write that it is based on, and so on.
+    fn ancestry(&self, record: &Record) -> impl Iterator<Item = WriteId> {
         std::iter::successors(Some(record.write_id()), |id| self.bases.get(id).copied())
-            .any(|id| id == write)
+    }
+
+    fn is_based_on(&self, record: &Record, write: WriteId) -> bool {
+        self.ancestry(record).any(|id| id == write)
     }
 
     /// Describes a response that contradicts the final state of a running node.
@@ -114,22 +124,24 @@ impl HistoryChecker {
         for (n, core) in nodes.running_cores() {
             for (write, response) in &self.responses {
                 // The removal of a node ends the history of its key.
-                if matches!(write.key, Key::NodeSpec(node) | Key::NodeName(node) | Key::Admission(node) if core.query().is_removed(node))
+                if let Key::NodeSpec(node) | Key::NodeName(node) | Key::Admission(node) = write.key
+                    && core.query().is_removed(node)
                 {
                     continue;
                 }
+
                 let record = core.inspect().store().record(&write.key);
                 let took_effect = self.released.contains(&write.id)
                     || record.is_some_and(|record| self.is_based_on(record, write.id));
                 let is_consistent = match response {
                     Response::Acknowledged => took_effect,
                     Response::Pending => {
-                        took_effect
-                            || self.conflicts.contains(&write.id)
-                            || !nodes.is_intact(write.id.author)
+                        let is_reported_lost = self.conflicts.contains(&write.id);
+                        took_effect || is_reported_lost || !nodes.is_intact(write.id.author)
                     }
                     Response::Rejected => !took_effect,
                 };
+
                 if !is_consistent {
                     let lineage = record.map(|record| &record.lineage);
                     return Some(format!(
@@ -138,6 +150,7 @@ impl HistoryChecker {
                 }
             }
         }
+
         None
     }
 }

@@ -16,7 +16,8 @@ use crate::sim::context::Context;
 use crate::sim::exemptions::Exemption;
 use crate::sim::node::{Node, Nodes};
 use crate::sim::requests::PendingRequest;
-use peer_core::inspect::PersistedState;
+use peer_core::Core;
+use peer_core::inspect::{PersistedState, key_on_disk};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
@@ -45,7 +46,18 @@ struct Tombstones {
 }
 
 impl Tombstones {
-    fn insert(&mut self, key: Key, stamp: Stamp, is_rejected: bool) {
+    /// Records a deletion. `is_rejected` is true if the other nodes reject its stamp.
+    fn insert(&mut self, record: &Record, is_rejected: bool) {
+        let mut stamp = record.stamp;
+        // A final tombstone deletes the versions of all terms.
+        if record.is_final() {
+            stamp.term = Term {
+                round: u64::MAX,
+                ..Term::ZERO
+            };
+        }
+
+        let key = record.key.clone();
         let last = if is_rejected {
             self.rejected.entry((stamp.author, key)).or_insert(stamp)
         } else {
@@ -54,8 +66,16 @@ impl Tombstones {
         *last = stamp.max(*last);
     }
 
-    /// Returns whether a release has ended the history that includes the version `old`, and `record`
-    /// is that release or starts a new history.
+    fn insert_release(&mut self, record: &Record) {
+        let last = self
+            .released
+            .entry(record.key.clone())
+            .or_insert(record.stamp);
+        *last = record.stamp.max(*last);
+    }
+
+    /// Returns whether a release has ended the history that includes the version `old`, and
+    /// `record` is that release or starts a new history.
     fn is_released(&self, old: Stamp, record: &Record) -> bool {
         let release = match self.released.get(&record.key) {
             Some(_) if record.is_release() => record.stamp,
@@ -67,6 +87,7 @@ impl Tombstones {
 
     /// Returns the latest deletion of `key` that `node` can have received.
     fn last(&self, key: &Key, node: NodeId) -> Option<Stamp> {
+        // Avoid cloning the key in the common case.
         let own = if self.rejected.is_empty() {
             None
         } else {
@@ -74,6 +95,23 @@ impl Tombstones {
         };
         self.accepted.get(key).max(own).copied()
     }
+}
+
+/// One write of a node.
+#[derive(Debug)]
+struct Write {
+    key: Key,
+    stamp: Stamp,
+    /// Whether it wins against every write that is not final, as the removal of a node does.
+    is_final: bool,
+}
+
+/// A write that an operator has seen accepted.
+#[derive(Debug)]
+struct AcceptedWrite {
+    key: Key,
+    /// The version in the response.
+    index: Hlc,
 }
 
 /// The history of all writes, and of each node's records. Per-node vectors are indexed by node.
@@ -92,18 +130,17 @@ pub struct RecordChecker {
     records: Vec<Vec<Arc<Record>>>,
     /// Each node's version vector when it was last checked.
     checked_vectors: Vec<VersionVector>,
-    /// Every write by author and sequence number: its key, its stamp, and whether it is a node
-    /// removal.
-    written: BTreeMap<(NodeId, u64), (Key, Stamp, bool)>,
+    /// Every write by author and sequence number.
+    written: BTreeMap<(NodeId, u64), Write>,
     /// The nodes that are or were workers.
     workers: BTreeSet<NodeId>,
     tombstones: Tombstones,
     /// The latest status that each task's node wrote, excluding writes lost in a crash.
     task_statuses: BTreeMap<TaskId, TaskStatus>,
     /// Writes that were acknowledged to an operator as committed.
-    committed_writes: Vec<(Key, Hlc)>,
+    committed_writes: Vec<AcceptedWrite>,
     /// Writes that need no order and were accepted as pending, each with the accepting node.
-    pending_unordered: Vec<(NodeId, (Key, Hlc))>,
+    pending_unordered: Vec<(NodeId, AcceptedWrite)>,
     /// The voter sets that leaders have used, each with the last time at which one did.
     leader_voters: Vec<(VoterSet, u64)>,
 }
@@ -142,25 +179,32 @@ impl RecordChecker {
         self.durable[n].clear();
     }
 
-    /// Restarts the history of a worker that has discarded records which no full node has. S3 and S7
-    /// still check that it has every acknowledged write in the end.
+    /// Restarts the history of a worker that has discarded records which no full node has. S3 and
+    /// S7 still check that it has every acknowledged write in the end.
     pub fn on_records_discarded(&mut self, ctx: &mut Context, node: &Node) {
-        let (n, Some(core)) = (node.index, &node.core) else {
+        let Some(core) = &node.core else {
             return;
         };
+
+        let n = node.index;
         ctx.coverage
             .hit("a worker discarded records that no full node has");
         if !node.is_worker() {
             ctx.report_violation("S2", || format!("the full node n{n} discarded records"));
         }
+
         self.on_process_end(n);
         self.is_discarding[n] = true;
+
+        // Forget the node's own writes that it no longer has.
         let store = core.inspect().store();
-        self.written.retain(|(author, _), (key, stamp, _)| {
-            *author != node.id
-                || store
-                    .record(key)
-                    .is_some_and(|record| record.stamp >= *stamp)
+        self.written.retain(|(author, _), write| {
+            let is_kept = || {
+                store
+                    .record(&write.key)
+                    .is_some_and(|record| record.stamp >= write.stamp)
+            };
+            *author != node.id || is_kept()
         });
         self.task_statuses
             .retain(|task, status| status.node != node.id || store.status(*task) == Some(&*status));
@@ -180,47 +224,63 @@ impl RecordChecker {
             return;
         }
         self.checked_changes[n] = Some(core.change_count());
-        let may_collect = self.may_collect(ctx, nodes, n);
-        let max_timestamp = max_timestamp(ctx, nodes, n);
-        let (id, store) = (nodes[n].id, core.inspect().store());
-        let history = &mut self.versions[n];
-        let mut violation = None;
-        let mut collected = 0;
-        let records = &mut self.records[n];
-        let mut before = std::mem::replace(records, Vec::with_capacity(store.len()))
-            .into_iter()
-            .peekable();
-        for r in store.shared_records() {
-            while before
-                .next_if(|old| !Arc::ptr_eq(old, r) && old.key <= r.key)
-                .is_some()
-            {}
-            if let Some(checked) = before.next_if(|old| Arc::ptr_eq(old, r)) {
-                records.push(checked);
-                continue;
-            }
-            records.push(r.clone());
-            violation = history.observe_record(r, |old| self.tombstones.is_released(old, r));
-            violation = violation.or_else(|| check_timestamp_bound(&r.key, r.stamp, max_timestamp));
-            if violation.is_some() {
-                break;
-            }
-        }
-        let excess = history.len().saturating_sub(store.len());
-        if excess > 0 && violation.is_none() {
-            let tombstones = &self.tombstones;
-            violation = history.check_missing_keys(
+
+        let mut violation = self.check_changed_records(n, core, max_timestamp(ctx, nodes, n));
+
+        // The history has more keys than the store only if records have disappeared.
+        let store = core.inspect().store();
+        if violation.is_none() && self.versions[n].len() > store.len() {
+            ctx.coverage.hit("a tombstone was collected");
+            let may_collect = self.may_collect(ctx, nodes, n);
+            violation = self.versions[n].check_missing_keys(
                 |key| store.record(key).is_some(),
-                |key| tombstones.last(key, id),
+                |key| self.tombstones.last(key, nodes[n].id),
                 may_collect,
             );
-            collected = excess;
-        }
-        if collected > 0 {
-            ctx.coverage.hit("a tombstone was collected");
         }
         ctx.report_for_node(n, violation);
+
         self.check_version_vector(ctx, nodes, n);
+    }
+
+    /// Checks the records of node `n` that have changed since the previous call.
+    ///
+    /// The previous and the current records are both sorted by key, so one pass over the two lists
+    /// finds the unchanged ones. They are the same allocation.
+    fn check_changed_records(
+        &mut self,
+        n: usize,
+        core: &Core,
+        max_timestamp: WallTime,
+    ) -> Option<Violation> {
+        let store = core.inspect().store();
+        let checked = &mut self.records[n];
+        let previous = std::mem::replace(checked, Vec::with_capacity(store.len()));
+        let mut previous = previous.into_iter().peekable();
+
+        for record in store.shared_records() {
+            // Skip the previous records that were replaced or removed.
+            while previous
+                .peek()
+                .is_some_and(|old| !Arc::ptr_eq(old, record) && old.key <= record.key)
+            {
+                previous.next();
+            }
+            if let Some(unchanged) = previous.next_if(|old| Arc::ptr_eq(old, record)) {
+                checked.push(unchanged);
+                continue;
+            }
+
+            checked.push(record.clone());
+            let violation = self.versions[n]
+                .observe_record(record, |old| self.tombstones.is_released(old, record))
+                .or_else(|| check_timestamp_bound(&record.key, record.stamp, max_timestamp));
+            if violation.is_some() {
+                return violation;
+            }
+        }
+
+        None
     }
 
     /// Returns a predicate that tests whether a tombstone is old enough to collect, by the highest
@@ -242,45 +302,37 @@ impl RecordChecker {
         let Some(core) = nodes[n].core.as_ref() else {
             return;
         };
-        let checked_up_to = &mut self.checked_vectors[n];
+
+        let store = core.inspect().store();
         let mut violation = None;
         let mut overridden = false;
-        for (log, number) in core.inspect().store().version_vector() {
-            let from = checked_up_to.insert(*log, *number).unwrap_or(0);
-            if from >= *number {
+        for (log, number) in store.version_vector() {
+            // Check only the writes that the vector has come to cover since the previous call.
+            let checked_up_to = self.checked_vectors[n].insert(*log, *number).unwrap_or(0);
+            if checked_up_to >= *number {
                 continue;
             }
-            let claimed = (log.author, log.seq(from + 1))..=(log.author, log.seq(*number));
-            for ((_, seq), (key, stamp, is_node_removal)) in self.written.range(claimed) {
-                let stored = core.inspect().store().record(key).map(version_of);
-                let removed = self.tombstones.last(key, nodes[n].id);
-                let gone = match core.inspect().store().record(key) {
-                    Some(record) => self.tombstones.is_released(*stamp, record),
-                    None => removed.is_some_and(|t| t >= *stamp),
-                };
-                overridden |= stored
-                    .is_some_and(|(_, stored)| stored.term > stamp.term && stored.hlc < stamp.hlc);
-                // A worker does not relay the record that has superseded its own. That record
-                // arrives with its author's log.
-                let is_superseded = |((author, _), (other_key, other_stamp, _)): (
-                    &(NodeId, u64),
-                    &(Key, Stamp, bool),
-                )| {
-                    *author != log.author && other_key == key && other_stamp > stamp
-                };
-                let is_in_transit =
-                    || self.workers.contains(&log.author) && self.written.iter().any(is_superseded);
-                if !gone
-                    && stored.is_none_or(|stored| stored < (*is_node_removal, *stamp))
-                    && !is_in_transit()
+
+            let first = (log.author, log.seq(checked_up_to + 1));
+            let last = (log.author, log.seq(*number));
+            for ((_, seq), write) in self.written.range(first..=last) {
+                let Write { key, stamp, .. } = write;
+                let record = store.record(key);
+                let stored = record.map(|record| version_of(record).1);
+                overridden |=
+                    stored.is_some_and(|stored| stored.term > stamp.term && stored.hlc < stamp.hlc);
+
+                if !self.accounts_for(record, write, nodes[n].id)
+                    && !self.is_successor_in_transit(log.author, write)
                 {
-                    let stored = stored.map(|(_, stamp)| stamp);
                     violation = Some(format!(
-                        "the version vector of n{n} covers {log:?} up to {number}, but n{n} has {stored:?} of {key:?} instead of {stamp:?} from write {seq}"
+                        "the version vector of n{n} covers {log:?} up to {number}, \
+                         but n{n} has {stored:?} of {key:?} instead of {stamp:?} from write {seq}"
                     ));
                 }
             }
         }
+
         if overridden {
             ctx.coverage
                 .hit("a write from a later term overrode a newer write from an earlier term");
@@ -290,60 +342,80 @@ impl RecordChecker {
         }
     }
 
+    /// Returns whether `stored`, which is the record of `node` for the key of `write`, is that
+    /// write or can have followed it.
+    fn accounts_for(&self, stored: Option<&Record>, write: &Write, node: NodeId) -> bool {
+        let Some(record) = stored else {
+            // The key was deleted later, and its tombstone was collected.
+            let deletion = self.tombstones.last(&write.key, node);
+            return deletion.is_some_and(|deletion| deletion >= write.stamp);
+        };
+
+        version_of(record) >= (write.is_final, write.stamp)
+            || self.tombstones.is_released(write.stamp, record)
+    }
+
+    /// Returns whether `author` is a worker, and another node has superseded its write. A worker
+    /// does not relay the record that has superseded its own. That record arrives with its author's
+    /// log.
+    fn is_successor_in_transit(&self, author: NodeId, write: &Write) -> bool {
+        if !self.workers.contains(&author) {
+            return false;
+        }
+
+        self.written.iter().any(|((other_author, _), other)| {
+            *other_author != author && other.key == write.key && other.stamp > write.stamp
+        })
+    }
+
     /// Records a new write by a node, and checks P3 if it is a task status.
     pub fn record_write(&mut self, ctx: &mut Context, nodes: &Nodes, record: &Record) {
-        let entry = (record.key.clone(), record.stamp, record.is_final());
+        let write = Write {
+            key: record.key.clone(),
+            stamp: record.stamp,
+            is_final: record.is_final(),
+        };
         self.written
-            .insert((record.stamp.author, record.seq), entry);
+            .insert((record.stamp.author, record.seq), write);
+
         if record.value.is_none() {
             let is_rejected = is_stamp_rejected(ctx, nodes, record.stamp);
-            // A final tombstone deletes the versions of all terms.
-            let term = if record.is_final() {
-                Term {
-                    round: u64::MAX,
-                    ..Term::ZERO
-                }
-            } else {
-                record.stamp.term
-            };
-            self.tombstones.insert(
-                record.key.clone(),
-                Stamp {
-                    term,
-                    ..record.stamp
-                },
-                is_rejected,
-            );
-        }
-        if let Some(Value::Admission(admission)) = &record.value {
-            self.workers
-                .extend((admission.role == Role::Worker).then_some(admission.node));
+            self.tombstones.insert(record, is_rejected);
         }
         if record.is_release() {
-            let last = self
-                .tombstones
-                .released
-                .entry(record.key.clone())
-                .or_insert(record.stamp);
-            *last = record.stamp.max(*last);
+            self.tombstones.insert_release(record);
         }
-        if let (Key::TaskStatus(task), None) = (&record.key, &record.value) {
+
+        match (&record.key, &record.value) {
+            (_, Some(Value::Admission(admission))) if admission.role == Role::Worker => {
+                self.workers.insert(admission.node);
+            }
+            (_, Some(Value::TaskStatus(status))) => self.check_status(ctx, nodes, status),
             // The status was deleted. The task's node may publish it again, which starts a new
             // history.
-            self.task_statuses.remove(task);
-        }
-        if let Some(Value::TaskStatus(status)) = &record.value {
-            let before = self.task_statuses.insert(status.task, status.clone());
-            let violation = before.and_then(|before| check_status_progress(&before, status));
-            let was_restored = nodes
-                .index_of(status.node)
-                .is_some_and(|n| nodes[n].was_restored);
-            if violation.is_some()
-                && !(was_restored && ctx.is_exempt(Exemption::StatusAfterRestore))
-            {
-                ctx.report(violation);
+            (Key::TaskStatus(task), None) => {
+                self.task_statuses.remove(task);
             }
+            _ => {}
         }
+    }
+
+    /// Checks P3: a task's new status is not behind its previous one.
+    fn check_status(&mut self, ctx: &mut Context, nodes: &Nodes, status: &TaskStatus) {
+        let before = self.task_statuses.insert(status.task, status.clone());
+        let violation = before.and_then(|before| check_status_progress(&before, status));
+        if violation.is_none() {
+            return;
+        }
+
+        let was_restored = nodes
+            .index_of(status.node)
+            .is_some_and(|n| nodes[n].was_restored);
+        if was_restored && ctx.is_exempt(Exemption::StatusAfterRestore) {
+            return;
+        }
+
+        ctx.report(violation);
     }
 
     /// Checks S5: no record on node `n`'s disk is older than at the previous check.
@@ -351,59 +423,71 @@ impl RecordChecker {
     /// Runs periodically, when the process ends, and when it starts. Checks only the keys written
     /// since the previous call, unless the disk's contents were replaced.
     pub fn check_disk(&mut self, ctx: &mut Context, nodes: &mut Nodes, n: usize) {
-        let may_collect = self.may_collect(ctx, nodes, n);
-        let touched = nodes[n].disk.take_touched_keys();
-        let (id, image) = (nodes[n].id, nodes[n].disk.image());
-        let durable = &mut self.durable[n];
+        // Discarded records may leave the disk at any time until the process has ended.
         if self.is_discarding[n] {
             self.is_discarding[n] = nodes[n].core.is_some();
-            durable.clear();
+            self.durable[n].clear();
         }
-        let tombstones = &self.tombstones;
-        let mut violation = None;
-        match touched {
-            None => {
-                for r in image.records() {
-                    violation = violation
-                        .or(durable.observe_record(&r, |old| tombstones.is_released(old, &r)));
-                }
-                let is_present = |key: &Key| image.record(key).is_some();
-                violation = violation.or_else(|| {
-                    durable.check_missing_keys(
-                        is_present,
-                        |key| tombstones.last(key, id),
-                        may_collect,
-                    )
-                });
-            }
+
+        let violation = match nodes[n].disk.take_touched_keys() {
+            None => self.check_whole_disk(ctx, nodes, n),
             Some(touched) => {
-                for key in touched
-                    .iter()
-                    .filter_map(|key| peer_core::inspect::key_on_disk(key))
-                {
-                    let stored = image.record(&key);
-                    if stored.is_none() && matches!(key, Key::Unknown(_)) {
-                        ctx.coverage
-                            .hit("the tombstone of an unknown record was collected");
-                    }
-                    let key_violation = match stored {
-                        Some(r) => {
-                            durable.observe_record(&r, |old| tombstones.is_released(old, &r))
-                        }
-                        None => {
-                            durable.check_missing_key(&key, tombstones.last(&key, id), &may_collect)
-                        }
-                    };
-                    violation = violation.or(key_violation);
+                let mut first_violation = None;
+                for key in touched.iter().filter_map(|entry| key_on_disk(entry)) {
+                    let violation = self.check_key_on_disk(ctx, nodes, n, &key);
+                    first_violation = first_violation.or(violation);
                 }
+                first_violation
             }
+        };
+
+        if let Some(Violation { message, .. }) = violation {
+            ctx.report_violation("S5", || format!("n{n}: on disk: {message}"));
         }
-        ctx.report_for_node(
-            n,
-            violation.map(|Violation { message: text, .. }| {
-                Violation::new("S5", format!("on disk: {text}"))
-            }),
-        );
+    }
+
+    fn check_whole_disk(&mut self, ctx: &Context, nodes: &Nodes, n: usize) -> Option<Violation> {
+        let may_collect = self.may_collect(ctx, nodes, n);
+        let image = nodes[n].disk.image();
+        let durable = &mut self.durable[n];
+
+        let mut first_violation = None;
+        for record in image.records() {
+            let violation =
+                durable.observe_record(&record, |old| self.tombstones.is_released(old, &record));
+            first_violation = first_violation.or(violation);
+        }
+        if first_violation.is_some() {
+            return first_violation;
+        }
+
+        durable.check_missing_keys(
+            |key| image.record(key).is_some(),
+            |key| self.tombstones.last(key, nodes[n].id),
+            may_collect,
+        )
+    }
+
+    fn check_key_on_disk(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        n: usize,
+        key: &Key,
+    ) -> Option<Violation> {
+        if let Some(record) = nodes[n].disk.image().record(key) {
+            return self.durable[n]
+                .observe_record(&record, |old| self.tombstones.is_released(old, &record));
+        }
+
+        if matches!(key, Key::Unknown(_)) {
+            ctx.coverage
+                .hit("the tombstone of an unknown record was collected");
+        }
+
+        let may_collect = self.may_collect(ctx, nodes, n);
+        let deletion = self.tombstones.last(key, nodes[n].id);
+        self.durable[n].check_missing_key(key, deletion, &may_collect)
     }
 
     /// Resets the task statuses of node `n` to those on its disk after its process ended. The node
@@ -411,9 +495,10 @@ impl RecordChecker {
     pub fn forget_unpersisted_statuses(&mut self, nodes: &Nodes, n: usize) {
         let id = nodes[n].id;
         self.task_statuses.retain(|_, status| status.node != id);
+
         for record in nodes[n].disk.image().records() {
-            if let Some(Value::TaskStatus(status)) =
-                record.value.filter(|_| record.stamp.author == id)
+            if record.stamp.author == id
+                && let Some(Value::TaskStatus(status)) = record.value
             {
                 self.task_statuses.insert(status.task, status);
             }
@@ -422,13 +507,9 @@ impl RecordChecker {
 
     /// Records the voter set of a node that holds the lease at the true time `now`.
     pub fn record_leader_voters(&mut self, now: u64, voter_set: &VoterSet) {
-        match self
-            .leader_voters
-            .last_mut()
-            .filter(|(last, _)| last.id == voter_set.id)
-        {
-            Some((_, used_at)) => *used_at = now,
-            None => self.leader_voters.push((voter_set.clone(), now)),
+        match self.leader_voters.last_mut() {
+            Some((last, used_at)) if last.id == voter_set.id => *used_at = now,
+            _ => self.leader_voters.push((voter_set.clone(), now)),
         }
     }
 
@@ -441,35 +522,31 @@ impl RecordChecker {
         request: &PendingRequest,
         index: Hlc,
     ) {
-        let (n, key) = (request.node, &request.key);
+        let n = request.node;
+        let key = &request.key;
         let Some(core) = nodes[n].core.as_ref() else {
             return;
         };
-        let used = self
+
+        let mut voter_sets = self
             .leader_voters
             .iter()
             .filter(|(_, used_at)| *used_at >= request.sent_at)
-            .map(|(set, _)| set);
-        let voter_sets: Vec<&VoterSet> = used.chain([core.inspect().lease().voter_set()]).collect();
-        // A disk that was destroyed or restored since the request may have had the write.
-        let has_write = |voter: &&NodeId| {
-            let Some(o) = nodes.index_of(**voter) else {
-                return true;
-            };
-            let stored = nodes[o].disk.image().record(key);
-            let is_restored = nodes[o].was_restored
-                && (nodes[o].starts_from_snapshot || nodes[o].started_at >= request.sent_at);
-            is_restored || covers(stored.as_ref().map(version_of), index)
-        };
-        if !voter_sets
-            .iter()
-            .any(|set| set.is_majority(set.voters.iter().filter(has_write)))
-        {
+            .map(|(set, _)| set)
+            .chain([core.inspect().lease().voter_set()]);
+        let has_write = |voter: &&NodeId| may_have_stored(nodes, **voter, request, index);
+        let has_majority =
+            voter_sets.any(|set| set.is_majority(set.voters.iter().filter(has_write)));
+        if !has_majority {
             ctx.report_violation("S3", || {
                 format!("n{n} acknowledged {key:?}, but no majority of the voters has it on disk")
             });
         }
-        self.committed_writes.push((key.clone(), index));
+
+        self.committed_writes.push(AcceptedWrite {
+            key: key.clone(),
+            index,
+        });
     }
 
     /// Checks S3 for a write that needs no order, such as the removal of a node, that node `n`
@@ -488,7 +565,9 @@ impl RecordChecker {
                 format!("n{n} accepted {key:?} as pending, but it is not on its disk")
             });
         }
-        self.pending_unordered.push((nodes[n].id, (key, index)));
+
+        self.pending_unordered
+            .push((nodes[n].id, AcceptedWrite { key, index }));
     }
 
     /// Describes an acknowledged write for which a running node has neither that version nor a
@@ -500,20 +579,37 @@ impl RecordChecker {
                 .iter()
                 .filter(|(id, _)| nodes.is_intact(*id))
                 .map(|(_, write)| write);
-            for (key, index) in self.committed_writes.iter().chain(pending) {
+            for AcceptedWrite { key, index } in self.committed_writes.iter().chain(pending) {
                 let stored = core.inspect().store().record(key);
-                let removed = self.tombstones.last(key, nodes[n].id);
-                let gone = stored.is_none() && removed.is_some_and(|t| t.hlc >= *index);
-                if !gone && !covers(stored.map(version_of), *index) {
-                    let stored_hlc = stored.map(|r| r.stamp.hlc);
+                let deletion = self.tombstones.last(key, nodes[n].id);
+                let was_collected =
+                    stored.is_none() && deletion.is_some_and(|deletion| deletion.hlc >= *index);
+                if !was_collected && !covers(stored.map(version_of), *index) {
+                    let stored_hlc = stored.map(|record| record.stamp.hlc);
                     return Some(format!(
                         "n{n} has {stored_hlc:?} of {key:?}, but {index:?} was acknowledged"
                     ));
                 }
             }
         }
+
         None
     }
+}
+
+/// Returns whether a voter has the write of `request` on its disk, or may have had it.
+fn may_have_stored(nodes: &Nodes, voter: NodeId, request: &PendingRequest, index: Hlc) -> bool {
+    // A disk that was destroyed or restored since the request may have had the write.
+    let Some(n) = nodes.index_of(voter) else {
+        return true;
+    };
+    let node = &nodes[n];
+    if node.was_restored && (node.starts_from_snapshot || node.started_at >= request.sent_at) {
+        return true;
+    }
+
+    let stored = node.disk.image().record(&request.key);
+    covers(stored.as_ref().map(version_of), index)
 }
 
 /// Returns the latest timestamp that node `n` may store: the most it may accept from a peer,
@@ -527,15 +623,18 @@ fn max_timestamp(ctx: &Context, nodes: &Nodes, n: usize) -> WallTime {
 /// If the author wrote nothing during the jump, its stamps are valid again once its clock is
 /// corrected.
 fn is_stamp_rejected(ctx: &Context, nodes: &Nodes, stamp: Stamp) -> bool {
-    let is_clock_ahead = |n: usize| nodes[n].writes_rejected;
-    let others = (0..nodes.len())
-        .filter(|n| !is_clock_ahead(*n))
-        .map(|n| nodes[n].clock.latest_wall(ctx.now).0);
+    let author = nodes.index_of(stamp.author);
+    if !author.is_some_and(|n| nodes[n].writes_rejected) {
+        return false;
+    }
+
+    let latest_correct_time = nodes
+        .iter()
+        .filter(|node| !node.writes_rejected)
+        .map(|node| node.clock.latest_wall(ctx.now).0)
+        .max();
     let half_max_drift = MAX_CLOCK_DRIFT.as_millis() as u64 / 2;
-    nodes.index_of(stamp.author).is_some_and(is_clock_ahead)
-        && others
-            .max()
-            .is_some_and(|latest| stamp.hlc.wall().0 > latest + half_max_drift)
+    latest_correct_time.is_some_and(|latest| stamp.hlc.wall().0 > latest + half_max_drift)
 }
 
 /// Checks S5 after a start: the core has loaded every record on its disk.
@@ -543,10 +642,12 @@ pub fn check_loaded_records(ctx: &mut Context, nodes: &Nodes, n: usize) {
     let Some(core) = nodes[n].core.as_ref() else {
         return;
     };
-    let missing = nodes[n].disk.image().records().find(|r| {
-        let stored = core.inspect().store().record(&r.key).map(version_of);
-        stored.is_none_or(|stored| stored < version_of(r))
+
+    let missing = nodes[n].disk.image().records().find(|on_disk| {
+        let loaded = core.inspect().store().record(&on_disk.key).map(version_of);
+        loaded.is_none_or(|loaded| loaded < version_of(on_disk))
     });
+
     if let Some(record) = missing {
         ctx.report_violation("S5", || {
             format!(
