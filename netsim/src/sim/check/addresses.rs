@@ -4,9 +4,10 @@
 //! - N4: the leader has allocated every subnet and virtual IP for which there is room.
 //! - N5: a task's containers have the addresses of its record, in every attempt.
 
+use crate::invariants::Violation;
 use crate::sim::context::Context;
 use crate::sim::engine::overlay_addresses;
-use crate::sim::node::Nodes;
+use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
 use peer_model::engine::ContainerPlan;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
@@ -25,6 +26,23 @@ enum Owner {
     Block(NodeId),
     VirtualIp(ServiceId),
     LiveTask(TaskId),
+}
+
+/// An address or a block of addresses that has an owner.
+struct Allocation {
+    prefix: Ipv4Net,
+    network: ObjectId,
+    owner: Owner,
+}
+
+impl Allocation {
+    fn new(prefix: impl Into<Ipv4Net>, network: ObjectId, owner: Owner) -> Self {
+        Self {
+            prefix: prefix.into(),
+            network,
+            owner,
+        }
+    }
 }
 
 /// The history of the tasks' addresses.
@@ -53,7 +71,9 @@ impl AddressChecker {
         {
             return;
         }
-        let (task, addresses) = (plan.task, overlay_addresses(plan).collect::<Addresses>());
+
+        let task = plan.task;
+        let addresses: Addresses = overlay_addresses(plan).collect();
         let expected = if nodes[n].router.is_present {
             plan.spec.container.networks.len()
         } else {
@@ -67,15 +87,16 @@ impl AddressChecker {
             |(network, ip)| record.is_none_or(|record| record.addresses.get(network) == Some(ip));
         if addresses.len() != expected || !addresses.iter().all(is_recorded) {
             ctx.report_violation("N5", || {
-                format!("n{n} creates a container with {addresses:?} instead of {expected} addresses of {record:?}")
+                format!(
+                    "n{n} creates a container with {addresses:?} \
+                     instead of {expected} addresses of {record:?}"
+                )
             });
         }
+
         for address in addresses.values() {
-            if self
-                .last_users
-                .insert(*address, task)
-                .is_some_and(|last| last != task)
-            {
+            let last_user = self.last_users.insert(*address, task);
+            if last_user.is_some_and(|last| last != task) {
                 ctx.coverage.hit("an address was reused by another task");
             }
         }
@@ -83,6 +104,7 @@ impl AddressChecker {
             ctx.coverage
                 .hit("a container was restarted with its address");
         }
+
         let first = self
             .first_addresses
             .entry(task)
@@ -112,14 +134,19 @@ pub fn check_decisions(ctx: &mut Context, n: usize, core: &Core, new_records: &[
             _ => {}
         }
     }
-    let is_planned =
-        |key: &Key| key.is_leader_owned() && !matches!(key, Key::VoterSet | Key::CanaryReport(..));
-    if new_records
-        .iter()
-        .any(|record| is_planned(&record.key) && !record.is_provisional_task())
-    {
+
+    if new_records.iter().any(|record| is_planned(record)) {
         check_leader(ctx, n, core);
     }
+}
+
+/// Returns whether a record results from a leader's plan.
+fn is_planned(record: &Record) -> bool {
+    if matches!(record.key, Key::VoterSet | Key::CanaryReport(..)) {
+        return false;
+    }
+
+    record.key.is_leader_owned() && !record.is_provisional_task()
 }
 
 /// Checks N1 for the records of the leader `n`, which has planned since it last received a record.
@@ -145,10 +172,11 @@ pub fn network_id(cluster: ClusterId, name: &str) -> ObjectId {
     ObjectId::from_name(cluster, ObjectKind::Network, name)
 }
 
-/// Returns every prefix that has an owner, with its network.
-fn owned_prefixes(core: &Core) -> Vec<(Ipv4Net, ObjectId, Owner)> {
+/// Returns everything that has an owner in a node's records.
+fn allocations(core: &Core) -> Vec<Allocation> {
     let store = core.inspect().store();
-    let mut owned = Vec::new();
+    let mut all = Vec::new();
+
     for subnet in store.subnets() {
         let fixed = [
             subnet.prefix.network(),
@@ -156,39 +184,48 @@ fn owned_prefixes(core: &Core) -> Vec<(Ipv4Net, ObjectId, Owner)> {
             subnet.router,
             subnet.prefix.broadcast(),
         ];
-        owned.extend(fixed.map(|ip| (ip.into(), subnet.network, Owner::Subnet)));
+        for ip in fixed {
+            all.push(Allocation::new(ip, subnet.network, Owner::Subnet));
+        }
     }
+
     for value in store.address_values() {
         match value {
             Value::VirtualIps(record) => {
-                let owner = Owner::VirtualIp(record.service);
-                owned.extend(
-                    record
-                        .addresses
-                        .iter()
-                        .map(|(network, ip)| ((*ip).into(), *network, owner)),
-                );
+                for (network, ip) in &record.addresses {
+                    all.push(Allocation::new(
+                        *ip,
+                        *network,
+                        Owner::VirtualIp(record.service),
+                    ));
+                }
             }
             Value::NodeBlocks(record) => {
-                let owner = Owner::Block(record.node);
-                owned.extend(
-                    record
-                        .blocks
-                        .iter()
-                        .filter_map(|(network, block)| Some(((*block)?, *network, owner))),
-                );
+                for (network, block) in &record.blocks {
+                    if let Some(block) = block {
+                        all.push(Allocation::new(*block, *network, Owner::Block(record.node)));
+                    }
+                }
             }
             _ => {}
         }
     }
+
     for task in store.tasks().filter(|task| task.desired.is_live()) {
-        owned.extend(
-            task.addresses
-                .iter()
-                .map(|(network, ip)| ((*ip).into(), *network, Owner::LiveTask(task.id))),
-        );
+        for (network, ip) in &task.addresses {
+            all.push(Allocation::new(*ip, *network, Owner::LiveTask(task.id)));
+        }
     }
-    owned
+
+    all
+}
+
+/// Returns the owner of an address.
+fn owner_of(allocations: &[Allocation], ip: Ipv4Addr) -> Option<Owner> {
+    let allocation = allocations
+        .iter()
+        .find(|allocation| allocation.prefix.contains(&ip))?;
+    Some(allocation.owner)
 }
 
 fn intersect(a: Ipv4Net, b: Ipv4Net) -> bool {
@@ -198,38 +235,47 @@ fn intersect(a: Ipv4Net, b: Ipv4Net) -> bool {
 /// Describes overlapping subnets, an address outside its subnet, or an address with two owners.
 fn find_conflict(core: &Core) -> Option<String> {
     let subnets: Vec<&Subnet> = core.inspect().store().subnets().collect();
-    for (index, a) in subnets.iter().enumerate() {
-        if let Some(b) = subnets[..index]
-            .iter()
-            .find(|b| intersect(a.prefix, b.prefix))
-        {
+    for (index, subnet) in subnets.iter().enumerate() {
+        let mut earlier = subnets[..index].iter();
+        if let Some(other) = earlier.find(|other| intersect(subnet.prefix, other.prefix)) {
             return Some(format!(
                 "subnet {} of {} overlaps {} of {}",
-                a.prefix, a.name, b.prefix, b.name
+                subnet.prefix, subnet.name, other.prefix, other.name
             ));
         }
     }
-    let mut owned = owned_prefixes(core);
-    for (prefix, network, owner) in &owned {
-        if !subnets
+
+    let mut allocations = allocations(core);
+    for Allocation {
+        prefix,
+        network,
+        owner,
+    } in &allocations
+    {
+        let is_inside = subnets
             .iter()
-            .any(|subnet| subnet.network == *network && subnet.prefix.contains(prefix))
-        {
+            .any(|subnet| subnet.network == *network && subnet.prefix.contains(prefix));
+        if !is_inside {
             return Some(format!(
                 "{prefix} of {owner:?} is outside the subnet of its network"
             ));
         }
     }
-    owned.sort_unstable_by_key(|(prefix, ..)| prefix.network());
-    let pair = owned
-        .windows(2)
-        .find(|pair| intersect(pair[0].0, pair[1].0))?;
-    Some(format!(
-        "{} belongs to {:?} and to {:?}",
-        pair[1].0.addr(),
-        pair[0].2,
-        pair[1].2
-    ))
+
+    // If any two prefixes overlap, two neighbors in this order do.
+    allocations.sort_unstable_by_key(|allocation| allocation.prefix.network());
+    for (first, second) in allocations.iter().zip(allocations.iter().skip(1)) {
+        if intersect(first.prefix, second.prefix) {
+            return Some(format!(
+                "{} belongs to {:?} and to {:?}",
+                second.prefix.addr(),
+                first.owner,
+                second.owner
+            ));
+        }
+    }
+
+    None
 }
 
 /// Returns whether a network has a subnet with a free address. A task keeps its address until it
@@ -238,121 +284,140 @@ fn has_free_address(core: &Core, network: ObjectId) -> bool {
     let Some(subnet) = subnet_of(core, network) else {
         return false;
     };
+
     let store = core.inspect().store();
-    let owned = owned_prefixes(core);
-    let stopping = store.tasks().filter(|task| {
-        !store
-            .status_of(task)
-            .is_some_and(|status| status.has_ended())
-    });
-    let held: BTreeSet<Ipv4Addr> = stopping
+    let allocations = allocations(core);
+    let held: BTreeSet<Ipv4Addr> = store
+        .tasks()
+        .filter(|task| {
+            !store
+                .status_of(task)
+                .is_some_and(|status| status.has_ended())
+        })
         .filter_map(|task| task.addresses.get(&network).copied())
         .collect();
+
     subnet
         .range
         .hosts()
-        .any(|ip| !held.contains(&ip) && !owned.iter().any(|(prefix, ..)| prefix.contains(&ip)))
+        .any(|ip| !held.contains(&ip) && owner_of(&allocations, ip).is_none())
 }
 
 /// Returns whether each network of a spec has a free address.
 pub fn has_free_addresses(core: &Core, spec: &ServiceSpec) -> bool {
-    let mut subnets = spec.task.container.networks.iter().map(|reference| {
-        core.inspect()
-            .store()
+    let store = core.inspect().store();
+    spec.task.container.networks.iter().all(|reference| {
+        let subnet = store
             .subnets()
-            .find(|subnet| subnet.name == reference.target)
-            .map(|subnet| subnet.network)
-    });
-    subnets.all(|network| network.is_some_and(|network| has_free_address(core, network)))
+            .find(|subnet| subnet.name == reference.target);
+        subnet.is_some_and(|subnet| has_free_address(core, subnet.network))
+    })
 }
 
 /// Describes an address that two containers share (N1), or a missing or leftover allocation (N4).
 /// `core` is the leader of a converged cluster.
-pub fn unsettled_address(nodes: &Nodes, core: &Core) -> Option<(&'static str, String)> {
-    let conflict = find_conflict(core).or_else(|| shared_address(nodes, core));
-    conflict
-        .map(|text| ("N1", text))
-        .or_else(|| Some(("N4", wrong_subnet(core).or_else(|| wrong_virtual_ip(core))?)))
+pub fn unsettled_address(nodes: &Nodes, core: &Core) -> Option<Violation> {
+    if let Some(conflict) = find_conflict(core).or_else(|| shared_address(nodes, core)) {
+        return Some(Violation::new("N1", conflict));
+    }
+
+    let problem = wrong_subnet(core).or_else(|| wrong_virtual_ip(core))?;
+    Some(Violation::new("N4", problem))
 }
 
 /// Describes a running container whose address the records give to another owner.
 fn shared_address(nodes: &Nodes, core: &Core) -> Option<String> {
-    let owned = owned_prefixes(core);
-    let owner_of = |ip: Ipv4Addr| {
-        owned
-            .iter()
-            .find(|(prefix, ..)| prefix.contains(&ip))
-            .map(|(.., owner)| *owner)
-    };
+    let allocations = allocations(core);
     for node in nodes.iter().filter(|node| !node.gone) {
-        let running = node
-            .engine
-            .containers
-            .values()
-            .filter(|container| container.is_running());
-        let tasks = running.flat_map(|c| {
-            overlay_addresses(&c.plan).map(|(_, ip)| (ip, Owner::LiveTask(c.plan.task)))
-        });
-        let standalone = node
-            .standalone
-            .containers
-            .values()
-            .filter_map(|c| Some((c.address?, Owner::Block(node.id))));
-        if let Some((ip, user)) = tasks
-            .chain(standalone)
-            .find(|(ip, user)| owner_of(*ip) != Some(*user))
-        {
-            return Some(format!(
-                "{user:?} uses {ip} on n{}, but its owner is {:?}",
-                node.index,
-                owner_of(ip)
-            ));
+        for (ip, user) in used_addresses(node) {
+            let owner = owner_of(&allocations, ip);
+            if owner != Some(user) {
+                return Some(format!(
+                    "{user:?} uses {ip} on n{}, but its owner is {owner:?}",
+                    node.index
+                ));
+            }
         }
     }
+
     None
 }
 
+/// Returns the addresses of a machine's running containers, each with the owner that it must have.
+fn used_addresses(node: &Node) -> Vec<(Ipv4Addr, Owner)> {
+    let mut used = Vec::new();
+    for container in node.engine.containers.values().filter(|c| c.is_running()) {
+        for (_, ip) in overlay_addresses(&container.plan) {
+            used.push((ip, Owner::LiveTask(container.plan.task)));
+        }
+    }
+    for container in node.standalone.containers.values() {
+        if let Some(ip) = container.address {
+            used.push((ip, Owner::Block(node.id)));
+        }
+    }
+
+    used
+}
+
+/// Describes a network whose subnet differs from its spec, or a subnet that should be released.
 fn wrong_subnet(core: &Core) -> Option<String> {
     let store = core.inspect().store();
     for network in store.objects(ObjectKind::Network) {
         let spec = NetworkSpec::parse(&network.spec_json).ok()?;
-        let is_right = match subnet_of(core, network.id) {
-            Some(subnet) => {
-                (subnet.internal, subnet.attachable) == (spec.internal, spec.attachable)
-                    && spec
-                        .subnet
-                        .is_none_or(|requested| requested == subnet.prefix)
-            }
-            None => spec
-                .subnet
-                .is_some_and(|requested| store.subnets().any(|s| intersect(s.prefix, requested))),
-        };
-        if !is_right {
+        let subnet = subnet_of(core, network.id);
+        if !is_right_subnet(core, &spec, subnet) {
             return Some(format!(
-                "network {} has the subnet {:?}",
-                network.spec_json,
-                subnet_of(core, network.id)
+                "network {} has the subnet {subnet:?}",
+                network.spec_json
             ));
         }
     }
-    let is_used = |network: ObjectId| {
-        network == ObjectId::ingress(core.query().cluster().id)
-            || store
-                .tasks()
-                .any(|t| t.addresses.contains_key(&network) && !t.is_finished(store.status_of(t)))
-    };
-    let mut orphans = store
+
+    let leftover = store
         .subnets()
-        .filter(|subnet| store.object(ObjectKind::Network, subnet.network).is_none());
-    let leftover = orphans.find(|subnet| !is_used(subnet.network))?;
+        .filter(|subnet| store.object(ObjectKind::Network, subnet.network).is_none())
+        .find(|subnet| !is_network_used(core, subnet.network))?;
     Some(format!(
         "the removed network {} keeps its subnet",
         leftover.name
     ))
 }
 
+/// Returns whether a network with this spec may have `subnet` in a converged cluster.
+fn is_right_subnet(core: &Core, spec: &NetworkSpec, subnet: Option<&Subnet>) -> bool {
+    // A network stays without a subnet only if it requests one that overlaps another.
+    let Some(subnet) = subnet else {
+        let store = core.inspect().store();
+        return spec.subnet.is_some_and(|requested| {
+            store
+                .subnets()
+                .any(|other| intersect(other.prefix, requested))
+        });
+    };
+
+    let has_options = subnet.internal == spec.internal && subnet.attachable == spec.attachable;
+    let has_prefix = spec
+        .subnet
+        .is_none_or(|requested| requested == subnet.prefix);
+    has_options && has_prefix
+}
+
+/// Returns whether this is the ingress network, or an unfinished task has an address on it.
+fn is_network_used(core: &Core, network: ObjectId) -> bool {
+    if network == ObjectId::ingress(core.query().cluster().id) {
+        return true;
+    }
+
+    let store = core.inspect().store();
+    store.tasks().any(|task| {
+        task.addresses.contains_key(&network) && !task.is_finished(store.status_of(task))
+    })
+}
+
+/// Describes a service that lacks a virtual IP, or has one that it should not have.
 fn wrong_virtual_ip(core: &Core) -> Option<String> {
-    let (store, cluster) = (core.inspect().store(), core.query().cluster().id);
+    let store = core.inspect().store();
     for value in store.address_values() {
         if let Value::VirtualIps(record) = value
             && store.service(record.service).is_none()
@@ -363,26 +428,26 @@ fn wrong_virtual_ip(core: &Core) -> Option<String> {
             ));
         }
     }
+
+    let cluster = core.query().cluster().id;
     for service in core.query().services() {
         for reference in &service.spec.task.container.networks {
             let network = network_id(cluster, &reference.target);
-            let is_wrong = match (
-                service.spec.endpoint_mode,
-                service.virtual_ips.get(&network),
-            ) {
-                (EndpointMode::Vip, virtual_ip) => {
-                    virtual_ip.is_none() && has_free_address(core, network)
-                }
-                (_, virtual_ip) => virtual_ip.is_some(),
+            let has_virtual_ip = service.virtual_ips.contains_key(&network);
+            let is_wrong = if service.spec.endpoint_mode == EndpointMode::Vip {
+                !has_virtual_ip && has_free_address(core, network)
+            } else {
+                has_virtual_ip
             };
+
             if is_wrong {
-                let (name, all) = (&service.service.name, &service.virtual_ips);
                 return Some(format!(
-                    "service {name} on {} has the virtual IPs {all:?}",
-                    reference.target
+                    "service {} on {} has the virtual IPs {:?}",
+                    service.service.name, reference.target, service.virtual_ips
                 ));
             }
         }
     }
+
     None
 }

@@ -7,6 +7,7 @@
 //! C1 takes the groups from the node's records. C2 takes them from the history of all leaders.
 
 use super::canary::CanaryChecker;
+use crate::invariants::Violation;
 use crate::sim::context::Context;
 use crate::sim::exemptions::Exemption;
 use crate::sim::node::{Node, Nodes};
@@ -14,6 +15,7 @@ use peer_core::Core;
 use peer_model::canary::{Canary, CanaryPhase};
 use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::record::{Key, Value};
+use peer_model::service::Service;
 use peer_model::task::{Task, TaskPhase};
 use peer_network::NetworkTable;
 use peer_network::table::{Name, Target};
@@ -42,6 +44,7 @@ impl<'a> ExpectedSplit<'a> {
             .canary_command(service)
             .is_some_and(|command| command.abort && command.canary == canary.id);
         let is_aborted = has_abort || canary.phase == CanaryPhase::Aborted;
+
         Some(Self {
             canary,
             is_aborted,
@@ -50,16 +53,37 @@ impl<'a> ExpectedSplit<'a> {
     }
 }
 
-/// Returns whether a node's records allow it to route an ordinary or a preview port to a ready task.
-pub fn may_route(core: &Core, task: &Task, is_preview: bool) -> bool {
+/// The two kinds of routes, for which a release has different rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RouteKind {
+    /// A port, virtual IP or name that follows the release's share.
+    Ordinary,
+    /// A preview port, which leads to the canary tasks until the release is aborted.
+    Preview,
+}
+
+impl RouteKind {
+    /// Returns the kind of a published port.
+    pub fn of(table: &RouteTable, port: Port) -> Self {
+        if table.options(port).preview {
+            Self::Preview
+        } else {
+            Self::Ordinary
+        }
+    }
+}
+
+/// Returns whether a node's records allow it to route to a ready task.
+pub fn may_route(core: &Core, task: &Task, kind: RouteKind) -> bool {
     let Some(split) = ExpectedSplit::of(core, task.service) else {
         return true;
     };
+
     let is_canary = split.canary.has_slot(task.slot);
-    if is_preview {
-        is_canary != split.is_aborted
-    } else {
-        !is_canary || split.percent > 0
+    match kind {
+        RouteKind::Preview if split.is_aborted => !is_canary,
+        RouteKind::Preview => is_canary,
+        RouteKind::Ordinary => !is_canary || split.percent > 0,
     }
 }
 
@@ -74,11 +98,12 @@ pub fn check_routes(
     let store = core.inspect().store();
     for service in history.services.iter().filter_map(|id| store.service(*id)) {
         let split = ExpectedSplit::of(core, service.id);
-        if split.is_some_and(|split| split.is_aborted && split.canary.phase.is_active())
-            && nodes.leader(ctx.now).is_none()
-        {
+        let awaits_leader =
+            split.is_some_and(|split| split.is_aborted && split.canary.phase.is_active());
+        if awaits_leader && nodes.leader(ctx.now).is_none() {
             ctx.coverage.hit("a node applied an abort without a leader");
         }
+
         let routes = ServiceRoutes {
             nodes,
             core,
@@ -86,30 +111,9 @@ pub fn check_routes(
             service: service.id,
             split,
         };
-        let mut ports = core
-            .inspect()
-            .ports(service)
-            .into_iter()
-            .filter(peer_routing::is_routed);
-        let problem = ports.find_map(|port| {
-            routes.check_port(
-                ctx,
-                &nodes[n].mesh.published,
-                (port.protocol, port.published),
-            )
-        });
-        let problem = problem.or_else(|| {
-            let table = core.query().network_table()?;
-            let Value::VirtualIps(record) = store.get(&Key::VirtualIps(service.id))? else {
-                return None;
-            };
-            record.addresses.iter().find_map(|(network, ip)| {
-                routes.check_virtual_ip(ctx, table, &service.name, *network, *ip)
-            })
-        });
-        if let Some((invariant, text)) = problem {
+        if let Some(Violation { invariant, message }) = routes.check(ctx, &nodes[n], service) {
             ctx.report_violation(invariant, || {
-                format!("on n{n}, {text}; its records specify {split:?}")
+                format!("on n{n}, {message}; its records specify {split:?}")
             });
         }
     }
@@ -121,11 +125,10 @@ pub fn check_router(ctx: &mut Context, node: &Node) {
         .core
         .as_ref()
         .and_then(|core| core.query().network_table());
-    let (applied, is_idle) = (
-        &node.router.table.splits,
-        node.router.busy_until().is_none(),
-    );
-    if table.is_some_and(|table| is_idle && table.splits != *applied) {
+    let is_idle = node.router.busy_until().is_none();
+    let applied = &node.router.table.splits;
+
+    if is_idle && table.is_some_and(|table| table.splits != *applied) {
         ctx.report_violation("C1", || {
             format!(
                 "the router of n{} has the outdated splits {applied:?}",
@@ -134,9 +137,6 @@ pub fn check_router(ctx: &mut Context, node: &Node) {
         });
     }
 }
-
-/// An invariant's id and a description of its violation.
-type Problem = (&'static str, String);
 
 /// One service in the view of one node.
 struct ServiceRoutes<'a> {
@@ -148,6 +148,31 @@ struct ServiceRoutes<'a> {
 }
 
 impl ServiceRoutes<'_> {
+    /// Returns the first violation in the published ports or the virtual IPs of the service.
+    fn check(&self, ctx: &mut Context, node: &Node, service: &Service) -> Option<Violation> {
+        let ports = self.core.inspect().ports(service);
+        for port in ports.into_iter().filter(peer_routing::is_routed) {
+            let port = (port.protocol, port.published);
+            if let Some(violation) = self.check_port(ctx, &node.mesh.published, port) {
+                return Some(violation);
+            }
+        }
+
+        let table = self.core.query().network_table()?;
+        let store = self.core.inspect().store();
+        let Value::VirtualIps(record) = store.get(&Key::VirtualIps(service.id))? else {
+            return None;
+        };
+        for (network, ip) in &record.addresses {
+            if let Some(violation) = self.check_virtual_ip(ctx, table, &service.name, *network, *ip)
+            {
+                return Some(violation);
+            }
+        }
+
+        None
+    }
+
     fn is_canary(&self, task: &Task) -> bool {
         self.split
             .is_some_and(|split| split.canary.has_slot(task.slot))
@@ -175,92 +200,115 @@ impl ServiceRoutes<'_> {
     /// Iterates over the ready tasks. During a fault, a node may have reason to avoid any task, so
     /// there are none.
     fn ready_tasks(&self, ctx: &Context) -> impl Iterator<Item = &Task> {
-        let (store, is_fault_free, now) =
-            (self.core.inspect().store(), ctx.is_fault_free(), ctx.now);
-        let is_reported = move |task: &Task| {
-            store
-                .status_of(task)
-                .is_some_and(|s| s.phase == TaskPhase::Running)
-        };
-        let is_up = |task: &Task| task.node.is_some_and(|node| self.nodes.is_intact(node));
-        self.live_tasks().filter(move |task| {
-            is_fault_free && is_reported(task) && is_up(task) && self.serves(task, now)
-        })
+        let is_fault_free = ctx.is_fault_free();
+        let now = ctx.now;
+        self.live_tasks()
+            .filter(move |task| is_fault_free && self.is_ready(task, now))
     }
 
-    /// Checks C2 for a task to which `route` leads.
-    fn check_recipient(
-        &self,
-        ctx: &mut Context,
-        task: &Task,
-        is_preview: bool,
-        route: impl Fn() -> String,
-    ) -> Option<Problem> {
+    /// Returns whether a task is reported as running, and really serves on an intact node.
+    fn is_ready(&self, task: &Task, now: u64) -> bool {
+        let status = self.core.inspect().store().status_of(task);
+        let is_reported = status.is_some_and(|status| status.phase == TaskPhase::Running);
+        let is_up = task.node.is_some_and(|node| self.nodes.is_intact(node));
+        is_reported && is_up && self.serves(task, now)
+    }
+
+    /// Returns whether a route of this kind may lead to `task` (C2).
+    fn may_receive(&self, ctx: &mut Context, task: &Task, kind: RouteKind) -> bool {
+        // The node treats the task as stable, although no leader has promoted its release.
         let is_stray = !self.is_canary(task)
             && self.history.is_unpromoted(task.id)
             && self.serves(task, ctx.now);
-        let is_exempt = |ctx: &mut Context| {
-            let rollout = self
-                .core
-                .inspect()
-                .store()
-                .record(&Key::Rollout(self.service));
-            rollout.is_some_and(|record| self.history.is_unknown_in(task.id, record.stamp.term))
-                && !ctx.is_fault_free()
-                && ctx.is_exempt(Exemption::CanaryOfDeposedLeader)
-        };
-        (is_stray && !is_exempt(ctx) || !may_route(self.core, task, is_preview)).then(|| {
-            (
-                "C2",
-                format!("{} leads to {:?} in {:?}", route(), task.id, task.slot),
-            )
-        })
+        if is_stray && !self.is_stray_exempt(ctx, task) {
+            return false;
+        }
+
+        may_route(self.core, task, kind)
     }
 
-    fn check_port(&self, ctx: &mut Context, table: &RouteTable, port: Port) -> Option<Problem> {
-        let (store, all) = (self.core.inspect().store(), table.ports.get(&port)?);
-        let is_preview = table.options(port).preview;
-        let mut tasks = all.iter().filter_map(|backend| store.task(backend.task));
-        if let Some(problem) = tasks.find_map(|task| {
-            self.check_recipient(ctx, task, is_preview, || format!("port {}", port.1))
-        }) {
-            return Some(problem);
+    /// Returns whether a fault explains a stray canary task: the leader that has written the node's
+    /// rollout did not have that task.
+    fn is_stray_exempt(&self, ctx: &mut Context, task: &Task) -> bool {
+        let store = self.core.inspect().store();
+        let Some(rollout) = store.record(&Key::Rollout(self.service)) else {
+            return false;
+        };
+        if ctx.is_fault_free() || !self.history.is_unknown_in(task.id, rollout.stamp.term) {
+            return false;
         }
+
+        ctx.is_exempt(Exemption::CanaryOfDeposedLeader)
+    }
+
+    /// Checks C2 and C1 for a published port.
+    fn check_port(&self, ctx: &mut Context, table: &RouteTable, port: Port) -> Option<Violation> {
+        let store = self.core.inspect().store();
+        let backends = table.ports.get(&port)?;
+        let kind = RouteKind::of(table, port);
+        let (_, number) = port;
+
+        for task in backends
+            .iter()
+            .filter_map(|backend| store.task(backend.task))
+        {
+            if !self.may_receive(ctx, task, kind) {
+                return Some(forbidden_route(&format!("port {number}"), task));
+            }
+        }
+
         let actual = table.splits.get(&port);
         let Some(expected) = self.split else {
-            return actual.map(|actual| ("C1", format!("port {} has {actual:?}", port.1)));
+            return actual
+                .map(|actual| Violation::new("C1", format!("port {number} has {actual:?}")));
         };
-        if is_preview && !expected.is_aborted && !all.is_empty() {
+        if kind == RouteKind::Preview && !expected.is_aborted && !backends.is_empty() {
             ctx.coverage.hit("a preview port led to a canary task");
         }
-        let group = |is_canary: bool| -> Backends {
-            let members = all.iter().filter(|b| {
-                store
-                    .task(b.task)
-                    .is_some_and(|task| self.is_canary(task) == is_canary)
-            });
-            members.cloned().collect()
-        };
+
+        // A preview port has no split.
         let split = peer_routing::Split {
             percent: expected.percent,
-            stable: group(false),
-            canary: group(true),
+            stable: self.select_backends(backends, |task| !self.is_canary(task)),
+            canary: self.select_backends(backends, |task| self.is_canary(task)),
         };
-        if actual != (!is_preview).then_some(&split) {
-            return Some((
-                "C1",
-                format!("port {} has {actual:?} instead of {split:?}", port.1),
-            ));
+        if actual != (kind == RouteKind::Ordinary).then_some(&split) {
+            let message = format!("port {number} has {actual:?} instead of {split:?}");
+            return Some(Violation::new("C1", message));
         }
+
         let missing = self
             .ready_tasks(ctx)
-            .find(|task| may_route(self.core, task, is_preview) && !all.contains(task.id))?;
-        Some((
-            "C1",
-            format!("port {} lacks the ready {:?}", port.1, missing.id),
-        ))
+            .find(|task| may_route(self.core, task, kind) && !backends.contains(task.id))?;
+        let message = format!("port {number} lacks the ready {:?}", missing.id);
+        Some(Violation::new("C1", message))
     }
 
+    /// Returns the backends whose tasks match a predicate.
+    fn select_backends(&self, all: &Backends, is_selected: impl Fn(&Task) -> bool) -> Backends {
+        let store = self.core.inspect().store();
+        all.iter()
+            .filter(|backend| store.task(backend.task).is_some_and(&is_selected))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns whether `addresses` includes the task's address on `network`, and no other live task
+    /// has that address. Two tasks can have one address until the leader repairs that (N1). It then
+    /// leads to both.
+    fn owns_one_of(&self, task: &Task, network: ObjectId, addresses: &[Ipv4Addr]) -> bool {
+        let Some(own) = task.addresses.get(&network) else {
+            return false;
+        };
+        if !addresses.contains(own) {
+            return false;
+        }
+
+        self.live_tasks()
+            .all(|other| other.id == task.id || other.addresses.get(&network) != Some(own))
+    }
+
+    /// Checks C2 and C1 for a virtual IP, and C2 for `tasks.NAME` on its network.
     fn check_virtual_ip(
         &self,
         ctx: &mut Context,
@@ -268,78 +316,85 @@ impl ServiceRoutes<'_> {
         name: &str,
         network: ObjectId,
         ip: Ipv4Addr,
-    ) -> Option<Problem> {
-        let Target::Virtual(backends) = &table
-            .address(ip)
-            .filter(|entry| entry.network == network)?
-            .target
-        else {
+    ) -> Option<Violation> {
+        let entry = table.address(ip).filter(|entry| entry.network == network)?;
+        let Target::Virtual(backends) = &entry.target else {
             return None;
         };
-        let address = |task: &Task| task.addresses.get(&network).copied();
-        // Two tasks can have one address until the leader repairs that (N1). It then leads to both.
-        let owns = |task: &Task, all: &[Ipv4Addr]| {
-            address(task).is_some_and(|own| all.contains(&own))
-                && self
-                    .live_tasks()
-                    .all(|other| other.id == task.id || address(other) != address(task))
-        };
-        let listed = table
-            .names
-            .get(&Name::new(network, &format!("tasks.{name}")))
-            .map_or(&[][..], Vec::as_slice);
-        let mut recipients = self
-            .live_tasks()
-            .filter(|task| owns(task, backends) || owns(task, listed));
-        let route = || format!("the virtual IP {ip} or tasks.{name}");
-        if let Some(problem) =
-            recipients.find_map(|task| self.check_recipient(ctx, task, false, route))
-        {
-            return Some(problem);
+
+        let tasks_name = Name::new(network, &format!("tasks.{name}"));
+        let listed = table.names.get(&tasks_name).map_or(&[][..], Vec::as_slice);
+        for task in self.live_tasks() {
+            let is_recipient = self.owns_one_of(task, network, backends)
+                || self.owns_one_of(task, network, listed);
+            if is_recipient && !self.may_receive(ctx, task, RouteKind::Ordinary) {
+                let route = format!("the virtual IP {ip} or tasks.{name}");
+                return Some(forbidden_route(&route, task));
+            }
         }
+
+        self.check_virtual_split(ctx, table, network, ip, backends)
+    }
+
+    /// Checks C1 for a virtual IP with these backends.
+    fn check_virtual_split(
+        &self,
+        ctx: &mut Context,
+        table: &NetworkTable,
+        network: ObjectId,
+        ip: Ipv4Addr,
+        backends: &[Ipv4Addr],
+    ) -> Option<Violation> {
+        let address = |task: &Task| task.addresses.get(&network).copied();
         let (canary, stable): (Vec<&Task>, Vec<&Task>) = self
             .live_tasks()
-            .filter(|task| owns(task, backends))
+            .filter(|task| self.owns_one_of(task, network, backends))
             .partition(|task| self.is_canary(task));
+
+        // The groups are unknown if a backend does not belong to exactly one live task.
         if canary.len() + stable.len() < backends.len() {
             return None;
         }
+
+        // Only a virtual IP with both groups has a split. At 100%, it must have no stable backend.
         let percent = self.split.map_or(0, |split| split.percent);
+        let has_both = !canary.is_empty() && !stable.is_empty();
         let mut addresses: Vec<Ipv4Addr> = canary.iter().copied().filter_map(address).collect();
         addresses.sort_unstable();
-        let has_both = !canary.is_empty() && !stable.is_empty();
         let expected = has_both.then_some(peer_network::table::Split {
             percent,
             canary: addresses,
         });
         let actual = table.splits.get(&ip);
-        if actual != expected.as_ref() || has_both && percent == 100 {
-            return Some((
-                "C1",
-                format!(
-                    "the virtual IP {ip} has {backends:?} and {actual:?} instead of {expected:?}"
-                ),
-            ));
+        if actual != expected.as_ref() || (has_both && percent == 100) {
+            let message = format!(
+                "the virtual IP {ip} has {backends:?} and {actual:?} instead of {expected:?}"
+            );
+            return Some(Violation::new("C1", message));
         }
         if has_both {
             ctx.coverage.hit("a virtual IP split its connections");
         }
-        let has_share = |task: &Task| {
-            if self.is_canary(task) {
-                percent > 0
+
+        // During a release, every ready task of a group with a share must be a backend.
+        self.split?;
+        let canary_has_share = percent > 0;
+        let stable_has_share = percent < 100 || canary.is_empty();
+        let missing = self.ready_tasks(ctx).find(|task| {
+            let has_share = if self.is_canary(task) {
+                canary_has_share
             } else {
-                percent < 100 || canary.is_empty()
-            }
-        };
-        let is_missing = |task: &&Task| {
-            has_share(task) && address(task).is_some_and(|own| !backends.contains(&own))
-        };
-        let missing = self
-            .split
-            .and_then(|_| self.ready_tasks(ctx).find(is_missing))?;
-        Some((
-            "C1",
-            format!("the virtual IP {ip} lacks the ready {:?}", missing.id),
-        ))
+                stable_has_share
+            };
+            has_share && address(task).is_some_and(|own| !backends.contains(&own))
+        })?;
+        let message = format!("the virtual IP {ip} lacks the ready {:?}", missing.id);
+        Some(Violation::new("C1", message))
     }
+}
+
+/// Returns the violation of C2 for a route that leads to `task`.
+fn forbidden_route(route: &str, task: &Task) -> Violation {
+    let message = format!("{route} leads to {:?} in {:?}", task.id, task.slot);
+    Violation::new("C2", message)
 }

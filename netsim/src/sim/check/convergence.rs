@@ -10,24 +10,24 @@
 //! The conditions for services, drains and routes are in `desired_state`. Those for the cluster
 //! network are in `addresses` and `network`, and those for workers and keys are in `keys`.
 
-use super::Checkers;
 use super::addresses::unsettled_address;
 use super::desired_state::{
-    failing_rollout_allowance_us, stale_route, unconverged_service, unfinished_drain,
+    failing_rollout_allowance_us, has_broken_image, stale_route, unconverged_service,
+    unfinished_drain,
 };
 use super::network::stale_table;
 use super::survivors::remaining_provisional;
 use super::volumes::remaining_hold;
+use super::{Checkers, live_tasks};
+use crate::invariants::Violation;
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
 use crate::sim::disk_space::remaining_pressure;
-use crate::sim::engine::ImageBehavior;
 use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::record::{LogId, Record};
-use peer_model::spec::ServiceSpec;
 use peer_model::time::WallTime;
 use peer_model::wire::message::VersionVector;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +40,20 @@ const QUIET_PERIOD_US: u64 = 25 * SECOND;
 /// A node collects an expired tombstone within this time, because collection runs periodically.
 const COLLECTION_DELAY: Duration = Duration::from_secs(20);
 
+/// The counters of a node that must stay the same in a converged cluster (P7).
+#[derive(Debug, PartialEq, Eq)]
+struct Activity {
+    writes: u64,
+    engine_operations: u64,
+}
+
+/// A value that changes whenever one of a node's records changes.
+#[derive(Debug, PartialEq, Eq)]
+struct StoreVersion {
+    generation: u32,
+    changes: u64,
+}
+
 /// The cluster's progress towards convergence. All times are true time in microseconds.
 #[derive(Debug, Default)]
 pub struct ConvergenceChecker {
@@ -47,11 +61,12 @@ pub struct ConvergenceChecker {
     tombstone_retention: Duration,
     /// Extra time allowed for convergence, because a rollout is trying a broken image.
     extra_convergence_us: u64,
+    /// Since when all conditions have held.
     converged_since: Option<u64>,
-    /// Each node's number of writes and of engine operations at the previous check.
-    activity_counters: Vec<(u64, u64)>,
-    /// Each node's generation and change counter when the cluster was last found converged.
-    converged_versions: Vec<(u32, u64)>,
+    /// Each node's counters at the previous check.
+    activity: Vec<Activity>,
+    /// The version of each node's store when the cluster was last found converged.
+    converged_versions: Vec<StoreVersion>,
     /// Each router's change counter at that time.
     converged_tables: Vec<u64>,
     last_activity_at: u64,
@@ -78,53 +93,41 @@ impl ConvergenceChecker {
 
     /// Checks all conditions. Must be called once per second after the fault phase.
     pub fn check(&mut self, ctx: &mut Context, nodes: &Nodes, check: &Checkers) {
-        let since_faults_ended = ctx.now.saturating_sub(self.faults_end_at);
-        let now = ctx.now;
-        self.sample_version_vectors(nodes, now);
-        let unmet = self.unmet_condition(nodes, check, now);
+        self.sample_version_vectors(nodes, ctx.now);
+
         // Keep the maximum, so that the extra time still applies after the failing rollout has
         // ended.
-        self.extra_convergence_us = self
-            .extra_convergence_us
-            .max(failing_rollout_allowance_us(nodes, now));
-        match unmet {
-            Some((id, reason)) => {
-                self.converged_since = None;
-                self.recovery_secs
-                    .insert(id, since_faults_ended / 1_000_000);
-                if since_faults_ended > CONVERGENCE_TIMEOUT_US + self.extra_convergence_us {
-                    ctx.report_violation(id, || {
-                        format!(
-                            "not converged {} s after the faults ended: {}",
-                            since_faults_ended / 1_000_000,
-                            reason
-                        )
-                    });
-                }
-            }
-            None => {
-                self.converged_versions = store_versions(nodes);
-                self.converged_tables = table_versions(nodes);
-                self.check_quiescence(ctx, nodes, check);
-            }
+        let allowance_us = failing_rollout_allowance_us(nodes, ctx.now);
+        self.extra_convergence_us = self.extra_convergence_us.max(allowance_us);
+
+        let Some(Violation { invariant, message }) = self.unmet_condition(nodes, check, ctx.now)
+        else {
+            self.converged_versions = store_versions(nodes);
+            self.converged_tables = table_versions(nodes);
+            self.check_quiescence(ctx, nodes, check);
+            return;
+        };
+
+        let elapsed_us = ctx.now.saturating_sub(self.faults_end_at);
+        let elapsed_secs = elapsed_us / SECOND;
+        self.converged_since = None;
+        self.recovery_secs.insert(invariant, elapsed_secs);
+
+        if elapsed_us > CONVERGENCE_TIMEOUT_US + self.extra_convergence_us {
+            ctx.report_violation(invariant, || {
+                format!("not converged {elapsed_secs} s after the faults ended: {message}")
+            });
         }
     }
 
     /// Checks that the converged cluster stays unchanged (P7), and ends the run once it has for
     /// long enough.
     fn check_quiescence(&mut self, ctx: &mut Context, nodes: &Nodes, check: &Checkers) {
-        let counters: Vec<(u64, u64)> = nodes
-            .iter()
-            .map(|n| {
-                (
-                    n.core.as_ref().map_or(0, |c| c.inspect().store().own_seq()),
-                    n.engine.operations,
-                )
-            })
-            .collect();
         let converged_at = *self.converged_since.get_or_insert(ctx.now);
-        let changed = self.activity_counters != counters;
-        self.activity_counters = counters;
+        let activity = activity_of(nodes);
+        let changed = self.activity != activity;
+        self.activity = activity;
+
         if changed && !has_failing_service(nodes) {
             self.last_activity_at = ctx.now;
             if ctx.now - converged_at > CONVERGENCE_TIMEOUT_US {
@@ -134,72 +137,41 @@ impl ConvergenceChecker {
             }
             return;
         }
-        if ctx.now - self.last_activity_at.max(converged_at) >= QUIET_PERIOD_US {
-            self.converged_at = Some(converged_at);
-            if let Some(lost) = check.records.find_lost_write(nodes) {
-                ctx.report_violation("S3", || lost);
-            }
-            if let Some(lost) = check.history.find_lost_update(nodes) {
-                ctx.report_violation("S7", || lost);
-            }
+
+        let quiet_since = self.last_activity_at.max(converged_at);
+        if ctx.now - quiet_since < QUIET_PERIOD_US {
+            return;
+        }
+
+        // The state is final, so it can be compared with the responses to the operators.
+        self.converged_at = Some(converged_at);
+        if let Some(lost) = check.records.find_lost_write(nodes) {
+            ctx.report_violation("S3", || lost);
+        }
+        if let Some(lost) = check.history.find_lost_update(nodes) {
+            ctx.report_violation("S7", || lost);
         }
     }
 
-    /// Returns the first convergence condition that does not hold yet, as an invariant id and a
-    /// description.
-    fn unmet_condition(
-        &self,
-        nodes: &Nodes,
-        check: &Checkers,
-        now: u64,
-    ) -> Option<(&'static str, String)> {
+    /// Returns the first convergence condition that does not hold yet.
+    fn unmet_condition(&self, nodes: &Nodes, check: &Checkers, now: u64) -> Option<Violation> {
         let live: Vec<(usize, &Core)> = nodes.running_cores().collect();
-        let ids: BTreeSet<NodeId> = live.iter().map(|(n, _)| nodes[*n].id).collect();
-        let Some(leader) = nodes.leader(now) else {
-            return Some(("L5", describe_missing_leader(nodes, &live)));
+        let Some((_, core)) = nodes.leader_core(now) else {
+            return Some(Violation::new("L5", describe_missing_leader(nodes, &live)));
         };
+
         // A new machine cannot join without a leader, so this is checked second.
-        if let Some(n) = (0..nodes.len()).find(|n| !nodes[*n].gone && nodes[*n].core.is_none()) {
-            return Some(("boot", format!("n{n} is not up")));
+        if let Some(node) = nodes.iter().find(|node| !node.gone && node.core.is_none()) {
+            return Some(Violation::new("boot", format!("n{} is not up", node.index)));
         }
-        for (n, core) in &live {
-            let views = core.query().nodes();
-            for view in &views {
-                let other = nodes.index_of(view.id);
-                if ids.contains(&view.id) && view.liveness != Liveness::Alive {
-                    return Some((
-                        "M5",
-                        format!(
-                            "n{n} sees the running node n{other:?} as {:?}",
-                            view.liveness
-                        ),
-                    ));
-                }
-                if !ids.contains(&view.id) && view.liveness < Liveness::Away {
-                    return Some((
-                        "M4",
-                        format!(
-                            "n{n} sees the stopped node n{other:?} as {:?}",
-                            view.liveness
-                        ),
-                    ));
-                }
-            }
-            let listed: BTreeSet<NodeId> = views.iter().map(|v| v.id).collect();
-            if let Some(missing) = ids.iter().find(|id| !listed.contains(id)) {
-                return Some((
-                    "M5",
-                    format!(
-                        "{} is missing from the member list of n{n}",
-                        nodes.name(*missing)
-                    ),
-                ));
-            }
+        if let Some(violation) = wrong_member_view(nodes, &live) {
+            return Some(violation);
         }
         if let Some(divergence) = self.find_divergence(nodes, now, &live) {
-            return Some(("S1", divergence));
+            return Some(Violation::new("S1", divergence));
         }
-        let core = nodes[leader].core.as_ref()?;
+
+        // The nodes agree on the records, so the remaining conditions use those of the leader.
         self.unconverged_keys(nodes, check, core)
             .or_else(|| remaining_pressure(nodes, core))
             .or_else(|| unconverged_service(nodes, now, core))
@@ -217,89 +189,85 @@ impl ConvergenceChecker {
         nodes: &Nodes,
         check: &Checkers,
         leader: &Core,
-    ) -> Option<(&'static str, String)> {
-        (self.converged_versions != store_versions(nodes))
-            .then(|| check.keys.unmet_condition(nodes, leader))?
+    ) -> Option<Violation> {
+        if self.converged_versions == store_versions(nodes) {
+            return None;
+        }
+
+        check.keys.unmet_condition(nodes, leader)
     }
 
     /// Checks N1 and N4, unless no record and no table has changed since they last held.
-    fn unconverged_network(&self, nodes: &Nodes, leader: &Core) -> Option<(&'static str, String)> {
+    fn unconverged_network(&self, nodes: &Nodes, leader: &Core) -> Option<Violation> {
         if self.converged_versions == store_versions(nodes)
             && self.converged_tables == table_versions(nodes)
         {
             return None;
         }
+
+        if let Some(violation) = unsettled_address(nodes, leader) {
+            return Some(violation);
+        }
+
         let mut members = nodes.iter().filter(|node| !node.gone);
-        unsettled_address(nodes, leader)
-            .or_else(|| Some(("N4", members.find_map(|node| stale_table(nodes, node))?)))
+        let difference = members.find_map(|node| stale_table(nodes, node))?;
+        Some(Violation::new("N4", difference))
     }
 
     /// Describes a difference between the replicas (S1). While a failing service keeps producing
     /// writes, recent writes may still be in transit, so only older ones are compared.
     fn find_divergence(&self, nodes: &Nodes, now: u64, live: &[(usize, &Core)]) -> Option<String> {
-        let (first, core) = live.first()?;
-        // A log with no remaining records is in no node's version vector.
-        let union = merged_version_vector(nodes);
-        let expiring = if live.iter().all(|(_, other)| {
-            other.inspect().store().version_vector() == core.inspect().store().version_vector()
-        }) {
+        let (first, first_core) = live.first()?;
+        let first_vector = version_vector(first_core);
+        let are_vectors_equal = live
+            .iter()
+            .all(|(_, core)| version_vector(core) == first_vector);
+        let expiring = if are_vectors_equal {
             BTreeSet::new()
         } else {
             self.expiring_logs(nodes, now, live)
         };
-        let before = self
-            .older_vector
-            .iter()
-            .filter(|(log, _)| union.contains_key(log));
-        let before = before.filter(|(log, _)| !expiring.contains(log));
-        let before: Vec<(&LogId, &u32)> = before.collect();
-        let unchanged_since_converged = self.converged_versions == store_versions(nodes);
-        for (n, other) in live {
-            let other_vector = other.inspect().store().version_vector();
-            let missing = before.iter().find(|(log, number)| {
-                other_vector
-                    .get(log)
-                    .is_none_or(|received| received < number)
-            });
+
+        // Every node must have the writes of the older sample. A log with no remaining records is
+        // in no node's version vector.
+        let merged = merged_version_vector(nodes);
+        let mut required = without_logs(&self.older_vector, &expiring);
+        required.retain(|(log, _)| merged.contains_key(log));
+
+        let is_unchanged = self.converged_versions == store_versions(nodes);
+        for (n, core) in live {
+            let vector = version_vector(core);
+            let missing = required
+                .iter()
+                .find(|(log, number)| vector.get(log).is_none_or(|received| received < number));
             if let Some((log, number)) = missing {
-                let (author, generation) = (nodes.name(log.author), log.generation);
-                let received = other_vector.get(log).copied().unwrap_or(0);
+                let received = vector.get(log).copied().unwrap_or(0);
                 let text = format!(
-                    "n{n} has {received} of the {number} writes of {author} in generation {generation:x}"
+                    "n{n} has {received} of the {number} writes of {} in generation {:x}",
+                    nodes.name(log.author),
+                    log.generation
                 );
-                return Some(text + &describe_remaining_records(nodes, now, live, **log, received));
+                return Some(text + &describe_remaining_records(nodes, now, live, *log, received));
             }
-            if unchanged_since_converged && core.inspect().store().version_vector() == other_vector
-                || has_failing_service(nodes)
-            {
+
+            // These records were already compared.
+            if is_unchanged && vector == first_vector {
                 continue;
             }
-            let comparable = |vector: &VersionVector| -> Vec<(LogId, u32)> {
-                vector
-                    .iter()
-                    .filter(|(log, _)| !expiring.contains(log))
-                    .map(|(log, number)| (*log, *number))
-                    .collect()
-            };
-            if comparable(core.inspect().store().version_vector()) != comparable(other_vector) {
+            if has_failing_service(nodes) {
+                continue;
+            }
+
+            if without_logs(first_vector, &expiring) != without_logs(vector, &expiring) {
                 return Some(format!("n{first} and n{n} have different digests"));
             }
-            // One node may have collected a tombstone that the other still has.
-            let has_unmatched_record = |a: &Core, b: &Core| {
-                a.inspect()
-                    .store()
-                    .records()
-                    .any(|r| match b.inspect().store().record(&r.key) {
-                        Some(stored) => stored != r,
-                        None => r.value.is_some(),
-                    })
-            };
-            if has_unmatched_record(core, other) || has_unmatched_record(other, core) {
+            if has_unmatched_record(first_core, core) || has_unmatched_record(core, first_core) {
                 return Some(format!(
                     "n{first} and n{n} have equal digests and different records"
                 ));
             }
         }
+
         None
     }
 
@@ -311,45 +279,120 @@ impl ConvergenceChecker {
     /// too: a new node that copied the log from such a node never receives the tombstones.
     fn expiring_logs(&self, nodes: &Nodes, now: u64, live: &[(usize, &Core)]) -> BTreeSet<LogId> {
         let retention = self.tombstone_retention;
-        let wall = |n: usize| nodes[n].clock.now(now).wall;
         let latest = nodes
             .iter()
             .map(|node| node.clock.latest_wall(now))
             .max()
             .unwrap_or(WallTime(0));
+
         let mut unexpired = BTreeSet::new();
         let mut disputed = BTreeSet::new();
         for (n, core) in live {
+            let own_time = nodes[*n].clock.now(now).wall;
             for record in core.inspect().store().records() {
-                let (log, at) = (record.position().0, record.latest_timestamp().wall());
-                if record.value.is_some() || latest.since(at) < retention {
+                let (log, _) = record.position();
+                let written_at = record.latest_timestamp().wall();
+                if record.value.is_some() || latest.since(written_at) < retention {
                     unexpired.insert(log);
-                } else if wall(*n).since(at) < retention + COLLECTION_DELAY {
+                } else if own_time.since(written_at) < retention + COLLECTION_DELAY {
                     disputed.insert(log);
                 }
             }
         }
+
         &disputed - &unexpired
     }
 
     /// Samples the merged version vector every ten seconds. Every node must catch up with a sample
     /// before the next one.
     fn sample_version_vectors(&mut self, nodes: &Nodes, now: u64) {
-        if !(now / 1_000_000).is_multiple_of(10) {
+        if !(now / SECOND).is_multiple_of(10) {
             return;
         }
-        let latest = std::mem::take(&mut self.latest_vector);
-        self.older_vector = latest;
-        self.latest_vector = merged_version_vector(nodes);
+
+        self.older_vector =
+            std::mem::replace(&mut self.latest_vector, merged_version_vector(nodes));
     }
 }
 
-/// Returns each node's generation and change counter. The result changes whenever a record
-/// changes on any node.
-fn store_versions(nodes: &Nodes) -> Vec<(u32, u64)> {
+/// Describes a node that sees a stopped node as up (M4), or a running node as anything but alive
+/// (M5).
+fn wrong_member_view(nodes: &Nodes, live: &[(usize, &Core)]) -> Option<Violation> {
+    let running: BTreeSet<NodeId> = live.iter().map(|(n, _)| nodes[*n].id).collect();
+
+    for (n, core) in live {
+        let views = core.query().nodes();
+        for view in &views {
+            let other = nodes.index_of(view.id);
+            let liveness = view.liveness;
+            let is_running = running.contains(&view.id);
+            if is_running && liveness != Liveness::Alive {
+                let message = format!("n{n} sees the running node n{other:?} as {liveness:?}");
+                return Some(Violation::new("M5", message));
+            }
+            if !is_running && liveness < Liveness::Away {
+                let message = format!("n{n} sees the stopped node n{other:?} as {liveness:?}");
+                return Some(Violation::new("M4", message));
+            }
+        }
+
+        let listed: BTreeSet<NodeId> = views.iter().map(|view| view.id).collect();
+        if let Some(missing) = running.difference(&listed).next() {
+            let name = nodes.name(*missing);
+            let message = format!("{name} is missing from the member list of n{n}");
+            return Some(Violation::new("M5", message));
+        }
+    }
+
+    None
+}
+
+fn version_vector(core: &Core) -> &VersionVector {
+    core.inspect().store().version_vector()
+}
+
+/// Returns the entries of a version vector, except those of the `ignored` logs.
+fn without_logs(vector: &VersionVector, ignored: &BTreeSet<LogId>) -> Vec<(LogId, u32)> {
+    vector
+        .iter()
+        .filter(|(log, _)| !ignored.contains(log))
+        .map(|(log, number)| (*log, *number))
+        .collect()
+}
+
+/// Returns whether `core` has a record that `other` lacks or has in another version.
+fn has_unmatched_record(core: &Core, other: &Core) -> bool {
+    let other_store = other.inspect().store();
+    core.inspect()
+        .store()
+        .records()
+        .any(|record| match other_store.record(&record.key) {
+            Some(stored) => stored != record,
+            // One node may have collected a tombstone that the other still has.
+            None => record.value.is_some(),
+        })
+}
+
+fn activity_of(nodes: &Nodes) -> Vec<Activity> {
     nodes
         .iter()
-        .map(|n| (n.generation, n.core.as_ref().map_or(0, Core::change_count)))
+        .map(|node| Activity {
+            writes: node
+                .core
+                .as_ref()
+                .map_or(0, |core| core.inspect().store().own_seq()),
+            engine_operations: node.engine.operations,
+        })
+        .collect()
+}
+
+fn store_versions(nodes: &Nodes) -> Vec<StoreVersion> {
+    nodes
+        .iter()
+        .map(|node| StoreVersion {
+            generation: node.generation,
+            changes: node.core.as_ref().map_or(0, Core::change_count),
+        })
         .collect()
 }
 
@@ -360,39 +403,23 @@ fn table_versions(nodes: &Nodes) -> Vec<u64> {
 /// Returns whether a service uses a broken image, so that its tasks are expected to restart
 /// forever.
 fn has_failing_service(nodes: &Nodes) -> bool {
-    let fails = |spec: &ServiceSpec| {
-        matches!(
-            ImageBehavior::from_name(&spec.task.container.image),
-            ImageBehavior::Crashing | ImageBehavior::NeverReady | ImageBehavior::Missing
-        )
-    };
-    let has_failing_task = |core: &Core| {
-        let mut tasks = core
-            .inspect()
-            .store()
-            .tasks()
-            .filter(|t| t.desired.is_live());
-        tasks.any(|t| {
-            core.inspect()
-                .parsed_spec(t.revision)
-                .is_some_and(|spec| fails(spec))
-        })
-    };
+    for (_, core) in nodes.running_cores() {
+        let mut specs =
+            live_tasks(core).filter_map(|task| core.inspect().parsed_spec(task.revision));
+        if specs.any(|spec| has_broken_image(spec)) {
+            return true;
+        }
+    }
+
     // Check one node only: all nodes have the same services by now, and service views are
     // expensive to build.
-    let has_failing_spec = |core: &Core| {
-        core.query()
-            .services()
-            .iter()
-            .any(|service| fails(&service.spec))
+    let Some((_, core)) = nodes.running_cores().next() else {
+        return false;
     };
-    nodes
-        .running_cores()
-        .any(|(_, core)| has_failing_task(core))
-        || nodes
-            .running_cores()
-            .next()
-            .is_some_and(|(_, core)| has_failing_spec(core))
+    let services = core.query().services();
+    services
+        .iter()
+        .any(|service| has_broken_image(&service.spec))
 }
 
 /// Describes the voting state of each node, to explain why there is no leader.
@@ -413,6 +440,7 @@ fn describe_missing_leader(nodes: &Nodes, live: &[(usize, &Core)]) -> String {
             core.inspect().lease().promised().round
         );
     }
+
     text
 }
 
@@ -427,34 +455,30 @@ fn describe_remaining_records(
 ) -> String {
     let mut text = String::new();
     for (n, core) in live {
-        let is_remaining = |r: &&Record| r.position().0 == log && r.position().1 > above;
-        for record in core
-            .inspect()
-            .store()
-            .records()
-            .filter(is_remaining)
-            .take(3)
-        {
+        let is_remaining = |record: &&Record| {
+            let (record_log, number) = record.position();
+            record_log == log && number > above
+        };
+        let records = core.inspect().store().records();
+        for record in records.filter(is_remaining).take(3) {
             let suffix = if record.value.is_some() {
                 ""
             } else {
                 " (removed)"
             };
-            let age = nodes[*n]
-                .clock
-                .now(now)
-                .wall
-                .since(record.stamp.hlc.wall())
-                .as_secs();
+            let own_time = nodes[*n].clock.now(now).wall;
+            let age = own_time.since(record.stamp.hlc.wall()).as_secs();
             text += &format!(
                 "; n{n} has {:?}{suffix}, {age} s old by its clock",
                 record.key
             );
         }
     }
+
     text
 }
 
+/// Returns the highest number of each log that any running node has.
 fn merged_version_vector(nodes: &Nodes) -> VersionVector {
     let mut union = VersionVector::new();
     for (_, core) in nodes.running_cores() {
@@ -463,5 +487,6 @@ fn merged_version_vector(nodes: &Nodes) -> VersionVector {
             *highest = (*highest).max(*number);
         }
     }
+
     union
 }

@@ -7,15 +7,17 @@
 //! - E3: every node routes to exactly the serving tasks.
 
 use super::addresses::has_free_addresses;
+use super::{live_tasks, live_tasks_of};
+use crate::invariants::Violation;
 use crate::sim::clock::SECOND;
 use crate::sim::engine::ImageBehavior;
 use crate::sim::node::Nodes;
 use peer_core::Core;
-use peer_core::view::ServiceView;
+use peer_core::view::{NodeView, ServiceView};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::{Availability, Liveness};
-use peer_model::rollout::{Rollout, RolloutState};
-use peer_model::spec::{Mode, Protocol, PublishMode, ServiceSpec};
+use peer_model::rollout::RolloutState;
+use peer_model::spec::{Mode, Protocol, PublishMode, PublishedPort, ServiceSpec};
 use peer_model::task::{Slot, Task};
 use std::collections::BTreeSet;
 
@@ -24,357 +26,453 @@ use std::collections::BTreeSet;
 const FAILING_ATTEMPT_US: u64 = 80 * SECOND;
 
 /// Describes a service whose tasks differ from its spec (P6, U4, `reason`).
-pub fn unconverged_service(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'static str, String)> {
-    let views = core.query().nodes();
-    let accepts_tasks = |id: &NodeId| {
-        views.iter().any(|v| {
-            v.id == *id
-                && v.spec.availability == Availability::Active
-                && v.liveness == Liveness::Alive
-        })
-    };
-    let eligible = views.iter().filter(|v| accepts_tasks(&v.id)).count();
-    let mut desired_tasks: BTreeSet<TaskId> = BTreeSet::new();
-    if let Some(lost) = core
-        .inspect()
-        .store()
+pub fn unconverged_service(nodes: &Nodes, now: u64, core: &Core) -> Option<Violation> {
+    let store = core.inspect().store();
+    let lost = store
         .services()
-        .find(|s| core.query().service(s.id).is_none())
-    {
-        return Some((
-            "P6",
-            format!("the spec of service {} is missing", lost.name),
-        ));
+        .find(|service| core.query().service(service.id).is_none());
+    if let Some(lost) = lost {
+        let message = format!("the spec of service {} is missing", lost.name);
+        return Some(Violation::new("P6", message));
     }
-    for service in core.query().services() {
-        let name = &service.service.name;
-        let image_works = is_working_image(&service.spec.task.container.image);
-        let task_details = || describe_tasks(nodes, core, service.service.id);
-        let tasks: Vec<_> = core
-            .inspect()
-            .store()
-            .tasks()
-            .filter(|t| t.service == service.service.id && t.desired.is_live())
-            .collect();
+
+    let eligible = alive_nodes(&core.query().nodes(), Availability::Active);
+    let mut desired_tasks: BTreeSet<TaskId> = BTreeSet::new();
+    for service in &core.query().services() {
+        let state = ServiceState {
+            nodes,
+            core,
+            service,
+            tasks: live_tasks_of(core, service.service.id).collect(),
+            eligible: &eligible,
+        };
+        if let Some(violation) = state.unmet_condition(now) {
+            return Some(violation);
+        }
+        desired_tasks.extend(state.tasks.iter().map(|task| task.id));
+    }
+
+    undesired_container(nodes, &desired_tasks)
+}
+
+/// Returns the nodes that are alive and have this availability.
+fn alive_nodes(views: &[NodeView], availability: Availability) -> BTreeSet<NodeId> {
+    views
+        .iter()
+        .filter(|view| view.liveness == Liveness::Alive && view.spec.availability == availability)
+        .map(|view| view.id)
+        .collect()
+}
+
+/// One service in the records of the leader.
+struct ServiceState<'a> {
+    nodes: &'a Nodes,
+    core: &'a Core,
+    service: &'a ServiceView,
+    /// The service's live tasks.
+    tasks: Vec<&'a Task>,
+    /// The nodes that accept new tasks.
+    eligible: &'a BTreeSet<NodeId>,
+}
+
+impl ServiceState<'_> {
+    fn unmet_condition(&self, now: u64) -> Option<Violation> {
+        // A canary release ends even without capacity. No later check can therefore meet a canary
+        // slot.
+        if let Some(violation) = self.stuck_rollout() {
+            return Some(violation);
+        }
+
         // A task with placement requirements may stay unscheduled, but it must have a reason.
-        let unplaced = tasks.iter().filter(|t| t.node.is_none()).count();
-        let awaits_capacity = unplaced > 0 && !fits_anywhere(core, &service.spec);
-        // A canary release ends even without capacity. No check below can therefore meet a canary slot.
-        let has_canary = |r: &Rollout| {
-            r.canary
-                .as_ref()
-                .is_some_and(|c| c.phase.is_active() || !c.slots.is_empty())
-        };
-        let is_stuck = |r: &&Rollout| {
-            has_canary(r)
-                || r.state.is_active() && r.to == service.service.current && !awaits_capacity
-        };
-        if let Some(rollout) = core
-            .inspect()
-            .store()
-            .rollout(service.service.id)
-            .filter(is_stuck)
-        {
-            let state = rollout.state.as_str();
-            return Some((
-                "U4",
-                format!(
-                    "service {name}: {state}: {}; {} failed: {:?}",
-                    rollout.message,
-                    rollout.failed.len(),
-                    task_details()
-                ),
-            ));
-        }
-        desired_tasks.extend(tasks.iter().map(|t| t.id));
-        if let Some(unexplained) = tasks
+        let unexplained = self
+            .tasks
             .iter()
-            .find(|t| t.node.is_none() && t.message.is_empty())
-        {
-            return Some((
-                "reason",
-                format!("task {:?} has no node and no reason", unexplained.id),
-            ));
+            .find(|task| task.node.is_none() && task.message.is_empty());
+        if let Some(task) = unexplained {
+            let message = format!("task {:?} has no node and no reason", task.id);
+            return Some(Violation::new("reason", message));
         }
-        let serving = tasks
-            .iter()
-            .filter(|t| serves(nodes, now, t.id, None))
-            .count();
-        let expected = match service.spec.mode {
-            Mode::Replicated(replicas) => {
-                if eligible > 0 {
-                    replicas as usize
-                } else {
-                    serving
-                }
-            }
-            Mode::Global => eligible,
-            // Plans do not generate jobs yet.
-            Mode::ReplicatedJob { .. } | Mode::GlobalJob => continue,
+
+        // Plans do not generate jobs yet.
+        if matches!(
+            self.service.spec.mode,
+            Mode::ReplicatedJob { .. } | Mode::GlobalJob
+        ) {
+            return None;
+        }
+        if !self.can_serve() {
+            return None;
+        }
+
+        self.outdated_task().or_else(|| self.wrong_task_count(now))
+    }
+
+    fn unplaced_count(&self) -> usize {
+        self.tasks.iter().filter(|task| task.node.is_none()).count()
+    }
+
+    /// Returns whether a task has no node, and the service's requirements can explain that.
+    fn awaits_capacity(&self) -> bool {
+        self.unplaced_count() > 0 && !fits_anywhere(self.core, &self.service.spec)
+    }
+
+    /// Returns whether the spec from which the service gets new tasks is expected to work.
+    fn can_serve(&self) -> bool {
+        let rollout = self.service.rollout.as_ref();
+        let Some(paused) = rollout.filter(|rollout| rollout.state.is_paused()) else {
+            return !has_broken_image(&self.service.spec);
         };
-        let expected = match service.spec.mode {
-            _ if fits_anywhere(core, &service.spec) => expected,
-            Mode::Replicated(_) if serving + unplaced >= expected => serving.min(expected),
-            Mode::Replicated(_) => expected,
-            _ => serving.min(expected),
-        };
-        let paused = service.rollout.as_ref().filter(|r| r.state.is_paused());
+
+        // The number of tasks is not checked while a rollback is paused.
+        if paused.state != RolloutState::Paused {
+            return false;
+        }
+
         // While an update is paused, its failed tasks are replaced with the previous revision.
-        let previous_spec = paused
-            .filter(|r| r.state == RolloutState::Paused)
-            .and_then(|r| core.inspect().parsed_spec(r.from?));
-        let image_works = match paused {
-            Some(_) => previous_spec.is_some_and(|spec| {
-                is_working_image(&spec.task.container.image) && fits_anywhere(core, spec)
-            }),
-            None => image_works,
-        };
-        // Every task must have the current spec, except on a node that accepts no new tasks.
-        let is_old = |t: &&&Task| {
-            let stays =
-                eligible == 0 || matches!(t.slot, Slot::Node(node) if !accepts_tasks(&node));
-            !stays
-                && core
-                    .inspect()
-                    .parsed_spec(t.revision)
-                    .is_none_or(|task_spec| service.spec.needs_replacement(task_spec))
-        };
-        if image_works
-            && paused.is_none()
-            && !awaits_capacity
-            && let Some(old) = tasks.iter().find(is_old)
-        {
-            return Some((
-                "U4",
-                format!(
-                    "service {name}: {:?} still runs an outdated spec: {:?}",
-                    old.id,
-                    task_details()
-                ),
-            ));
+        let previous = paused
+            .from
+            .and_then(|from| self.core.inspect().parsed_spec(from));
+        previous.is_some_and(|spec| !has_broken_image(spec) && fits_anywhere(self.core, spec))
+    }
+
+    /// Checks U4: the canary release has ended, and so has a rollout that has enough capacity.
+    fn stuck_rollout(&self) -> Option<Violation> {
+        let service = &self.service.service;
+        let rollout = self.core.inspect().store().rollout(service.id)?;
+        let has_canary = rollout
+            .canary
+            .as_ref()
+            .is_some_and(|canary| canary.phase.is_active() || !canary.slots.is_empty());
+        let is_rolling = rollout.state.is_active() && rollout.to == service.current;
+        let is_stuck = has_canary || (is_rolling && !self.awaits_capacity());
+        if !is_stuck {
+            return None;
         }
-        if image_works
-            && serving != expected
-            && (serving < expected || matches!(service.spec.mode, Mode::Replicated(_)))
-        {
-            return Some((
-                "P6",
-                format!(
-                    "service {name}: {serving} of {expected} tasks are serving: {:?}",
-                    task_details()
-                ),
-            ));
+
+        let message = format!(
+            "service {}: {}: {}; {} failed: {:?}",
+            service.name,
+            rollout.state.as_str(),
+            rollout.message,
+            rollout.failed.len(),
+            self.describe_tasks()
+        );
+        Some(Violation::new("U4", message))
+    }
+
+    /// Checks U4: every task has the current spec, unless the rollout is paused or lacks capacity.
+    fn outdated_task(&self) -> Option<Violation> {
+        if is_paused(self.service) || self.awaits_capacity() {
+            return None;
+        }
+
+        let old = self.tasks.iter().find(|task| self.must_be_replaced(task))?;
+        let message = format!(
+            "service {}: {:?} still runs an outdated spec: {:?}",
+            self.service.service.name,
+            old.id,
+            self.describe_tasks()
+        );
+        Some(Violation::new("U4", message))
+    }
+
+    fn must_be_replaced(&self, task: &Task) -> bool {
+        // A task stays if no node accepts its replacement.
+        let has_eligible_node = match task.slot {
+            Slot::Replica(_) => !self.eligible.is_empty(),
+            Slot::Node(node) => self.eligible.contains(&node),
+        };
+        if !has_eligible_node {
+            return false;
+        }
+
+        let spec = self.core.inspect().parsed_spec(task.revision);
+        spec.is_none_or(|spec| self.service.spec.needs_replacement(spec))
+    }
+
+    /// Checks P6: the expected number of tasks is serving.
+    fn wrong_task_count(&self, now: u64) -> Option<Violation> {
+        let serving = self
+            .tasks
+            .iter()
+            .filter(|task| serves(self.nodes, now, task.id, None))
+            .count();
+        let expected = self.expected_count(serving);
+
+        // A global service also keeps its tasks on nodes that accept no new ones.
+        let is_replicated = matches!(self.service.spec.mode, Mode::Replicated(_));
+        let is_right = if is_replicated {
+            serving == expected
+        } else {
+            serving >= expected
+        };
+        if is_right {
+            return None;
+        }
+
+        let message = format!(
+            "service {}: {serving} of {expected} tasks are serving: {:?}",
+            self.service.service.name,
+            self.describe_tasks()
+        );
+        Some(Violation::new("P6", message))
+    }
+
+    /// Returns the number of tasks that must be serving, if `serving` of them are.
+    fn expected_count(&self, serving: usize) -> usize {
+        let spec = &self.service.spec;
+        let desired = match spec.mode {
+            Mode::Replicated(_) if self.eligible.is_empty() => serving,
+            Mode::Replicated(replicas) => replicas as usize,
+            _ => self.eligible.len(),
+        };
+        if fits_anywhere(self.core, spec) {
+            return desired;
+        }
+
+        // With placement requirements, fewer tasks may serve. Each missing replica must then be
+        // waiting for a node.
+        let is_replicated = matches!(spec.mode, Mode::Replicated(_));
+        if is_replicated && serving + self.unplaced_count() < desired {
+            return desired;
+        }
+
+        serving.min(desired)
+    }
+
+    fn describe_tasks(&self) -> Vec<String> {
+        self.tasks
+            .iter()
+            .map(|task| describe_task(self.nodes, self.core, task))
+            .collect()
+    }
+}
+
+/// Describes a running container whose task is not desired (P6).
+fn undesired_container(nodes: &Nodes, desired_tasks: &BTreeSet<TaskId>) -> Option<Violation> {
+    for node in nodes.iter().filter(|node| !node.gone) {
+        for container in node.engine.containers.values() {
+            let task = container.plan.task;
+            if container.is_running() && !desired_tasks.contains(&task) {
+                let n = node.index;
+                let message =
+                    format!("n{n} runs a container of task {task:?}, which is not desired");
+                return Some(Violation::new("P6", message));
+            }
         }
     }
-    for (n, node) in nodes.iter().enumerate().filter(|(_, node)| !node.gone) {
-        if let Some(orphan) = node
-            .engine
-            .containers
-            .values()
-            .find(|c| c.is_running() && !desired_tasks.contains(&c.plan.task))
-        {
-            return Some((
-                "P6",
-                format!(
-                    "n{n} runs a container of task {:?}, which is not desired",
-                    orphan.plan.task
-                ),
-            ));
-        }
-    }
+
     None
 }
 
 /// Returns the extra convergence time for active rollouts of broken images, which may need one
 /// full attempt per slot.
 pub fn failing_rollout_allowance_us(nodes: &Nodes, now: u64) -> u64 {
-    let Some(core) = nodes.leader(now).and_then(|n| nodes[n].core.as_ref()) else {
+    let Some((_, core)) = nodes.leader_core(now) else {
         return 0;
     };
-    if !core
-        .inspect()
-        .store()
-        .rollouts()
-        .any(|r| r.state.is_active())
-    {
+
+    // Service views are expensive to build.
+    let store = core.inspect().store();
+    if !store.rollouts().any(|rollout| rollout.state.is_active()) {
         return 0;
     }
-    let failing = core.query().services().into_iter().filter(|s| {
-        s.rollout.as_ref().is_some_and(|r| r.state.is_active())
-            && !is_working_image(&s.spec.task.container.image)
-    });
-    failing
-        .map(|s| u64::from(s.desired) * FAILING_ATTEMPT_US)
-        .sum()
+
+    let mut allowance_us = 0;
+    for service in core.query().services() {
+        let rollout = service.rollout.as_ref();
+        let is_rolling = rollout.is_some_and(|rollout| rollout.state.is_active());
+        if is_rolling && has_broken_image(&service.spec) {
+            allowance_us += u64::from(service.desired) * FAILING_ATTEMPT_US;
+        }
+    }
+
+    allowance_us
 }
 
-fn describe_tasks(nodes: &Nodes, core: &Core, service: ServiceId) -> Vec<String> {
-    let tasks = core
-        .inspect()
-        .store()
-        .tasks()
-        .filter(|t| t.service == service && t.desired.is_live());
-    let describe = |t: &Task| {
-        let status = core.inspect().store().status(t.id);
-        let (slot, desired) = (t.slot, t.desired.as_str());
-        let phase = status.map_or("-", |s| s.phase.as_str());
-        let reason = status
-            .filter(|s| !s.error.is_empty())
-            .map_or(t.message.as_str(), |s| s.error.as_str());
-        let image =
-            core.inspect()
-                .store()
-                .revision(service, t.revision)
-                .map_or(String::new(), |r| {
-                    r.spec_json
-                        .split("\"Image\":\"")
-                        .nth(1)
-                        .and_then(|s| s.split('"').next())
-                        .unwrap_or_default()
-                        .to_owned()
-                });
-        let (rev, id, old) = (t.revision.hlc.0, t.id, t.replaces);
-        let at = t.node.and_then(|n| nodes.index_of(n));
-        let attempt = status.map_or(0, |s| s.attempt);
-        let rollout_note = if t.in_rollout { ", in the rollout" } else { "" };
-        format!(
-            "{id:?} {slot:?} of {image} (revision {rev:x}, replaces {old:?}{rollout_note}) on {at:?}: desired {desired}, actual {phase} (attempt {attempt}) {reason}"
-        )
+fn describe_task(nodes: &Nodes, core: &Core, task: &Task) -> String {
+    let store = core.inspect().store();
+    let Task {
+        id, slot, replaces, ..
+    } = task;
+    let revision = task.revision.hlc.0;
+    let image = store
+        .revision(task.service, task.revision)
+        .and_then(|revision| image_in(&revision.spec_json))
+        .unwrap_or_default();
+    let rollout_note = if task.in_rollout {
+        ", in the rollout"
+    } else {
+        ""
     };
-    tasks.map(describe).collect()
+    let node = task.node.and_then(|node| nodes.index_of(node));
+    let desired = task.desired.as_str();
+
+    let status = store.status(task.id);
+    let phase = status.map_or("-", |status| status.phase.as_str());
+    let attempt = status.map_or(0, |status| status.attempt);
+    let reason = match status {
+        Some(status) if !status.error.is_empty() => &status.error,
+        _ => &task.message,
+    };
+
+    format!(
+        "{id:?} {slot:?} of {image} (revision {revision:x}, replaces {replaces:?}{rollout_note}) \
+         on {node:?}: desired {desired}, actual {phase} (attempt {attempt}) {reason}"
+    )
 }
 
+/// Returns the image name in the JSON text of a service spec.
+fn image_in(spec_json: &str) -> Option<&str> {
+    let rest = spec_json.split("\"Image\":\"").nth(1)?;
+    rest.split('"').next()
+}
+
+/// Returns whether a container of `task` is serving, and has opened `port` if one is given.
 fn serves(nodes: &Nodes, now: u64, task: TaskId, port: Option<u16>) -> bool {
-    let mut containers = nodes.iter().flat_map(|n| n.engine.containers.values());
-    containers.any(|c| {
-        c.plan.task == task && c.serves(now) && port.is_none_or(|port| c.opens_at(port) <= now)
-    })
+    nodes
+        .iter()
+        .flat_map(|node| node.engine.running(task))
+        .filter(|container| container.serves(now))
+        .any(|container| port.is_none_or(|port| container.opens_at(port) <= now))
 }
 
 /// Describes a replica that is still on a drained node although it could run elsewhere (D3).
-pub fn unfinished_drain(nodes: &Nodes, core: &Core) -> Option<(&'static str, String)> {
+pub fn unfinished_drain(nodes: &Nodes, core: &Core) -> Option<Violation> {
     let views = core.query().nodes();
-    let has_availability = |id: &NodeId, availability: Availability| {
-        views.iter().any(|v| {
-            v.id == *id && v.liveness == Liveness::Alive && v.spec.availability == availability
-        })
-    };
-    if !views
-        .iter()
-        .any(|v| has_availability(&v.id, Availability::Active))
-    {
+    if alive_nodes(&views, Availability::Active).is_empty() {
         return None;
     }
-    // A task may stay if it has placement requirements, a broken image or a paused rollout.
-    let can_move = |s: &ServiceView| {
-        let image_works = is_working_image(&s.spec.task.container.image);
-        fits_anywhere(core, &s.spec)
-            && image_works
-            && s.rollout.as_ref().is_none_or(|r| !r.state.is_paused())
-    };
-    let services: BTreeSet<ServiceId> = core
+
+    let drained = alive_nodes(&views, Availability::Drain);
+    let movable: BTreeSet<ServiceId> = core
         .query()
         .services()
         .iter()
-        .filter(|s| can_move(s))
-        .map(|s| s.service.id)
+        .filter(|service| can_move(core, service))
+        .map(|service| service.service.id)
         .collect();
-    let stays = |t: &&Task| {
-        let replica = matches!(t.slot, Slot::Replica(_)) && t.desired.is_live();
-        replica
-            && services.contains(&t.service)
-            && t.node
-                .is_some_and(|n| has_availability(&n, Availability::Drain))
-    };
-    let remaining = core.inspect().store().tasks().find(stays)?;
-    Some((
-        "D3",
-        format!(
-            "{:?} stays on {}, which is drained",
-            remaining.id,
-            remaining.node.map_or_else(String::new, |n| nodes.name(n))
-        ),
-    ))
-}
 
-/// Describes a route table whose backends differ from the serving tasks (E3).
-pub fn stale_route(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'static str, String)> {
-    for service in core.query().services() {
-        let service_tasks = || {
-            core.inspect()
-                .store()
-                .tasks()
-                .filter(|t| t.service == service.service.id && t.desired.is_live())
-        };
-        // Skip services whose tasks keep failing, because route tables always lag behind them.
-        let has_working_image = |t: &Task| {
-            core.inspect()
-                .parsed_spec(t.revision)
-                .is_some_and(|s| is_working_image(&s.task.container.image))
-        };
-        if !service_tasks().all(has_working_image) {
-            continue;
-        }
-        let is_on_running_node = |t: &&Task| {
-            t.node
-                .and_then(|n| nodes.index_of(n))
-                .is_some_and(|n| nodes[n].core.is_some())
-        };
-        let ingress = service
-            .service
-            .ports
-            .iter()
-            .filter(|p| p.mode == PublishMode::Ingress);
-        for port in ingress.filter(|p| p.protocol == Protocol::Tcp) {
-            let tasks = service_tasks().filter(is_on_running_node).map(|t| t.id);
-            let serving: BTreeSet<TaskId> = tasks
-                .filter(|t| serves(nodes, now, *t, Some(port.target)))
-                .collect();
-            for (n, _) in nodes.running_cores() {
-                let table = nodes[n]
-                    .mesh
-                    .table
-                    .ports
-                    .get(&(port.protocol, port.published));
-                let routed: BTreeSet<TaskId> = table
-                    .into_iter()
-                    .flat_map(|b| b.iter())
-                    .map(|b| b.task)
-                    .collect();
-                if routed != serving {
-                    let (name, port) = (&service.service.name, port.published);
-                    return Some((
-                        "E3",
-                        format!(
-                            "n{n} routes port {port} of {name} to {routed:?}, but the serving tasks are {serving:?}"
-                        ),
-                    ));
-                }
-            }
+    for task in live_tasks(core) {
+        let is_movable = matches!(task.slot, Slot::Replica(_)) && movable.contains(&task.service);
+        if is_movable
+            && let Some(node) = task.node
+            && drained.contains(&node)
+        {
+            let name = nodes.name(node);
+            let message = format!("{:?} stays on {name}, which is drained", task.id);
+            return Some(Violation::new("D3", message));
         }
     }
+
     None
 }
 
-/// Returns whether the service has no reservations, constraints or host ports, and its networks have
-/// free addresses, so that any active node can run it. The nodes of its volumes must be active.
+/// Returns whether a drain must move the tasks of a service. They may stay if the service has
+/// placement requirements, a broken image or a paused rollout.
+fn can_move(core: &Core, service: &ServiceView) -> bool {
+    fits_anywhere(core, &service.spec) && !has_broken_image(&service.spec) && !is_paused(service)
+}
+
+/// Returns whether the service's update or rollback is paused.
+pub fn is_paused(service: &ServiceView) -> bool {
+    let rollout = service.rollout.as_ref();
+    rollout.is_some_and(|rollout| rollout.state.is_paused())
+}
+
+/// Describes a route table whose backends differ from the serving tasks (E3).
+pub fn stale_route(nodes: &Nodes, now: u64, core: &Core) -> Option<Violation> {
+    for view in core.query().services() {
+        let service = &view.service;
+        let tasks: Vec<&Task> = live_tasks_of(core, service.id).collect();
+
+        // Skip services whose tasks keep failing, because route tables always lag behind them.
+        let may_fail = tasks.iter().any(|task| {
+            let spec = core.inspect().parsed_spec(task.revision);
+            spec.is_none_or(|spec| has_broken_image(spec))
+        });
+        if may_fail {
+            continue;
+        }
+
+        for port in &service.ports {
+            if port.mode != PublishMode::Ingress || port.protocol != Protocol::Tcp {
+                continue;
+            }
+
+            let serving: BTreeSet<TaskId> = tasks
+                .iter()
+                .filter(|task| has_running_agent(nodes, task))
+                .map(|task| task.id)
+                .filter(|task| serves(nodes, now, *task, Some(port.target)))
+                .collect();
+            if let Some(violation) = wrong_backends(nodes, &service.name, port, &serving) {
+                return Some(violation);
+            }
+        }
+    }
+
+    None
+}
+
+fn has_running_agent(nodes: &Nodes, task: &Task) -> bool {
+    let node = task.node.and_then(|node| nodes.index_of(node));
+    node.is_some_and(|n| nodes[n].core.is_some())
+}
+
+/// Describes a node that does not route a port of the service `name` to exactly the `serving`
+/// tasks.
+fn wrong_backends(
+    nodes: &Nodes,
+    name: &str,
+    port: &PublishedPort,
+    serving: &BTreeSet<TaskId>,
+) -> Option<Violation> {
+    for (n, _) in nodes.running_cores() {
+        let table = &nodes[n].mesh.table;
+        let routed: BTreeSet<TaskId> = match table.ports.get(&(port.protocol, port.published)) {
+            Some(backends) => backends.iter().map(|backend| backend.task).collect(),
+            None => BTreeSet::new(),
+        };
+
+        if routed != *serving {
+            let message = format!(
+                "n{n} routes port {} of {name} to {routed:?}, \
+                 but the serving tasks are {serving:?}",
+                port.published
+            );
+            return Some(Violation::new("E3", message));
+        }
+    }
+
+    None
+}
+
+/// Returns whether the service has no reservations, constraints or host ports, and its networks
+/// have free addresses, so that any active node can run it. The nodes of its volumes must be
+/// active.
 pub fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
-    let is_active = |node: NodeId| {
-        core.query().node(node).is_some_and(|v| {
-            (v.liveness, v.spec.availability) == (Liveness::Alive, Availability::Active)
+    let resources = &spec.task.resources;
+    if resources.reserve_nano_cpus != 0 || resources.reserve_memory != 0 {
+        return false;
+    }
+    if !spec.task.placement.constraints.is_empty() || spec.host_ports().next().is_some() {
+        return false;
+    }
+    if !spec.task.container.mounts.is_empty() && !are_volume_nodes_active(core) {
+        return false;
+    }
+
+    has_free_addresses(core, spec)
+}
+
+/// Returns whether every volume in the cluster is bound to a node that is alive and active.
+fn are_volume_nodes_active(core: &Core) -> bool {
+    core.inspect().store().volumes().all(|binding| {
+        core.query().node(binding.node).is_some_and(|view| {
+            view.liveness == Liveness::Alive && view.spec.availability == Availability::Active
         })
-    };
-    (spec.task.container.mounts.is_empty()
-        || core
-            .inspect()
-            .store()
-            .volumes()
-            .all(|binding| is_active(binding.node)))
-        && spec.task.resources.reserve_nano_cpus == 0
-        && spec.task.resources.reserve_memory == 0
-        && spec.task.placement.constraints.is_empty()
-        && spec.host_ports().next().is_none()
-        && has_free_addresses(core, spec)
+    })
 }
 
 /// Returns whether a simulated service is stateless. It does not use the product's own definition.
@@ -385,9 +483,7 @@ pub fn is_plainly_stateless(spec: &ServiceSpec) -> bool {
         && container.stop_after_disconnect.is_none()
 }
 
-fn is_working_image(image: &str) -> bool {
-    !matches!(
-        ImageBehavior::from_name(image),
-        ImageBehavior::Crashing | ImageBehavior::NeverReady | ImageBehavior::Missing
-    )
+/// Returns whether the tasks of a spec fail in every attempt.
+pub fn has_broken_image(spec: &ServiceSpec) -> bool {
+    ImageBehavior::from_name(&spec.task.container.image).is_broken()
 }

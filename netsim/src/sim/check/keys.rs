@@ -9,6 +9,7 @@
 //! - K3: after convergence, no removed or demoted node has had the current cluster key or has a
 //!   grant of it.
 
+use crate::invariants::Violation;
 use crate::sim::context::Context;
 use crate::sim::node::{Node, Nodes};
 use crate::sim::spec::{PLAINTEXT_MARKER, secret_content};
@@ -40,10 +41,18 @@ pub struct KeyChecker {
     holders: BTreeMap<KeyId, BTreeSet<NodeId>>,
     /// The revisions of all tasks that were ever assigned to each node.
     assigned: BTreeMap<NodeId, BTreeSet<RevisionId>>,
-    /// The key of each revision's environment, and the revision's secrets.
-    revisions: BTreeMap<RevisionId, (Option<DataKeyId>, Vec<ObjectId>)>,
+    /// The sealed values that each revision needs.
+    revisions: BTreeMap<RevisionId, SealedValues>,
     /// The secret that each data key opens.
     secrets: BTreeMap<DataKeyId, ObjectId>,
+}
+
+/// The sealed values that the tasks of one revision need.
+#[derive(Debug)]
+struct SealedValues {
+    /// The data key of the environment.
+    env: Option<DataKeyId>,
+    secrets: Vec<ObjectId>,
 }
 
 fn contains_plaintext(bytes: &[u8]) -> bool {
@@ -56,9 +65,10 @@ fn contains_plaintext(bytes: &[u8]) -> bool {
 impl KeyChecker {
     /// Records the role with which a node joins.
     pub fn record_join(&mut self, node: NodeId, role: Role) {
-        self.always_workers
-            .extend((role == Role::Worker).then_some(node));
-        self.has_workers |= role == Role::Worker;
+        if role == Role::Worker {
+            self.always_workers.insert(node);
+            self.has_workers = true;
+        }
     }
 
     /// Records an operator's request.
@@ -69,7 +79,9 @@ impl KeyChecker {
                 role: Some(role),
                 ..
             } => {
-                self.demoted.extend((*role == Role::Worker).then_some(*id));
+                if *role == Role::Worker {
+                    self.demoted.insert(*id);
+                }
                 self.always_workers.remove(id);
                 self.has_workers = true;
             }
@@ -88,31 +100,10 @@ impl KeyChecker {
             (_, Some(Value::ClusterKey(key))) => grantees.extend(key.grants.keys().copied()),
             (Key::KeyGrant(_, node), Some(_)) => grantees.push(*node),
             (_, Some(Value::CurrentKey(_))) => ctx.coverage.hit("the cluster key was replaced"),
-            _ if !self.has_plaintext => {}
-            (_, Some(Value::Task(task))) => {
-                task.node.into_iter().for_each(|node| {
-                    _ = self.assigned.entry(node).or_default().insert(task.revision)
-                });
-            }
-            (_, Some(Value::Object(object))) => self
-                .secrets
-                .extend(data_key_id(&object.data).map(|id| (id, object.id))),
-            (_, Some(Value::Revision(revision))) => {
-                let files =
-                    spec::parse(&revision.spec_json).map(|spec| spec.task.container.files.clone());
-                let secrets = files
-                    .unwrap_or_default()
-                    .iter()
-                    .map(|file| file.id.object())
-                    .collect();
-                let env = revision
-                    .env
-                    .as_ref()
-                    .and_then(|env| data_key_id(&env.0).ok());
-                self.revisions.insert(revision.id, (env, secrets));
-            }
+            (_, Some(value)) if self.has_plaintext => self.record_key_needs(value),
             _ => {}
         }
+
         if let Some(worker) = grantees
             .iter()
             .find(|node| self.always_workers.contains(node))
@@ -123,21 +114,63 @@ impl KeyChecker {
         }
     }
 
+    /// Records what a new value implies about the data keys that each node needs.
+    fn record_key_needs(&mut self, value: &Value) {
+        match value {
+            Value::Task(task) => {
+                if let Some(node) = task.node {
+                    self.assigned.entry(node).or_default().insert(task.revision);
+                }
+            }
+            Value::Object(object) => {
+                if let Ok(id) = data_key_id(&object.data) {
+                    self.secrets.insert(id, object.id);
+                }
+            }
+            Value::Revision(revision) => {
+                let secrets = match spec::parse(&revision.spec_json) {
+                    Ok(spec) => spec
+                        .task
+                        .container
+                        .files
+                        .iter()
+                        .map(|file| file.id.object())
+                        .collect(),
+                    Err(_) => Vec::new(),
+                };
+                let env = revision
+                    .env
+                    .as_ref()
+                    .and_then(|env| data_key_id(&env.0).ok());
+                self.revisions
+                    .insert(revision.id, SealedValues { env, secrets });
+            }
+            _ => {}
+        }
+    }
+
     /// Checks W1 and W2 after the records or the lease of a node have changed.
     pub fn check_node(&mut self, ctx: &mut Context, node: &Node, core: &Core) {
-        let (n, ids) = (node.index, core.query().keyring().ids());
+        let ids = core.query().keyring().ids();
         for id in &ids {
             self.holders.entry(*id).or_default().insert(node.id);
         }
-        if self.has_workers && (self.always_workers.contains(&node.id) || node.is_worker()) {
-            if !ids.is_empty() {
-                ctx.report_violation("W2", || {
-                    format!("the worker n{n} has the cluster keys {ids:?}")
-                });
-            }
-            if node.held_term(ctx.now).is_some() {
-                ctx.report_violation("W1", || format!("the worker n{n} holds the lease"));
-            }
+
+        if !self.has_workers {
+            return;
+        }
+        if !self.always_workers.contains(&node.id) && !node.is_worker() {
+            return;
+        }
+
+        let n = node.index;
+        if !ids.is_empty() {
+            ctx.report_violation("W2", || {
+                format!("the worker n{n} has the cluster keys {ids:?}")
+            });
+        }
+        if node.held_term(ctx.now).is_some() {
+            ctx.report_violation("W1", || format!("the worker n{n} holds the lease"));
         }
     }
 
@@ -165,22 +198,15 @@ impl KeyChecker {
         if !self.has_workers {
             return;
         }
+
         let n = sender.index;
         if self.always_workers.contains(&sender.id) && promise_in(to, bytes).is_some() {
             ctx.report_violation("W1", || format!("the worker n{n} sent a promise"));
         }
+
         for id in data_keys_in(bytes) {
             ctx.coverage.hit("a node received a data key");
-            let mut values = self
-                .assigned
-                .get(&to)
-                .into_iter()
-                .flatten()
-                .filter_map(|id| self.revisions.get(id));
-            let secret = self.secrets.get(&id);
-            if !values.any(|(env, secrets)| {
-                *env == Some(id) || secret.is_some_and(|id| secrets.contains(id))
-            }) {
+            if !self.needs_data_key(to, id) {
                 ctx.report_violation("W2", || {
                     format!(
                         "n{n} sent {} a key that none of its tasks needs",
@@ -191,6 +217,21 @@ impl KeyChecker {
         }
     }
 
+    /// Returns whether a data key opens a value of any task that was ever assigned to `node`.
+    fn needs_data_key(&self, node: NodeId, key: DataKeyId) -> bool {
+        let Some(assigned) = self.assigned.get(&node) else {
+            return false;
+        };
+
+        let secret = self.secrets.get(&key);
+        assigned
+            .iter()
+            .filter_map(|revision| self.revisions.get(revision))
+            .any(|values| {
+                values.env == Some(key) || secret.is_some_and(|id| values.secrets.contains(id))
+            })
+    }
+
     /// Checks K1 for a batch of node `n`'s disk writes.
     pub fn check_disk_write(
         &self,
@@ -198,12 +239,14 @@ impl KeyChecker {
         n: usize,
         writes: &[(Vec<u8>, Option<Vec<u8>>)],
     ) {
-        let is_leak = |(_, value): &&(Vec<u8>, Option<Vec<u8>>)| {
-            value.as_deref().is_some_and(contains_plaintext)
-        };
-        if self.has_plaintext
-            && let Some((key, _)) = writes.iter().find(is_leak)
-        {
+        if !self.has_plaintext {
+            return;
+        }
+
+        let leak = writes
+            .iter()
+            .find(|(_, value)| value.as_deref().is_some_and(contains_plaintext));
+        if let Some((key, _)) = leak {
             let key = peer_core::inspect::key_on_disk(key);
             ctx.report_violation("K1", || {
                 format!("n{n} wrote plaintext to its disk, under {key:?}")
@@ -212,85 +255,82 @@ impl KeyChecker {
     }
 
     /// Describes the first of W1, K2 and K3 that does not hold yet.
-    pub fn unmet_condition(&self, nodes: &Nodes, leader: &Core) -> Option<(&'static str, String)> {
-        let (query, store) = (leader.query(), leader.inspect().store());
-        let is_worker = |node: NodeId| query.role(node) == Role::Worker;
-        if let Some(voter) = leader
-            .inspect()
-            .lease()
-            .voter_set()
-            .voters
-            .iter()
-            .find(|voter| is_worker(**voter))
-        {
-            return Some((
-                "W1",
-                format!("the worker {} is still a voter", nodes.name(*voter)),
-            ));
+    pub fn unmet_condition(&self, nodes: &Nodes, leader: &Core) -> Option<Violation> {
+        let is_worker = |node: NodeId| leader.query().role(node) == Role::Worker;
+
+        let voters = &leader.inspect().lease().voter_set().voters;
+        if let Some(voter) = voters.iter().find(|voter| is_worker(**voter)) {
+            let message = format!("the worker {} is still a voter", nodes.name(*voter));
+            return Some(Violation::new("W1", message));
         }
-        let Some(key) = leader
-            .inspect()
-            .current_key()
-            .filter(|_| !query.is_key_rotation_due())
-        else {
-            return Some(("K3", "the cluster key has not been replaced".to_owned()));
+
+        if let Some(message) = self.exposed_key(nodes, leader) {
+            return Some(Violation::new("K3", message));
+        }
+
+        for (n, core) in nodes.running_cores() {
+            if !is_worker(nodes[n].id)
+                && let Some(value) = unreadable_value(core)
+            {
+                return Some(Violation::new("K2", format!("n{n} cannot open {value}")));
+            }
+        }
+
+        None
+    }
+
+    /// Describes why a removed or demoted node may have the current cluster key (K3).
+    fn exposed_key(&self, nodes: &Nodes, leader: &Core) -> Option<String> {
+        let query = leader.query();
+        let key = match leader.inspect().current_key() {
+            Some(key) if !query.is_key_rotation_due() => key,
+            _ => return Some("the cluster key has not been replaced".to_owned()),
         };
-        let grants = store
+
+        let had_in_memory = self.holders.get(&key.id).into_iter().flatten().copied();
+        let first_grants = key.grants.keys().copied();
+        let later_grants = leader
+            .inspect()
+            .store()
             .key_grants()
             .filter(|(id, _)| *id == key.id)
             .map(|(_, node)| node);
-        let holders = self
-            .holders
-            .get(&key.id)
-            .into_iter()
-            .flatten()
-            .chain(key.grants.keys())
-            .copied();
-        if let Some(node) = holders
-            .chain(grants)
-            .find(|node| query.is_removed(*node) || is_worker(*node))
-        {
-            return Some((
-                "K3",
-                format!(
-                    "{} is no full node, but has had the current key",
-                    nodes.name(node)
-                ),
-            ));
-        }
-        let mut full_nodes = nodes
-            .running_cores()
-            .filter(|(n, _)| !is_worker(nodes[*n].id));
-        full_nodes.find_map(|(n, core)| {
-            Some((
-                "K2",
-                format!("n{n} cannot open {}", unreadable_value(core)?),
-            ))
-        })
+        let node = had_in_memory
+            .chain(first_grants)
+            .chain(later_grants)
+            .find(|node| query.is_removed(*node) || query.role(*node) == Role::Worker)?;
+
+        Some(format!(
+            "{} is no full node, but has had the current key",
+            nodes.name(node)
+        ))
     }
 }
 
 /// Describes a sealed value that a full node cannot open.
 fn unreadable_value(core: &Core) -> Option<String> {
-    let keyring = core.query().keyring();
-    if keyring.derive(b"simulator").is_err() {
+    if core.query().keyring().derive(b"simulator").is_err() {
         return Some("the current key".to_owned());
     }
-    let is_unreadable = |record: &&Record| match &record.value {
+
+    let store = core.inspect().store();
+    let unreadable = store.records().find(|record| !can_open(core, record))?;
+    Some(format!("{:?}", unreadable.key))
+}
+
+/// Returns whether a core can open the sealed parts of a record. Returns true if there are none.
+fn can_open(core: &Core, record: &Record) -> bool {
+    match &record.value {
         Some(Value::JoinToken(token)) => {
-            !data_key_id(&token.server_key.0).is_ok_and(|id| keyring.get(id.key).is_some())
+            let keyring = core.query().keyring();
+            data_key_id(&token.server_key.0).is_ok_and(|id| keyring.get(id.key).is_some())
         }
-        Some(Value::Revision(revision)) if revision.env.is_none() => false,
+        Some(Value::Revision(revision)) if revision.env.is_none() => true,
         Some(value @ (Value::Revision(_) | Value::Object(_) | Value::MetricsToken(_))) => {
-            core.inspect().open_value(value.clone()).is_err()
+            core.inspect().open_value(value.clone()).is_ok()
         }
-        _ => false,
-    };
-    core.inspect()
-        .store()
-        .records()
-        .find(is_unreadable)
-        .map(|record| format!("{:?}", record.key))
+        _ => true,
+    }
 }
 
 /// Checks K1 for a container that `node` creates.
@@ -312,7 +352,9 @@ pub fn check_container(ctx: &mut Context, node: &Node, plan: &ContainerPlan) {
             )
         });
     }
-    if !(plan.env.is_empty() && plan.files.is_empty()) && node.is_worker() {
+
+    let has_sealed_values = !plan.env.is_empty() || !plan.files.is_empty();
+    if has_sealed_values && node.is_worker() {
         ctx.coverage.hit("a worker opened the values of its task");
     }
 }

@@ -6,13 +6,14 @@
 //!   canary release excludes it from the port.
 //! - E5: without a health check, a port is routed only to a task that has opened it.
 
-use super::canary_routes::may_route;
+use super::canary_routes::{RouteKind, may_route};
+use super::is_reported_running;
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
 use crate::sim::net::Net;
-use crate::sim::node::Nodes;
+use crate::sim::node::{Node, Nodes};
 use peer_model::engine::{ContainerState, Health};
-use peer_model::task::{Task, TaskPhase};
+use peer_model::task::Task;
 use peer_routing::{Backend, RouteTable};
 
 /// Time that a node gets after its start to learn the cluster state, before E4 applies to it.
@@ -34,113 +35,122 @@ pub fn check_deregistered(ctx: &mut Context, nodes: &Nodes, n: usize, task: &Tas
     if !ctx.is_fault_free() {
         return;
     }
-    let routes_to_task = |o: &usize| {
-        let node = &nodes[*o];
-        node.core.is_some()
-            && node
-                .mesh
-                .table
-                .ports
-                .values()
-                .any(|backends| backends.contains(task.id))
-    };
-    if let Some(other) = (0..nodes.len()).find(routes_to_task) {
-        ctx.report_violation("E1", || {
-            format!(
-                "n{n} stops task {:?} while n{other} still routes to it",
-                task.id
-            )
-        });
+
+    for other in nodes.iter().filter(|other| other.core.is_some()) {
+        let ports = &other.mesh.table.ports;
+        if ports.values().any(|backends| backends.contains(task.id)) {
+            ctx.report_violation("E1", || {
+                format!(
+                    "n{n} stops task {:?} while n{} still routes to it",
+                    task.id, other.index
+                )
+            });
+            return;
+        }
     }
 }
 
 /// Checks E4 before node `n` applies the route table `next`.
 pub fn check_not_emptied(ctx: &mut Context, nodes: &Nodes, net: &Net, n: usize, next: &RouteTable) {
-    let before = &nodes[n].mesh.table.ports;
-    let emptied = before
-        .iter()
-        .filter(|(port, _)| next.ports.get(*port).is_some_and(|b| b.is_empty()));
-    let lost = emptied.flat_map(|(port, backends)| backends.iter().map(move |b| (*port, b)));
-    let mut lost = lost
-        .filter(|(port, b)| is_usable_backend(ctx, nodes, net, n, b, next.options(*port).preview));
-    if let Some(((_, port), Backend { task, .. })) = lost.next() {
-        ctx.report_violation("E4", || {
-            format!(
-                "n{n} removed all backends of port {port}, but {task:?} is serving and reachable"
-            )
+    for (port, backends) in &nodes[n].mesh.table.ports {
+        let is_emptied = next.ports.get(port).is_some_and(|after| after.is_empty());
+        if !is_emptied {
+            continue;
+        }
+
+        let kind = RouteKind::of(next, *port);
+        let usable = backends.iter().find(|backend| {
+            is_serving_and_reachable(ctx, nodes, net, n, backend)
+                && records_allow_route(&nodes[n], backend, kind)
         });
+        if let Some(Backend { task, .. }) = usable {
+            let (_, port) = port;
+            ctx.report_violation("E4", || {
+                format!(
+                    "n{n} removed all backends of port {port}, \
+                     but {task:?} is serving and reachable"
+                )
+            });
+            return;
+        }
     }
 }
 
 /// Checks E5 before node `n` applies the route table `next`.
-///
-/// A route can outlive the attempt that opened the port, so only first attempts are checked.
 pub fn check_ports_open(ctx: &mut Context, nodes: &Nodes, n: usize, next: &RouteTable) {
-    let is_closed = |backend: &&Backend| {
-        let mut containers = nodes
-            .index_of(backend.node)
-            .into_iter()
-            .flat_map(|o| nodes[o].engine.running(backend.task));
-        containers.any(|c| {
-            (c.plan.attempt, c.start_count) == (0, 1)
-                && c.state
-                    == ContainerState::Running {
-                        health: Health::None,
-                    }
-                && c.opens_at(backend.target) > ctx.now
-        })
-    };
-    if let Some(Backend { task, target, .. }) =
-        next.ports.values().flat_map(|b| b.iter()).find(is_closed)
-    {
+    let closed = next
+        .ports
+        .values()
+        .flat_map(|backends| backends.iter())
+        .find(|backend| has_never_opened(nodes, backend, ctx.now));
+
+    if let Some(Backend { task, target, .. }) = closed {
         ctx.report_violation("E5", || {
             format!("n{n} routes to port {target} of {task:?}, which is closed")
         });
     }
 }
 
-fn is_usable_backend(
+/// Returns whether a backend runs without a health check, and has not opened its port yet.
+///
+/// A route can outlive the attempt that opened the port, so only first attempts are checked.
+fn has_never_opened(nodes: &Nodes, backend: &Backend, now: u64) -> bool {
+    let Some(host) = nodes.index_of(backend.node) else {
+        return false;
+    };
+
+    nodes[host].engine.running(backend.task).any(|container| {
+        let is_first_run = container.plan.attempt == 0 && container.start_count == 1;
+        let has_no_health_check = container.state
+            == ContainerState::Running {
+                health: Health::None,
+            };
+        is_first_run && has_no_health_check && container.opens_at(backend.target) > now
+    })
+}
+
+/// Returns whether a backend really serves its port, and node `n` has no reason to consider the
+/// backend's node down.
+fn is_serving_and_reachable(
     ctx: &Context,
     nodes: &Nodes,
     net: &Net,
     n: usize,
     backend: &Backend,
-    is_preview: bool,
 ) -> bool {
-    let Some(o) = nodes.index_of(backend.node) else {
+    let Some(host) = nodes.index_of(backend.node) else {
         return false;
     };
-    let is_warmed_up = |n: usize| {
-        let node = &nodes[n];
-        node.core.is_some()
-            && node.paused_until <= ctx.now
-            && ctx.now >= node.started_at + STARTUP_GRACE_US
+
+    let now = ctx.now;
+    let is_warmed_up =
+        |node: &Node| node.is_awake(now) && now >= node.started_at + STARTUP_GRACE_US;
+    if !is_warmed_up(&nodes[n]) || !is_warmed_up(&nodes[host]) {
+        return false;
+    }
+    if net.is_cut_any(n, host) || now < ctx.disconnected_until {
+        return false;
+    }
+
+    let mut containers = nodes[host].engine.running(backend.task);
+    containers.any(|container| container.serves(now) && container.opens_at(backend.target) <= now)
+}
+
+/// Returns whether a node's own records show that it should route to a backend.
+fn records_allow_route(node: &Node, backend: &Backend, kind: RouteKind) -> bool {
+    let Some(core) = &node.core else {
+        return false;
     };
-    let reachable = is_warmed_up(n)
-        && is_warmed_up(o)
-        && !net.is_cut_any(n, o)
-        && ctx.now >= ctx.disconnected_until;
+
     // All other nodes reject connections from a removed node.
-    let known_running = nodes[n].core.as_ref().is_some_and(|core| {
-        !core.query().is_removed(backend.node)
-            && !core.query().is_removed(nodes[n].id)
-            && core
-                .inspect()
-                .store()
-                .task(backend.task)
-                .is_some_and(|t| t.desired.is_live() && may_route(core, t, is_preview))
-            && core
-                .inspect()
-                .store()
-                .status(backend.task)
-                .is_some_and(|s| s.phase == TaskPhase::Running)
-    });
-    reachable
-        && known_running
-        && nodes[o]
-            .engine
-            .running(backend.task)
-            .any(|c| c.serves(ctx.now) && c.opens_at(backend.target) <= ctx.now)
+    if core.query().is_removed(backend.node) || core.query().is_removed(node.id) {
+        return false;
+    }
+
+    let Some(task) = core.inspect().store().task(backend.task) else {
+        return false;
+    };
+    task.desired.is_live() && is_reported_running(core, task.id) && may_route(core, task, kind)
 }
 
 /// Checks E1 for a client request that failed.
@@ -155,11 +165,17 @@ pub fn check_failed_request(
     ctx.log_verbose(Some(node), || {
         format!("request to port {port} failed: {reason}; {errors:?}")
     });
-    // It is not a violation if the port had no backend to try.
+
     let was_fault_free = started_at >= ctx.disturbed_until && ctx.is_fault_free();
-    if !was_fault_free || reason == RequestFailure::NoBackend && errors.is_empty() {
+    if !was_fault_free {
         return;
     }
+
+    // It is not a violation if the port had no backend to try.
+    if reason == RequestFailure::NoBackend && errors.is_empty() {
+        return;
+    }
+
     let errors = errors.join("; ");
     ctx.report_violation("E1", || {
         format!("a client request to port {port} on n{node} failed: {reason}; {errors}")

@@ -5,15 +5,17 @@
 //!   a survivor within 10 s. One survivor must be an active full node.
 //! - R3: the leader adopts or stops every provisional replica.
 
-use super::canary_routes::may_route;
+use super::canary_routes::{RouteKind, may_route};
 use super::desired_state::{fits_anywhere, is_plainly_stateless};
 use super::tasks::check_placement;
+use super::{live_tasks, live_tasks_of};
+use crate::invariants::Violation;
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
 use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_core::view::NodeView;
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::Availability;
 use peer_model::task::{DesiredState, Task};
 use peer_model::trust::Role;
@@ -35,10 +37,12 @@ pub struct SurvivorChecker {
 impl SurvivorChecker {
     /// Records a fault. `outage_us` is set if the fault is a power failure in a healthy cluster.
     pub fn record_fault(&mut self, now: u64, outage_us: Option<u64>) {
-        *self = Self {
-            window: outage_us.map_or(0..0, |outage| now + REACTION_US..now + outage),
-            misses: 0,
+        self.window = match outage_us {
+            Some(outage_us) => now + REACTION_US..now + outage_us,
+            // Any other fault ends the check.
+            None => 0..0,
         };
+        self.misses = 0;
     }
 
     /// Checks R2. Must be called once per second.
@@ -46,16 +50,18 @@ impl SurvivorChecker {
         if !self.window.contains(&ctx.now) || ctx.faults_ended {
             return;
         }
+
         let service = nodes
             .running_cores()
             .next()
             .and_then(|(_, core)| service_without_task(nodes, core));
-        self.misses = if service.is_some() {
-            self.misses + 1
-        } else {
-            0
+        let Some(name) = service else {
+            self.misses = 0;
+            return;
         };
-        if let Some(name) = service.filter(|_| self.misses >= MAX_MISSES) {
+
+        self.misses += 1;
+        if self.misses >= MAX_MISSES {
             ctx.report_violation("R2", || {
                 format!("no surviving node runs a task of service {name}")
             });
@@ -63,61 +69,65 @@ impl SurvivorChecker {
     }
 }
 
+fn is_survivor(nodes: &Nodes, id: NodeId) -> bool {
+    nodes.index_of(id).is_some_and(|n| nodes[n].core.is_some())
+}
+
+/// Returns the name of a service that violates R2 in the records of a survivor's `core`.
 fn service_without_task(nodes: &Nodes, core: &Core) -> Option<String> {
-    let is_survivor = |id: NodeId| nodes.index_of(id).is_some_and(|n| nodes[n].core.is_some());
     let members = core.query().nodes();
-    let survivors = || members.iter().filter(|member| is_survivor(member.id));
-    let may_start =
-        |s: &NodeView| s.spec.availability == Availability::Active && s.role == Role::Full;
-    if survivors().count() * 3 < members.len() || !survivors().any(may_start) {
+    let survivors: Vec<&NodeView> = members
+        .iter()
+        .filter(|member| is_survivor(nodes, member.id))
+        .collect();
+    let can_start_tasks = survivors
+        .iter()
+        .any(|node| node.spec.availability == Availability::Active && node.role == Role::Full);
+    if survivors.len() * 3 < members.len() || !can_start_tasks {
         return None;
     }
-    let services = core
-        .query()
+
+    core.query()
         .services()
         .into_iter()
-        .filter(|s| is_plainly_stateless(&s.spec));
-    services
-        .filter(|service| fits_anywhere(core, &service.spec))
-        .find_map(|service| {
-            let is_assigned = |t: &&Task| {
-                t.service == service.service.id
-                    && t.desired == DesiredState::Running
-                    && t.node.is_some()
-            };
-            // A canary task without a share serves no client.
-            let tasks = core
-                .inspect()
-                .store()
-                .tasks()
-                .filter(is_assigned)
-                .filter(|task| may_route(core, task, false));
-            let tasks: Vec<&Task> = tasks.collect();
-            let is_lost = |task: &&Task| {
-                !task.node.is_some_and(is_survivor)
-                    && core
-                        .inspect()
-                        .parsed_spec(task.revision)
-                        .is_some_and(|spec| fits_anywhere(core, spec))
-            };
-            (!tasks.is_empty() && tasks.iter().all(is_lost)).then_some(service.service.name)
-        })
+        .filter(|view| is_plainly_stateless(&view.spec) && fits_anywhere(core, &view.spec))
+        .find(|view| has_lost_all_tasks(nodes, core, view.service.id))
+        .map(|view| view.service.name)
+}
+
+/// Returns whether a service has tasks that should serve clients, and all of them are on failed
+/// machines although any node could run them.
+fn has_lost_all_tasks(nodes: &Nodes, core: &Core, service: ServiceId) -> bool {
+    // A canary task without a share serves no client.
+    let tasks: Vec<&Task> = live_tasks_of(core, service)
+        .filter(|task| task.desired == DesiredState::Running && task.node.is_some())
+        .filter(|task| may_route(core, task, RouteKind::Ordinary))
+        .collect();
+    if tasks.is_empty() {
+        return false;
+    }
+
+    tasks.iter().all(|task| {
+        let has_survived = task.node.is_some_and(|node| is_survivor(nodes, node));
+        let spec = core.inspect().parsed_spec(task.revision);
+        !has_survived && spec.is_some_and(|spec| fits_anywhere(core, spec))
+    })
 }
 
 /// Checks R1 for a provisional task that node `n` has just written.
 pub fn check_provisional(ctx: &mut Context, nodes: &Nodes, n: usize, core: &Core, task: &Task) {
     ctx.coverage.hit("a provisional replica was started");
-    let problem = if !core
-        .query()
-        .service(task.service)
-        .is_some_and(|service| is_plainly_stateless(&service.spec))
-    {
+
+    let service = core.query().service(task.service);
+    let is_stateless = service.is_some_and(|service| is_plainly_stateless(&service.spec));
+    let problem = if !is_stateless {
         Some("its service is not stateless".to_owned())
     } else if nodes[n].is_worker() {
         Some("it is a worker".to_owned())
     } else {
-        check_placement(ctx, core, task, nodes[n].id).map(|(_, text)| text)
+        check_placement(ctx, core, task, nodes[n].id).map(|violation| violation.message)
     };
+
     if let Some(problem) = problem {
         ctx.report_violation("R1", || {
             format!("n{n} started the provisional {:?}, but {problem}", task.id)
@@ -126,17 +136,14 @@ pub fn check_provisional(ctx: &mut Context, nodes: &Nodes, n: usize, core: &Core
 }
 
 /// Describes a task that is still provisional (R3).
-pub fn remaining_provisional(core: &Core) -> Option<(&'static str, String)> {
+pub fn remaining_provisional(core: &Core) -> Option<Violation> {
     // A second task in a slot stays until the first one serves.
-    let tasks = || {
-        core.inspect()
-            .store()
-            .tasks()
-            .filter(|task| task.desired.is_live())
-    };
     let is_alone = |task: &Task| {
-        tasks().all(|t| t.id == task.id || (t.service, t.slot) != (task.service, task.slot))
+        live_tasks_of(core, task.service)
+            .all(|other| other.id == task.id || other.slot != task.slot)
     };
-    let task = tasks().find(|task| task.is_provisional && is_alone(task))?;
-    Some(("R3", format!("{:?} is still provisional", task.id)))
+
+    let task = live_tasks(core).find(|task| task.is_provisional && is_alone(task))?;
+    let message = format!("{:?} is still provisional", task.id);
+    Some(Violation::new("R3", message))
 }

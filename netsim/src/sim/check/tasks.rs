@@ -11,18 +11,20 @@
 
 use super::records::RecordChecker;
 use super::survivors::check_provisional;
+use crate::invariants::Violation;
 use crate::invariants::rollout::check_rollout_progress;
 use crate::invariants::tasks::{
     Reservations, check_at_most_once, check_single_container, reverts_without_rollback,
-    uses_paused_revision,
+    unmet_constraint, uses_paused_revision,
 };
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
 use crate::sim::disk_space::has_pressure_record;
 use crate::sim::engine::Container;
 use crate::sim::exemptions::Exemption;
-use crate::sim::node::Nodes;
+use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
+use peer_core::view::NodeView;
 use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::{Availability, Liveness};
@@ -87,6 +89,8 @@ impl TaskChecker {
             if !record.key.is_leader_owned() {
                 continue;
             }
+
+            // A provisional task is the only decision that a node may write without the lease.
             if let (Some(Value::Task(task)), Some(core)) = (&record.value, &nodes[n].core) {
                 if record.is_provisional_task() {
                     self.task_nodes.insert(task.id, nodes[n].id);
@@ -94,121 +98,123 @@ impl TaskChecker {
                     check_provisional(ctx, nodes, n, core, task);
                     continue;
                 }
-                if !task.is_provisional && self.provisional.remove(&task.id) {
+                if !task.is_provisional && self.provisional.contains(&task.id) {
+                    self.provisional.remove(&task.id);
                     ctx.coverage.hit("a provisional replica was adopted");
                 }
             }
+
             decided |= matches!(record.key, Key::Task(_));
             if !terms.contains(&Some(record.stamp.term)) {
-                let (key, term) = (&record.key, record.stamp.term.round);
                 ctx.report_violation("P1", || {
-                    format!("n{n} wrote {key:?} in term {term}, which it does not lead; its terms: {terms:?}")
+                    format!(
+                        "n{n} wrote {:?} in term {}, which it does not lead; its terms: {terms:?}",
+                        record.key, record.stamp.term.round
+                    )
                 });
             }
+
             match &record.value {
                 Some(Value::Task(task)) => self.check_assignment(ctx, nodes, n, task),
-                Some(Value::Rollout(rollout)) => {
-                    let known = self.rollouts.entry(rollout.service).or_default();
-                    let from = self.rollout_versions[n].get(&rollout.service).copied();
-                    let violation = check_rollout_progress(known, from, record.stamp, rollout);
-                    let is_other_leader = known.last().is_some_and(|(stamp, old)| {
-                        stamp.author != record.stamp.author
-                            && (old.to, old.started) == (rollout.to, rollout.started)
-                    });
-                    known.push((record.stamp, rollout.clone()));
-                    if is_other_leader {
-                        ctx.coverage.hit("another leader continued a rollout");
-                    }
-                    ctx.report_for_node(n, violation);
-                }
+                Some(Value::Rollout(rollout)) => self.check_rollout(ctx, n, record.stamp, rollout),
                 _ => {}
             }
         }
-        if decided && self.decisions.is_multiple_of(REPLAN_CHECK_INTERVAL) {
-            check_replan_is_noop(ctx, nodes, n);
+
+        if decided {
+            if self.decisions.is_multiple_of(REPLAN_CHECK_INTERVAL) {
+                check_replan_is_noop(ctx, nodes, n);
+            }
+            self.decisions += 1;
         }
-        self.decisions += u64::from(decided);
+    }
+
+    /// Checks U3 for a version of a rollout that node `n` has just written.
+    fn check_rollout(&mut self, ctx: &mut Context, n: usize, stamp: Stamp, rollout: &Rollout) {
+        let known = self.rollouts.entry(rollout.service).or_default();
+        let base = self.rollout_versions[n].get(&rollout.service).copied();
+        let violation = check_rollout_progress(known, base, stamp, rollout);
+        ctx.report_for_node(n, violation);
+
+        if let Some((old_stamp, old)) = known.last() {
+            let is_same_rollout = old.to == rollout.to && old.started == rollout.started;
+            if is_same_rollout && old_stamp.author != stamp.author {
+                ctx.coverage.hit("another leader continued a rollout");
+            }
+        }
+
+        known.push((stamp, rollout.clone()));
     }
 
     /// Records node `n`'s version of each rollout, as the baseline for its next event.
     pub fn record_rollout_versions(&mut self, n: usize, core: &Core) {
-        for rollout in core.inspect().store().rollouts() {
-            if let Some(record) = core
-                .inspect()
-                .store()
-                .record(&Key::Rollout(rollout.service))
-            {
+        let store = core.inspect().store();
+        for rollout in store.rollouts() {
+            if let Some(record) = store.record(&Key::Rollout(rollout.service)) {
                 self.rollout_versions[n].insert(rollout.service, record.stamp);
             }
         }
     }
 
+    /// Checks P2 for a task that the leader `n` has just written. If this is the task's first
+    /// assignment, also checks its node and its revision.
     fn check_assignment(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, task: &Task) {
-        let Some(target) = task.node.filter(|_| task.desired.is_live()) else {
-            if task.node.is_none() && task.desired.is_live() {
-                ctx.coverage.hit("a task was waiting for a node");
-            }
+        if !task.desired.is_live() {
+            return;
+        }
+        let Some(target) = task.node else {
+            ctx.coverage.hit("a task was waiting for a node");
             return;
         };
-        match self.task_nodes.get(&task.id) {
-            Some(first_node) if *first_node == target => return,
-            Some(first_node) => {
+
+        if let Some(first_node) = self.task_nodes.get(&task.id) {
+            if *first_node != target {
                 let first_node = nodes.index_of(*first_node);
                 ctx.report_violation("P2", || {
-                    format!("n{n} assigned {:?} to {target:?}, but it was already assigned to n{first_node:?}", task.id)
+                    format!(
+                        "n{n} assigned {:?} to {target:?}, \
+                         but it was already assigned to n{first_node:?}",
+                        task.id
+                    )
                 });
-                return;
             }
-            None => drop(self.task_nodes.insert(task.id, target)),
+            return;
         }
+        self.task_nodes.insert(task.id, target);
+
         let Some(core) = nodes[n].core.as_ref() else {
             return;
         };
-        let mut violation = check_placement(ctx, core, task, target);
-        let rollout = core.inspect().store().rollout(task.service);
-        let current = core
-            .inspect()
-            .store()
-            .service(task.service)
-            .map(|s| s.current);
-        let spec = |revision| {
-            spec::parse(
-                &core
-                    .inspect()
-                    .store()
-                    .revision(task.service, revision)?
-                    .spec_json,
-            )
-            .ok()
-        };
-        if uses_paused_revision(task, rollout, current, spec) {
-            violation = violation.or(Some((
-                "U3",
-                format!(
-                    "{:?} was created from a revision whose rollout is paused",
-                    task.id
-                ),
-            )));
-        }
-        let replaced = task
-            .replaces
-            .and_then(|old| core.inspect().store().task(old));
-        if reverts_without_rollback(task, replaced, rollout, current) {
-            violation = violation.or(Some((
-                "U3",
-                format!(
-                    "{:?} returns to the old revision without a rollback",
-                    task.id
-                ),
-            )));
-        }
         if task.replaces.is_some() && task.desired == DesiredState::Running {
             ctx.coverage.hit("a replacement used start-first");
         }
-        if let Some((invariant, text)) = violation {
-            ctx.report_violation(invariant, || format!("n{n}: {text}"));
-        }
+
+        let violation =
+            check_placement(ctx, core, task, target).or_else(|| check_revision(core, task));
+        ctx.report_for_node(n, violation);
     }
+}
+
+/// Checks U3 for the revision of a newly assigned task.
+fn check_revision(core: &Core, task: &Task) -> Option<Violation> {
+    let store = core.inspect().store();
+    let id = task.id;
+    let rollout = store.rollout(task.service);
+    let current = store.service(task.service).map(|service| service.current);
+
+    let spec_of = |revision| spec::parse(&store.revision(task.service, revision)?.spec_json).ok();
+    if uses_paused_revision(task, rollout, current, spec_of) {
+        let message = format!("{id:?} was created from a revision whose rollout is paused");
+        return Some(Violation::new("U3", message));
+    }
+
+    let replaced = task.replaces.and_then(|old| store.task(old));
+    if reverts_without_rollback(task, replaced, rollout, current) {
+        let message = format!("{id:?} returns to the old revision without a rollback");
+        return Some(Violation::new("U3", message));
+    }
+
+    None
 }
 
 /// Checks P2, P5 and P8 after node `n` started a container of `task`.
@@ -218,39 +224,57 @@ pub fn check_started(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
         .flat_map(|node| node.engine.running(task).map(|_| node.index));
     let violation = check_single_container(task, n, container_nodes);
     ctx.report(violation);
+
     check_slot(ctx, nodes, n, task);
 }
 
 /// Checks P8 if the task is at-most-once. Ignores containers on a node that cannot stop them
 /// because its agent, engine or disk is down or stalled, or was until recently.
 fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
-    let slot_of = |c: &Container| {
-        let is_at_most_once =
-            c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
-        is_at_most_once.then_some((c.plan.service, c.plan.context.slot))
-    };
-    let Some(slot) = nodes[n].engine.running(task).find_map(slot_of) else {
+    let mut containers = nodes[n].engine.running(task);
+    let Some(started) = containers.find(|container| is_running_at_most_once(container)) else {
         return;
     };
-    let containers = nodes.iter().enumerate().flat_map(|(o, node)| {
-        let here = node
-            .engine
-            .containers
-            .values()
-            .filter(|c| slot_of(c) == Some(slot) && c.plan.task != task);
-        here.map(move |c| (c.plan.task, o))
-    });
-    for (other, o) in containers {
-        let is_excusable =
-            !can_stop_containers(ctx, nodes, n) || !can_stop_containers(ctx, nodes, o);
-        if !(is_excusable && ctx.is_exempt(Exemption::FencingWithoutAgent)) {
-            ctx.report(check_at_most_once(task, n, [(other, o)]));
+
+    for node in nodes.iter() {
+        for other in node.engine.containers.values() {
+            if !is_running_at_most_once(other) || !is_rival(started, other) {
+                continue;
+            }
+
+            let can_fence =
+                can_stop_containers(&nodes[n], ctx.now) && can_stop_containers(node, ctx.now);
+            if !can_fence && ctx.is_exempt(Exemption::FencingWithoutAgent) {
+                continue;
+            }
+            ctx.report(check_at_most_once(task, n, [(other.plan.task, node.index)]));
         }
     }
 }
 
-fn can_stop_containers(ctx: &Context, nodes: &Nodes, n: usize) -> bool {
-    let node = &nodes[n];
+fn is_running_at_most_once(container: &Container) -> bool {
+    container.is_running()
+        && container
+            .plan
+            .spec
+            .container
+            .stop_after_disconnect
+            .is_some()
+}
+
+/// Returns whether two containers belong to different tasks of one slot.
+fn is_rival(container: &Container, other: &Container) -> bool {
+    let is_same_slot = container.plan.service == other.plan.service
+        && container.plan.context.slot == other.plan.context.slot;
+    is_same_slot && container.plan.task != other.plan.task
+}
+
+/// Returns whether a node's agent and engine are running, and have had time to recover from faults.
+fn can_stop_containers(node: &Node, now: u64) -> bool {
+    if node.core.is_none() || node.restart_at.is_some() || !node.engine.up {
+        return false;
+    }
+
     let fault_end_times = [
         node.started_at,
         node.paused_until,
@@ -261,10 +285,7 @@ fn can_stop_containers(ctx: &Context, nodes: &Nodes, n: usize) -> bool {
         node.disk.slow_until,
     ];
     let last = fault_end_times.into_iter().max().unwrap_or(0);
-    node.core.is_some()
-        && node.restart_at.is_none()
-        && node.engine.up
-        && ctx.now >= last + FENCING_GRACE_US
+    now >= last + FENCING_GRACE_US
 }
 
 /// Checks P2 and P5 if node `n` creates a container.
@@ -282,6 +303,7 @@ pub fn check_engine_op(
     let Some(core) = nodes[n].core.as_ref() else {
         return;
     };
+
     match core.inspect().store().task(task) {
         // The task may have been deleted while this operation waited for a disk write. The node
         // removes the container next.
@@ -298,11 +320,13 @@ pub fn check_engine_op(
     }
 }
 
+/// Checks P7: planning again changes nothing.
 fn check_replan_is_noop(ctx: &mut Context, nodes: &Nodes, n: usize) {
     let node = &nodes[n];
     let Some(core) = node.core.as_ref() else {
         return;
     };
+
     let changes = core.inspect().dry_run_plan(node.clock.now(ctx.now));
     if let Some(first) = changes.first() {
         ctx.report_violation("P7", || {
@@ -314,52 +338,22 @@ fn check_replan_is_noop(ctx: &mut Context, nodes: &Nodes, n: usize) {
     }
 }
 
-/// Returns the invariant id and a message if assigning `task` to `target` is invalid according to
-/// the leader's own state.
+/// Checks the assignment of `task` to `target` against the state of the node that has made it.
 pub fn check_placement(
     ctx: &mut Context,
     core: &Core,
     task: &Task,
     target: NodeId,
-) -> Option<(&'static str, String)> {
-    let id = task.id;
+) -> Option<Violation> {
     let views = core.query().nodes();
-    let Some(view) = views.iter().find(|v| v.id == target) else {
-        return Some((
-            "P4",
-            format!("{id:?} was assigned to a node that is not a member"),
-        ));
+    let Some(view) = views.iter().find(|view| view.id == target) else {
+        let message = format!("{:?} was assigned to a node that is not a member", task.id);
+        return Some(Violation::new("P4", message));
     };
-    if view.liveness > Liveness::Suspect {
-        return Some((
-            "P4",
-            format!("{id:?} was assigned to a node that is {:?}", view.liveness),
-        ));
+    if let Some(violation) = check_node_state(core, task, view) {
+        return Some(violation);
     }
-    // A task that was stopped for a copy of its volume resumes on its node.
-    let was_held = |t: &Task| {
-        (t.service, t.slot, t.node) == (task.service, task.slot, Some(target))
-            && t.message == VOLUME_STOP_REASON
-    };
-    let resumes = || core.inspect().store().tasks().any(was_held);
-    if view.spec.availability != Availability::Active
-        && matches!(task.slot, Slot::Replica(_))
-        && !resumes()
-    {
-        return Some((
-            "D1",
-            format!(
-                "{id:?} was assigned to a node that is {:?}",
-                view.spec.availability
-            ),
-        ));
-    }
-    if has_pressure_record(core, target) && !resumes() {
-        return Some((
-            "P9",
-            format!("{id:?} was assigned to a node that is short of disk space"),
-        ));
-    }
+
     if views
         .iter()
         .any(|other| has_pressure_record(core, other.id))
@@ -367,58 +361,96 @@ pub fn check_placement(
         ctx.coverage
             .hit("a task was placed while a node was short of disk space");
     }
-    let spec = core.inspect().parsed_spec(task.revision)?;
-    let hostname = view
-        .description
-        .as_ref()
-        .map_or("", |description| description.hostname.as_str());
-    if let Some(unmet) = crate::invariants::tasks::unmet_constraint(spec, hostname) {
-        return Some((
-            "P4",
-            format!("{id:?} was assigned to {hostname}, which violates {unmet}"),
-        ));
+
+    check_requirements(ctx, core, task, view)
+}
+
+/// Checks that a node is in a state in which it may get a new task (P4, D1, P9).
+fn check_node_state(core: &Core, task: &Task, node: &NodeView) -> Option<Violation> {
+    let id = task.id;
+    if node.liveness > Liveness::Suspect {
+        let message = format!("{id:?} was assigned to a node that is {:?}", node.liveness);
+        return Some(Violation::new("P4", message));
     }
-    let mut reserved = Reservations::default();
-    let tasks_on_node = core
-        .inspect()
+
+    let availability = node.spec.availability;
+    let is_replica = matches!(task.slot, Slot::Replica(_));
+    if availability != Availability::Active && is_replica && !resumes_on(core, task, node.id) {
+        let message = format!("{id:?} was assigned to a node that is {availability:?}");
+        return Some(Violation::new("D1", message));
+    }
+
+    if has_pressure_record(core, node.id) && !resumes_on(core, task, node.id) {
+        let message = format!("{id:?} was assigned to a node that is short of disk space");
+        return Some(Violation::new("P9", message));
+    }
+
+    None
+}
+
+/// Returns whether `task` continues one that was stopped on `node` for a copy of its volume.
+fn resumes_on(core: &Core, task: &Task, node: NodeId) -> bool {
+    core.inspect()
         .store()
         .tasks()
-        .filter(|t| t.node == Some(target));
-    // A task's reservation does not count if its replacement is waiting on the same node to take it
-    // over.
-    let has_waiting_replacement = |old: TaskId| {
-        core.inspect().store().tasks().any(|t| {
-            t.replaces == Some(old) && t.node == Some(target) && t.desired == DesiredState::Ready
-        })
-    };
-    for other in tasks_on_node {
-        let finished = core
-            .inspect()
-            .store()
-            .status(other.id)
-            .is_some_and(|s| s.has_ended())
-            && !other.desired.is_live();
-        if !finished && !has_waiting_replacement(other.id) && other.id != id {
-            reserved.add(core.inspect().parsed_spec(other.revision)?);
-        }
+        .filter(|old| old.service == task.service && old.slot == task.slot)
+        .any(|old| old.node == Some(node) && old.message == VOLUME_STOP_REASON)
+}
+
+/// Checks that a node meets a task's constraints, and has capacity and free host ports for it.
+fn check_requirements(
+    ctx: &mut Context,
+    core: &Core,
+    task: &Task,
+    node: &NodeView,
+) -> Option<Violation> {
+    let id = task.id;
+    let spec = core.inspect().parsed_spec(task.revision)?;
+    let description = node.description.as_ref();
+    let hostname = description.map_or("", |description| description.hostname.as_str());
+    if let Some(unmet) = unmet_constraint(spec, hostname) {
+        let message = format!("{id:?} was assigned to {hostname}, which violates {unmet}");
+        return Some(Violation::new("P4", message));
     }
-    let (cpus, memory) = view.description.as_ref().map_or((0, 0), |description| {
-        (description.nano_cpus, description.memory_bytes)
-    });
+
     // Two leaders may have overcommitted the node earlier. This assignment is not the cause of
     // that.
-    if reserved.check_capacity(cpus, memory).is_some()
-        && ctx.is_exempt(Exemption::OvercommittedNode)
-    {
+    let cpus = description.map_or(0, |description| description.nano_cpus);
+    let memory = description.map_or(0, |description| description.memory_bytes);
+    let mut reserved = other_reservations(core, node.id, id)?;
+    let was_overcommitted = reserved.check_capacity(cpus, memory).is_some();
+    if was_overcommitted && ctx.is_exempt(Exemption::OvercommittedNode) {
         return None;
     }
+
     reserved.add(spec);
-    reserved
-        .check_capacity(cpus, memory)
-        .map(|(invariant, text)| {
-            (
-                invariant,
-                format!("{id:?} was assigned to {hostname}: {text}"),
-            )
-        })
+    let (invariant, text) = reserved.check_capacity(cpus, memory)?;
+    let message = format!("{id:?} was assigned to {hostname}: {text}");
+    Some(Violation::new(invariant, message))
+}
+
+/// Returns what the tasks on `node` other than `except` reserve, or `None` if a spec is missing.
+fn other_reservations(core: &Core, node: NodeId, except: TaskId) -> Option<Reservations> {
+    let store = core.inspect().store();
+    let tasks_on_node = || store.tasks().filter(|task| task.node == Some(node));
+
+    let mut reserved = Reservations::default();
+    for task in tasks_on_node().filter(|task| task.id != except) {
+        let has_ended = store
+            .status(task.id)
+            .is_some_and(|status| status.has_ended());
+        if has_ended && !task.desired.is_live() {
+            continue;
+        }
+
+        // A task's reservation does not count if its replacement is waiting on the same node to
+        // take it over.
+        let has_waiting_replacement = tasks_on_node()
+            .any(|next| next.replaces == Some(task.id) && next.desired == DesiredState::Ready);
+        if !has_waiting_replacement {
+            reserved.add(core.inspect().parsed_spec(task.revision)?);
+        }
+    }
+
+    Some(reserved)
 }

@@ -5,9 +5,10 @@
 //! - V2: two containers of one slot never run on one volume at the same time.
 //! - V3: no hold outlasts the operation that needs it.
 
+use crate::invariants::Violation;
 use crate::sim::context::Context;
 use crate::sim::exemptions::Exemption;
-use crate::sim::node::Nodes;
+use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::{Key, Value};
@@ -18,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct VolumeChecker {
     /// The latest version of each volume's data, and the node that wrote it.
     latest: BTreeMap<String, (u64, NodeId)>,
+    /// The volumes whose data an operator has given up.
     released: BTreeSet<String>,
 }
 
@@ -33,6 +35,11 @@ fn has_moved_away(nodes: &Nodes, n: usize, volume: &str) -> bool {
     matches!(newest, Some(Value::Volume(binding)) if binding.node != nodes[n].id)
 }
 
+/// Returns whether a violation on this node is exempt, because its disk was restored.
+fn is_exempt(ctx: &mut Context, node: &Node) -> bool {
+    node.was_restored && ctx.is_exempt(Exemption::VolumeAfterRestore)
+}
+
 impl VolumeChecker {
     /// Records that an operator has accepted the loss of a volume's data.
     pub fn record_release(&mut self, volume: &str) {
@@ -44,41 +51,49 @@ impl VolumeChecker {
         let Some(volume) = nodes[n]
             .engine
             .running(task)
-            .find_map(|c| c.volume())
+            .find_map(|container| container.volume())
             .map(str::to_owned)
         else {
             return;
         };
-        // The old copy of a moved volume can still equal the latest data. Writing to it must not make
-        // the rightful copy look outdated.
+
+        // The old copy of a moved volume can still equal the latest data. Writing to it must not
+        // make the rightful copy look outdated.
         if nodes[n].was_restored
             && has_moved_away(nodes, n, &volume)
             && ctx.is_exempt(Exemption::VolumeAfterRestore)
         {
             return;
         }
+
         let node = &mut nodes[n];
-        if let Some(other) = node
+        let other_user = node
             .engine
             .users_of(&volume)
-            .map(|c| c.plan.task)
-            .find(|other| *other != task)
-            && !(node.was_restored && ctx.is_exempt(Exemption::VolumeAfterRestore))
+            .map(|container| container.plan.task)
+            .find(|other| *other != task);
+        if let Some(other) = other_user
+            && !is_exempt(ctx, node)
         {
             ctx.report_violation("V2", || {
                 format!("n{n} started {task:?} while {other:?} runs on volume {volume}")
             });
         }
+
         let found = node.engine.volumes.get(&volume).copied().unwrap_or(0);
         let (latest, writer) = self.latest.get(&volume).copied().unwrap_or((0, node.id));
         if found != latest && !self.released.contains(&volume) {
-            if !(node.was_restored && ctx.is_exempt(Exemption::VolumeAfterRestore)) {
+            if !is_exempt(ctx, node) {
                 ctx.report_violation("V1", || {
-                    format!("n{n} started {task:?} on version {found} of volume {volume}, but version {latest} exists")
+                    format!(
+                        "n{n} started {task:?} on version {found} of volume {volume}, \
+                         but version {latest} exists"
+                    )
                 });
             }
             return;
         }
+
         if found == latest && writer != node.id {
             ctx.coverage.hit("a task started on moved data");
         }
@@ -88,11 +103,12 @@ impl VolumeChecker {
 }
 
 /// Describes a volume that is still held (V3).
-pub fn remaining_hold(core: &Core) -> Option<(&'static str, String)> {
+pub fn remaining_hold(core: &Core) -> Option<Violation> {
     let held = core
         .inspect()
         .store()
         .volumes()
         .find(|binding| binding.hold.is_some())?;
-    Some(("V3", format!("volume {} is still held", held.name)))
+    let message = format!("volume {} is still held", held.name);
+    Some(Violation::new("V3", message))
 }
