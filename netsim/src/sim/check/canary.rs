@@ -3,8 +3,8 @@
 //! - C3: a release's share is 0 or that of a step, and it rises only when the step's tasks run.
 //! - C4: during the steps, the new revision runs only in canary slots. The service has its stable
 //!   slots, and at most the canary slots that the step needs.
-//! - C5: a release that was aborted, rejected or superseded gets no further task, unless an operator
-//!   deploys its revision again.
+//! - C5: a release that was aborted, rejected or superseded gets no further task, unless an
+//!   operator deploys its revision again.
 //! - C6: no leader continues or promotes a release after its abort was acknowledged.
 
 use crate::sim::context::Context;
@@ -24,11 +24,38 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug)]
 struct Release {
     /// The version with the highest stamp.
-    latest: (Stamp, Canary),
+    latest: Canary,
+    /// The stamp of that version.
+    stamp: Stamp,
     /// Whether any leader has promoted it.
     was_promoted: bool,
     /// Whether an operator has received the acknowledgement of an abort.
     has_acknowledged_abort: bool,
+}
+
+impl Release {
+    /// Returns whether the release was aborted, rejected or superseded, and was never promoted.
+    fn is_withdrawn(&self) -> bool {
+        self.latest.phase == CanaryPhase::Aborted && !self.was_promoted
+    }
+
+    /// Returns whether the node that has written `task` with `stamp` must have had the end of this
+    /// release. A node that lacks it cannot act on it. `rollout` is from that node's records.
+    fn is_end_known(&self, task: &Task, stamp: Stamp, rollout: Option<&Rollout>) -> bool {
+        // Without a leader, only the node's own records count.
+        if task.is_provisional {
+            return rollout.is_some_and(|rollout| rollout.canary.as_ref() == Some(&self.latest));
+        }
+
+        // The node is a deposed leader.
+        if stamp.term < self.stamp.term {
+            return false;
+        }
+
+        // A later leader may never have received the record.
+        let active = rollout.and_then(Rollout::active_canary);
+        active.is_none_or(|active| active.id != self.latest.id)
+    }
 }
 
 /// A task that was created in a canary slot.
@@ -59,12 +86,14 @@ pub struct CanaryChecker {
 impl CanaryChecker {
     /// Returns whether a task was created in a canary slot, and no leader has promoted its release.
     pub fn is_unpromoted(&self, task: TaskId) -> bool {
-        self.canary_tasks.get(&task).is_some_and(|task| {
-            !task
-                .releases
-                .iter()
-                .any(|id| self.releases[id].was_promoted)
-        })
+        let Some(task) = self.canary_tasks.get(&task) else {
+            return false;
+        };
+
+        !task
+            .releases
+            .iter()
+            .any(|id| self.releases[id].was_promoted)
     }
 
     /// Returns whether a canary task is from before this term, whose leader has not had it yet.
@@ -96,6 +125,8 @@ impl CanaryChecker {
         records: &[&Record],
     ) {
         let n = node.index;
+
+        // Process the releases before the tasks, whose checks depend on them.
         let mut planned = BTreeSet::new();
         for record in records {
             match &record.value {
@@ -103,50 +134,52 @@ impl CanaryChecker {
                 Some(Value::CanaryCommand(command)) if command.abort => {
                     self.aborts.insert(record.write_id(), command.canary);
                 }
-                Some(Value::Rollout(
-                    rollout @ Rollout {
-                        canary: Some(canary),
-                        ..
-                    },
-                )) => {
-                    self.check_release(ctx, n, core, record.stamp, rollout, canary);
-                    planned.insert(rollout.service);
+                Some(Value::Rollout(rollout)) => {
+                    if let Some(canary) = &rollout.canary {
+                        self.check_release(ctx, n, core, record.stamp, rollout, canary);
+                        planned.insert(rollout.service);
+                    }
                 }
                 _ => {}
             }
         }
+
         for record in records {
             let Some(Value::Task(task)) = &record.value else {
                 continue;
             };
-            if self.known_tasks.insert(task.id)
-                && self.services.contains(&task.service)
-                && task.desired.is_live()
-            {
+
+            let is_new = self.known_tasks.insert(task.id);
+            if is_new && task.desired.is_live() && self.services.contains(&task.service) {
                 self.check_new_task(ctx, n, core, record.stamp, task);
             }
-            planned.extend((!record.is_provisional_task()).then_some(task.service));
+            if !record.is_provisional_task() {
+                planned.insert(task.service);
+            }
         }
-        // A task that loses its address is stopped after the plan, and the next plan fills its slot.
-        let has_planned = core.inspect().has_planned(node.clock.now(ctx.now).mono);
-        for service in planned.intersection(&self.services).filter(|_| has_planned) {
+
+        // A task that loses its address is stopped after the plan, and the next plan fills its
+        // slot.
+        if !core.inspect().has_planned(node.clock.now(ctx.now).mono) {
+            return;
+        }
+        for service in planned.intersection(&self.services) {
             if let Some(problem) = wrong_slot_count(core, *service) {
                 ctx.report_violation("C4", || format!("n{n}: {problem}"));
             }
         }
     }
 
+    /// Records whether a new version of a service is a rollback, or only scales it.
     fn record_service(&mut self, core: &Core, service: &Service) {
         if service.rolled_back {
             self.redeployed.insert(service.current);
-        } else if let Some(before) = service
-            .before_last_write
-            .filter(|before| *before < service.current)
-            && let [Some(old), Some(new)] =
-                [before, service.current].map(|id| core.inspect().parsed_spec(id))
-            && new.canary.is_some()
-            && new.canary == old.canary
-            && !new.needs_replacement(old)
+            return;
+        }
+
+        if let Some(before) = service.before_last_write
+            && before < service.current
+            && only_scales(core, before, service.current)
         {
             self.scaled_from.insert(service.current, before);
         }
@@ -163,40 +196,58 @@ impl CanaryChecker {
         new: &Canary,
     ) {
         self.services.insert(rollout.service);
-        let old = self
-            .releases
-            .get(&new.id)
-            .map(|release| release.latest.clone());
-        hit_probes(ctx, old.as_ref(), stamp, rollout, new);
-        let old = old.map(|(_, canary)| canary);
-        if let Some(problem) = wrong_share(core, rollout, old.as_ref(), new) {
+
+        let known = self.releases.get(&new.id);
+        if let Some(known) = known {
+            hit_probes(ctx, known, stamp, rollout, new);
+        }
+
+        let old = known.map(|release| &release.latest);
+        if let Some(problem) = wrong_share(core, rollout, old, new) {
             ctx.report_violation("C3", || format!("n{n} wrote {new:?}, but {problem}"));
         }
-        let first = Release {
-            latest: (stamp, new.clone()),
-            was_promoted: false,
-            has_acknowledged_abort: false,
-        };
-        let release = self.releases.entry(new.id).or_insert(first);
-        let is_promotion =
-            new.phase == CanaryPhase::Promoted && old.is_none_or(|old| old.phase != new.phase);
-        if release.has_acknowledged_abort && (new.phase.is_active() || is_promotion) {
+
+        let is_promoted = new.phase == CanaryPhase::Promoted;
+        let is_promotion = is_promoted && old.is_none_or(|old| old.phase != new.phase);
+        let has_acknowledged_abort = known.is_some_and(|release| release.has_acknowledged_abort);
+        if has_acknowledged_abort && (new.phase.is_active() || is_promotion) {
             ctx.report_violation("C6", || {
                 format!("n{n} wrote {new:?} after its abort was acknowledged")
             });
         }
-        release.was_promoted |= new.phase == CanaryPhase::Promoted;
-        if release.latest.0 < stamp {
-            release.latest = (stamp, new.clone());
+
+        let release = self.releases.entry(new.id).or_insert_with(|| Release {
+            latest: new.clone(),
+            stamp,
+            was_promoted: false,
+            has_acknowledged_abort: false,
+        });
+        release.was_promoted |= is_promoted;
+        if release.stamp < stamp {
+            release.latest = new.clone();
+            release.stamp = stamp;
         }
+
+        self.record_known_tasks(core, stamp.term, rollout, new.id);
+    }
+
+    /// Records the canary tasks that the leader of `term` had when it wrote a release.
+    fn record_known_tasks(
+        &mut self,
+        core: &Core,
+        term: Term,
+        rollout: &Rollout,
+        release: RevisionId,
+    ) {
         for task in core.inspect().store().tasks_of(rollout.service) {
             let Some(known) = self.canary_tasks.get_mut(&task.id) else {
                 continue;
             };
-            known.known_in = known.known_in.max(stamp.term);
+            known.known_in = known.known_in.max(term);
+
             // A release with other steps takes over the tasks that already run its revision.
             if task.desired.is_live() && has_same_tasks(core, task.revision, rollout.to) {
-                known.releases.insert(new.id);
+                known.releases.insert(release);
             }
         }
     }
@@ -211,17 +262,16 @@ impl CanaryChecker {
         task: &Task,
     ) {
         let rollout = core.inspect().store().rollout(task.service);
-        let active = rollout.and_then(|rollout| Some((rollout, rollout.active_canary()?)));
-        if let Some((rollout, canary)) = active {
+        if let Some(rollout) = rollout
+            && let Some(canary) = rollout.active_canary()
+        {
             let is_canary = canary.has_slot(task.slot);
             if is_canary {
-                self.canary_tasks.insert(
-                    task.id,
-                    CanaryTask {
-                        releases: [canary.id].into(),
-                        known_in: stamp.term,
-                    },
-                );
+                let known = CanaryTask {
+                    releases: [canary.id].into(),
+                    known_in: stamp.term,
+                };
+                self.canary_tasks.insert(task.id, known);
             }
             if task.replaces.is_some() {
                 ctx.coverage.hit(if is_canary {
@@ -230,51 +280,56 @@ impl CanaryChecker {
                     "a stable task was moved during a release"
                 });
             }
+
             if is_canary != has_same_tasks(core, task.revision, rollout.to) {
-                let (id, slot) = (task.id, task.slot);
                 ctx.report_violation("C4", || {
-                    format!("n{n} created {id:?} of the wrong revision in {slot:?}: {canary:?}")
+                    format!(
+                        "n{n} created {:?} of the wrong revision in {:?}: {canary:?}",
+                        task.id, task.slot
+                    )
                 });
             }
         }
-        // A node that lacks the end of the release cannot act on it.
-        let has_ended = |id: &RevisionId| {
-            let Some(Release {
-                latest: (ended_at, canary),
-                was_promoted: false,
-                ..
-            }) = self.releases.get(id)
-            else {
-                return false;
-            };
-            let is_informed = if task.is_provisional {
-                rollout.is_some_and(|rollout| rollout.canary.as_ref() == Some(canary))
-            } else {
-                stamp.term >= ended_at.term && active.is_none_or(|(_, own)| own.id != *id)
-            };
-            canary.phase == CanaryPhase::Aborted && is_informed
-        };
+
+        // Scaling does not deploy a revision again, so the earlier revisions count too.
         let ancestors =
             std::iter::successors(Some(task.revision), |id| self.scaled_from.get(id).copied());
-        if let Some(id) = ancestors
+        let ended = ancestors
             .take_while(|id| !self.redeployed.contains(id))
-            .find(has_ended)
-        {
-            let (task, canary) = (task.id, &self.releases[&id].latest.1);
+            .filter_map(|id| self.releases.get(&id))
+            .find(|release| release.is_withdrawn() && release.is_end_known(task, stamp, rollout));
+        if let Some(release) = ended {
             ctx.report_violation("C5", || {
-                format!("n{n} created {task:?} of a release that has ended: {canary:?}")
+                format!(
+                    "n{n} created {:?} of a release that has ended: {:?}",
+                    task.id, release.latest
+                )
             });
         }
     }
 }
 
-/// Returns whether a task of one revision can stay when the service changes to the other.
-fn has_same_tasks(core: &Core, a: RevisionId, b: RevisionId) -> bool {
-    let specs = core
-        .inspect()
-        .parsed_spec(a)
-        .zip(core.inspect().parsed_spec(b));
-    a == b || specs.is_some_and(|(a, b)| !b.needs_replacement(a))
+/// Returns whether the revision `new` keeps the canary policy and the tasks of the revision `old`.
+fn only_scales(core: &Core, old: RevisionId, new: RevisionId) -> bool {
+    let inspector = core.inspect();
+    let (Some(old), Some(new)) = (inspector.parsed_spec(old), inspector.parsed_spec(new)) else {
+        return false;
+    };
+
+    new.canary.is_some() && new.canary == old.canary && !new.needs_replacement(old)
+}
+
+/// Returns whether a task of the revision `old` can stay when the service changes to `new`.
+fn has_same_tasks(core: &Core, old: RevisionId, new: RevisionId) -> bool {
+    if old == new {
+        return true;
+    }
+
+    let inspector = core.inspect();
+    match (inspector.parsed_spec(old), inspector.parsed_spec(new)) {
+        (Some(old), Some(new)) => !new.needs_replacement(old),
+        _ => false,
+    }
 }
 
 /// Returns the steps of a spec with a policy, and its number of replicas.
@@ -300,16 +355,19 @@ fn wrong_share(
     new: &Canary,
 ) -> Option<&'static str> {
     if !new.phase.is_active() {
-        return (!new.slots.is_empty() && new.percent != 0)
-            .then_some("the slots of an ended release have a share");
+        let has_share = !new.slots.is_empty() && new.percent != 0;
+        return has_share.then_some("the slots of an ended release have a share");
     }
-    let Some((steps, replicas)) = steps_and_replicas(core.inspect().parsed_spec(rollout.to)?)
-    else {
+
+    let spec = core.inspect().parsed_spec(rollout.to)?;
+    let Some((steps, replicas)) = steps_and_replicas(spec) else {
         return Some("the revision has no policy");
     };
     let Some(reached) = steps.get(..=usize::from(new.step)) else {
         return Some("the policy lacks that step");
     };
+
+    // While a step is starting, the share of an earlier step may still apply.
     let allowed = if new.phase == CanaryPhase::Running {
         &reached[reached.len() - 1..]
     } else {
@@ -319,26 +377,35 @@ fn wrong_share(
     if !is_waiting_at_zero && allowed.iter().all(|step| step.percent != new.percent) {
         return Some("that share is not the step's");
     }
-    let store = core.inspect().store();
-    let runs = |task: &&Task| {
-        new.has_slot(task.slot)
-            && has_same_tasks(core, task.revision, rollout.to)
-            && store
-                .status_of(task)
-                .is_some_and(|status| status.phase == TaskPhase::Running)
-    };
-    let running: BTreeSet<Slot> = store
-        .tasks_of(rollout.service)
-        .filter(runs)
-        .map(|task| task.slot)
-        .collect();
+
     let has_risen = new.percent > old.map_or(0, |old| old.percent);
-    (has_risen && running.len() < slots_for(new.percent, replicas))
-        .then_some("too few of its tasks are running")
+    if has_risen && running_canary_slots(core, rollout, new) < slots_for(new.percent, replicas) {
+        return Some("too few of its tasks are running");
+    }
+
+    None
 }
 
-/// Describes a wrong number of slots after the leader has planned for a release that is in its steps
-/// or was promoted (C4).
+/// Returns the number of canary slots in which a task of the new revision is reported as running.
+fn running_canary_slots(core: &Core, rollout: &Rollout, canary: &Canary) -> usize {
+    let store = core.inspect().store();
+    let slots: BTreeSet<Slot> = store
+        .tasks_of(rollout.service)
+        .filter(|task| canary.has_slot(task.slot))
+        .filter(|task| has_same_tasks(core, task.revision, rollout.to))
+        .filter(|task| {
+            store
+                .status_of(task)
+                .is_some_and(|status| status.phase == TaskPhase::Running)
+        })
+        .map(|task| task.slot)
+        .collect();
+
+    slots.len()
+}
+
+/// Describes a wrong number of slots after the leader has planned for a release that is in its
+/// steps or was promoted (C4).
 fn wrong_slot_count(core: &Core, service: ServiceId) -> Option<String> {
     let store = core.inspect().store();
     let current = store.service(service)?.current;
@@ -350,49 +417,50 @@ fn wrong_slot_count(core: &Core, service: ServiceId) -> Option<String> {
         .as_ref()
         .filter(|canary| canary.phase != CanaryPhase::Aborted)?;
     let (steps, replicas) = steps_and_replicas(core.inspect().parsed_spec(current)?)?;
+
     let live = store
         .tasks_of(service)
         .filter(|task| task.desired.is_live());
     let (canary_slots, stable_slots): (BTreeSet<Slot>, BTreeSet<Slot>) = live
         .map(|task| task.slot)
         .partition(|slot| canary.has_slot(*slot));
+
     // A step of 0 % prepares the next step, or the whole service if it is the last.
     let mut percents = steps
         .iter()
         .skip(canary.step.into())
         .map(|step| step.percent);
-    let needed = slots_for(
-        percents.find(|percent| *percent > 0).unwrap_or(100),
-        replicas,
-    );
-    (stable_slots.len() != replicas || canary_slots.len() > needed).then(|| {
-        format!("{replicas} replicas have the stable slots {stable_slots:?} and the canary slots {canary_slots:?}: {canary:?}")
-    })
+    let percent = percents.find(|percent| *percent > 0).unwrap_or(100);
+    if stable_slots.len() == replicas && canary_slots.len() <= slots_for(percent, replicas) {
+        return None;
+    }
+
+    Some(format!(
+        "{replicas} replicas have the stable slots {stable_slots:?} \
+         and the canary slots {canary_slots:?}: {canary:?}"
+    ))
 }
 
-fn hit_probes(
-    ctx: &mut Context,
-    old: Option<&(Stamp, Canary)>,
-    stamp: Stamp,
-    rollout: &Rollout,
-    new: &Canary,
-) {
-    let Some((old_stamp, old)) = old.filter(|(_, old)| old.phase.is_active()) else {
+/// Hits the coverage probes for the version `new` of a known release.
+fn hit_probes(ctx: &mut Context, known: &Release, stamp: Stamp, rollout: &Rollout, new: &Canary) {
+    let old = &known.latest;
+    if !old.phase.is_active() {
         return;
-    };
-    if old_stamp.author != stamp.author {
+    }
+
+    if known.stamp.author != stamp.author {
         ctx.coverage.hit(match old.phase {
             CanaryPhase::Starting => "another leader continued a starting canary step",
             _ => "another leader continued a running canary step",
         });
     }
-    if new.phase.is_active()
-        && rollout.to != new.id
-        && new.slots != old.slots
-        && new.step == old.step
-    {
+
+    let was_scaled = rollout.to != new.id;
+    let is_same_step = new.phase.is_active() && new.step == old.step;
+    if was_scaled && is_same_step && new.slots != old.slots {
         ctx.coverage.hit("scaling changed the canary slots");
     }
+
     match new.outcome {
         Some(CanaryOutcome::Promoted) => ctx.coverage.hit("a canary release was promoted"),
         Some(CanaryOutcome::Aborted) => ctx.coverage.hit("a canary release was aborted"),

@@ -2,8 +2,8 @@
 //!
 //! - C7: a release that fails a fifth of its requests, or is five times slower, is rolled back soon
 //!   after it has had enough traffic.
-//! - C8: the analysis rejects a good release only if a fault has failed some of its requests. Without
-//!   faults, a good release that can be placed is not rolled back at all.
+//! - C8: the analysis rejects a good release only if a fault has failed some of its requests.
+//!   Without faults, a good release that can be placed is not rolled back at all.
 
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
@@ -11,7 +11,7 @@ use crate::sim::engine::ImageBehavior;
 use crate::sim::node::{Node, Nodes};
 use crate::sim::traffic::Target;
 use peer_core::Core;
-use peer_model::canary::{CanaryOutcome, CanaryPhase, CanaryReport, Verdict};
+use peer_model::canary::{Canary, CanaryOutcome, CanaryPhase, CanaryReport, Verdict};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Record, RevisionId, Value};
 use peer_model::rollout::Rollout;
@@ -33,8 +33,10 @@ struct Observations {
     started_at: u64,
     /// Whether the image has a defect.
     is_bad: bool,
-    /// All attempts on the stable tasks, and those among them that a fault or a bad image affected.
-    stable_attempts: (u64, u64),
+    /// The number of attempts on the stable tasks.
+    stable_attempts: u64,
+    /// The number of those attempts that a fault or a bad image affected.
+    affected_stable_attempts: u64,
     /// Whether a fault has failed an attempt on a canary task.
     has_unreachable_task: bool,
     /// The step to which `good` and `bad` belong.
@@ -45,6 +47,30 @@ struct Observations {
     bad: u64,
     /// The true time by which the release must have ended.
     deadline: Option<u64>,
+}
+
+impl Observations {
+    /// Returns whether attempts count for C7 now: the same step is running, and there has been no
+    /// recent fault.
+    fn is_counting(&self, ctx: &Context, canary: &Canary) -> bool {
+        canary.phase == CanaryPhase::Running
+            && canary.step == self.step
+            && ctx.is_calm_for(SETTLING_US)
+    }
+
+    fn restart_count(&mut self, step: u8) {
+        self.step = step;
+        self.good = 0;
+        self.bad = 0;
+        self.deadline = None;
+    }
+
+    /// Returns whether the traffic so far clearly shows that the release is bad.
+    fn is_evidently_bad(&self) -> bool {
+        let has_enough_requests = self.good.min(self.bad) >= ENOUGH_REQUESTS;
+        let is_stable_good = self.affected_stable_attempts * STABLE_NOISE <= self.stable_attempts;
+        has_enough_requests && is_stable_good
+    }
 }
 
 /// The traffic of all releases.
@@ -71,39 +97,38 @@ impl AnalysisChecker {
         let Some(release) = self.releases.get_mut(&(rollout.service, canary.id)) else {
             return;
         };
+
         let attempts = target.counts.requests + target.counts.connections;
+        let is_unreachable = target.behavior.is_none();
         let is_bad = match target.behavior {
+            // Only HTTP requests have a measured latency.
             Some(ImageBehavior::Sluggish) => target.counts.requests > 0,
             behavior => behavior == Some(ImageBehavior::Flaky),
         };
+        let is_counting = release.is_counting(ctx, canary);
+
         if target.is_canary {
-            release.has_unreachable_task |= target.behavior.is_none();
+            release.has_unreachable_task |= is_unreachable;
+            if is_counting && is_bad {
+                release.bad += attempts;
+            }
         } else {
-            release.stable_attempts.0 += attempts;
-            release.stable_attempts.1 += if is_bad || target.behavior.is_none() {
-                attempts
-            } else {
-                0
-            };
-        }
-        if canary.phase == CanaryPhase::Running
-            && canary.step == release.step
-            && ctx.is_calm_for(SETTLING_US)
-        {
-            release.bad += if target.is_canary && is_bad {
-                attempts
-            } else {
-                0
-            };
-            release.good += if target.is_canary { 0 } else { attempts };
+            release.stable_attempts += attempts;
+            if is_bad || is_unreachable {
+                release.affected_stable_attempts += attempts;
+            }
+            if is_counting {
+                release.good += attempts;
+            }
         }
     }
 
     /// Checks C7. Must be called once per second.
     pub fn check_deadlines(&mut self, ctx: &mut Context, nodes: &Nodes) {
-        let Some(leader) = nodes.leader(ctx.now).and_then(|n| nodes[n].core.as_ref()) else {
+        let Some((_, leader)) = nodes.leader_core(ctx.now) else {
             return;
         };
+
         for rollout in leader.inspect().store().rollouts() {
             let Some(canary) = rollout.active_canary() else {
                 continue;
@@ -111,21 +136,17 @@ impl AnalysisChecker {
             let Some(release) = self.releases.get_mut(&(rollout.service, canary.id)) else {
                 continue;
             };
-            if canary.step != release.step
-                || canary.phase != CanaryPhase::Running
-                || !ctx.is_calm_for(SETTLING_US)
-            {
-                (release.step, release.good, release.bad, release.deadline) =
-                    (canary.step, 0, 0, None);
+
+            if !release.is_counting(ctx, canary) {
+                release.restart_count(canary.step);
             }
-            let Observations {
-                good,
-                bad,
-                stable_attempts: (stable, affected),
-                ..
-            } = *release;
-            let is_evident = good.min(bad) >= ENOUGH_REQUESTS && affected * STABLE_NOISE <= stable;
-            if is_evident && *release.deadline.get_or_insert(ctx.now + REACTION_US) < ctx.now {
+            if !release.is_evidently_bad() {
+                continue;
+            }
+
+            let deadline = *release.deadline.get_or_insert(ctx.now + REACTION_US);
+            if deadline < ctx.now {
+                let bad = release.bad;
                 ctx.report_violation("C7", || {
                     format!("a bad release is still active after {bad} requests: {canary:?}")
                 });
@@ -146,6 +167,7 @@ impl AnalysisChecker {
         let Some(canary) = &rollout.canary else {
             return;
         };
+
         let release = self
             .releases
             .entry((rollout.service, canary.id))
@@ -161,17 +183,16 @@ impl AnalysisChecker {
                     ..Observations::default()
                 }
             });
+
         if rollout.message.contains("waiting for at least") {
             ctx.coverage.hit("a canary step waited for more requests");
         }
+
         let was_fault_free = release.started_at >= ctx.disturbed_until;
         let is_rejection = canary.outcome == Some(CanaryOutcome::RolledBack)
             && rollout.message.starts_with("update rolled back: ");
-        if is_rejection
-            && was_fault_free
-            && !release.is_bad
-            && !rollout.message.contains("could not be placed")
-        {
+        let has_reason = release.is_bad || rollout.message.contains("could not be placed");
+        if is_rejection && was_fault_free && !has_reason {
             ctx.report_violation("C8", || {
                 format!(
                     "n{n} rejected a good release without a fault: {}",
@@ -184,11 +205,15 @@ impl AnalysisChecker {
     fn check_report(&self, ctx: &mut Context, n: usize, report: &CanaryReport) {
         let probe = match report.verdict {
             Verdict::Inconclusive => return,
-            Verdict::Acceptable => return ctx.coverage.hit("the analysis accepted a release"),
+            Verdict::Acceptable => {
+                ctx.coverage.hit("the analysis accepted a release");
+                return;
+            }
             Verdict::MoreErrors => "the analysis found more errors",
             Verdict::Slower => "the analysis found a higher latency",
             Verdict::MoreFailedConnections => "the analysis found more failed connections",
         };
+
         ctx.coverage.hit(probe);
         let release = self.releases.get(&(report.service, report.canary));
         if release.is_some_and(|release| !release.is_bad && !release.has_unreachable_task) {
