@@ -6,8 +6,9 @@
 use super::addresses::{network_id, subnet_of};
 use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
+use peer_core::view::ServiceView;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
-use peer_model::network::Ipv4Net;
+use peer_model::network::{Ipv4Net, StandaloneContainer};
 use peer_model::record::{Key, Value};
 use peer_model::task::{DesiredState, Task, TaskPhase};
 use peer_network::NetworkTable;
@@ -28,10 +29,12 @@ pub fn expected_table(nodes: &Nodes, node: &Node, core: &Core) -> NetworkTable {
                 .status_of(task)
                 .is_some_and(|status| status.has_ended())
     });
+
     // A task that was stopping on a lost node may have lost its address to a live task.
     tasks.sort_by_key(|task| (!task.desired.is_live(), task.service));
+
     let cluster = core.query().cluster().id;
-    let mut expected = Expected {
+    let mut expected = ExpectedTable {
         nodes,
         me: node.id,
         core,
@@ -39,15 +42,27 @@ pub fn expected_table(nodes: &Nodes, node: &Node, core: &Core) -> NetworkTable {
         tasks,
         table: NetworkTable::default(),
     };
+
     expected.add_networks(node);
     expected.add_nodes();
-    expected.add_services();
-    expected.add_tasks();
-    expected.add_standalone_containers();
+    for service in core.query().services() {
+        expected.add_service(&service);
+    }
+    for task in expected.tasks.clone() {
+        expected.add_task(task);
+    }
+    for member in expected.members() {
+        for container in expected.standalone_containers(member) {
+            expected.add_standalone_container(member, &container);
+        }
+    }
+
     expected.table
 }
 
-struct Expected<'a> {
+/// A table under construction. The first entry for an address wins, so the order of the steps
+/// matters.
+struct ExpectedTable<'a> {
     nodes: &'a Nodes,
     me: NodeId,
     core: &'a Core,
@@ -57,7 +72,8 @@ struct Expected<'a> {
     table: NetworkTable,
 }
 
-impl<'a> Expected<'a> {
+impl<'a> ExpectedTable<'a> {
+    /// Adds the transport, the ingress network, and the networks that this node's containers use.
     fn add_networks(&mut self, node: &Node) {
         let encrypted = self.core.query().network_status().settings.encrypted;
         self.table.transport = Some(if encrypted {
@@ -66,23 +82,26 @@ impl<'a> Expected<'a> {
             Transport::Vxlan
         });
         self.table.ingress = self.ingress_of(self.me);
+
         let local = self
             .tasks
             .iter()
             .filter(|task| task.node == Some(self.me))
             .flat_map(|task| task.addresses.keys());
-        let used = local.chain(
-            node.standalone
-                .containers
-                .values()
-                .map(|container| &container.network),
-        );
-        let used = used.filter(|network| **network != ObjectId::ingress(self.cluster));
+        let standalone = node
+            .standalone
+            .containers
+            .values()
+            .map(|container| &container.network);
+        let used = local
+            .chain(standalone)
+            .filter(|network| **network != ObjectId::ingress(self.cluster));
         self.table.networks = used
             .filter_map(|id| Some((*id, subnet_of(self.core, *id)?.clone())))
             .collect();
     }
 
+    /// Iterates over the address blocks of a node, each with its network.
     fn blocks_of(&self, node: NodeId) -> impl Iterator<Item = (ObjectId, Ipv4Net)> + use<'a> {
         let blocks = match self.core.inspect().store().get(&Key::NodeBlocks(node)) {
             Some(Value::NodeBlocks(record)) => Some(&record.blocks),
@@ -99,6 +118,7 @@ impl<'a> Expected<'a> {
         let (_, block) = self
             .blocks_of(node)
             .find(|(network, _)| *network == subnet.network)?;
+
         Some(Ingress {
             subnet: subnet.prefix,
             host: block.network(),
@@ -132,14 +152,18 @@ impl<'a> Expected<'a> {
     /// Returns true if the task waits for its ports, and was not added beside a ready task.
     fn is_first_replica(&self, task: &Task, all: &[&Task]) -> bool {
         let status = self.core.inspect().store().status_of(task);
-        let came_after = |other: &&Task| task.replaces.is_some() || other.created < task.created;
-        status.is_some_and(|status| !status.has_ended() && status.open_ports.is_some())
-            && task.node.is_some_and(|node| self.is_up(node))
-            && !all
-                .iter()
-                .any(|other| self.is_ready(other) && came_after(other))
+        let waits_for_ports =
+            status.is_some_and(|status| !status.has_ended() && status.open_ports.is_some());
+        if !waits_for_ports || !task.node.is_some_and(|node| self.is_up(node)) {
+            return false;
+        }
+
+        let came_after = |other: &Task| task.replaces.is_some() || other.created < task.created;
+        !all.iter()
+            .any(|other| self.is_ready(other) && came_after(other))
     }
 
+    /// Adds the other members that have a router, and their address blocks.
     fn add_nodes(&mut self) {
         for node in self.members() {
             let Some(Value::NodeDescription(description)) =
@@ -150,164 +174,164 @@ impl<'a> Expected<'a> {
             let Some(network) = description.network.available().filter(|_| node != self.me) else {
                 continue;
             };
-            let router = self.ingress_of(node).map(|ingress| ingress.router);
-            let (endpoint, public_key) = (description.addr, network.public_key);
-            self.table.peers.insert(
-                node,
-                Peer {
-                    endpoint,
-                    public_key,
-                    router,
-                    is_down: !self.is_up(node),
-                },
-            );
+
+            let peer = Peer {
+                endpoint: description.addr,
+                public_key: network.public_key,
+                router: self.ingress_of(node).map(|ingress| ingress.router),
+                is_down: !self.is_up(node),
+            };
+            self.table.peers.insert(node, peer);
+
             for (network, block) in self.blocks_of(node) {
                 self.add_address(network, block, None, Target::Node(node));
             }
         }
     }
 
-    fn add_services(&mut self) {
-        for service in self.core.query().services() {
-            let of_service =
-                |task: &&Task| task.service == service.service.id && task.desired.is_live();
-            let tasks: Vec<&Task> = self.tasks.iter().copied().filter(of_service).collect();
-            let old_specs = tasks
+    /// Adds the names and the virtual IPs of a service.
+    fn add_service(&mut self, service: &ServiceView) {
+        let tasks: Vec<&Task> = self
+            .tasks
+            .iter()
+            .copied()
+            .filter(|task| task.service == service.service.id && task.desired.is_live())
+            .collect();
+
+        for (network, names) in self.service_names(service, &tasks) {
+            let address = |task: &&Task| task.addresses.get(&network).copied();
+            let listed: Vec<Ipv4Addr> = tasks
                 .iter()
-                .filter_map(|task| self.core.inspect().parsed_spec(task.revision));
-            let mut names: BTreeMap<ObjectId, BTreeSet<&str>> = BTreeMap::new();
-            for reference in old_specs
-                .chain([&service.spec])
-                .flat_map(|spec| &spec.task.container.networks)
-            {
-                let all = reference
-                    .aliases
-                    .iter()
-                    .chain([&service.service.name])
-                    .map(String::as_str);
-                names
-                    .entry(network_id(self.cluster, &reference.target))
-                    .or_default()
-                    .extend(all);
+                .filter(|task| self.is_ready(task) || self.is_first_replica(task, &tasks))
+                .filter_map(address)
+                .collect();
+
+            // Without a virtual IP, the service's names resolve to its tasks.
+            let virtual_ip = service.virtual_ips.get(&network);
+            let answer = virtual_ip.map_or(listed.as_slice(), std::slice::from_ref);
+            for name in names {
+                self.add_name(network, &name, answer);
+                self.add_name(network, &format!("tasks.{name}"), &listed);
             }
-            for (network, names) in names {
-                let ready = tasks.iter().filter(|task| self.is_ready(task));
-                let mut backends: Vec<Ipv4Addr> = ready
-                    .filter_map(|t| t.addresses.get(&network).copied())
+
+            if let Some(ip) = virtual_ip {
+                let mut backends: Vec<Ipv4Addr> = tasks
+                    .iter()
+                    .filter(|task| self.is_ready(task))
+                    .filter_map(address)
                     .collect();
                 backends.sort_unstable();
-                let listed = tasks
-                    .iter()
-                    .filter(|task| self.is_ready(task) || self.is_first_replica(task, &tasks));
-                let listed: Vec<Ipv4Addr> = listed
-                    .filter_map(|t| t.addresses.get(&network).copied())
-                    .collect();
-                let virtual_ip = service.virtual_ips.get(&network);
-                for name in names {
-                    self.add_name(
-                        network,
-                        name,
-                        virtual_ip.map_or(&listed, std::slice::from_ref),
-                    );
-                    self.add_name(network, &format!("tasks.{name}"), &listed);
-                }
-                if let Some(ip) = virtual_ip {
-                    self.add_address(
-                        network,
-                        (*ip).into(),
-                        Some(&service.service.name),
-                        Target::Virtual(backends),
-                    );
-                }
+                let target = Target::Virtual(backends);
+                self.add_address(network, (*ip).into(), Some(&service.service.name), target);
             }
         }
     }
 
-    fn add_tasks(&mut self) {
+    /// Returns a service's name and aliases on each network, from its current spec and from the
+    /// specs of its `tasks`.
+    fn service_names(
+        &self,
+        service: &ServiceView,
+        tasks: &[&Task],
+    ) -> BTreeMap<ObjectId, BTreeSet<String>> {
+        let task_specs = tasks
+            .iter()
+            .filter_map(|task| self.core.inspect().parsed_spec(task.revision));
+
+        let mut names: BTreeMap<ObjectId, BTreeSet<String>> = BTreeMap::new();
+        for spec in task_specs.chain([&service.spec]) {
+            for reference in &spec.task.container.networks {
+                let network = network_id(self.cluster, &reference.target);
+                let on_network = names.entry(network).or_default();
+                on_network.insert(service.service.name.clone());
+                on_network.extend(reference.aliases.iter().cloned());
+            }
+        }
+
+        names
+    }
+
+    /// Adds the addresses of a task. If it is running or about to, also adds its name and the short
+    /// id of its container.
+    fn add_task(&mut self, task: &Task) {
+        let Some(node) = task.node else { return };
         let inspector = self.core.inspect();
-        for task in self.tasks.clone() {
-            let Some(node) = task.node else { continue };
-            let spec = inspector.parsed_spec(task.revision);
-            let service = inspector
-                .store()
-                .service(task.service)
-                .map(|s| &s.name)
-                .or(spec.map(|spec| &spec.name));
-            let name = task.name(service.map_or("", String::as_str));
-            let references = spec.iter().flat_map(|spec| &spec.task.container.networks);
-            let networks: Vec<ObjectId> = references
-                .map(|r| network_id(self.cluster, &r.target))
-                .collect();
-            let forwards = networks
-                .iter()
-                .filter_map(|id| self.table.networks.get(id))
-                .any(|s| !s.internal);
-            let container_id = inspector
-                .store()
-                .status_of(task)
-                .and_then(|status| status.container_id.as_deref());
-            for (network, ip) in &task.addresses {
-                let target = match node == self.me {
-                    true if *network == ObjectId::ingress(self.cluster) => Target::Host,
-                    true => Target::Container(DnsClient {
-                        networks: networks.clone(),
-                        forwards,
-                    }),
-                    false => Target::Node(node),
-                };
-                self.add_address(*network, (*ip).into(), Some(&name), target);
-                if task.desired == DesiredState::Running || self.is_ready(task) {
-                    for name in container_id
-                        .and_then(|id| id.get(..12))
-                        .into_iter()
-                        .chain([name.as_str()])
-                    {
-                        self.add_name(*network, name, &[*ip]);
-                    }
+        let spec = inspector.parsed_spec(task.revision);
+
+        // The service may have been removed while its task is stopping.
+        let service = inspector.store().service(task.service);
+        let service_name = service
+            .map(|service| &service.name)
+            .or(spec.map(|spec| &spec.name));
+        let name = task.name(service_name.map_or("", String::as_str));
+
+        let references = spec.iter().flat_map(|spec| &spec.task.container.networks);
+        let networks: Vec<ObjectId> = references
+            .map(|reference| network_id(self.cluster, &reference.target))
+            .collect();
+        let forwards = networks
+            .iter()
+            .filter_map(|id| self.table.networks.get(id))
+            .any(|subnet| !subnet.internal);
+
+        let status = inspector.store().status_of(task);
+        let container_id = status.and_then(|status| status.container_id.as_deref());
+        let short_id = container_id.and_then(|id| id.get(..12));
+
+        for (network, ip) in &task.addresses {
+            let target = if node != self.me {
+                Target::Node(node)
+            } else if *network == ObjectId::ingress(self.cluster) {
+                Target::Host
+            } else {
+                Target::Container(DnsClient {
+                    networks: networks.clone(),
+                    forwards,
+                })
+            };
+            self.add_address(*network, (*ip).into(), Some(&name), target);
+
+            if task.desired == DesiredState::Running || self.is_ready(task) {
+                self.add_name(*network, &name, &[*ip]);
+                if let Some(short_id) = short_id {
+                    self.add_name(*network, short_id, &[*ip]);
                 }
             }
         }
     }
 
-    /// Uses the machine's own containers if it is running, and its last report otherwise.
-    fn add_standalone_containers(&mut self) {
-        for node in self.members() {
-            let machine = self
-                .nodes
-                .index_of(node)
-                .filter(|_| self.is_up(node))
-                .map(|n| &self.nodes[n]);
-            let containers = match (
-                machine,
-                self.core.inspect().store().get(&Key::Attachments(node)),
-            ) {
-                (Some(machine), _) => machine.standalone.attachments().containers,
-                (None, Some(Value::Attachments(attachments))) => attachments.containers.clone(),
-                (None, _) => continue,
-            };
-            for container in &containers {
-                for (network, (ip, _)) in &container.networks {
-                    if !self
-                        .table
-                        .networks
-                        .get(network)
-                        .is_some_and(|s| s.attachable && s.prefix.contains(ip))
-                    {
-                        continue;
-                    }
-                    let dns = DnsClient {
-                        networks: vec![*network],
-                        forwards: container.forwards_dns,
-                    };
-                    let target = if node == self.me {
-                        Target::Container(dns)
-                    } else {
-                        Target::Node(node)
-                    };
-                    self.add_address(*network, (*ip).into(), Some(&container.name), target);
-                    self.add_name(*network, &container.name, &[*ip]);
-                }
+    /// Returns the machine's own containers if it is running, and its last report otherwise.
+    fn standalone_containers(&self, node: NodeId) -> Vec<StandaloneContainer> {
+        if self.is_up(node)
+            && let Some(n) = self.nodes.index_of(node)
+        {
+            return self.nodes[n].standalone.attachments().containers;
+        }
+
+        match self.core.inspect().store().get(&Key::Attachments(node)) {
+            Some(Value::Attachments(attachments)) => attachments.containers.clone(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Adds the addresses that a standalone container of `node` has on attachable networks.
+    fn add_standalone_container(&mut self, node: NodeId, container: &StandaloneContainer) {
+        for (network, (ip, _)) in &container.networks {
+            let subnet = self.table.networks.get(network);
+            if !subnet.is_some_and(|subnet| subnet.attachable && subnet.prefix.contains(ip)) {
+                continue;
             }
+
+            let target = if node == self.me {
+                Target::Container(DnsClient {
+                    networks: vec![*network],
+                    forwards: container.forwards_dns,
+                })
+            } else {
+                Target::Node(node)
+            };
+            self.add_address(*network, (*ip).into(), Some(&container.name), target);
+            self.add_name(*network, &container.name, &[*ip]);
         }
     }
 
@@ -319,21 +343,20 @@ impl<'a> Expected<'a> {
         name: Option<&str>,
         target: Target,
     ) {
-        let is_ingress = network == ObjectId::ingress(self.cluster);
+        let is_ingress = network == ObjectId::ingress(self.cluster)
+            && self
+                .table
+                .ingress
+                .is_some_and(|ingress| ingress.subnet.contains(&prefix));
         let name = match self.table.networks.get(&network) {
             Some(subnet) if subnet.prefix.contains(&prefix) => {
                 name.map(|name| format!("{name}.{}", subnet.name))
             }
-            None if is_ingress
-                && self
-                    .table
-                    .ingress
-                    .is_some_and(|ingress| ingress.subnet.contains(&prefix)) =>
-            {
-                None
-            }
+            // An address on the ingress network has no name.
+            None if is_ingress => None,
             _ => return,
         };
+
         self.table.addresses.entry(prefix).or_insert(Address {
             network,
             name,
@@ -343,18 +366,17 @@ impl<'a> Expected<'a> {
 
     /// Adds addresses to a name if it is on a network of this node.
     fn add_name(&mut self, network: ObjectId, text: &str, addresses: &[Ipv4Addr]) {
-        if self.table.networks.contains_key(&network) {
-            let all = self
-                .table
-                .names
-                .entry(Name {
-                    network,
-                    text: text.to_lowercase(),
-                })
-                .or_default();
-            all.extend(addresses);
-            all.sort_unstable();
-            all.dedup();
+        if !self.table.networks.contains_key(&network) {
+            return;
         }
+
+        let name = Name {
+            network,
+            text: text.to_lowercase(),
+        };
+        let all = self.table.names.entry(name).or_default();
+        all.extend(addresses);
+        all.sort_unstable();
+        all.dedup();
     }
 }

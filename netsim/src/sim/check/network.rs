@@ -9,9 +9,10 @@ use crate::sim::context::Context;
 use crate::sim::engine::{Container, overlay_addresses};
 use crate::sim::node::{Node, Nodes};
 use peer_model::ids::ObjectId;
+use peer_model::network::{Ipv4Net, Subnet};
 use peer_network::NetworkTable;
 use peer_network::dns::{self, Answer, QueryType};
-use peer_network::table::{Name, Target};
+use peer_network::table::{Address, Name, Target};
 use std::net::Ipv4Addr;
 
 /// A running container as its engine sees it: its address on each of its networks, in order.
@@ -22,12 +23,16 @@ pub fn check_deregistered(ctx: &mut Context, nodes: &Nodes, n: usize, container:
     if !ctx.is_fault_free() {
         return;
     }
+
     for (network, address) in overlay_addresses(&container.plan) {
         for other in nodes.iter().filter(|other| other.core.is_some()) {
             if let Some(route) = other.router.route_to(network, address, ctx.now) {
-                let (task, o) = (container.plan.task, other.index);
+                let task = container.plan.task;
                 ctx.report_violation("N2", || {
-                    format!("n{n} stops task {task:?} while {route} on n{o} leads to it")
+                    format!(
+                        "n{n} stops task {task:?} while {route} on n{} leads to it",
+                        other.index
+                    )
                 });
             }
         }
@@ -46,10 +51,12 @@ fn clients(node: &Node) -> impl Iterator<Item = Client> {
         .standalone
         .containers
         .values()
-        .filter_map(|c| Some(vec![(c.network, c.address?)]));
+        .filter_map(|container| Some(vec![(container.network, container.address?)]));
+
     tasks.chain(standalone).filter(|client| !client.is_empty())
 }
 
+/// Returns whether an address is in the subnet that the table has for `network`.
 fn is_on(table: &NetworkTable, network: ObjectId, address: Ipv4Addr) -> bool {
     table
         .networks
@@ -69,40 +76,54 @@ pub fn check_isolation(ctx: &mut Context, node: &Node) {
 
 /// Describes an entry that leads to an address outside its own network.
 fn crossing_route(table: &NetworkTable) -> Option<String> {
-    let leaves = |network: ObjectId, address: &Ipv4Addr| {
-        !is_on(table, network, *address)
-            || table
-                .address(*address)
-                .is_some_and(|entry| entry.network != network)
-    };
     for (prefix, entry) in &table.addresses {
-        let is_ingress = !table.networks.contains_key(&entry.network)
-            && table
-                .ingress
-                .is_some_and(|ingress| ingress.subnet.contains(prefix));
-        let backends = if let Target::Virtual(backends) = &entry.target {
-            backends.as_slice()
-        } else {
-            &[]
-        };
-        if !(is_ingress || is_on(table, entry.network, prefix.addr()))
-            || backends
-                .iter()
-                .any(|backend| leaves(entry.network, backend))
-        {
+        if route_leaves(table, prefix, entry) {
             return Some(format!(
                 "the route of {prefix} leaves its network: {entry:?}"
             ));
         }
     }
-    let (name, all) = table
-        .names
-        .iter()
-        .find(|(name, all)| all.iter().any(|address| leaves(name.network, address)))?;
-    Some(format!(
-        "the name {} leaves its network: {all:?}",
-        name.text
-    ))
+
+    for (name, all) in &table.names {
+        if all.iter().any(|ip| is_foreign(table, name.network, *ip)) {
+            return Some(format!(
+                "the name {} leaves its network: {all:?}",
+                name.text
+            ));
+        }
+    }
+
+    None
+}
+
+/// Returns whether the prefix of an entry, or one of its backends, is outside the entry's network.
+fn route_leaves(table: &NetworkTable, prefix: &Ipv4Net, entry: &Address) -> bool {
+    // The ingress network is not among the table's networks.
+    let is_ingress = !table.networks.contains_key(&entry.network)
+        && table
+            .ingress
+            .is_some_and(|ingress| ingress.subnet.contains(prefix));
+    if !is_ingress && !is_on(table, entry.network, prefix.addr()) {
+        return true;
+    }
+
+    match &entry.target {
+        Target::Virtual(backends) => backends
+            .iter()
+            .any(|backend| is_foreign(table, entry.network, *backend)),
+        _ => false,
+    }
+}
+
+/// Returns whether an address is outside the subnet of `network`, or its entry names another
+/// network.
+fn is_foreign(table: &NetworkTable, network: ObjectId, address: Ipv4Addr) -> bool {
+    if !is_on(table, network, address) {
+        return true;
+    }
+
+    let entry = table.address(address);
+    entry.is_some_and(|entry| entry.network != network)
 }
 
 /// Describes a name or an address of another network that the client can resolve.
@@ -111,50 +132,72 @@ fn crossing_name(ctx: &mut Context, table: &NetworkTable, client: &Client) -> Op
     let (_, source) = *client
         .iter()
         .find(|(network, address)| is_on(table, *network, *address))?;
+
+    for subnet in table.networks.values() {
+        if client.iter().any(|(own, _)| *own == subnet.network) {
+            continue;
+        }
+
+        ctx.coverage
+            .hit("a container queried the names of another network");
+        let leak = leaked_name(table, client, source, subnet)
+            .or_else(|| leaked_address(table, source, subnet));
+        if leak.is_some() {
+            return leak;
+        }
+    }
+
+    None
+}
+
+/// Describes a name of `subnet` that resolves to an address outside the client's own networks.
+/// The client sends its queries from `source`.
+fn leaked_name(
+    table: &NetworkTable,
+    client: &Client,
+    source: Ipv4Addr,
+    subnet: &Subnet,
+) -> Option<String> {
     let is_own = |address: &Ipv4Addr| {
         client
             .iter()
             .any(|(network, _)| is_on(table, *network, *address))
     };
-    for subnet in table
-        .networks
-        .values()
-        .filter(|subnet| client.iter().all(|(own, _)| *own != subnet.network))
-    {
-        ctx.coverage
-            .hit("a container queried the names of another network");
-        for name in table
-            .names
-            .keys()
-            .filter(|name| name.network == subnet.network)
-        {
-            for text in [&name.text, &format!("{}.{}", name.text, subnet.name)] {
-                if let Answer::Addresses(all) = dns::answer(table, source, text, QueryType::A)
-                    && !all.iter().all(is_own)
-                {
-                    return Some(format!(
-                        "{source} resolves {text} to {all:?}, but is not on {}",
-                        subnet.name
-                    ));
-                }
-            }
-        }
-        for (prefix, _) in table
-            .addresses
-            .iter()
-            .filter(|(_, entry)| entry.network == subnet.network)
-        {
-            if let Answer::Name(name) =
-                dns::answer(table, source, &reverse_name(prefix.addr()), QueryType::Ptr)
+
+    let names = table.names.keys();
+    for name in names.filter(|name| name.network == subnet.network) {
+        for text in [&name.text, &format!("{}.{}", name.text, subnet.name)] {
+            if let Answer::Addresses(all) = dns::answer(table, source, text, QueryType::A)
+                && !all.iter().all(is_own)
             {
                 return Some(format!(
-                    "{source} resolves {} to {name}, but is not on {}",
-                    prefix.addr(),
+                    "{source} resolves {text} to {all:?}, but is not on {}",
                     subnet.name
                 ));
             }
         }
     }
+
+    None
+}
+
+/// Describes an address of `subnet` whose name a reverse query from `source` returns.
+fn leaked_address(table: &NetworkTable, source: Ipv4Addr, subnet: &Subnet) -> Option<String> {
+    for (prefix, entry) in &table.addresses {
+        if entry.network != subnet.network {
+            continue;
+        }
+
+        let address = prefix.addr();
+        let query = reverse_name(address);
+        if let Answer::Name(name) = dns::answer(table, source, &query, QueryType::Ptr) {
+            return Some(format!(
+                "{source} resolves {address} to {name}, but is not on {}",
+                subnet.name
+            ));
+        }
+    }
+
     None
 }
 
@@ -168,7 +211,8 @@ fn reverse_name(address: Ipv4Addr) -> String {
 /// A service that keeps failing changes the table forever. The router is therefore compared only
 /// while it has no pending update, and the core's own table is compared otherwise.
 pub fn stale_table(nodes: &Nodes, node: &Node) -> Option<String> {
-    let (n, core) = (node.index, node.core.as_ref()?);
+    let n = node.index;
+    let core = node.core.as_ref()?;
     let Some(latest) = core.query().network_table() else {
         return node
             .router
@@ -180,13 +224,16 @@ pub fn stale_table(nodes: &Nodes, node: &Node) -> Option<String> {
     } else {
         &node.router.table
     };
+
     let expected = expected_table(nodes, node, core);
     if let Some(change) = table.changes_to(&expected).into_iter().next() {
+        // Applying a change returns the entry's previous value.
         let actual = table.clone().apply(change.clone());
         return Some(format!(
             "the table of n{n} has {actual:?} instead of {change:?}"
         ));
     }
+
     let wrong = clients(node).find_map(|client| wrong_answer(table, &client))?;
     Some(format!("on n{n}, {wrong}"))
 }
@@ -202,50 +249,83 @@ fn wrong_answer(table: &NetworkTable, client: &Client) -> Option<String> {
             "the router is not connected to all networks of {client:?}"
         ));
     };
+
     let (_, source) = *client.last()?;
-    let check = |text: &str, query_type, expected: Answer<'_>| {
-        let actual = dns::answer(table, source, text, query_type);
-        (actual != expected)
-            .then(|| format!("{source} resolves {text} to {actual:?} instead of {expected:?}"))
-    };
-    fn answer_with(addresses: Option<&Vec<Ipv4Addr>>) -> Answer<'_> {
-        addresses
-            .filter(|all| !all.is_empty())
-            .map_or(Answer::Empty, |all| Answer::Addresses(all))
-    }
+    let resolver = Resolver { table, source };
     for subnet in &subnets {
-        for (name, addresses) in table
-            .names
-            .iter()
-            .filter(|(name, _)| name.network == subnet.network)
-        {
-            let mut candidates = client
-                .iter()
-                .filter_map(|(id, _)| table.names.get(&Name::new(*id, &name.text)));
-            let first = candidates.find(|all| !all.is_empty());
-            let qualified = format!("{}.{}.", name.text, subnet.name).to_uppercase();
-            let wrong = check(&name.text, QueryType::A, answer_with(first))
-                .or_else(|| check(&qualified, QueryType::A, answer_with(Some(addresses))))
-                .or_else(|| check(&name.text, QueryType::Other, Answer::Empty));
-            if wrong.is_some() {
-                return wrong;
-            }
+        if let Some(wrong) = resolver.check_names(client, subnet) {
+            return Some(wrong);
         }
     }
+
+    // A container that is only on internal networks cannot resolve outside names.
     let outside = if subnets.iter().all(|subnet| subnet.internal) {
         Answer::Refuse
     } else {
         Answer::Forward
     };
+    if let Some(wrong) = resolver.check("example.com", QueryType::A, outside) {
+        return Some(wrong);
+    }
+
     let own_name = table
         .address(source)
         .and_then(|entry| entry.name.as_deref())
         .unwrap_or_default();
-    check("example.com", QueryType::A, outside).or_else(|| {
-        check(
-            &reverse_name(source),
-            QueryType::Ptr,
-            Answer::Name(own_name),
-        )
-    })
+    resolver.check(
+        &reverse_name(source),
+        QueryType::Ptr,
+        Answer::Name(own_name),
+    )
+}
+
+/// A router's DNS server, as the container with the address `source` uses it.
+struct Resolver<'a> {
+    table: &'a NetworkTable,
+    source: Ipv4Addr,
+}
+
+impl Resolver<'_> {
+    /// Sends a query, and describes its answer if that is not the expected one.
+    fn check(&self, text: &str, query_type: QueryType, expected: Answer<'_>) -> Option<String> {
+        let source = self.source;
+        let actual = dns::answer(self.table, source, text, query_type);
+        (actual != expected)
+            .then(|| format!("{source} resolves {text} to {actual:?} instead of {expected:?}"))
+    }
+
+    /// Queries every name on one of the client's networks, in its short and its qualified form.
+    fn check_names(&self, client: &Client, subnet: &Subnet) -> Option<String> {
+        for (name, addresses) in &self.table.names {
+            if name.network != subnet.network {
+                continue;
+            }
+
+            // A short name resolves on the first of the client's networks where it has addresses.
+            let first = client
+                .iter()
+                .filter_map(|(network, _)| self.table.names.get(&Name::new(*network, &name.text)))
+                .find(|all| !all.is_empty());
+            // Upper case checks that names are case-insensitive.
+            let qualified = format!("{}.{}.", name.text, subnet.name).to_uppercase();
+
+            let wrong = self
+                .check(&name.text, QueryType::A, answer_with(first))
+                .or_else(|| self.check(&qualified, QueryType::A, answer_with(Some(addresses))))
+                .or_else(|| self.check(&name.text, QueryType::Other, Answer::Empty));
+            if wrong.is_some() {
+                return wrong;
+            }
+        }
+
+        None
+    }
+}
+
+/// Returns the answer for a known name with these addresses.
+fn answer_with(addresses: Option<&Vec<Ipv4Addr>>) -> Answer<'_> {
+    match addresses {
+        Some(all) if !all.is_empty() => Answer::Addresses(all),
+        _ => Answer::Empty,
+    }
 }
