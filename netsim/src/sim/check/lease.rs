@@ -62,35 +62,41 @@ impl LeaseChecker {
     /// Checks L1 to L3 after node `n` handled an event.
     pub fn check_after_event(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
         self.check_grant(ctx, nodes, n);
+
         let leader_term = nodes[n].held_term(ctx.now);
         if leader_term == self.terms[n] {
             return;
         }
+
         let before = std::mem::replace(&mut self.terms[n], leader_term);
         ctx.mark(|| TimelineEvent::Lease(n, leader_term.map(|term| term.round)));
         let Some(term) = leader_term else { return };
         if before.is_none() {
             ctx.coverage.hit("a node acquired the lease");
         }
+
         // Include every node whose lease is valid by its own clock at this instant, even a paused
         // node.
         let others: Vec<(usize, Term)> = nodes
             .running_cores()
-            .filter_map(|(o, _)| Some((o, nodes[o].held_term(ctx.now)?)))
+            .filter_map(|(other, _)| Some((other, nodes[other].held_term(ctx.now)?)))
             .collect();
         let violation = self.leaders.check_acquired(n, term, others);
         ctx.report(violation);
     }
 
+    /// Checks L3 for the grant and the promise that node `n` has now.
     fn check_grant(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
         let node = &nodes[n];
         let Some(core) = node.core.as_ref() else {
             return;
         };
+
         let grant = core.inspect().lease().granted(node.clock.now(ctx.now).mono);
         // Convert the expiry from the voter's clock to true time, with a 10 µs margin for rounding.
         let grant = grant
             .map(|(ballot, until)| (ballot, node.clock.true_time_of(until).saturating_sub(10)));
+
         let violation = self.grants[n].observe(
             n,
             node.generation,
@@ -113,8 +119,10 @@ impl LeaseChecker {
         let Some(ballot) = peer_core::inspect::promise_in(to, bytes) else {
             return;
         };
+
         let violation = self.grants[n].check_promise_sent(n, ballot);
         ctx.report(violation);
+
         let promised = nodes[n]
             .disk
             .image()
@@ -134,12 +142,10 @@ impl LeaseChecker {
 /// Checks L5 when node `n` reports that it lost the lease.
 pub fn check_lease_lost(ctx: &mut Context, nodes: &Nodes, n: usize) {
     let node = &nodes[n];
-    let is_stopping = node.restart_at.is_some()
-        || node.gone
-        || node
-            .core
-            .as_ref()
-            .is_none_or(|c| c.query().is_removed(node.id));
+    let core = node.core.as_ref();
+    let is_removed = node.gone || core.is_none_or(|core| core.query().is_removed(node.id));
+    let is_stopping = is_removed || node.restart_at.is_some();
+
     if ctx.is_fault_free() && !is_stopping {
         ctx.report_violation("L5", || {
             format!("n{n} lost the lease during a fault-free period")
@@ -159,6 +165,7 @@ pub fn check_voter_count(
     let Some(core) = nodes[n].core.as_ref() else {
         return;
     };
+
     let has_left = |voter: &NodeId| core.query().is_removed(*voter) || demoted.contains(voter);
     if old.len() >= 3 && new.len() < 3 && !old.iter().any(has_left) {
         ctx.report_violation("L7", || {

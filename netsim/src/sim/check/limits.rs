@@ -18,20 +18,18 @@ const ENVELOPE_BYTES: usize = 16;
 fn max_unused_revisions(core: &Core) -> usize {
     let store = core.inspect().store();
     let in_use: BTreeSet<_> = store.tasks().map(|task| task.revision).collect();
+
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
-    // Skip the revisions of an earlier service with the same name. They are deleted with its last
-    // tasks.
-    let is_own = |service, revision| {
-        store
-            .service(service)
-            .is_none_or(|s| !s.is_revision_of_predecessor(revision))
-    };
-    for (service, _) in store
-        .all_revisions()
-        .filter(|(service, id)| is_own(*service, *id) && !in_use.contains(id))
-    {
-        *counts.entry(service).or_default() += 1;
+    for (id, revision) in store.all_revisions() {
+        // Skip the revisions of an earlier service with the same name. They are deleted with its
+        // last tasks.
+        let service = store.service(id);
+        let is_own = service.is_none_or(|service| !service.is_revision_of_predecessor(revision));
+        if is_own && !in_use.contains(&revision) {
+            *counts.entry(id).or_default() += 1;
+        }
     }
+
     counts.into_values().max().unwrap_or(0)
 }
 
@@ -40,23 +38,22 @@ pub fn check_sizes(ctx: &mut Context, nodes: &Nodes, n: usize) {
     let Some(core) = nodes[n].core.as_ref() else {
         return;
     };
-    let exceeded = core
-        .inspect()
-        .bounded_sizes()
-        .into_iter()
-        .find(|(_, size, limit)| size > limit);
+
+    for (name, size, limit) in core.inspect().bounded_sizes() {
+        check_size(ctx, n, name, size, limit);
+    }
+
     // Check only the leader: it prunes revisions, and the other nodes converge to its state
     // (S1). The factor of two allows for revisions added since its last plan.
-    let limit = 2 * MAX_REVISIONS;
-    let is_active_leader = core
-        .inspect()
-        .is_active_leader(nodes[n].clock.now(ctx.now).mono);
-    let revisions = is_active_leader
-        .then(|| max_unused_revisions(core))
-        .filter(|count| *count > limit);
-    if let Some((name, size, limit)) =
-        exceeded.or(revisions.map(|count| ("revisions of a service", count, limit)))
-    {
+    let now = nodes[n].clock.now(ctx.now).mono;
+    if core.inspect().is_active_leader(now) {
+        let count = max_unused_revisions(core);
+        check_size(ctx, n, "revisions of a service", count, 2 * MAX_REVISIONS);
+    }
+}
+
+fn check_size(ctx: &mut Context, n: usize, name: &str, size: usize, limit: usize) {
+    if size > limit {
         ctx.report_violation("limit", || {
             format!("n{n}: {size} {name}, at most {limit} are allowed")
         });
@@ -115,7 +112,8 @@ impl IdChecker {
 
     /// Checks that the id of an engine operation is unique within a generation.
     pub fn check_op_id(&mut self, ctx: &mut Context, n: usize, op: OpId) {
-        if !self.ops[n].insert(op) {
+        let is_new = self.ops[n].insert(op);
+        if !is_new {
             ctx.report_violation("once", || {
                 format!("n{n} reused the engine operation id {op:?}")
             });
@@ -124,7 +122,8 @@ impl IdChecker {
 
     /// Checks that this is the first reply to the request.
     pub fn check_single_reply(&mut self, ctx: &mut Context, n: usize, id: RequestId) {
-        if !self.replied.insert(id) {
+        let is_first = self.replied.insert(id);
+        if !is_first {
             ctx.report_violation("once", || format!("n{n} replied twice to {id:?}"));
         }
     }

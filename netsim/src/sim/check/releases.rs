@@ -36,9 +36,14 @@ impl ReleaseChecker {
     pub fn check_start(&mut self, ctx: &mut Context, node: &Node) {
         *self.was_upgraded.entry(node.id).or_default() |= node.runs_next_release();
         self.reported_up.remove(&node.id);
-        let Some(core) = node.core.as_ref().filter(|_| !self.values.is_empty()) else {
+
+        if self.values.is_empty() {
+            return;
+        }
+        let Some(core) = &node.core else {
             return;
         };
+
         for record in core.inspect().store().records() {
             let Some(Value::Unknown(value)) = &record.value else {
                 continue;
@@ -53,9 +58,12 @@ impl ReleaseChecker {
 
     /// Checks a record that a node has just written.
     pub fn check_record(&mut self, ctx: &mut Context, node: &Node, record: &Record) {
-        if let Some(Value::NodeSpec(spec)) = &record.value {
-            self.removed.extend(spec.removed.then_some(spec.id));
+        if let Some(Value::NodeSpec(spec)) = &record.value
+            && spec.removed
+        {
+            self.removed.insert(spec.id);
         }
+
         let Some(Value::Unknown(value)) = &record.value else {
             return;
         };
@@ -63,9 +71,12 @@ impl ReleaseChecker {
             ctx.coverage
                 .hit("an older leader confirmed an unknown record");
         }
+
         if self.values.contains_key(&write_of(record)) {
-            return self.check_unchanged(ctx, node, record, value);
+            self.check_unchanged(ctx, node, record, value);
+            return;
         }
+
         self.values.insert(write_of(record), value.as_ref().clone());
         if value.version == NEXT_RELEASE.max {
             ctx.coverage.hit("a new feature was accepted");
@@ -78,6 +89,7 @@ impl ReleaseChecker {
         }
     }
 
+    /// Checks F2: an unknown record still has the value with which it was first written.
     fn check_unchanged(&self, ctx: &mut Context, node: &Node, record: &Record, value: &RawValue) {
         let written = self.values.get(&write_of(record));
         if written.is_some_and(|written| written != value) {
@@ -93,24 +105,21 @@ impl ReleaseChecker {
     /// Returns a member that has never run the next release. A node that is still joining counts
     /// as soon as `node` has reported it as up or has stored its description.
     fn outdated_member(&self, node: &Node) -> Option<NodeId> {
-        let has_joined = |id: &NodeId| {
-            self.reported_up
-                .get(&node.id)
-                .is_some_and(|up| up.contains(id))
-                || node
-                    .disk
-                    .image()
-                    .record(&Key::NodeDescription(*id))
-                    .is_some()
-        };
-        let outdated = self
-            .was_upgraded
+        self.was_upgraded
             .iter()
-            .filter(|(_, was_upgraded)| !**was_upgraded)
-            .map(|(id, _)| *id);
-        outdated
-            .filter(|id| !self.removed.contains(id))
-            .find(has_joined)
+            .filter(|(id, was_upgraded)| !**was_upgraded && !self.removed.contains(id))
+            .map(|(id, _)| *id)
+            .find(|id| self.has_seen_join(node, *id))
+    }
+
+    fn has_seen_join(&self, node: &Node, member: NodeId) -> bool {
+        let reported = self.reported_up.get(&node.id);
+        if reported.is_some_and(|up| up.contains(&member)) {
+            return true;
+        }
+
+        let description = node.disk.image().record(&Key::NodeDescription(member));
+        description.is_some()
     }
 
     /// Returns whether every node that has ever started runs the next release or was removed. The
@@ -124,6 +133,7 @@ impl ReleaseChecker {
                 .running_cores()
                 .all(|(_, core)| core.query().is_removed(id))
         };
+
         self.was_upgraded.keys().all(|id| {
             nodes.index_of(*id).is_some_and(|n| is_upgraded(&nodes[n])) || is_removed(*id)
         })
@@ -133,7 +143,7 @@ impl ReleaseChecker {
     pub fn check_notice(&mut self, ctx: &mut Context, node: &Node, notice: &Notice) {
         match notice {
             Notice::NodeUp(member) => {
-                _ = self.reported_up.entry(node.id).or_default().insert(*member)
+                self.reported_up.entry(node.id).or_default().insert(*member);
             }
             Notice::Warning(text) if text.starts_with("dropped a message") => {
                 ctx.report_violation("F2", || format!("n{} {text}", node.index));
@@ -153,10 +163,13 @@ pub fn check_refusal(ctx: &mut Context, node: &Node, error: &RequestError) {
     let RequestError::UpgradeRequired { feature, nodes } = error else {
         return;
     };
-    let (n, is_new) = (node.index, feature.since == NEXT_RELEASE.max);
+
+    let n = node.index;
+    let is_new = feature.since == NEXT_RELEASE.max;
     if is_new {
         ctx.coverage.hit("a new feature was refused");
     }
+
     if nodes.is_empty() || !is_new {
         ctx.report_violation("F1", || {
             format!("n{n} refused a request without a valid reason: {error}")

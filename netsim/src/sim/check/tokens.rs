@@ -23,6 +23,7 @@ pub struct TokenChecker {
     admission: Option<(NodeId, TokenId)>,
 }
 
+/// The limits of one token, and the nodes that it has admitted.
 #[derive(Debug, Default)]
 struct TokenHistory {
     expires: Option<WallTime>,
@@ -46,6 +47,7 @@ impl TokenChecker {
         now: WallTime,
     ) {
         self.admission = None;
+
         match request {
             Request::CreateToken {
                 secret,
@@ -53,17 +55,17 @@ impl TokenChecker {
                 max_uses,
                 ..
             } => {
+                let expires = WallTime(now.0 + lifetime.as_millis() as u64);
                 let token = self.tokens.entry(secret.id(cluster)).or_default();
-                token.expires = token
-                    .expires
-                    .max(Some(WallTime(now.0 + lifetime.as_millis() as u64)));
+                token.expires = token.expires.max(Some(expires));
                 token.max_uses = *max_uses;
             }
-            Request::RevokeToken { id: token } => _ = self.invalidations.insert(id, vec![*token]),
+            Request::RevokeToken { id: token } => {
+                self.invalidations.insert(id, vec![*token]);
+            }
             Request::RotateTokens => {
-                _ = self
-                    .invalidations
-                    .insert(id, self.tokens.keys().copied().collect())
+                let all_tokens = self.tokens.keys().copied().collect();
+                self.invalidations.insert(id, all_tokens);
             }
             Request::Admit(candidate) => {
                 self.admission = Some((candidate.node, TokenId::from_key(&candidate.token)))
@@ -74,17 +76,20 @@ impl TokenChecker {
 
     /// Records the reply to a request.
     pub fn record_reply(&mut self, id: RequestId, reply: &Reply) {
-        self.admission.take_if(|_| reply.is_err());
+        if reply.is_err() {
+            self.admission = None;
+        }
+
+        let Some(invalidated) = self.invalidations.remove(&id) else {
+            return;
+        };
         let is_acknowledged = reply
             .as_ref()
             .is_ok_and(|receipt| receipt.pending().is_none());
-        for token in self
-            .invalidations
-            .remove(&id)
-            .filter(|_| is_acknowledged)
-            .unwrap_or_default()
-        {
-            self.tokens.entry(token).or_default().is_invalidated = true;
+        if is_acknowledged {
+            for token in invalidated {
+                self.tokens.entry(token).or_default().is_invalidated = true;
+            }
         }
     }
 
@@ -94,24 +99,25 @@ impl TokenChecker {
         let Some(Value::Admission(admission)) = &record.value else {
             return;
         };
-        let Some((node, id)) = self.admission.take_if(|(node, _)| *node == admission.node) else {
+        let Some((node, id)) = self.admission.filter(|(node, _)| *node == admission.node) else {
             return;
         };
-        let (n, token) = (leader.index, self.tokens.entry(id).or_default());
+        self.admission = None;
+
+        let n = leader.index;
+        let token = self.tokens.entry(id).or_default();
         token.admitted.insert(node);
-        if let Some(max_uses) = token
-            .max_uses
-            .filter(|max_uses| token.admitted.len() > *max_uses as usize)
+        if let Some(max_uses) = token.max_uses
+            && token.admitted.len() > max_uses as usize
         {
             ctx.report_violation("T1", || {
                 format!("n{n} admitted more than {max_uses} nodes with token {id}")
             });
         }
-        if token.is_invalidated
-            || token
-                .expires
-                .is_some_and(|expires| expires <= leader.clock.now(ctx.now).wall)
-        {
+
+        let now = leader.clock.now(ctx.now).wall;
+        let has_expired = token.expires.is_some_and(|expires| expires <= now);
+        if token.is_invalidated || has_expired {
             ctx.report_violation("T2", || {
                 format!("n{n} admitted a node with the invalid token {id}: {token:?}")
             });
