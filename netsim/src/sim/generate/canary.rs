@@ -1,7 +1,8 @@
 //! Adds canary releases to a plan. Uses its own random stream, so the rest of the plan does not
 //! change.
 
-use super::{Profile, random_service_params};
+use super::operations::{create, random_retry_ms, random_service_params, set_availability, update};
+use super::{Profile, allows_more_faults, choose, stream};
 use crate::rng::Rng;
 use crate::sim::plan::{
     Change, Fault, NetworkAttachment, Op, Plan, PlannedFault, PlannedOp, ServiceParams,
@@ -20,31 +21,42 @@ const POLICIES: [&str; 8] = [
     "0:4s,40:20s",
     "30:3s,100:manual",
 ];
+/// The behaviours of the released images. A repeated entry is more likely.
+const IMAGE_SUFFIXES: [&str; 12] = [
+    "",
+    "",
+    "",
+    "",
+    "-flaky",
+    "-flaky",
+    "-sluggish",
+    "-sluggish",
+    "-slow",
+    "-stubborn",
+    "-bad",
+    "-missing",
+];
 
 /// Adds a service with canary releases to a fifth of the plans. In half of those, the first service
 /// gets a policy too, so that releases also meet all other operations.
 pub fn add_canary_releases(plan: &mut Plan, profile: Profile) {
-    let rng = Rng::for_purpose(plan.seed, &format!("canary releases of {}", plan.profile));
-    // R2 is checked only if a power failure is the only recent fault.
-    let checks_survivors = profile == Profile::One
-        && plan
-            .faults
-            .iter()
-            .any(|f| matches!(f.fault, Fault::PowerOffOthers { .. }));
-    let has_faults = profile != Profile::Calm && !checks_survivors;
+    let mut rng = stream(plan, "canary releases");
+    if !rng.permille(200) {
+        return;
+    }
+
+    let has_faults = allows_more_faults(plan, profile);
     let mut generator = Generator {
         plan,
         rng,
         has_faults,
         version: 1,
     };
-    if generator.rng.permille(200) {
-        if generator.rng.permille(500) {
-            generator.add_policy_to_first_service();
-        }
-        generator.create_service();
-        generator.add_releases();
+    if generator.rng.permille(500) {
+        generator.add_policy_to_first_service();
     }
+    generator.create_service();
+    generator.add_releases();
 }
 
 struct Generator<'a> {
@@ -58,7 +70,7 @@ struct Generator<'a> {
 
 impl Generator<'_> {
     fn random_policy(&mut self) -> String {
-        POLICIES[self.rng.index(POLICIES.len())].to_owned()
+        choose(&mut self.rng, &POLICIES).to_owned()
     }
 
     fn add_policy_to_first_service(&mut self) {
@@ -66,9 +78,7 @@ impl Generator<'_> {
         for planned in &mut self.plan.ops {
             if let Op::Create { service, spec } = &mut planned.op
                 && service == "s0"
-                && spec.replicas.is_some()
-                && spec.host_port == 0
-                && !spec.dns_round_robin
+                && supports_canary(spec)
             {
                 spec.canary = Some(policy.clone());
             }
@@ -77,10 +87,7 @@ impl Generator<'_> {
 
     fn create_service(&mut self) {
         let rng = &mut self.rng;
-        let network = rng
-            .pick(&[None, Some("front"), Some("front"), Some("small")])
-            .copied()
-            .flatten();
+        let network = choose(rng, &[None, Some("front"), Some("front"), Some("small")]);
         let attachment = |network: &str| NetworkAttachment {
             network: network.to_owned(),
             aliases: Vec::new(),
@@ -94,13 +101,8 @@ impl Generator<'_> {
             networks: network.map(attachment).into_iter().collect(),
             ..random_service_params(rng, PORT)
         };
-        self.add(
-            7_200,
-            Op::Create {
-                service: SERVICE.to_owned(),
-                spec,
-            },
-        );
+
+        self.add(7_200, create(SERVICE, spec));
     }
 
     /// Starts one release after another, and acts up to three times during each.
@@ -109,15 +111,18 @@ impl Generator<'_> {
         while at_ms + 2_000 < self.plan.secs * 1_000 {
             let release = self.random_release();
             self.add(at_ms, release);
+
             for _ in 0..self.rng.below(4) {
                 at_ms += self.random_delay_ms();
                 self.add_action(at_ms);
+
                 // A second operator acts at almost the same time.
                 if self.rng.permille(200) {
                     let at_ms = at_ms + self.rng.below(10);
                     self.add_action(at_ms);
                 }
             }
+
             at_ms += self.rng.between(10_000, 50_000);
         }
     }
@@ -132,63 +137,35 @@ impl Generator<'_> {
 
     fn random_release(&mut self) -> Op {
         self.version += 1;
-        let suffixes = [
-            "",
-            "",
-            "",
-            "",
-            "-flaky",
-            "-flaky",
-            "-sluggish",
-            "-sluggish",
-            "-slow",
-            "-stubborn",
-            "-bad",
-            "-missing",
-        ];
-        let image = format!(
-            "shop:{}{}",
-            self.version,
-            suffixes[self.rng.index(suffixes.len())]
-        );
+        let suffix = choose(&mut self.rng, &IMAGE_SUFFIXES);
+        let image = format!("shop:{}{suffix}", self.version);
         let steps = if self.rng.permille(100) {
             "off".to_owned()
         } else {
             self.random_policy()
         };
-        Op::Update {
-            service: SERVICE.to_owned(),
-            change: Change::Release { image, steps },
-        }
+
+        update(SERVICE, Change::Release { image, steps })
     }
 
+    /// Adds a random operation that can affect the current release.
     fn add_action(&mut self, at_ms: u64) {
-        let (service, target) = (SERVICE.to_owned(), self.rng.index(self.plan.nodes));
+        let service = SERVICE.to_owned();
+        let target = self.rng.index(self.plan.nodes);
+
         let op = match self.rng.below(16) {
             0..=4 => Op::PromoteCanary {
                 service,
                 full: self.rng.permille(250),
             },
             5..=7 => Op::AbortCanary { service },
-            8..=10 => Op::Update {
-                service,
-                change: Change::Replicas(self.rng.between(0, 6)),
-            },
+            8..=10 => update(SERVICE, Change::Replicas(self.rng.between(0, 6))),
             11 => Op::Rollback { service },
             12 | 13 => self.random_release(),
             _ => {
                 let end_ms = at_ms + self.rng.between(2_000, 15_000);
-                self.add(
-                    end_ms,
-                    Op::Availability {
-                        target,
-                        to: "active".to_owned(),
-                    },
-                );
-                Op::Availability {
-                    target,
-                    to: "drain".to_owned(),
-                }
+                self.add(end_ms, set_availability(target, "active"));
+                set_availability(target, "drain")
             }
         };
         self.add(at_ms, op);
@@ -197,16 +174,24 @@ impl Generator<'_> {
     /// Adds an operation on a random node, and sometimes a fault at that time or soon afterwards.
     fn add(&mut self, at_ms: u64, op: Op) {
         let node = self.rng.index(self.plan.nodes);
-        let retry_after_ms = self.rng.permille(80).then(|| self.rng.between(1, 4_000));
+        let retry_after_ms = random_retry_ms(&mut self.rng);
         self.plan.ops.push(PlannedOp {
             at_ms,
             node,
             retry_after_ms,
             op,
         });
-        if !self.has_faults || at_ms < 15_000 || !self.rng.permille(120) {
+
+        if !self.has_faults || at_ms < 15_000 {
             return;
         }
+        if self.rng.permille(120) {
+            self.add_fault(at_ms);
+        }
+    }
+
+    /// Adds the loss of the leader or of a machine, from just before `at_ms` to seconds after it.
+    fn add_fault(&mut self, at_ms: u64) {
         let duration_ms = self.rng.between(2_000, 15_000);
         let fault = match self.rng.below(3) {
             0 => Fault::IsolateLeader {
@@ -222,6 +207,7 @@ impl Generator<'_> {
                 power_loss: true,
             },
         };
+
         let delay_ms = if self.rng.permille(500) {
             self.rng.below(20)
         } else {
@@ -232,4 +218,9 @@ impl Generator<'_> {
             fault,
         });
     }
+}
+
+/// Returns whether a service with these settings can have a canary policy.
+fn supports_canary(spec: &ServiceParams) -> bool {
+    spec.replicas.is_some() && spec.host_port == 0 && !spec.dns_round_robin
 }

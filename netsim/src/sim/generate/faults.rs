@@ -1,73 +1,192 @@
 //! Adds the faults of a profile to a plan: a series of random faults, and a few rare ones.
 
-use super::{Profile, random_time_ms, shuffled};
+use super::{Profile, choose, random_time_ms, shuffled, stream};
 use crate::rng::Rng;
 use crate::sim::plan::{Fault, Op, Plan, PlannedFault, PlannedOp, Stall};
 
-/// Number of fault kinds that a profile can enable. See `random_fault`.
-pub const FAULT_KINDS: usize = 27;
-pub const DISK_ROLLBACK_KIND: usize = 14;
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
-pub fn random_fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
+/// A kind of fault that a profile can enable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FaultKind {
+    Crash,
+    PowerLoss,
+    CrashLeader,
+    Restart,
+    Partition,
+    IsolateLeader,
+    PacketLoss,
+    Latency,
+    Pause,
+    PauseLeader,
+    SlowProcess,
+    ClockJump,
+    DiskSlow,
+    DiskFull,
+    DiskRollback,
+    EngineDown,
+    EngineRestart,
+    EngineHang,
+    /// Pulls or starts fail.
+    EngineRefusals,
+    /// The engine's responses or events are lost.
+    EngineLosses,
+    IsolateLeaderCrashOthers,
+    KillContainer,
+    /// The network stalls, or its bandwidth is limited.
+    Congestion,
+    RingPartition,
+    Suspend,
+    ReplaceMachine,
+    Redeliver,
+}
+
+/// All kinds. Changing their order changes the plan of every seed.
+const FAULT_KINDS: [FaultKind; 27] = [
+    FaultKind::Crash,
+    FaultKind::PowerLoss,
+    FaultKind::CrashLeader,
+    FaultKind::Restart,
+    FaultKind::Partition,
+    FaultKind::IsolateLeader,
+    FaultKind::PacketLoss,
+    FaultKind::Latency,
+    FaultKind::Pause,
+    FaultKind::PauseLeader,
+    FaultKind::SlowProcess,
+    FaultKind::ClockJump,
+    FaultKind::DiskSlow,
+    FaultKind::DiskFull,
+    FaultKind::DiskRollback,
+    FaultKind::EngineDown,
+    FaultKind::EngineRestart,
+    FaultKind::EngineHang,
+    FaultKind::EngineRefusals,
+    FaultKind::EngineLosses,
+    FaultKind::IsolateLeaderCrashOthers,
+    FaultKind::KillContainer,
+    FaultKind::Congestion,
+    FaultKind::RingPartition,
+    FaultKind::Suspend,
+    FaultKind::ReplaceMachine,
+    FaultKind::Redeliver,
+];
+
+/// Adds faults of the profile's kinds at random intervals.
+pub fn add_random_faults(plan: &mut Plan, profile: Profile) {
+    let mut rng = Rng::for_purpose(plan.seed, "faults");
+    let kinds = enabled_kinds(profile, &mut rng);
+    if kinds.is_empty() {
+        return;
+    }
+
+    let interval_ms = rng.between(4_000, 25_000);
+    let mut at_ms = 15_000;
+    while at_ms + 5_000 < plan.secs * 1_000 {
+        let kind = choose(&mut rng, &kinds);
+        let fault = random_fault(kind, plan.nodes, &mut rng);
+        plan.faults.push(PlannedFault { at_ms, fault });
+        at_ms += rng.between(interval_ms / 4, interval_ms * 2);
+    }
+}
+
+/// Selects the kinds of faults for one plan. Only the profile `rewind` has disk rollbacks, and it
+/// always has them.
+fn enabled_kinds(profile: Profile, rng: &mut Rng) -> Vec<FaultKind> {
+    let permille = match profile {
+        Profile::Calm => return Vec::new(),
+        Profile::One => {
+            // Count from the kind after the disk rollback, so that it is never chosen.
+            let steps = 1 + rng.index(FAULT_KINDS.len() - 1);
+            let index = (FaultKind::DiskRollback as usize + steps) % FAULT_KINDS.len();
+            return vec![FAULT_KINDS[index]];
+        }
+        Profile::Storm => {
+            let all = FAULT_KINDS.into_iter();
+            return all
+                .filter(|kind| *kind != FaultKind::DiskRollback)
+                .collect();
+        }
+        Profile::Swarm => 350,
+        Profile::Rewind => 150,
+    };
+
+    let mut kinds = Vec::new();
+    for kind in FAULT_KINDS {
+        let is_drawn = rng.permille(permille);
+        let is_enabled = match kind {
+            FaultKind::DiskRollback => profile == Profile::Rewind,
+            _ => is_drawn,
+        };
+        if is_enabled {
+            kinds.push(kind);
+        }
+    }
+
+    kinds
+}
+
+/// Returns a fault of this kind with a random node and random parameters.
+fn random_fault(kind: FaultKind, nodes: usize, rng: &mut Rng) -> Fault {
     let node = rng.index(nodes);
     let brief = rng.between(50, 6_000);
     let long = rng.between(2_000, 45_000);
     let short_or_long = if rng.permille(500) { brief } else { long };
+
     match kind {
-        0 => Fault::Crash {
+        FaultKind::Crash => Fault::Crash {
             node,
             down_ms: short_or_long,
             power_loss: false,
         },
-        1 => Fault::Crash {
+        FaultKind::PowerLoss => Fault::Crash {
             node,
             down_ms: short_or_long,
             power_loss: true,
         },
-        2 => Fault::CrashLeader {
+        FaultKind::CrashLeader => Fault::CrashLeader {
             down_ms: short_or_long,
         },
-        3 => Fault::Restart {
+        FaultKind::Restart => Fault::Restart {
             node,
             down_ms: rng.between(1_500, 20_000),
         },
-        4 => random_partition(nodes, short_or_long, rng),
-        5 => Fault::IsolateLeader {
+        FaultKind::Partition => random_partition(nodes, short_or_long, rng),
+        FaultKind::IsolateLeader => Fault::IsolateLeader {
             duration_ms: short_or_long,
             bidirectional: rng.permille(600),
         },
-        6 => Fault::PacketLoss {
+        FaultKind::PacketLoss => Fault::PacketLoss {
             permille: rng.between(50, 500) as u32,
             duration_ms: short_or_long,
         },
-        7 => Fault::Latency {
+        FaultKind::Latency => Fault::Latency {
             extra_ms: rng.between(5, 800),
             duration_ms: short_or_long,
         },
-        8 => Fault::Pause {
+        FaultKind::Pause => Fault::Pause {
             node,
             duration_ms: short_or_long,
         },
-        9 => Fault::PauseLeader {
+        FaultKind::PauseLeader => Fault::PauseLeader {
             duration_ms: rng.between(500, 8_000),
         },
-        10 => Fault::SlowProcess {
+        FaultKind::SlowProcess => Fault::SlowProcess {
             node,
             cost_us: rng.between(100, 20_000),
             duration_ms: short_or_long,
         },
-        11 => Fault::ClockJump {
+        FaultKind::ClockJump => Fault::ClockJump {
             node,
             offset_ms: rng.between(0, 7_200_000) as i64 - 3_600_000,
         },
-        12 => Fault::DiskSlow {
+        FaultKind::DiskSlow => Fault::DiskSlow {
             node,
             extra_ms: rng.between(5, 2_000),
             duration_ms: short_or_long,
         },
         // Half of these are short enough that a waiting request still succeeds.
-        13 => Fault::DiskFull {
+        FaultKind::DiskFull => Fault::DiskFull {
             node,
             duration_ms: if rng.permille(500) {
                 rng.between(200, 1_500)
@@ -75,24 +194,24 @@ pub fn random_fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
                 short_or_long
             },
         },
-        DISK_ROLLBACK_KIND => Fault::DiskRollback {
+        FaultKind::DiskRollback => Fault::DiskRollback {
             node,
             snapshot_age_ms: rng.between(5_000, 60_000),
             down_ms: rng.between(500, 10_000),
         },
-        15 => Fault::EngineDown {
+        FaultKind::EngineDown => Fault::EngineDown {
             node,
             duration_ms: short_or_long,
         },
-        16 => Fault::EngineRestart {
+        FaultKind::EngineRestart => Fault::EngineRestart {
             node,
             duration_ms: brief,
         },
-        17 => Fault::EngineHang {
+        FaultKind::EngineHang => Fault::EngineHang {
             node,
             duration_ms: short_or_long,
         },
-        18 => match rng.below(2) {
+        FaultKind::EngineRefusals => match rng.below(2) {
             0 => Fault::PullsFail {
                 node,
                 duration_ms: long,
@@ -102,7 +221,7 @@ pub fn random_fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
                 duration_ms: long,
             },
         },
-        19 => match rng.below(2) {
+        FaultKind::EngineLosses => match rng.below(2) {
             0 => Fault::EngineResponsesLost {
                 node,
                 duration_ms: long,
@@ -112,15 +231,15 @@ pub fn random_fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
                 duration_ms: long,
             },
         },
-        20 => Fault::IsolateLeaderCrashOthers {
+        FaultKind::IsolateLeaderCrashOthers => Fault::IsolateLeaderCrashOthers {
             duration_ms: rng.between(1_000, 8_000),
             down_ms: rng.between(20, 600),
         },
-        21 => Fault::KillContainer {
+        FaultKind::KillContainer => Fault::KillContainer {
             node,
             nth: rng.index(6),
         },
-        22 => match rng.below(3) {
+        FaultKind::Congestion => match rng.below(3) {
             0 => Fault::NetworkStall {
                 node,
                 duration_ms: short_or_long,
@@ -131,19 +250,19 @@ pub fn random_fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
                 duration_ms: short_or_long,
             },
         },
-        23 => Fault::RingPartition {
+        FaultKind::RingPartition => Fault::RingPartition {
             order: shuffled(nodes, rng),
             duration_ms: short_or_long,
         },
-        24 => Fault::Suspend {
+        FaultKind::Suspend => Fault::Suspend {
             node,
             duration_ms: short_or_long,
         },
-        25 => Fault::ReplaceMachine {
+        FaultKind::ReplaceMachine => Fault::ReplaceMachine {
             node,
             down_ms: rng.between(1_000, 20_000),
         },
-        _ => Fault::Redeliver {
+        FaultKind::Redeliver => Fault::Redeliver {
             permille: rng.between(10, 300) as u32,
             duration_ms: long,
         },
@@ -154,18 +273,16 @@ pub fn random_fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
 /// different order. FoundationDB calls this "swizzle-clogging" and found it especially good at
 /// exposing bugs.
 fn staggered_stalls(nodes: usize, rng: &mut Rng) -> Fault {
-    let half = shuffled(nodes, rng).into_iter().take(nodes.div_ceil(2));
-    let stalls = half.map(|node| {
-        let from_ms = rng.between(0, 4_000);
-        Stall {
+    let mut stalls = Vec::new();
+    for node in shuffled(nodes, rng).into_iter().take(nodes.div_ceil(2)) {
+        stalls.push(Stall {
             node,
-            from_ms,
+            from_ms: rng.between(0, 4_000),
             until_ms: rng.between(4_000, 12_000),
-        }
-    });
-    Fault::StaggeredStalls {
-        stalls: stalls.collect(),
+        });
     }
+
+    Fault::StaggeredStalls { stalls }
 }
 
 /// Returns a one-way or two-way partition: two halves, one isolated node, two groups with a bridge
@@ -183,6 +300,7 @@ fn random_partition(nodes: usize, duration_ms: u64, rng: &mut Rng) -> Fault {
         ),
         _ => (vec![order[0]], vec![order[nodes - 1]]),
     };
+
     Fault::Partition {
         from,
         to,
@@ -193,7 +311,7 @@ fn random_partition(nodes: usize, duration_ms: u64, rng: &mut Rng) -> Fault {
 
 /// A fault that the regular generator is unlikely to produce. Each one uses its own random stream,
 /// so adding one does not change the rest of a seed's plan.
-pub struct RareFault {
+struct RareFault {
     /// Seeds the random stream. Do not change it.
     purpose: &'static str,
     /// Probability in permille that a plan contains the fault, for the profiles one, swarm, storm
@@ -202,7 +320,7 @@ pub struct RareFault {
     fault: fn(&Plan, &mut Rng) -> Option<PlannedFault>,
 }
 
-pub const RARE_FAULTS: [RareFault; 7] = [
+const RARE_FAULTS: [RareFault; 7] = [
     RareFault {
         purpose: "wall leap",
         permille: [60, 150, 300, 150],
@@ -240,18 +358,30 @@ pub const RARE_FAULTS: [RareFault; 7] = [
     },
 ];
 
+/// Adds each rare fault with its probability for this profile.
+pub fn add_rare_faults(plan: &mut Plan, profile: Profile) {
+    for rare in RARE_FAULTS {
+        rare.add_to(plan, profile);
+    }
+}
+
 impl RareFault {
-    pub fn add_to(&self, plan: &mut Plan, profile: Profile) {
-        let mut rng = Rng::for_purpose(plan.seed, &format!("{} of {}", self.purpose, plan.profile));
+    fn add_to(&self, plan: &mut Plan, profile: Profile) {
+        let mut rng = stream(plan, self.purpose);
+        let [one, swarm, storm, rewind] = self.permille;
         let permille = match profile {
             Profile::Calm => 0,
-            Profile::One => self.permille[0],
-            Profile::Swarm => self.permille[1],
-            Profile::Storm => self.permille[2],
-            Profile::Rewind => self.permille[3],
+            Profile::One => one,
+            Profile::Swarm => swarm,
+            Profile::Storm => storm,
+            Profile::Rewind => rewind,
         };
-        if rng.permille(permille) {
-            plan.faults.extend((self.fault)(plan, &mut rng));
+        if !rng.permille(permille) {
+            return;
+        }
+
+        if let Some(fault) = (self.fault)(plan, &mut rng) {
+            plan.faults.push(fault);
         }
     }
 }
@@ -265,7 +395,9 @@ fn large_clock_jump(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     } else {
         -offset_ms
     };
-    let (duration_ms, replace_after_ms) = (rng.between(1_000, 40_000), rng.between(1_000, 20_000));
+    let duration_ms = rng.between(1_000, 40_000);
+    let replace_after_ms = rng.between(1_000, 20_000);
+
     let fault = Fault::LargeClockJump {
         node: rng.index(plan.nodes),
         offset_ms,
@@ -281,10 +413,10 @@ fn second_clock_jump(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
         .faults
         .iter()
         .find(|planned| matches!(planned.fault, Fault::LargeClockJump { .. }))?;
-    Some(PlannedFault {
-        at_ms: first.at_ms + rng.below(first.fault.duration_ms()),
-        ..large_clock_jump(plan, rng)?
-    })
+
+    let at_ms = first.at_ms + rng.below(first.fault.duration_ms());
+    let fault = large_clock_jump(plan, rng)?.fault;
+    Some(PlannedFault { at_ms, fault })
 }
 
 /// Limits the bandwidth to little more than an idle cluster needs.

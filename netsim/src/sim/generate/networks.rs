@@ -2,8 +2,10 @@
 //!
 //! A few networks exist during the whole run. Two others are created, used and removed repeatedly.
 
+use super::operations::update;
+use super::{choose, shuffled, stream};
 use crate::rng::Rng;
-use crate::sim::plan::{Change, NetworkAttachment, NetworkParams, Op, Plan, PlannedOp};
+use crate::sim::plan::{Change, NetworkAttachment, NetworkParams, Op, Plan};
 
 /// The attachable network that exists during the whole run.
 const SHARED: &str = "shared";
@@ -13,12 +15,13 @@ const TEMPORARY: [&str; 2] = ["temp", "twin"];
 /// Adds networks to a plan and attaches its services to them. Uses its own random stream, so the
 /// rest of the plan does not change.
 pub fn add_networks(plan: &mut Plan) {
-    let rng = Rng::for_purpose(plan.seed, &format!("networks of {}", plan.profile));
+    let rng = stream(plan, "networks");
     let mut generator = Generator {
         plan,
         rng,
         services: Vec::new(),
     };
+
     generator.choose_routers();
     generator.attach_services();
     generator.create_permanent_networks();
@@ -34,7 +37,7 @@ struct Generator<'a> {
 impl Generator<'_> {
     fn choose_routers(&mut self) {
         let conditions = &mut self.plan.conditions;
-        conditions.router_stall_permille = *self.rng.pick(&[0, 5, 30]).unwrap_or(&0);
+        conditions.router_stall_permille = choose(&mut self.rng, &[0, 5, 30]);
         if self.rng.permille(200) {
             conditions
                 .nodes_without_router
@@ -48,24 +51,32 @@ impl Generator<'_> {
             let Op::Create { service, spec } = &mut op.op else {
                 continue;
             };
+
             spec.networks = self.random_attachments(service);
             // DNS round robin excludes ports on the routing mesh.
-            spec.dns_round_robin = spec.port == 0 && self.rng.permille(600);
+            if spec.port == 0 {
+                spec.dns_round_robin = self.rng.permille(600);
+            }
+
             if !self.services.contains(service) {
                 self.services.push(service.clone());
             }
         }
+
         self.plan.ops = ops;
     }
 
     /// Returns some of the permanent networks in a random order. The result is sometimes empty.
     fn random_attachments(&mut self, service: &str) -> Vec<NetworkAttachment> {
-        let count = *self.rng.pick(&[0, 1, 1, 1, 1, 2, 2, 3]).unwrap_or(&1);
-        let order = super::shuffled(PERMANENT.len(), &mut self.rng);
-        order[..count]
-            .iter()
-            .map(|index| self.attachment(service, PERMANENT[*index]))
-            .collect()
+        let count = choose(&mut self.rng, &[0, 1, 1, 1, 1, 2, 2, 3]);
+        let order = shuffled(PERMANENT.len(), &mut self.rng);
+
+        let mut attachments = Vec::new();
+        for index in &order[..count] {
+            attachments.push(self.attachment(service, PERMANENT[*index]));
+        }
+
+        attachments
     }
 
     fn attachment(&mut self, service: &str, network: &str) -> NetworkAttachment {
@@ -75,6 +86,7 @@ impl Generator<'_> {
             1 => vec!["App".to_owned()],
             _ => Vec::new(),
         };
+
         NetworkAttachment {
             network: network.to_owned(),
             aliases,
@@ -82,10 +94,13 @@ impl Generator<'_> {
     }
 
     fn create_permanent_networks(&mut self) {
-        let small = self
-            .rng
-            .pick(&["10.9.0.0/29", "10.9.0.0/28", "10.9.0.0/28", "10.9.0.0/27"]);
+        let small = choose(
+            &mut self.rng,
+            &["10.9.0.0/29", "10.9.0.0/28", "10.9.0.0/28", "10.9.0.0/27"],
+        );
         let shared = self.rng.permille(500).then(|| "10.9.1.0/26".to_owned());
+
+        // These are in the order of `PERMANENT`.
         let specs = [
             NetworkParams::default(),
             NetworkParams {
@@ -93,7 +108,7 @@ impl Generator<'_> {
                 ..NetworkParams::default()
             },
             NetworkParams {
-                subnet: small.map(|subnet| (*subnet).to_owned()),
+                subnet: Some(small.to_owned()),
                 ..NetworkParams::default()
             },
             NetworkParams {
@@ -102,17 +117,13 @@ impl Generator<'_> {
                 internal: self.rng.permille(200),
             },
         ];
+
         for (network, spec) in PERMANENT.into_iter().zip(specs) {
             let op = Op::CreateNetwork {
                 network: network.to_owned(),
                 spec,
             };
-            self.plan.ops.push(PlannedOp {
-                at_ms: 2_000,
-                node: 0,
-                retry_after_ms: None,
-                op,
-            });
+            self.plan.add_op(2_000, 0, op);
         }
     }
 
@@ -128,19 +139,13 @@ impl Generator<'_> {
                     self.add(at_ms, Op::Update { service, change });
                 }
                 5 => {
-                    let pool = self
-                        .rng
-                        .pick(&["10.192.0.0/10", "10.0.0.0/14", "172.24.0.0/20"]);
-                    let pool = pool.copied().unwrap_or_default().to_owned();
-                    let encrypted = self.rng.permille(500);
-                    self.add(
-                        at_ms,
-                        Op::NetworkSettings {
-                            pool,
-                            subnet_prefix_len: 24,
-                            encrypted,
-                        },
-                    );
+                    let pools = ["10.192.0.0/10", "10.0.0.0/14", "172.24.0.0/20"];
+                    let op = Op::NetworkSettings {
+                        pool: choose(&mut self.rng, &pools).to_owned(),
+                        subnet_prefix_len: 24,
+                        encrypted: self.rng.permille(500),
+                    };
+                    self.add(at_ms, op);
                 }
                 _ => at_ms = self.use_temporary_network(at_ms, &service),
             }
@@ -157,6 +162,7 @@ impl Generator<'_> {
                 network: network.to_owned(),
             },
         );
+
         if self.rng.permille(600) {
             let at_ms = at_ms + self.rng.between(500, 60_000);
             self.add(at_ms, Op::RemoveContainer { container });
@@ -171,64 +177,53 @@ impl Generator<'_> {
         if self.rng.permille(500) {
             self.create_temporary_network(at_ms);
         }
+
         at_ms += self.rng.between(5, 3_000);
         if self.rng.permille(300) {
             self.add_standalone_container(at_ms, network);
         }
+
         let mut networks = self.random_attachments(service);
         networks.push(self.attachment(service, network));
-        self.add(
-            at_ms,
-            Op::Update {
-                service: service.to_owned(),
-                change: Change::Networks(networks.clone()),
-            },
-        );
+        self.add(at_ms, update(service, Change::Networks(networks.clone())));
+
         // Another operator removes the network at the same time, or replaces it.
         if self.rng.permille(150) {
-            self.add(
-                at_ms,
-                Op::RemoveNetwork {
-                    network: network.to_owned(),
-                },
-            );
+            self.remove_network(at_ms, network);
             let at_ms = at_ms + self.rng.between(1, 5_000);
             self.create_temporary_network(at_ms);
         }
+
         at_ms += self.rng.between(5_000, 30_000);
         networks.pop();
-        self.add(
-            at_ms,
-            Op::Update {
-                service: service.to_owned(),
-                change: Change::Networks(networks),
-            },
-        );
+        self.add(at_ms, update(service, Change::Networks(networks)));
+
         at_ms += self.rng.between(1_000, 25_000);
         for network in TEMPORARY {
-            self.add(
-                at_ms,
-                Op::RemoveNetwork {
-                    network: network.to_owned(),
-                },
-            );
+            self.remove_network(at_ms, network);
         }
+
         at_ms
     }
 
+    fn remove_network(&mut self, at_ms: u64, network: &str) {
+        let network = network.to_owned();
+        self.add(at_ms, Op::RemoveNetwork { network });
+    }
+
+    /// Creates one of the temporary networks, and returns its name.
     fn create_temporary_network(&mut self, at_ms: u64) -> &'static str {
-        let network = TEMPORARY[self.rng.index(TEMPORARY.len())];
-        let subnet = self
-            .rng
-            .pick(&[None, Some("10.9.2.0/28"), Some("10.9.2.0/27")])
-            .copied()
-            .flatten();
-        let (internal, attachable) = (self.rng.permille(300), self.rng.permille(300));
+        let network = choose(&mut self.rng, &TEMPORARY);
+        let subnet = choose(
+            &mut self.rng,
+            &[None, Some("10.9.2.0/28"), Some("10.9.2.0/27")],
+        );
         let spec = NetworkParams {
             subnet: subnet.map(str::to_owned),
-            internal,
-            attachable,
+            internal: self.rng.permille(300),
+            attachable: self.rng.permille(300),
         };
+
         self.add(
             at_ms,
             Op::CreateNetwork {
@@ -243,12 +238,7 @@ impl Generator<'_> {
     fn add(&mut self, at_ms: u64, op: Op) {
         let node = self.rng.index(self.plan.nodes);
         if at_ms + 2_000 < self.plan.secs * 1_000 {
-            self.plan.ops.push(PlannedOp {
-                at_ms,
-                node,
-                retry_after_ms: None,
-                op,
-            });
+            self.plan.add_op(at_ms, node, op);
         }
     }
 }

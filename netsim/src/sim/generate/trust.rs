@@ -1,77 +1,54 @@
 //! Adds join tokens, workers, sealed values and key rotations to a plan. Each part uses its own
 //! random stream, so the rest of the plan does not change.
 
-use super::{Profile, random_time_ms, shuffled};
+use super::{Profile, allows_more_faults, choose, random_time_ms, shuffled, stream};
 use crate::rng::Rng;
-use crate::sim::plan::{Change, Fault, Op, Plan, PlannedFault, PlannedOp};
+use crate::sim::plan::{Change, Fault, Op, Plan, PlannedFault};
 
 /// Adds tokens to a quarter of the plans, and workers to another random quarter. Those plans, and a
 /// fifth of the others, also get sealed values and rotations.
 pub fn add_trust_operations(plan: &mut Plan, profile: Profile) {
-    let [mut tokens, mut workers, mut sealing, mut faults] =
-        ["tokens", "workers", "sealing", "trust faults"]
-            .map(|purpose| Rng::for_purpose(plan.seed, &format!("{purpose} of {}", plan.profile)));
     let first_new = plan.ops.len();
-    if tokens.permille(250) {
-        add_tokens(plan, &mut tokens);
+
+    let mut rng = stream(plan, "tokens");
+    if rng.permille(250) {
+        add_tokens(plan, &mut rng);
     }
-    if workers.permille(250) && plan.nodes > 1 {
-        add_workers(plan, &mut workers);
+
+    let mut rng = stream(plan, "workers");
+    if rng.permille(250) && plan.nodes > 1 {
+        add_workers(plan, &mut rng);
     }
-    if sealing.permille(200) || plan.ops.len() > first_new {
-        add_sealed_values(plan, &mut sealing);
-        add_rotations(plan, profile, &mut sealing);
+
+    let mut rng = stream(plan, "sealing");
+    if rng.permille(200) || plan.ops.len() > first_new {
+        add_sealed_values(plan, &mut rng);
+        add_rotations(plan, profile, &mut rng);
+        add_removal(plan, &mut rng);
     }
+
     if profile == Profile::Rewind && !plan.conditions.workers.is_empty() {
         keep_rollbacks_of_workers(plan);
     }
-    // R2 is checked only if a power failure is the only recent fault.
-    let checks_survivors = profile == Profile::One
-        && plan
-            .faults
-            .iter()
-            .any(|f| matches!(f.fault, Fault::PowerOffOthers { .. }));
-    if profile != Profile::Calm && !checks_survivors {
-        add_leader_faults(plan, first_new, &mut faults);
+    if allows_more_faults(plan, profile) {
+        let mut rng = stream(plan, "trust faults");
+        add_leader_faults(plan, first_new, &mut rng);
     }
 }
 
+/// Adds an operation on a random node.
 fn add(plan: &mut Plan, rng: &mut Rng, at_ms: u64, op: Op) {
-    plan.ops.push(PlannedOp {
-        at_ms,
-        node: rng.index(plan.nodes),
-        retry_after_ms: None,
-        op,
-    });
+    plan.add_op(at_ms, rng.index(plan.nodes), op);
 }
 
 /// Obtains tokens, sometimes invalidates them, and uses each several times. At most two of those
 /// uses start an agent.
 fn add_tokens(plan: &mut Plan, rng: &mut Rng) {
-    let mut machines = rng.between(1, 2);
+    let mut machines_left = rng.between(1, 2);
     for n in 0..rng.between(2, 4) {
-        let (token, worker, created_ms) = (
-            format!("t{n}"),
-            rng.permille(400),
-            random_time_ms(plan, rng),
-        );
-        let lifetime_s = *rng.pick(&[8, 3_600, 3_600]).unwrap_or(&3_600);
-        let op = match rng.below(4) {
-            0 => Op::ReadToken {
-                token: token.clone(),
-                worker,
-            },
-            uses => {
-                let max_uses = (uses < 3).then_some(uses as u32);
-                Op::CreateToken {
-                    token: token.clone(),
-                    worker,
-                    lifetime_s,
-                    max_uses,
-                }
-            }
-        };
-        add(plan, rng, created_ms, op);
+        let token = format!("t{n}");
+        let created_ms = obtain_token(plan, rng, &token);
+
         if rng.permille(500) {
             let op = if rng.permille(500) {
                 Op::RotateTokens
@@ -83,43 +60,70 @@ fn add_tokens(plan: &mut Plan, rng: &mut Rng) {
             let at_ms = created_ms + rng.between(100, 12_000);
             add(plan, rng, at_ms, op);
         }
+
         let mut at_ms = created_ms + rng.between(50, 5_000);
         for _ in 0..rng.between(2, 4) {
             let token = token.clone();
-            let has_machine = machines > 0 && rng.permille(300);
-            machines -= u64::from(has_machine);
-            add(
-                plan,
-                rng,
-                at_ms,
-                if has_machine {
-                    Op::Join { token: Some(token) }
-                } else {
-                    Op::AbandonedJoin { token }
-                },
-            );
-            at_ms += if rng.permille(300) {
-                0
+            let has_machine = if machines_left > 0 {
+                rng.permille(300)
             } else {
-                rng.between(1, 8_000)
+                false
             };
+            let op = if has_machine {
+                machines_left -= 1;
+                Op::Join { token: Some(token) }
+            } else {
+                Op::AbandonedJoin { token }
+            };
+            add(plan, rng, at_ms, op);
+
+            let is_next_simultaneous = rng.permille(300);
+            if !is_next_simultaneous {
+                at_ms += rng.between(1, 8_000);
+            }
         }
     }
 }
 
+/// Reads a standing token, or issues one with a limit of one use, two uses or none. Returns the
+/// time of that operation.
+fn obtain_token(plan: &mut Plan, rng: &mut Rng, name: &str) -> u64 {
+    let token = name.to_owned();
+    let worker = rng.permille(400);
+    let at_ms = random_time_ms(plan, rng);
+    let lifetime_s = choose(rng, &[8, 3_600, 3_600]);
+
+    let op = match rng.below(4) {
+        0 => Op::ReadToken { token, worker },
+        uses => Op::CreateToken {
+            token,
+            worker,
+            lifetime_s,
+            max_uses: (uses < 3).then_some(uses as u32),
+        },
+    };
+    add(plan, rng, at_ms, op);
+
+    at_ms
+}
+
 /// Makes some of the initial nodes workers, and changes roles later.
 fn add_workers(plan: &mut Plan, rng: &mut Rng) {
+    // Node 0 is the founder, so it is a full node.
     let count = 1 + rng.index(plan.nodes - 1);
     plan.conditions.workers = shuffled(plan.nodes - 1, rng)
         .into_iter()
         .take(count)
         .map(|n| n + 1)
         .collect();
-    let mut workers = plan.conditions.workers.clone();
-    let mut times: Vec<u64> = (0..rng.below(5))
-        .map(|_| random_time_ms(plan, rng))
-        .collect();
+
+    let mut times = Vec::new();
+    for _ in 0..rng.below(5) {
+        times.push(random_time_ms(plan, rng));
+    }
     times.sort_unstable();
+
+    let mut workers = plan.conditions.workers.clone();
     for at_ms in times {
         let target = rng.index(plan.nodes);
         if workers.contains(&target) {
@@ -130,8 +134,10 @@ fn add_workers(plan: &mut Plan, rng: &mut Rng) {
             add(plan, rng, at_ms, Op::Demote { target });
         }
     }
+
     for _ in 0..4 {
-        let (at_ms, target) = (random_time_ms(plan, rng), rng.index(plan.nodes));
+        let at_ms = random_time_ms(plan, rng);
+        let target = rng.index(plan.nodes);
         add(plan, rng, at_ms, Op::RequestAllKeys { target });
     }
 }
@@ -151,7 +157,11 @@ fn keep_rollbacks_of_workers(plan: &mut Plan) {
                 .iter()
                 .all(|planned| planned.op != Op::Promote { target: node })
     };
-    faults.retain(|planned| !matches!(planned.fault, Fault::DiskRollback { node, .. } if !is_always_worker(node)));
+
+    faults.retain(|planned| match planned.fault {
+        Fault::DiskRollback { node, .. } => is_always_worker(node),
+        _ => true,
+    });
 }
 
 /// Gives the services environment values and secrets, and changes them.
@@ -175,6 +185,7 @@ fn add_sealed_values(plan: &mut Plan, rng: &mut Rng) {
             Change::Secret(secret)
         };
         add(plan, rng, at_ms, Op::Update { service, change });
+
         at_ms += rng.between(2_000, 15_000 * version);
         if at_ms + 5_000 >= plan.secs * 1_000 {
             break;
@@ -182,6 +193,7 @@ fn add_sealed_values(plan: &mut Plan, rng: &mut Rng) {
     }
 }
 
+/// Adds up to four rotations of the node keys or the cluster key.
 fn add_rotations(plan: &mut Plan, profile: Profile, rng: &mut Rng) {
     for _ in 0..rng.below(5) {
         // A disk from before a rotation has a signing key that the other nodes refuse.
@@ -193,12 +205,21 @@ fn add_rotations(plan: &mut Plan, profile: Profile, rng: &mut Rng) {
         let at_ms = random_time_ms(plan, rng);
         add(plan, rng, at_ms, op);
     }
+}
+
+/// Sometimes removes a node if the plan has no removal yet. A removal replaces the cluster key.
+fn add_removal(plan: &mut Plan, rng: &mut Rng) {
     let has_removal = plan
         .ops
         .iter()
         .any(|planned| matches!(planned.op, Op::RemoveNode { .. }));
-    if !has_removal && plan.nodes > 3 && rng.permille(400) {
-        let (at_ms, target) = (random_time_ms(plan, rng), rng.index(plan.nodes));
+    if has_removal || plan.nodes <= 3 {
+        return;
+    }
+
+    if rng.permille(400) {
+        let at_ms = random_time_ms(plan, rng);
+        let target = rng.index(plan.nodes);
         add(plan, rng, at_ms, Op::RemoveNode { target });
     }
 }
@@ -207,9 +228,13 @@ fn add_rotations(plan: &mut Plan, profile: Profile, rng: &mut Rng) {
 /// round trips, so it rarely meets a random fault.
 fn add_leader_faults(plan: &mut Plan, first: usize, rng: &mut Rng) {
     for planned in &plan.ops[first..] {
-        if planned.at_ms < 15_000 || matches!(planned.op, Op::Update { .. }) || !rng.permille(120) {
+        if planned.at_ms < 15_000 || matches!(planned.op, Op::Update { .. }) {
             continue;
         }
+        if !rng.permille(120) {
+            continue;
+        }
+
         let fault = if rng.permille(500) {
             Fault::IsolateLeader {
                 duration_ms: rng.between(4_000, 15_000),
