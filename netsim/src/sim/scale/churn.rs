@@ -2,7 +2,7 @@
 
 use super::cluster::plan;
 use crate::sim::clock::{MS, SECOND};
-use crate::sim::plan::{NetworkParams, Op, PlannedOp, ServiceParams};
+use crate::sim::plan::{NetworkParams, Op, Plan, ServiceParams};
 use crate::sim::world::World;
 use peer_core::inspect::key_on_disk;
 use peer_model::record::{Key, Record};
@@ -54,84 +54,33 @@ pub struct Churn {
 pub fn measure(nodes: usize, names: usize, seed: u64) -> Churn {
     let mut plan = plan(PERMANENT_NODES, seed);
     plan.conditions.tombstone_retention_s = Some(TOMBSTONE_RETENTION_S);
-    let mut add = |at_ms, node, op| {
-        plan.ops.push(PlannedOp {
-            at_ms,
-            node,
-            retry_after_ms: None,
-            op,
-        })
-    };
+
     let global = ServiceParams {
         replicas: None,
         ..ServiceParams::plain(1, 0)
     };
-    add(
-        5_000,
-        0,
-        Op::Create {
-            service: "global".to_owned(),
-            spec: global,
-        },
-    );
-    let start_of = |wave: usize| START_MS + wave as u64 * WAVE_INTERVAL_MS;
-    for n in 0..nodes {
-        let at = start_of(n / WAVE_SIZE);
-        add(at, 0, Op::Join { token: None });
-        add(
-            at + WAVE_INTERVAL_MS * 9 / 10,
-            n % PERMANENT_NODES,
-            Op::RemoveNode {
-                target: PERMANENT_NODES + n,
-            },
-        );
-    }
-    for n in 0..names {
-        let (at, node, name) = (start_of(n), n % PERMANENT_NODES, format!("name-{n}"));
-        let network = NetworkParams {
-            subnet: None,
-            internal: false,
-            attachable: false,
-        };
-        add(
-            at,
-            node,
-            Op::Create {
-                service: name.clone(),
-                spec: ServiceParams::plain(1, 0),
-            },
-        );
-        add(
-            at,
-            node,
-            Op::CreateNetwork {
-                network: name.clone(),
-                spec: network,
-            },
-        );
-        add(
-            at + WAVE_INTERVAL_MS,
-            node,
-            Op::RemoveService {
-                service: name.clone(),
-            },
-        );
-        add(
-            at + WAVE_INTERVAL_MS,
-            node,
-            Op::RemoveNetwork { network: name },
-        );
-    }
-    let end_ms = start_of(names.max(nodes / WAVE_SIZE)) + COLLECTION_MS;
-    add(end_ms + 1, 0, Op::Join { token: None });
+    let op = Op::Create {
+        service: "global".to_owned(),
+        spec: global,
+    };
+    plan.add_op(5_000, 0, op);
+    add_temporary_nodes(&mut plan, nodes);
+    add_temporary_names(&mut plan, names);
+
+    // One more node joins after the collection.
+    let end_ms = wave_start_ms(names.max(nodes / WAVE_SIZE)) + COLLECTION_MS;
+    plan.add_op(end_ms + 1, 0, Op::Join { token: None });
 
     let mut world = World::for_benchmark(&plan, SECOND);
     world.run_to((START_MS - 1) * MS);
     let before = state_size(&world);
+
     world.run_to(end_ms * MS);
     let after = state_size(&world);
+
     world.run_to(end_ms * MS + 10 * SECOND);
     let banned_by_new_node = world.cluster.nodes[PERMANENT_NODES + nodes].banned.len();
+
     Churn {
         before,
         after,
@@ -140,42 +89,83 @@ pub fn measure(nodes: usize, names: usize, seed: u64) -> Churn {
     }
 }
 
-fn state_size(world: &World) -> StateSize {
-    let mut size = StateSize::default();
-    for (n, core) in world
-        .cluster
-        .nodes
-        .running_cores()
-        .filter(|(n, _)| *n < PERMANENT_NODES)
-    {
-        let (store, disk) = (
-            core.inspect().store(),
-            world.cluster.nodes[n].disk.image().to_map(),
-        );
-        let is_key = |record: &&Record| {
-            matches!(
-                record.key,
-                Key::ClusterKey(_) | Key::KeyGrant(..) | Key::CurrentKey
-            )
+fn wave_start_ms(wave: usize) -> u64 {
+    START_MS + wave as u64 * WAVE_INTERVAL_MS
+}
+
+/// Joins nodes in waves, and removes each wave just before the next one.
+fn add_temporary_nodes(plan: &mut Plan, count: usize) {
+    for n in 0..count {
+        let joins_ms = wave_start_ms(n / WAVE_SIZE);
+        plan.add_op(joins_ms, 0, Op::Join { token: None });
+
+        let removed_ms = joins_ms + WAVE_INTERVAL_MS * 9 / 10;
+        let target = PERMANENT_NODES + n;
+        plan.add_op(removed_ms, n % PERMANENT_NODES, Op::RemoveNode { target });
+    }
+}
+
+/// Creates one service and one network in each wave, and removes them in the next.
+fn add_temporary_names(plan: &mut Plan, count: usize) {
+    for n in 0..count {
+        let node = n % PERMANENT_NODES;
+        let name = format!("name-{n}");
+
+        let service = Op::Create {
+            service: name.clone(),
+            spec: ServiceParams::plain(1, 0),
         };
-        let (audit_entries, key_records) =
-            (store.audit_count(), store.records().filter(is_key).count());
-        let disk = disk
+        let network = Op::CreateNetwork {
+            network: name.clone(),
+            spec: NetworkParams::default(),
+        };
+        plan.add_op(wave_start_ms(n), node, service);
+        plan.add_op(wave_start_ms(n), node, network);
+
+        let service = Op::RemoveService {
+            service: name.clone(),
+        };
+        let network = Op::RemoveNetwork { network: name };
+        plan.add_op(wave_start_ms(n + 1), node, service);
+        plan.add_op(wave_start_ms(n + 1), node, network);
+    }
+}
+
+fn state_size(world: &World) -> StateSize {
+    let nodes = &world.cluster.nodes;
+    let mut size = StateSize::default();
+    for (n, core) in nodes.running_cores().filter(|(n, _)| *n < PERMANENT_NODES) {
+        let store = core.inspect().store();
+        let audit_entries = store.audit_count();
+        let key_records = store.records().filter(|record| is_key(record)).count();
+        let members = core.inspect().membership().members().count();
+        let disk_bytes = nodes[n]
+            .disk
+            .image()
+            .to_map()
             .iter()
-            .filter(|(key, _)| !matches!(key_on_disk(key), Some(Key::Audit(_))));
+            .filter(|(key, _)| !matches!(key_on_disk(key), Some(Key::Audit(_))))
+            .map(|(key, value)| key.len() + value.len())
+            .sum();
+
         size = StateSize {
             records: size.records.max(store.len() - audit_entries - key_records),
             audit_entries: size.audit_entries.max(audit_entries),
             key_records: size.key_records.max(key_records),
             logs: size.logs.max(store.version_vector().len()),
-            members: size
-                .members
-                .max(core.inspect().membership().members().count()),
+            members: size.members.max(members),
             acks: size.acks.max(store.tracked_acks()),
-            disk_bytes: size
-                .disk_bytes
-                .max(disk.map(|(key, value)| key.len() + value.len()).sum()),
+            disk_bytes: size.disk_bytes.max(disk_bytes),
         };
     }
+
     size
+}
+
+/// Returns whether a record belongs to a cluster key.
+fn is_key(record: &Record) -> bool {
+    matches!(
+        record.key,
+        Key::ClusterKey(_) | Key::KeyGrant(..) | Key::CurrentKey
+    )
 }

@@ -2,8 +2,9 @@
 //!
 //! Three real cores deploy services with a published port and a network, update and inspect them,
 //! drain a node and remove the services. The drivers respond at once and check no invariant, so the
-//! cores execute nearly all instructions. The number of concurrent updates is the same at every size.
-//! The cost per task therefore grows only if handling one change visits other tasks or services.
+//! cores execute nearly all instructions. The number of concurrent updates is the same at every
+//! size. The cost per task therefore grows only if handling one change visits other tasks or
+//! services.
 
 use super::scheduler_bench::{boot_config, clock_at, engine_info, id};
 use crate::sim::clock::{MS, SECOND};
@@ -12,7 +13,8 @@ use crate::sim::spec;
 use peer_core::Core;
 use peer_core::io::{Effect, Event, MeshEvent, NetworkEvent, Request, RequestId};
 use peer_model::engine::{
-    ContainerState, ContainersByTask, EngineEvent, EngineOp, Health, ObservedContainer,
+    ContainerPlan, ContainerState, ContainersByTask, EngineEvent, EngineOp, Health,
+    ObservedContainer,
 };
 use peer_model::ids::{ClusterId, ServiceId};
 use peer_model::network::{NetworkSupport, NodeNetwork};
@@ -21,6 +23,7 @@ use peer_model::object::ObjectKind;
 use std::collections::{BTreeMap, VecDeque};
 use std::hint::black_box;
 use std::net::IpAddr;
+use std::ops::Range;
 
 const NODES: usize = 3;
 /// The number of tasks that change at the same time.
@@ -76,23 +79,46 @@ struct Cluster {
 ///
 /// Fails if a size exceeds a limit of the cluster, or if the cores do not converge.
 pub fn run(services: usize, replicas: usize) -> Result<(), LifecycleError> {
+    let workload = Workload { services, replicas };
     let mut cluster = Cluster::form()?;
+
+    create_network(&mut cluster)?;
+    workload.deploy(&mut cluster)?;
+    workload.update(&mut cluster)?;
+    workload.drain(&mut cluster)?;
+    workload.remove(&mut cluster)
+}
+
+fn create_network(cluster: &mut Cluster) -> Result<(), LifecycleError> {
     let network = NetworkParams {
         subnet: Some("10.200.0.0/15".to_owned()),
         internal: false,
         attachable: false,
     };
-    let spec_json = spec::network_json("net", &network);
     cluster.request(Request::CreateObject {
         kind: ObjectKind::Network,
-        spec_json,
+        spec_json: spec::network_json("net", &network),
         data: Vec::new(),
     });
-    cluster.run_until("creating the network", |_| true)?;
+    cluster.run_until("creating the network", |_| true)
+}
 
-    let cluster_id = cluster.id;
-    let service_id = |n: usize| ServiceId::from_name(cluster_id, &format!("s{n}"));
-    let spec_json = |n: usize, image: &str| {
+/// The size of the workload. Services are numbered from 0.
+struct Workload {
+    services: usize,
+    replicas: usize,
+}
+
+impl Workload {
+    /// Iterates over the groups of services that change at the same time.
+    fn batches(&self) -> impl Iterator<Item = Range<usize>> {
+        let size = (BATCH / self.replicas.max(1)).max(1);
+        (0..self.services)
+            .step_by(size)
+            .map(move |first| first..self.services.min(first + size))
+    }
+
+    fn spec_json(&self, n: usize, image: &str) -> String {
         let port = if n < PUBLISHED_SERVICES {
             8_000 + n as u16
         } else {
@@ -106,109 +132,159 @@ pub fn run(services: usize, replicas: usize) -> Result<(), LifecycleError> {
                 network: "net".to_owned(),
                 aliases: Vec::new(),
             }],
-            ..ServiceParams::plain(replicas as u64, port)
+            ..ServiceParams::plain(self.replicas as u64, port)
         };
-        spec::spec_json(&format!("s{n}"), &params)
-    };
-    let numbers: Vec<usize> = (0..services).collect();
-    let batches = || {
-        numbers
-            .chunks((BATCH / replicas.max(1)).max(1))
-            .map(|batch| (batch, batch[batch.len() - 1] + 1))
-    };
-    for (batch, done) in batches() {
-        for n in batch {
-            cluster.request(Request::CreateService {
-                spec_json: spec_json(*n, "app:1"),
-                auth: None,
-            });
+
+        spec::spec_json(&service_name(n), &params)
+    }
+
+    fn deploy(&self, cluster: &mut Cluster) -> Result<(), LifecycleError> {
+        for batch in self.batches() {
+            let deployed = batch.end * self.replicas;
+            for n in batch {
+                cluster.request(Request::CreateService {
+                    spec_json: self.spec_json(n, "app:1"),
+                    auth: None,
+                });
+            }
+            cluster.run_until("deploying", |cluster| cluster.running("app:1") == deployed)?;
         }
-        cluster.run_until("deploying", |cluster| {
-            cluster.running("app:1") == done * replicas
-        })?;
+
+        Ok(())
     }
-    for (batch, done) in batches() {
-        for n in batch {
-            let (id, spec_json) = (service_id(*n), spec_json(*n, "app:2"));
-            cluster.request(Request::UpdateService {
-                id,
-                version: None,
-                spec_json,
-                auth: None,
-            });
+
+    /// Updates the image of each service, and then inspects that service.
+    fn update(&self, cluster: &mut Cluster) -> Result<(), LifecycleError> {
+        for batch in self.batches() {
+            let updated = batch.end * self.replicas;
+            for n in batch.clone() {
+                cluster.request(Request::UpdateService {
+                    id: ServiceId::from_name(cluster.id, &service_name(n)),
+                    version: None,
+                    spec_json: self.spec_json(n, "app:2"),
+                    auth: None,
+                });
+            }
+            cluster.run_until("updating", |cluster| cluster.running("app:2") == updated)?;
+
+            for n in batch {
+                cluster.inspect_service(&service_name(n));
+            }
         }
-        cluster.run_until("updating", |cluster| {
-            cluster.running("app:2") == done * replicas
-        })?;
-        batch
-            .iter()
-            .for_each(|n| cluster.inspect_service(&format!("s{n}")));
+
+        Ok(())
     }
-    let (drained, availability) = (NODES - 1, Some(Availability::Drain));
-    cluster.request(Request::UpdateNode {
-        id: id(drained),
-        version: None,
-        availability,
-        labels: None,
-        name: None,
-        role: None,
-    });
-    let is_drained = |cluster: &Cluster| cluster.nodes[drained].running == 0;
-    cluster.run_until("draining", |cluster| {
-        is_drained(cluster) && cluster.running("app:2") == services * replicas
-    })?;
-    for (batch, done) in batches() {
-        batch
-            .iter()
-            .for_each(|n| cluster.request(Request::RemoveService { id: service_id(*n) }));
-        cluster.run_until("removing", |cluster| {
-            cluster.running("app:2") == (services - done) * replicas
-        })?;
+
+    /// Drains the last node.
+    fn drain(&self, cluster: &mut Cluster) -> Result<(), LifecycleError> {
+        let drained = NODES - 1;
+        cluster.request(Request::UpdateNode {
+            id: id(drained),
+            version: None,
+            availability: Some(Availability::Drain),
+            labels: None,
+            name: None,
+            role: None,
+        });
+
+        let tasks = self.services * self.replicas;
+        cluster.run_until("draining", |cluster| {
+            cluster.nodes[drained].running == 0 && cluster.running("app:2") == tasks
+        })
     }
-    Ok(())
+
+    fn remove(&self, cluster: &mut Cluster) -> Result<(), LifecycleError> {
+        for batch in self.batches() {
+            let remaining = (self.services - batch.end) * self.replicas;
+            for n in batch {
+                let id = ServiceId::from_name(cluster.id, &service_name(n));
+                cluster.request(Request::RemoveService { id });
+            }
+            cluster.run_until("removing", |cluster| cluster.running("app:2") == remaining)?;
+        }
+
+        Ok(())
+    }
+}
+
+fn service_name(n: usize) -> String {
+    format!("s{n}")
 }
 
 fn is_running(container: &ObservedContainer) -> bool {
     matches!(container.state, ContainerState::Running { .. })
 }
 
+impl Node {
+    /// Boots the core of node `n`, which has a router.
+    fn boot(n: usize) -> Result<Self, LifecycleError> {
+        let mut boot = boot_config(n, NODES);
+        boot.network = NetworkSupport::Available(NodeNetwork {
+            public_key: [n as u8; 32],
+            accepts_ingress: true,
+            routes: Vec::new(),
+        });
+        let mut core = Core::boot(boot, clock_at(0))?;
+        core.enable_event_recording(clock_at(0));
+
+        Ok(Self {
+            core,
+            containers: BTreeMap::new(),
+            list_at: None,
+            changes: BTreeMap::new(),
+            running: 0,
+        })
+    }
+
+    fn create_container(&mut self, plan: &ContainerPlan) {
+        let container = ObservedContainer {
+            name: plan.name.clone(),
+            id: plan.task.to_string(),
+            task: plan.task,
+            attempt: plan.attempt,
+            state: ContainerState::Created,
+            pid: None,
+            address: Some(IpAddr::from((plan.task.as_u128() as u32).to_be_bytes())),
+            named_resources: String::new(),
+            bound_ports: Vec::new(),
+        };
+
+        let image = plan.spec.container.image.clone();
+        self.changes.insert(plan.task, vec![container.clone()]);
+        self.containers
+            .insert(plan.name.clone(), (container, image));
+    }
+
+    fn remove_container(&mut self, name: &str) {
+        if let Some((container, _)) = self.containers.remove(name) {
+            self.changes.insert(container.task, Vec::new());
+        }
+    }
+}
+
 impl Cluster {
+    /// Boots the nodes and gives them two seconds to form a cluster.
     fn form() -> Result<Self, LifecycleError> {
-        let (nodes, queue, running) = (Vec::new(), VecDeque::new(), BTreeMap::new());
-        let id = boot_config(0, NODES).cluster;
         let mut cluster = Self {
-            id,
-            nodes,
+            id: boot_config(0, NODES).cluster,
+            nodes: Vec::new(),
             now: 0,
-            queue,
-            running,
+            queue: VecDeque::new(),
+            running: BTreeMap::new(),
             requests: 0,
             open_requests: 0,
         };
+
         for n in 0..NODES {
-            let mut boot = boot_config(n, NODES);
-            let network = NodeNetwork {
-                public_key: [n as u8; 32],
-                accepts_ingress: true,
-                routes: Vec::new(),
-            };
-            boot.network = NetworkSupport::Available(network);
-            let mut core = Core::boot(boot, clock_at(0))?;
-            core.enable_event_recording(clock_at(0));
-            cluster.nodes.push(Node {
-                core,
-                containers: BTreeMap::new(),
-                list_at: None,
-                changes: BTreeMap::new(),
-                running: 0,
-            });
-            cluster
-                .queue
-                .push_back((n, Event::Engine(EngineEvent::Reachable(engine_info()))));
-            cluster
-                .queue
-                .push_back((n, Event::Engine(EngineEvent::Observed(Vec::new()))));
+            cluster.nodes.push(Node::boot(n)?);
+            for event in [
+                EngineEvent::Reachable(engine_info()),
+                EngineEvent::Observed(Vec::new()),
+            ] {
+                cluster.queue.push_back((n, Event::Engine(event)));
+            }
         }
+
         cluster.run_until("forming", |cluster| cluster.now >= 2 * SECOND)?;
         Ok(cluster)
     }
@@ -222,23 +298,23 @@ impl Cluster {
         let query = self.nodes[1].core.query();
         for service in query.find_services(name) {
             black_box(query.service(service));
-            query
-                .task_ids_of(service)
-                .for_each(|task| drop(black_box(query.tasks_by_id([task]))));
+            for task in query.task_ids_of(service) {
+                black_box(query.tasks_by_id([task]));
+            }
         }
     }
 
+    /// Sends an operator's request to node 1.
     fn request(&mut self, request: Request) {
         self.requests += 1;
         self.open_requests += 1;
-        self.queue.push_back((
-            1,
-            Event::Request {
-                id: RequestId(self.requests),
-                actor: None,
-                request,
-            },
-        ));
+
+        let event = Event::Request {
+            id: RequestId(self.requests),
+            actor: None,
+            request,
+        };
+        self.queue.push_back((1, event));
     }
 
     /// Runs until all requests have a reply and `is_done` returns true.
@@ -252,42 +328,49 @@ impl Cluster {
             if self.now >= end {
                 return Err(LifecycleError::Timeout(step));
             }
+
             self.now += MS;
             for (n, event) in std::mem::take(&mut self.queue) {
                 self.handle(n, event)?;
             }
             for n in 0..NODES {
-                if self.nodes[n]
-                    .core
-                    .deadline()
-                    .is_some_and(|at| at.0 <= self.now)
-                {
-                    self.handle(n, Event::Wake)?;
-                }
-                if self.nodes[n]
-                    .list_at
-                    .take_if(|at| *at <= self.now)
-                    .is_some()
-                {
-                    let changes = std::mem::take(&mut self.nodes[n].changes);
-                    self.queue
-                        .push_back((n, Event::Engine(EngineEvent::Changed(changes))));
-                }
+                self.run_timers(n)?;
             }
         }
+
         Ok(())
     }
 
+    /// Wakes node `n`'s core and lists its containers, if these are due.
+    fn run_timers(&mut self, n: usize) -> Result<(), LifecycleError> {
+        let deadline = self.nodes[n].core.deadline();
+        if deadline.is_some_and(|at| at.0 <= self.now) {
+            self.handle(n, Event::Wake)?;
+        }
+
+        let node = &mut self.nodes[n];
+        if node.list_at.is_some_and(|at| at <= self.now) {
+            node.list_at = None;
+            let event = EngineEvent::Changed(std::mem::take(&mut node.changes));
+            self.queue.push_back((n, Event::Engine(event)));
+        }
+
+        Ok(())
+    }
+
+    /// Passes an event to node `n`'s core, and queues the result of each effect.
     fn handle(&mut self, n: usize, event: Event) -> Result<(), LifecycleError> {
         let now = clock_at(self.now);
         self.nodes[n].core.handle(event, now);
         self.nodes[n].core.take_events(now);
+
         while let Some(effect) = self.nodes[n].core.poll_effect() {
             let response = match effect {
                 Effect::Send { to, bytes, .. } => {
-                    let receiver = (0..NODES).find(|other| id(*other) == to);
-                    self.queue
-                        .extend(receiver.map(|to| (to, Event::Message { from: id(n), bytes })));
+                    if let Some(receiver) = (0..NODES).find(|other| id(*other) == to) {
+                        let event = Event::Message { from: id(n), bytes };
+                        self.queue.push_back((receiver, event));
+                    }
                     continue;
                 }
                 Effect::Reply { reply, .. } => {
@@ -312,62 +395,44 @@ impl Cluster {
             };
             self.queue.push_back((n, response));
         }
+
         Ok(())
     }
 
     fn execute(&mut self, n: usize, operation: EngineOp) {
         let node = &mut self.nodes[n];
         node.list_at.get_or_insert(self.now + LIST_DELAY_US);
-        let (name, state) = match operation {
-            EngineOp::Create(plan) => {
-                let container = ObservedContainer {
-                    name: plan.name.clone(),
-                    id: plan.task.to_string(),
-                    task: plan.task,
-                    attempt: plan.attempt,
-                    state: ContainerState::Created,
-                    pid: None,
-                    address: Some(IpAddr::from((plan.task.as_u128() as u32).to_be_bytes())),
-                    named_resources: String::new(),
-                    bound_ports: Vec::new(),
-                };
-                node.changes.insert(plan.task, vec![container.clone()]);
-                node.containers.insert(
-                    plan.name.clone(),
-                    (container, plan.spec.container.image.clone()),
-                );
-                return;
+
+        match operation {
+            EngineOp::Create(plan) => node.create_container(&plan),
+            EngineOp::Remove { name } => node.remove_container(&name),
+            EngineOp::Start { name } => {
+                let health = Health::None;
+                self.set_state(n, &name, ContainerState::Running { health });
             }
-            EngineOp::Start { name } => (
-                name,
-                ContainerState::Running {
-                    health: Health::None,
-                },
-            ),
-            EngineOp::Stop { name, .. } => (
-                name,
-                ContainerState::Exited {
+            EngineOp::Stop { name, .. } => {
+                let state = ContainerState::Exited {
                     code: 0,
                     error: String::new(),
                     at: clock_at(self.now).wall,
-                },
-            ),
-            EngineOp::Remove { name } => {
-                node.changes.extend(
-                    node.containers
-                        .remove(&name)
-                        .map(|(container, _)| (container.task, Vec::new())),
-                );
-                return;
+                };
+                self.set_state(n, &name, state);
             }
-            EngineOp::Pull { .. } | EngineOp::Probe { .. } | EngineOp::List => return,
-        };
-        let Some((container, image)) = node.containers.get_mut(&name) else {
+            EngineOp::Pull { .. } | EngineOp::Probe { .. } | EngineOp::List => {}
+        }
+    }
+
+    /// Changes the state of a container on node `n`, and updates the counts of running containers.
+    fn set_state(&mut self, n: usize, name: &str, state: ContainerState) {
+        let node = &mut self.nodes[n];
+        let Some((container, image)) = node.containers.get_mut(name) else {
             return;
         };
+
         let was_running = is_running(container);
         container.state = state;
         node.changes.insert(container.task, vec![container.clone()]);
+
         for count in [
             self.running.entry(image.clone()).or_default(),
             &mut node.running,

@@ -4,24 +4,24 @@
 //! simulation with this many tasks would not fit in one process, and the leader does the same work
 //! either way.
 
-use super::super::spec;
+use crate::sim::clock::MS;
 use crate::sim::identity::Identity;
 use crate::sim::plan::ServiceParams;
+use crate::sim::spec;
 use peer_core::Core;
-use peer_core::io::*;
+use peer_core::io::{Boot, Effect, Event, FirstBoot, Request, RequestId, Timing};
 use peer_model::engine::{EngineEvent, EngineInfo};
 use peer_model::ids::{ClusterId, NodeId};
+use peer_model::limits::MAX_REPLICAS;
 use peer_model::node::Availability;
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use peer_model::wire::message::{MemberEntry, MemberState, Message};
 use peer_model::wire::version::VersionRange;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-
-const MS: u64 = 1_000;
 
 /// The result of the scheduler benchmark.
 pub struct SchedulingResult {
@@ -73,6 +73,7 @@ pub(super) fn boot_config(n: usize, nodes: usize) -> Boot {
         availability: Availability::Active,
         labels: BTreeMap::new(),
     };
+
     Boot {
         cluster: ClusterId::from_u128(7),
         node: id(n),
@@ -114,6 +115,23 @@ pub(super) fn engine_info() -> EngineInfo {
 }
 
 impl BenchNode {
+    /// Boots node `n` of a cluster with `nodes` nodes at the time `now`.
+    fn boot(n: usize, nodes: usize, now: u64) -> Option<Self> {
+        let core = Core::boot(boot_config(n, nodes), clock_at(now)).ok()?;
+        let mut node = Self { core, now };
+        node.execute_effects();
+        Some(node)
+    }
+
+    /// Iterates over the node of each task that has one.
+    fn assigned_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.core
+            .inspect()
+            .store()
+            .tasks()
+            .filter_map(|task| task.node)
+    }
+
     fn dispatch(&mut self, event: Event) {
         self.core.handle(event, clock_at(self.now));
         self.execute_effects();
@@ -136,6 +154,7 @@ impl BenchNode {
         });
     }
 
+    /// Advances the time to `end`, and wakes the core at each of its deadlines.
     fn wake_until(&mut self, end: u64) {
         while let Some(due) = self.core.deadline().filter(|due| due.0 <= end) {
             self.now = due.0.max(self.now);
@@ -159,82 +178,66 @@ fn create(n: usize, replicas: u64) -> Event {
     }
 }
 
-/// Schedules `tasks` tasks of at least ten services on `nodes` nodes. `cpu` returns the CPU seconds used by
-/// this process. Returns `None` if a core fails to boot.
-pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingResult> {
-    let mut leader = BenchNode {
-        core: Core::boot(boot_config(0, nodes), clock_at(0)).ok()?,
-        now: 0,
-    };
-    leader.execute_effects();
+/// Returns a leader that has the records of `nodes` nodes and sees them all as alive.
+fn leader_with_members(nodes: usize) -> Option<BenchNode> {
+    let mut leader = BenchNode::boot(0, nodes, 0)?;
     leader.dispatch(Event::Engine(EngineEvent::Reachable(engine_info())));
     leader.wake_until(200 * MS);
+
     for n in 1..nodes {
-        let mut other = BenchNode {
-            core: Core::boot(boot_config(n, nodes), clock_at(leader.now)).ok()?,
-            now: leader.now,
-        };
-        other.execute_effects();
         // Push the records before and after the engine event, as a real node would, so that no
         // sequence number is missing.
+        let mut other = BenchNode::boot(n, nodes, leader.now)?;
         leader.receive_records(&other, id(n));
         other.dispatch(Event::Engine(EngineEvent::Reachable(engine_info())));
         leader.receive_records(&other, id(n));
     }
+
     let members = (1..nodes).map(member_entry).collect();
-    let members_message = codec::encode(&Message::Members {
+    let bytes = codec::encode(&Message::Members {
         members,
         reply_requested: false,
     });
-    leader.dispatch(Event::Message {
-        from: id(1),
-        bytes: members_message,
-    });
+    leader.dispatch(Event::Message { from: id(1), bytes });
 
-    let (start, before) = (leader.now, cpu());
-    let services = 10
-        .min(tasks)
-        .max(tasks.div_ceil(peer_model::limits::MAX_REPLICAS as usize));
+    Some(leader)
+}
+
+/// Schedules `tasks` tasks of at least ten services on `nodes` nodes. `cpu` returns the CPU seconds
+/// used by this process. Returns `None` if a core fails to boot.
+pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingResult> {
+    let mut leader = leader_with_members(nodes)?;
+    let services = tasks.min(10).max(tasks.div_ceil(MAX_REPLICAS as usize));
+    let replicas = tasks / services;
+
+    let start = leader.now;
+    let cpu_at_start = cpu();
     for n in 0..services {
-        leader.dispatch(create(n, (tasks / services) as u64));
+        leader.dispatch(create(n, replicas as u64));
     }
-    let placed = |leader: &BenchNode| {
-        leader
-            .core
-            .inspect()
-            .store()
-            .tasks()
-            .filter(|t| t.node.is_some())
-            .count()
-    };
+
     // No node responds to the leader's probes, so the measurement must end before the leader
     // suspects them.
-    while placed(&leader) < tasks / services * services && leader.now < start + 400 * MS {
-        let next = leader.now + MS;
-        leader.wake_until(next);
+    while leader.assigned_nodes().count() < replicas * services && leader.now < start + 400 * MS {
+        leader.wake_until(leader.now + MS);
     }
-    let (end, after) = (leader.now, cpu());
+    let cpu_secs = cpu() - cpu_at_start;
+    let took_us = leader.now - start;
+
     // Trigger exactly one more planning pass with a small change.
     leader.now += 300 * MS;
     leader.dispatch(Event::Wake);
-    let replan = cpu();
+    let cpu_before_replan = cpu();
     leader.dispatch(create(services, 1));
-    let next = leader.now + 300 * MS;
-    leader.wake_until(next);
-    let replan = cpu() - replan;
-    let used = leader
-        .core
-        .inspect()
-        .store()
-        .tasks()
-        .filter_map(|t| t.node)
-        .collect::<std::collections::BTreeSet<_>>()
-        .len();
+    leader.wake_until(leader.now + 300 * MS);
+    let replan_secs = cpu() - cpu_before_replan;
+
+    let used_nodes: BTreeSet<NodeId> = leader.assigned_nodes().collect();
     Some(SchedulingResult {
-        placed: placed(&leader).min(tasks),
-        nodes_used: used,
-        took_ms: (end - start) as f64 / 1e3,
-        cpu_secs: after - before,
-        replan_ms: replan * 1e3,
+        placed: leader.assigned_nodes().count().min(tasks),
+        nodes_used: used_nodes.len(),
+        took_ms: took_us as f64 / 1e3,
+        cpu_secs,
+        replan_ms: replan_secs * 1e3,
     })
 }
