@@ -31,7 +31,8 @@ Examples:
 A simulated run has failed only if it prints VIOLATION, followed by the id of the invariant.";
 
 #[derive(Parser)]
-#[command(name = "netsim", about = "Deterministic cluster simulator for peer", after_help = OVERVIEW)]
+#[command(name = "netsim", about = "Deterministic cluster simulator for peer")]
+#[command(after_help = OVERVIEW)]
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
@@ -50,14 +51,17 @@ pub struct PlanArgs {
     ///
     /// A plan file overrides --profile, --nodes and --secs.
     #[arg(verbatim_doc_comment)]
-    #[arg(long, default_value = "swarm", value_parser = ["calm", "one", "swarm", "storm", "rewind", "all"])]
+    #[arg(long, default_value = "swarm")]
+    #[arg(value_parser = ["calm", "one", "swarm", "storm", "rewind", "all"])]
     pub profile: String,
     /// Number of nodes at the start of the run
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=MAX_NODES as u64))]
+    #[arg(long, default_value_t = 5)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_NODES as u64))]
     pub nodes: u64,
     /// Simulated seconds during which faults occur; the run then continues until the cluster
     /// converges
-    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=MAX_SECS))]
+    #[arg(long, default_value_t = 300)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_SECS))]
     pub secs: u64,
     /// Inject the known bug with this name (requires `--features inject-bugs`)
     #[arg(long, value_name = "BUG")]
@@ -149,8 +153,8 @@ pub enum Command {
     },
     /// Check that some seed detects each known bug (requires `--features inject-bugs`)
     ///
-    /// Tries the bug's stored seed first. If that seed no longer detects the bug, searches the seeds
-    /// up to 200 in each profile.
+    /// Tries the bug's stored seed first. If that seed no longer detects the bug, searches the
+    /// seeds up to 200 in each profile.
     Detect {
         /// Inject only the bug with this name
         #[arg(long, conflicts_with = "save")]

@@ -1,14 +1,16 @@
 //! The commands that inject known bugs, to check that the simulator detects them.
 
 use anyhow::{Context, Result, bail};
-use netsim::sim::detection::Detection;
+use netsim::model_check::injected_bugs::needs_model_checker;
+use netsim::sim::detection::{Detection, DetectionRates};
+use peer_model::injected_bugs::Bug;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+/// Enables the bug with this name in the whole process.
 #[cfg(feature = "inject-bugs")]
 pub fn inject_bug(name: &str) -> Result<()> {
-    use peer_model::injected_bugs::{Bug, inject};
     let Some(bug) = Bug::ALL.iter().find(|bug| bug.name() == name) else {
         let names: Vec<&str> = Bug::ALL.iter().map(|bug| bug.name()).collect();
         bail!(
@@ -16,13 +18,27 @@ pub fn inject_bug(name: &str) -> Result<()> {
             names.join(", ")
         );
     };
-    inject(Some(*bug));
+
+    peer_model::injected_bugs::inject(Some(*bug));
     Ok(())
 }
 
+/// Fails, because this build contains no injected bugs.
 #[cfg(not(feature = "inject-bugs"))]
 pub fn inject_bug(name: &str) -> Result<()> {
     bail!("cannot inject {name}: rebuild netsim with `--features inject-bugs`")
+}
+
+/// Prints how many seeds detect `bug`, or each detectable bug if none is given.
+pub fn print_detection_rates(bug: Option<&str>, seeds: u64, jobs: usize) -> Result<()> {
+    let Some(bug) = bug else {
+        run_for_each_bug(&["injected", "--seeds", &seeds.to_string()], jobs)?;
+        return Ok(());
+    };
+
+    inject_bug(bug)?;
+    println!("{bug}: {}", DetectionRates::measure(seeds));
+    Ok(())
 }
 
 /// Returns the injected bugs that the simulator is expected to detect.
@@ -30,23 +46,19 @@ pub fn inject_bug(name: &str) -> Result<()> {
 /// The model checker (`netsim model`) covers some lease bugs, and the lease's unit tests cover
 /// `NoPromiseRecovery`. The core's unit tests cover `DeletedStatusNotRewritten`, because no known
 /// seed triggers it.
-fn detectable_bugs() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
-    use peer_model::injected_bugs::Bug::{DeletedStatusNotRewritten, NoPromiseRecovery};
-    let is_covered_elsewhere = |bug| {
-        netsim::model_check::injected_bugs::needs_model_checker(bug)
-            || matches!(bug, NoPromiseRecovery | DeletedStatusNotRewritten)
-    };
-    peer_model::injected_bugs::Bug::ALL
+fn detectable_bugs() -> impl Iterator<Item = Bug> {
+    Bug::ALL
         .iter()
         .copied()
-        .filter(move |bug| !is_covered_elsewhere(*bug))
+        .filter(|bug| !needs_model_checker(*bug))
+        .filter(|bug| !matches!(bug, Bug::NoPromiseRecovery | Bug::DeletedStatusNotRewritten))
 }
 
-/// Runs this program with `args` and `--bug NAME` for each detectable bug, in up to `jobs` processes
-/// at a time. Each bug needs its own process, because an injected bug is process-wide.
+/// Runs this program with `args` and `--bug NAME` for each detectable bug, in up to `jobs`
+/// processes at a time. Each bug needs its own process, because an injected bug is process-wide.
 ///
 /// Prints the output of the processes, and also returns it. Fails if any process fails.
-pub fn run_for_each_bug(args: &[&str], jobs: usize) -> Result<String> {
+fn run_for_each_bug(args: &[&str], jobs: usize) -> Result<String> {
     if !cfg!(feature = "inject-bugs") {
         bail!("cannot inject bugs: rebuild netsim with `--features inject-bugs`");
     }
