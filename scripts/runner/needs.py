@@ -242,7 +242,7 @@ NEEDS = [
     Need("curl", tests=["integration/*"], programs={"curl": "curl"}),
     Need(
         "tmux",
-        tests=["unit/peer-cli::top::screen::*", "integration/top::*", "lab/exec::*"],
+        tests=["lab/exec::*"],
         programs={"tmux": "tmux"},
     ),
     Need(
