@@ -24,7 +24,14 @@ UNIT = Build("unit tests", ("--workspace", "--lib", "--bins"))
 PROGRAMS = Build("programs and their tests", ("--workspace", "--test=integration", "--test=lab"))
 SIMULATOR = Build(
     "optimized simulator",
-    ("--cargo-profile=sim", "-pnetsim", "--features=inject-bugs", "--test=sim", "--test=injected_bugs"),
+    (
+        "--cargo-profile=sim",
+        "--package=netsim",
+        "--features=inject-bugs",
+        "--test=sim",
+        "--test=injected_bugs",
+        "--test=regressions",
+    ),
 )
 BUILDS = [UNIT, PROGRAMS, SIMULATOR]
 

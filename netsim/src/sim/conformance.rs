@@ -51,6 +51,8 @@ impl DriverHarness {
             profile: "rig".to_owned(),
             description: String::new(),
             invariant: String::new(),
+            probe: String::new(),
+            injected_bug: String::new(),
             without_exemption: None,
             nodes,
             // The fault phase never ends.

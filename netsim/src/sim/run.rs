@@ -7,6 +7,7 @@ use super::node::Nodes;
 use super::plan::Plan;
 use super::trace::Trace;
 use super::world::World;
+use peer_model::probes;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -72,6 +73,9 @@ pub enum TraceLevel {
 /// Runs a plan until the cluster converges or an invariant is violated. A panic counts as a
 /// violation.
 pub fn run(plan: &Plan, trace_level: TraceLevel) -> Outcome {
+    // Discard the hits of other code that ran on this thread.
+    probes::take_hits();
+
     let mut world = World::new(plan);
     world.ctx.trace.enabled = trace_level != TraceLevel::Off;
     world.ctx.trace.verbose = trace_level == TraceLevel::Verbose;
@@ -119,6 +123,9 @@ fn collect_outcome(plan: &Plan, world: World) -> Outcome {
         String::new()
     };
 
+    let mut coverage = ctx.coverage;
+    coverage.add(&Coverage(probes::take_hits()));
+
     Outcome {
         violation,
         hash: cluster.hash.0,
@@ -132,7 +139,7 @@ fn collect_outcome(plan: &Plan, world: World) -> Outcome {
         messages: cluster.net.sent,
         bytes: cluster.net.bytes,
         trace_text,
-        coverage: ctx.coverage,
+        coverage,
         exemptions: ctx.exemptions,
         trace: ctx.trace,
     }

@@ -1,4 +1,4 @@
-//! Simulator tests: a few seeds of each profile, determinism, and the regression plans in `seeds/`.
+//! Simulator tests: a few seeds of each profile, determinism, and the exemptions.
 
 use crate::planned_op;
 use netsim::sim::exemptions::Exemption;
@@ -469,39 +469,6 @@ fn every_exemption_has_a_plan_that_fails_without_it() {
             }),
             None,
             "{name} with its exemption"
-        );
-    }
-}
-
-/// Each file describes a fixed bug in `description`, and names the invariant that the bug violated
-/// in `invariant`.
-#[test]
-fn regression_plans_violate_no_invariant() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds");
-    let mut files: Vec<_> = std::fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
-    files.sort();
-
-    for file in files
-        .iter()
-        .filter(|f| f.extension().is_some_and(|e| e == "toml"))
-    {
-        let plan = Plan::parse(&std::fs::read_to_string(file).unwrap()).unwrap();
-        assert!(
-            !plan.invariant.is_empty(),
-            "{}: the `invariant` key is missing",
-            file.display()
-        );
-
-        let outcome = run(&plan, TraceLevel::Off);
-        assert_eq!(
-            outcome.violation,
-            None,
-            "{}: {}",
-            file.display(),
-            plan.description
         );
     }
 }

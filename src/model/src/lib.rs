@@ -14,7 +14,7 @@
 //! - Records of the past: [`audit`] and [`backup`].
 //! - The interface to the container engine: [`engine`].
 //! - Basic types: [`ids`], [`time`], [`units`] and [`limits`].
-//! - Support for the simulator: [`invariants`] and [`injected_bugs`].
+//! - Support for the simulator: [`invariants`], [`injected_bugs`] and [`probes`].
 
 pub mod access;
 pub mod audit;
@@ -32,6 +32,7 @@ pub mod lineage;
 pub mod network;
 pub mod node;
 pub mod object;
+pub mod probes;
 pub mod pushed_image;
 pub mod rebalance;
 pub mod record;

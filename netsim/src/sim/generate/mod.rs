@@ -84,6 +84,8 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
         profile: profile.name().to_owned(),
         description: String::new(),
         invariant: String::new(),
+        probe: String::new(),
+        injected_bug: String::new(),
         without_exemption: None,
         nodes: size.nodes,
         secs: size.secs,

@@ -35,6 +35,12 @@ pub struct Plan {
     /// For a regression plan, the id of the invariant that the bug violated.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub invariant: String,
+    /// For a regression plan, the coverage probe on the path that fixes the bug.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub probe: String,
+    /// For a regression plan without a probe, the injected bug that makes the plan fail.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub injected_bug: String,
     /// The exemption that does not apply to this run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_exemption: Option<Exemption>,

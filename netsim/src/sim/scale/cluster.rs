@@ -102,6 +102,8 @@ pub(super) fn plan(nodes: usize, seed: u64) -> Plan {
         profile: "scale".to_owned(),
         description: String::new(),
         invariant: String::new(),
+        probe: String::new(),
+        injected_bug: String::new(),
         nodes,
         secs: u64::MAX / SECOND,
         conditions,
