@@ -13,7 +13,6 @@ use std::time::Duration;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two requests to the same node.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_RECORDED_FAILURES: usize = 20_000;
 
 /// One failed client request.
 #[derive(Debug, Clone)]
@@ -47,6 +46,8 @@ impl Failure {
 pub struct Clients {
     /// Number of successful requests.
     pub succeeded: AtomicU64,
+    /// Every failure is kept, because any of them may violate an invariant. [`REQUEST_INTERVAL`]
+    /// limits the growth.
     failures: Mutex<Vec<Failure>>,
 }
 
@@ -77,13 +78,10 @@ impl Clients {
     }
 
     fn record_failure(&self, failure: Failure) {
-        let mut failures = locked(&self.failures);
-        if failures.len() < MAX_RECORDED_FAILURES {
-            failures.push(failure);
-        }
+        locked(&self.failures).push(failure);
     }
 
-    /// Returns the number of recorded failures, at most `MAX_RECORDED_FAILURES`.
+    /// Returns the number of failed requests.
     pub fn failure_count(&self) -> usize {
         locked(&self.failures).len()
     }
