@@ -67,7 +67,8 @@ impl<'a> FaultInjector<'a> {
 
             let mut injected = 0;
             for fault in faults {
-                if let Ok(true) = fault.join() {
+                let was_injected = fault.join().expect("the thread of a fault panicked");
+                if was_injected {
                     injected += 1;
                 }
             }

@@ -144,17 +144,16 @@ impl Load {
     }
 
     /// Waits for every client to finish its current request, and returns the results.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a client has panicked, because its requests are missing from the results.
     pub fn stop(self) -> LoadReport {
         self.shared.stop.store(true, Ordering::Relaxed);
         let duration = self.started_at.elapsed();
 
         for client in self.clients {
-            if client.join().is_err() {
-                self.shared
-                    .report()
-                    .failure_messages
-                    .push("a client panicked".to_owned());
-            }
+            client.join().expect("a load client panicked");
         }
 
         let mut report = self.shared.report().clone();
