@@ -44,7 +44,7 @@ mod wait;
 mod watchdog;
 
 pub use images::{busybox_image, image};
-pub use wait::wait_until;
+pub use wait::{StopOnDrop, wait_until};
 
 use anyhow::{Result, bail, ensure};
 use process::{MARKER_ENV, is_installed, search_path, sh_ok};

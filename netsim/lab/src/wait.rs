@@ -1,7 +1,20 @@
-//! Waiting for a condition, with a deadline.
+//! Waiting for a condition with a deadline, and stopping the threads that run meanwhile.
 
 use anyhow::{Result, ensure};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+
+/// Sets the stop flag of background threads when it is dropped.
+///
+/// `thread::scope` joins its threads even after a panic. It would hang if the panic skipped the
+/// statement that sets the flag.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
 
 /// Polls until `condition` holds. After `timeout`, returns an error that includes `description`.
 pub fn wait_until(

@@ -11,7 +11,7 @@ use super::faults::FaultInjector;
 use super::operators::{self, CommandMix, CommandOutcome, Operators, SERVICES};
 use super::traces::TraceReader;
 use crate::agent::AgentUsage;
-use crate::{Lab, http, image, wait_until};
+use crate::{Lab, StopOnDrop, http, image, wait_until};
 use anyhow::{Context, Result, ensure};
 use netsim::invariants::Violation;
 use netsim::invariants::replay::Replay;
@@ -262,6 +262,7 @@ impl<'a> Harness<'a> {
         let clients = std::mem::take(&mut self.clients);
 
         let result = thread::scope(|scope| {
+            let _stop_threads = StopOnDrop(&stop);
             scope.spawn(|| monitor.run(lab, events, &stop));
             scope.spawn(|| detect_stalls(&stalls, events, &stop));
             for node in self.client_targets.clone() {
@@ -270,9 +271,7 @@ impl<'a> Harness<'a> {
                 scope.spawn(move || clients.run(node, &SERVICES, stop));
             }
 
-            let result = action(self);
-            stop.store(true, Ordering::Relaxed);
-            result
+            action(self)
         });
 
         self.monitor = monitor;
@@ -307,14 +306,13 @@ impl<'a> Harness<'a> {
     ) -> T {
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
+            let _stop_operators = StopOnDrop(&stop);
             scope.spawn(|| {
                 self.operators
                     .run(self.lab, self.events, &self.injector, rng, mix, &stop)
             });
 
-            let result = action(self);
-            stop.store(true, Ordering::Relaxed);
-            result
+            action(self)
         })
     }
 

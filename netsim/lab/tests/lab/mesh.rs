@@ -4,9 +4,9 @@
 //! These are shorter runs of `lab scenarios` and `lab mesh-faults`.
 
 use crate::support::{Cluster, get};
-use netsim_lab::address;
 use netsim_lab::load::faults::{self, Fault};
 use netsim_lab::load::scenarios::{self, LoadScenario, ScenarioConfig};
+use netsim_lab::{StopOnDrop, address};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -127,6 +127,7 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
     let sent = AtomicUsize::new(0);
     let lost = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
+        let _stop_clients = StopOnDrop(&stop);
         for node in nodes {
             let stop = &stop;
             let sent = &sent;
@@ -148,7 +149,6 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
         cluster.wait_until(2, "one replica runs", || {
             cluster.running(2, "web").len() == 1
         });
-        stop.store(true, Ordering::Relaxed);
     });
 
     let lost = lost.into_inner().unwrap();
