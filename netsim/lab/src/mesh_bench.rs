@@ -499,23 +499,31 @@ fn keep_alive_connections(
     let per_second = number_after(&output, "Requests/sec:")?;
     let completed = per_second * config.seconds as f64;
 
-    // wrk prints this line only if there were errors: "Socket errors: connect 0, read 2, write 0,
-    // timeout 0".
-    let errors = output
-        .lines()
-        .find_map(|line| line.trim().strip_prefix("Socket errors:"))
-        .unwrap_or_default();
-    let failed = errors
-        .split(|c: char| !c.is_ascii_digit())
-        .filter_map(|word| word.parse::<u64>().ok())
-        .sum();
-
     Ok(Measurement {
         per_second,
         p99_ms: milliseconds_after(&output, "99%")?,
         cpu_s_per_10k: cpu_s * 1e4 / completed.max(1.0),
-        failed,
+        failed: wrk_failures(&output),
     })
+}
+
+/// Returns the number of socket errors and error responses in the output of `wrk`.
+fn wrk_failures(output: &str) -> u64 {
+    // wrk prints each of these lines only if it counted such a failure.
+    let mut failures = 0;
+    for key in ["Socket errors:", "Non-2xx or 3xx responses:"] {
+        let counts = output
+            .lines()
+            .find_map(|line| line.trim().strip_prefix(key))
+            .unwrap_or_default();
+
+        failures += counts
+            .split(|c: char| !c.is_ascii_digit())
+            .filter_map(|word| word.parse::<u64>().ok())
+            .sum::<u64>();
+    }
+
+    failures
 }
 
 /// Returns the word after `key` on the first line that starts with `key`.
@@ -688,5 +696,13 @@ mod tests {
         assert_eq!(milliseconds_after(wrk, "50%").unwrap(), 0.6);
         assert_eq!(number_after(wrk, "Requests/sec:").unwrap(), 44_000.1);
         assert!(milliseconds_after("99% 12xs", "99%").is_err());
+    }
+
+    #[test]
+    fn wrk_failures_include_error_responses() {
+        let output = "  Socket errors: connect 0, read 2, write 0, timeout 1\n  \
+                      Non-2xx or 3xx responses: 40\n";
+        assert_eq!(wrk_failures(output), 43);
+        assert_eq!(wrk_failures("Requests/sec:  44000.10\n"), 0);
     }
 }
