@@ -364,7 +364,11 @@ fn used_addresses(node: &Node) -> Vec<(Ipv4Addr, Owner)> {
 fn wrong_subnet(core: &Core) -> Option<String> {
     let store = core.inspect().store();
     for network in store.objects(ObjectKind::Network) {
-        let spec = NetworkSpec::parse(&network.spec_json).ok()?;
+        // The core rejects a request with an invalid spec, so it must never store one.
+        let Ok(spec) = NetworkSpec::parse(&network.spec_json) else {
+            return Some(format!("network {} has an invalid spec", network.spec_json));
+        };
+
         let subnet = subnet_of(core, network.id);
         if !is_right_subnet(core, &spec, subnet) {
             return Some(format!(
