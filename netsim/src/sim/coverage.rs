@@ -66,6 +66,8 @@ pub const ALL: &[&str] = &[
     "a new feature was refused",
     "a new feature was accepted",
     "a cluster converged with all members upgraded",
+    "an outdated agent stopped",
+    "an outdated agent refused to start",
     "a node sent a message with an unknown tag",
     "an older leader confirmed an unknown record",
     "an older node restarted with an unknown record on its disk",
