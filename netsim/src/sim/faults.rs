@@ -489,31 +489,30 @@ fn start_engine_fault(ctx: &mut Context, cluster: &mut Cluster, fault: &Fault) {
 /// Adds a fault that starts now to the timeline.
 fn mark_on_timeline(ctx: &mut Context, nodes: &Nodes, fault: &Fault) {
     let now = ctx.now;
-    ctx.mark(|| {
-        let affects_all_nodes = matches!(
-            fault,
-            Fault::PacketLoss { .. }
-                | Fault::Latency { .. }
-                | Fault::BandwidthLimit { .. }
-                | Fault::RingPartition { .. }
-                | Fault::Redeliver { .. }
-        );
-
-        // Any other fault that names no node affects the leader.
-        let mut affected: Vec<usize> = fault.nodes().into_iter().map(|n| n % nodes.len()).collect();
-        if affected.is_empty()
-            && !affects_all_nodes
-            && let Some(leader) = nodes.leader(now)
-        {
-            affected.push(leader);
-        }
-
-        TimelineEvent::Fault {
-            nodes: affected,
-            until: now + fault.duration_ms() * MS,
-            label: format!("{fault:?}"),
-        }
+    ctx.mark(|| TimelineEvent::Fault {
+        nodes: affected_nodes(nodes, fault, now),
+        until: now + fault.duration_ms() * MS,
+        label: format!("{fault:?}"),
     });
+}
+
+/// Returns the nodes that a fault affects. Empty if it affects the whole cluster.
+fn affected_nodes(nodes: &Nodes, fault: &Fault, now: u64) -> Vec<usize> {
+    let count = nodes.len();
+    let named: Vec<usize> = fault.nodes().into_iter().map(|n| n % count).collect();
+
+    match fault {
+        Fault::PacketLoss { .. }
+        | Fault::Latency { .. }
+        | Fault::BandwidthLimit { .. }
+        | Fault::RingPartition { .. }
+        | Fault::Redeliver { .. } => Vec::new(),
+        // This fault names the survivors.
+        Fault::PowerOffOthers { .. } => (0..count).filter(|n| !named.contains(n)).collect(),
+        // Any other fault that names no node affects the leader.
+        _ if named.is_empty() => nodes.leader(now).into_iter().collect(),
+        _ => named,
+    }
 }
 
 /// Returns the pairs of nodes that a ring partition separates.
