@@ -192,6 +192,7 @@ pub enum Command {
         /// detect:          time to detect a crashed node
         /// false-positives: healthy nodes that are marked down
         /// stalls:          effect of short process pauses
+        /// overload:        false positives while every node is slow
         /// partition:       recovery after a split into two halves
         /// failover:        time to replace a crashed leader
         /// schedule:        time to schedule 50 tasks per node
