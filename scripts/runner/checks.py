@@ -147,13 +147,28 @@ def check_mixed_engines() -> bool:
     """Runs the tests of the cluster network with two versions of the Docker Engine."""
     tests = f"binary_id(={LAB}) & test(/^network::/) & not test(200_networks)"
     variable = f"PEERLAB_OTHER_ENGINE_PATH={target_dir()}/newer-engine/usr/sbin"
-    return run("env", variable, "cargo", "nextest", "run", *PROGRAMS.options, "-E", tests)
+    options = [*PROGRAMS.options, "--no-tests=fail", "-E", tests]
+    return run("env", variable, "cargo", "nextest", "run", *options)
 
 
 def ignored_tests(package: str, name: str, profile: str) -> Callable:
     """Runs the ignored unit tests with `name` in their names, in a build with this profile."""
     selection = ["--package", package, "--lib", "--profile", profile]
-    return command("cargo", "test", *selection, "--", "--ignored", "--nocapture", name)
+    cargo_test = ["cargo", "test", *selection, "--", "--ignored", name]
+
+    def check() -> bool:
+        listing = output(*cargo_test, "--list", quiet=False)
+        if listing is None:
+            return False
+
+        # `cargo test` succeeds if its filter matches nothing.
+        if not any(line.endswith(": test") for line in listing.splitlines()):
+            print(f"error: no ignored test of {package} has `{name}` in its name")
+            return False
+
+        return run(*cargo_test, "--nocapture")
+
+    return check
 
 
 def lab(*arguments) -> Callable:

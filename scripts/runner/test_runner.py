@@ -88,6 +88,15 @@ class ResultTest(unittest.TestCase):
             [result] = main.run_rust_tests([test])
         self.assertIs(result.status, Status.FAILED)
 
+    def test_check_fails_if_its_filter_matches_no_test(self):
+        check = checks.ignored_tests("peer-lease", "soak", profile="sim")
+
+        with mock.patch.object(checks, "run", return_value=True):
+            with mock.patch.object(checks, "output", return_value="0 tests, 0 benchmarks\n"):
+                self.assertFalse(check())
+            with mock.patch.object(checks, "output", return_value="tests::soak: test\n"):
+                self.assertTrue(check())
+
     def test_junit_report_counts_only_clean_cases_as_passed(self):
         outcomes = nextest.parse_junit(
             """<testsuites><testsuite>
