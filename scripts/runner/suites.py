@@ -76,6 +76,7 @@ SUITES = [
             "docker_cli::*",
             "mesh::direct_ports_*",
             "mesh::no_request_fails_while_*",
+            "mesh::start_first_update_*",
             "network::no_request_between_services_*",
             "network::tasks_reach_and_resolve_*",
         ),

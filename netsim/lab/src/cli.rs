@@ -711,6 +711,7 @@ fn run_scenarios(dir: PathBuf, args: ScenariosArgs) -> Result<()> {
     let selected = selected_or_all(args.scenarios, &LoadScenario::ALL);
     let config = ScenarioConfig {
         tag: args.tag,
+        stop_grace: None,
         clients: args.clients,
         think_time: Duration::from_millis(args.think_time),
         requests: args.requests,
@@ -741,6 +742,7 @@ fn run_mesh_faults(dir: PathBuf, args: MeshFaultsArgs) -> Result<()> {
     let selected = selected_or_all(args.faults, &Fault::ALL);
     let config = ScenarioConfig {
         tag: "1".to_owned(),
+        stop_grace: None,
         clients: args.clients,
         think_time: Duration::from_millis(args.think_time),
         // These two limits are unused, because the load around a fault has a fixed duration.

@@ -65,6 +65,9 @@ impl LoadScenario {
 pub struct ScenarioConfig {
     /// Image tag: `1` finishes requests on SIGTERM, and `exit` exits immediately.
     pub tag: String,
+    /// The service's stop grace period, or `None` for the default of 10 s. The keep-alive clients
+    /// of the layer 4 port are never idle, so a replica drains for all of this period.
+    pub stop_grace: Option<Duration>,
     /// Clients per mode, port and node.
     pub clients: usize,
     /// Pause of each client after each response.
@@ -143,7 +146,11 @@ pub(super) fn create_service(lab: &Lab, config: &ScenarioConfig) -> Result<()> {
     let [tcp_port, http_port] =
         PORTS.map(|(port, protocol)| format!("published={port},target=5000,protocol={protocol}"));
     let image = image(&config.tag);
-    let args = [
+    let stop_grace = config
+        .stop_grace
+        .map(|grace| format!("{}ms", grace.as_millis()));
+
+    let mut args = vec![
         "service",
         "create",
         "-q",
@@ -159,8 +166,12 @@ pub(super) fn create_service(lab: &Lab, config: &ScenarioConfig) -> Result<()> {
         "500ms",
         "--update-monitor",
         "500ms",
-        &image,
     ];
+    if let Some(stop_grace) = &stop_grace {
+        args.extend(["--stop-grace-period", stop_grace.as_str()]);
+    }
+    args.push(&image);
+
     lab.peer_ok(1, &args)?;
     wait_replicas(lab, 1, 5)?;
 
@@ -279,7 +290,8 @@ fn operate_under_load(
     std::thread::sleep(MARGIN);
 
     // Stop the clients even if the operation fails.
-    let outcome = run_operation(lab, scenario, &loads, config, started_at);
+    let outcome = run_operation(lab, scenario, &loads, config, started_at)
+        .and_then(|()| wait_old_replicas_stopped(lab));
     finish_load(&loads, config.requests, started_at, config.max_duration);
     let reports = loads.stop();
     outcome?;
@@ -504,6 +516,31 @@ fn running_hosts(lab: &Lab, api_node: usize) -> Result<Vec<String>> {
 pub(super) fn wait_replicas(lab: &Lab, api_node: usize, count: usize) -> Result<()> {
     let all_running = || running_hosts(lab, api_node).is_ok_and(|hosts| hosts.len() == count);
     wait_until(&format!("{count} replicas run"), TIMEOUT, all_running)
+}
+
+/// Waits until the engines run only the current replicas. An operation returns while the replicas
+/// that it removed still drain, and the load must cover their stop.
+fn wait_old_replicas_stopped(lab: &Lab) -> Result<()> {
+    let replicas = running_hosts(lab, 1)?.len();
+    wait_until("the old replicas have stopped", TIMEOUT, || {
+        running_containers(lab).is_ok_and(|count| count == replicas)
+    })
+}
+
+/// Counts the service's running containers on all engines.
+fn running_containers(lab: &Lab) -> Result<usize> {
+    let mut count = 0;
+    for node in 1..=lab.config.nodes {
+        let listed = request_json(&lab.engine_socket(node), "GET", "/containers/json", None)?;
+        let containers = listed.as_array().context("no list of containers")?;
+
+        count += containers
+            .iter()
+            .filter(|container| container["Labels"]["com.docker.swarm.service.name"] == SERVICE)
+            .count();
+    }
+
+    Ok(count)
 }
 
 /// Opens `count` connections through one node's layer 4 port, sends one request on each, and leaves

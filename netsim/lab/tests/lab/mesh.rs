@@ -18,18 +18,25 @@ use std::time::{Duration, Instant};
 /// the debug-build agents, so the test would measure their delays.
 const THINK_TIME: Duration = Duration::from_millis(20);
 const MAX_DURATION: Duration = Duration::from_secs(20);
+/// Each replica that stops under load takes this long. It is twice the time of a slow request.
+const STOP_GRACE: Duration = Duration::from_secs(3);
 /// A deregistered replica is stopped once its UDP flows have been idle for three seconds.
 const FLOW_IDLE_WAIT: Duration = Duration::from_millis(3_200);
 
-fn assert_no_request_fails(cluster: Cluster, tag: &str, selected: &[LoadScenario]) {
-    let config = ScenarioConfig {
-        tag: tag.to_owned(),
+/// Returns the settings for replicas that finish their requests on SIGTERM.
+fn scenario_config() -> ScenarioConfig {
+    ScenarioConfig {
+        tag: "1".to_owned(),
+        stop_grace: Some(STOP_GRACE),
         clients: 2,
         think_time: THINK_TIME,
         requests: 20_000,
         max_duration: MAX_DURATION,
-    };
-    let results = scenarios::run(&cluster.lab, selected, &config).unwrap();
+    }
+}
+
+fn assert_no_request_fails(cluster: Cluster, config: &ScenarioConfig, selected: &[LoadScenario]) {
+    let results = scenarios::run(&cluster.lab, selected, config).unwrap();
 
     let failures: Vec<String> = results
         .iter()
@@ -215,18 +222,31 @@ fn node_with_userspace_mesh_has_no_ingress_address() {
     cluster.tear_down();
 }
 
-/// Uses the default data plane, in which the kernel forwards the layer 4 port.
+/// Uses the default data plane, in which the kernel forwards the layer 4 port. This test is in the
+/// gate, so it runs one short scenario of each kind.
 #[test]
-fn no_request_fails_while_services_scale_and_update_and_agents_restart() {
+fn no_request_fails_while_service_scales_and_updates_and_leader_restarts() {
+    let config = ScenarioConfig {
+        max_duration: Duration::from_secs(10),
+        ..scenario_config()
+    };
     let selected = [
         LoadScenario::Scale,
         LoadScenario::StopFirst,
+        LoadScenario::Lease,
+    ];
+    assert_no_request_fails(Cluster::shared(), &config, &selected);
+}
+
+/// Runs the scenarios that the test above leaves out.
+#[test]
+fn start_first_update_drains_and_agent_restarts_fail_no_request() {
+    let selected = [
         LoadScenario::StartFirst,
         LoadScenario::Drain,
         LoadScenario::Restart,
-        LoadScenario::Lease,
     ];
-    assert_no_request_fails(Cluster::shared(), "1", &selected);
+    assert_no_request_fails(Cluster::shared(), &scenario_config(), &selected);
 }
 
 #[test]
@@ -276,15 +296,20 @@ fn direct_ports_bypass_ingress_network_and_fail_no_request() {
     );
 
     cluster.peer(1, &["service", "rm", "direct"]);
-    assert_no_request_fails(cluster, "1", &[LoadScenario::StopFirst]);
+    assert_no_request_fails(cluster, &scenario_config(), &[LoadScenario::StopFirst]);
 }
 
 /// Uses the userspace data plane. Only keep-alive requests on the layer 4 port may fail.
 #[test]
 fn no_avoidable_failure_when_replicas_exit_immediately() {
+    let config = ScenarioConfig {
+        tag: "exit".to_owned(),
+        stop_grace: None,
+        ..scenario_config()
+    };
     assert_no_request_fails(
         Cluster::up_with_mesh(3, "userspace"),
-        "exit",
+        &config,
         &[
             LoadScenario::Scale,
             LoadScenario::StopFirst,
@@ -301,6 +326,7 @@ fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
     let cluster = Cluster::up(3);
     let config = ScenarioConfig {
         tag: "1".to_owned(),
+        stop_grace: None,
         clients: 2,
         think_time: THINK_TIME,
         requests: 0,
