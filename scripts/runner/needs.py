@@ -87,6 +87,10 @@ def check_namespaces():
     require(succeeds("unshare", "--net", "--mount", "true"), "cannot create network namespaces")
 
 
+def check_ipv6():
+    require(os.path.exists("/proc/net/if_inet6"), "the kernel has no IPv6")
+
+
 def check_lint_components():
     is_installed = succeeds("cargo", "clippy", "--version") and succeeds("cargo", "fmt", "--version")
     require(is_installed, "run `rustup component add clippy rustfmt`")
@@ -282,6 +286,7 @@ NEEDS = [
         },
         set_up=check_namespaces,
     ),
+    Need("IPv6", tests=["lab/mesh::*_mesh_balances_udp_*"], set_up=check_ipv6),
     Need(
         "the images of the examples",
         tests=[

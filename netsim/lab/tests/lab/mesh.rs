@@ -100,18 +100,20 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
         );
     }
 
-    if std::path::Path::new("/proc/net/if_inet6").exists() {
-        run(1, "ip addr add fd77::1/64 dev eth0 nodad");
-        run(2, "ip addr add fd77::2/64 dev eth0 nodad");
-        let curl = "curl -gsf -m 10 http://[fd77::1]:9054/";
-        cluster.wait_until(1, "IPv6 clients get a response", || {
-            let argv: Vec<String> = curl.split(' ').map(str::to_owned).collect();
-            cluster
-                .lab
-                .exec(2, &argv)
-                .is_ok_and(|out| out.stdout.starts_with(b"Hello from greeter"))
-        });
-    }
+    assert!(
+        std::path::Path::new("/proc/net/if_inet6").exists(),
+        "this test needs a kernel with IPv6"
+    );
+    run(1, "ip addr add fd77::1/64 dev eth0 nodad");
+    run(2, "ip addr add fd77::2/64 dev eth0 nodad");
+    let curl = "curl -gsf -m 10 http://[fd77::1]:9054/";
+    cluster.wait_until(1, "IPv6 clients get a response", || {
+        let argv: Vec<String> = curl.split(' ').map(str::to_owned).collect();
+        cluster
+            .lab
+            .exec(2, &argv)
+            .is_ok_and(|out| out.stdout.starts_with(b"Hello from greeter"))
+    });
 
     // Reuse the source ports of earlier clients just when the deregistered replica is stopped
     // because its flows are idle.
