@@ -70,18 +70,25 @@ pub fn names_do_not_cross_networks(fixture: &Fixture) {
     let db = fixture.container(1, "db");
     let both = fixture.container(1, "both");
 
-    for (outsider, names) in [
-        (&db, ["web", "tasks.web", "web.front"]),
-        (&web, ["db", "tasks.db", "db.back"]),
-    ] {
-        for name in names {
-            assert!(
-                !both.resolve(name).is_empty(),
-                "{name} should resolve on its own network"
-            );
-            assert_eq!(outsider.resolve(name), BTreeSet::new(), "{name}");
+    // The router forwards an unknown name, and the lab has no DNS server. Such a query may take
+    // until its timeout, so send the queries concurrently.
+    std::thread::scope(|scope| {
+        let both = &both;
+        for (outsider, names) in [
+            (&db, ["web", "tasks.web", "web.front"]),
+            (&web, ["db", "tasks.db", "db.back"]),
+        ] {
+            for name in names {
+                scope.spawn(move || {
+                    assert!(
+                        !both.resolve(name).is_empty(),
+                        "{name} should resolve on its own network"
+                    );
+                    assert_eq!(outsider.resolve(name), BTreeSet::new(), "{name}");
+                });
+            }
         }
-    }
+    });
 
     web.wait_resolves("tasks.both", &[both.address(FRONT)].into());
     db.wait_resolves("tasks.both", &[both.address(BACK)].into());

@@ -56,14 +56,18 @@ pub fn networks_are_isolated_even_with_forged_address(fixture: &Fixture) {
     attacker.run(&setup);
 
     let member = fixture.container(1, "web");
-    for target in fixture
-        .addresses("web", FRONT)
-        .into_iter()
-        .chain(member.resolve("web"))
-    {
-        attacker.send_logged(own, target, "intruder");
-        attacker.send_logged(forged, target, "intruder");
-    }
+    let mut targets = fixture.addresses("web", FRONT);
+    targets.extend(member.resolve("web"));
+
+    // Each datagram waits for a response until it times out, so send them concurrently.
+    std::thread::scope(|scope| {
+        let attacker = &attacker;
+        for target in targets {
+            for source in [own, forged] {
+                scope.spawn(move || attacker.send_logged(source, target, "intruder"));
+            }
+        }
+    });
 
     for node in NODES {
         let victim = fixture.container(node, "web");
