@@ -33,6 +33,9 @@ async fn run_module(args: &str) {
     let output = python.output().await.unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
+
+    // Before Python 3.12, unittest succeeds if it finds no test.
+    assert!(!text.contains("Ran 0 tests"), "{text}");
 }
 
 #[tokio::test]

@@ -24,7 +24,13 @@ fn start_demo(dir: &Path, args: &str) -> RunningCommand {
 }
 
 async fn interrupt_and_check_cleanup(mut demo: RunningCommand, dir: &Path) {
-    for entry in std::fs::read_dir(dir).unwrap() {
+    let entries: Vec<_> = std::fs::read_dir(dir).unwrap().collect();
+    assert!(
+        !entries.is_empty(),
+        "the demo should keep its files in TMPDIR"
+    );
+
+    for entry in entries {
         let mode = entry.unwrap().metadata().unwrap().permissions().mode();
         assert_eq!(
             mode & 0o077,

@@ -104,6 +104,10 @@ async fn cpu_and_memory_are_reported_for_twenty_dashboard_clients() {
         .collect();
     let with_clients = measure_while_scaling(addr, token, &service).await;
     for client in &clients {
+        assert!(
+            !client.is_finished(),
+            "a client stopped during the measurement"
+        );
         client.abort();
     }
 

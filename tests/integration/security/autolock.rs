@@ -201,13 +201,15 @@ async fn locked_disks_reveal_no_known_value() {
     stop(&mut joiner).await;
     stop(&mut founder).await;
 
+    let trace_contents = read_all(&dir.join("trace"));
+    assert!(
+        !trace_contents.is_empty(),
+        "the agent should have written a trace"
+    );
+
     let parsed_key = UnlockKey::parse(&key).unwrap();
     for number in [1, 2] {
-        let disk = [
-            read_all(&data_dir(dir, number)),
-            read_all(&dir.join("trace")),
-        ]
-        .concat();
+        let disk = [read_all(&data_dir(dir, number)), trace_contents.clone()].concat();
         assert!(reveals(
             &read_all(&data_dir(dir, number)),
             SERVICE.as_bytes()

@@ -557,6 +557,7 @@ fn uninstall_and_deleted_data_directory_leave_nothing() {
         network,
     ]);
     assert_ne!(node.kernel_state(), before);
+    assert!(node.data_dir.join(crate::process::SOCKET_FILE).exists());
     for file in std::fs::read_dir(&node.data_dir).unwrap() {
         assert_eq!(
             file.unwrap().metadata().unwrap().permissions().mode() & 0o777,
