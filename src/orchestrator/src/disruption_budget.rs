@@ -21,6 +21,7 @@ use super::soft_state::SoftState;
 use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::DEFAULT_TASK_HISTORY;
+use peer_model::probes;
 use peer_model::spec::{Order, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task};
 
@@ -135,6 +136,11 @@ impl ServiceReconciler<'_> {
         // the budget.
         let latest = successor.unwrap_or(current);
         if self.is_on_lost_node(&self.tasks[latest], soft_state) {
+            if successor.is_some_and(|id| !self.has_ever_failed(id)) {
+                probes::hit("a successor on a lost node did not use the budget");
+            } else if self.is_rollout_active() && self.tasks[current].replaces.is_some() {
+                probes::hit("an earlier replacement on a lost node did not use the budget");
+            }
             return false;
         }
 
@@ -157,9 +163,13 @@ impl ServiceReconciler<'_> {
         if refills_slot {
             // An unplaced task does not count, because replacing other slots may free the capacity
             // that it needs. A task that must itself be replaced does not count either.
-            return is_starting
+            let uses_budget = is_starting
                 && current.node.is_some()
                 && self.replacement_cause(spec, current, soft_state).is_none();
+            if uses_budget && current.in_rollout {
+                probes::hit("a slot that was refilled during a rollout used the budget");
+            }
+            return uses_budget;
         }
 
         if self.is_serving(current) {
@@ -350,6 +360,10 @@ impl ServiceReconciler<'_> {
             if cause.is_none() || self.is_backing_off(current, spec, soft_state) {
                 self.index.dequeue(slot);
                 continue;
+            }
+
+            if queue == Queue::NotServing && self.index.count(Mark::InTransition) >= budget {
+                probes::hit("a failing slot did not wait for an unplaced successor");
             }
 
             let successor = new_id();

@@ -11,6 +11,8 @@ use peer_model::canary::CanaryOutcome;
 use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::START_TIMEOUT;
+use peer_model::node::Availability;
+use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::spec::{FailureAction, ServiceSpec, UpdateConfig};
@@ -232,6 +234,7 @@ impl ServiceReconciler<'_> {
         let oldest = serving
             .into_iter()
             .min_by_key(|task| (task.created, task.id))?;
+        probes::hit("the serving revision became the rollback target");
         Some(oldest.revision)
     }
 
@@ -252,6 +255,12 @@ impl ServiceReconciler<'_> {
         let mut new_failures = Vec::new();
         for task in self.uncounted_rollout_tasks() {
             if self.has_failed(&task, spec, &config, soft_state) {
+                if task.replaces.is_none() {
+                    probes::hit("a rollout counted the failure of a task that replaced none");
+                }
+                if task.revision != self.target_revision() {
+                    probes::hit("a rollout counted a failure of an equivalent revision");
+                }
                 new_failures.push(task.id);
             }
         }
@@ -481,6 +490,10 @@ impl ServiceReconciler<'_> {
                 .get(&node)
                 .is_some_and(|node| !accepts_new_tasks(node))
         {
+            let is_paused = self.nodes[&node].spec.availability == Availability::Pause;
+            if probes::ENABLED && is_paused && self.is_outdated(&current) {
+                probes::hit("a rollout skipped an outdated task on a paused node");
+            }
             return SlotProgress::Done;
         }
 
@@ -502,6 +515,7 @@ impl ServiceReconciler<'_> {
 
         // `count_failures` ignores a task that existed before the rollout.
         if !latest.in_rollout && self.has_failed(&latest, spec, &config, soft_state) {
+            probes::hit("a rollout skipped a failing task that it had not created");
             return SlotProgress::Failed;
         }
 

@@ -4,6 +4,7 @@ use super::soft_state::SoftState;
 use super::worklist::Scope;
 use super::{Change, Plan, PlanContext, ServiceReconciler};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::probes;
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, WallTime};
 use peer_scheduler::NodeInfo;
@@ -79,6 +80,10 @@ impl ServiceReconciler<'_> {
         let keep_count = self.input.history_limit.max(1);
         for mut history in histories.into_values() {
             history.sort_unstable();
+            if history.len() > keep_count && history[0].created > self.now.wall {
+                probes::hit("a task from before the clock was set back was pruned first");
+            }
+
             let newest_first = history.iter().rev();
             to_delete.extend(newest_first.skip(keep_count).map(|entry| entry.id));
         }
