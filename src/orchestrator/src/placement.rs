@@ -7,6 +7,7 @@ use super::replacement_rules::MOVE_AFTER_FAILURES;
 use super::reservations::Reservation;
 use super::slot_index::{Failure, Mark};
 use peer_model::ids::NodeId;
+use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::spec::{Protocol, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
@@ -83,6 +84,9 @@ impl ServiceReconciler<'_> {
     /// 5. The scheduler selects the best node.
     fn find_node(&self, task: &Task, spec: &ServiceSpec) -> Result<NodeId, PlacementError> {
         if let Some(reason) = (self.input.address_shortage)(spec) {
+            if self.is_rollout_active() {
+                probes::hit("a task stayed unplaced during a rollout for lack of an address");
+            }
             return Err(PlacementError::Unavailable(reason));
         }
 
@@ -153,8 +157,11 @@ impl ServiceReconciler<'_> {
         request: &PlacementRequest,
     ) -> Result<NodeId, PlacementError> {
         let node = binding.node;
-        if self.resumes_after_hold(task, node) && self.scheduler().fits_new_task(node, request) {
-            return Ok(node);
+        if self.resumes_after_hold(task, node) {
+            if self.scheduler().fits_new_task(node, request) {
+                return Ok(node);
+            }
+            probes::hit("a task did not resume after a hold because it did not fit");
         }
 
         match self.scheduler().check_new_task(node, request) {
@@ -235,8 +242,12 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        !self.fits_start_first(successor)
-            && self.fits_with_desired_state(DesiredState::Ready, successor)
+        let fits_only_stop_first = !self.fits_start_first(successor)
+            && self.fits_with_desired_state(DesiredState::Ready, successor);
+        if fits_only_stop_first {
+            probes::hit("a successor needed the reservation of a failing task");
+        }
+        fits_only_stop_first
     }
 
     /// Returns whether `old` must be replaced in order to run `spec`. Returns false if the spec of
@@ -361,6 +372,7 @@ impl ServiceReconciler<'_> {
         }
 
         for id in conflicting {
+            probes::hit("a task was stopped because another slot had its host port");
             self.shut_down(id, "host port is in use by another task on this node");
         }
     }

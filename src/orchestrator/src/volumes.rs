@@ -17,6 +17,7 @@ use super::{Change, ServiceReconciler};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{Availability, EngineState, Liveness};
+use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::spec::VolumeClaim;
 use peer_model::task::{DesiredState, Slot, Task};
@@ -97,6 +98,10 @@ fn is_abandoned(hold: VolumeHold, nodes: &BTreeMap<NodeId, NodeInfo>) -> bool {
     let cannot_write = coordinator.spec.removed || coordinator.role == Some(Role::Worker);
     let has_stopped = coordinator.liveness > Liveness::Suspect;
     let has_restarted = coordinator.description.boot_id != hold.boot_id;
+    if coordinator.role == Some(Role::Worker) && !has_stopped && !has_restarted {
+        probes::hit("the hold of a demoted node was ended");
+    }
+
     cannot_write || has_stopped || has_restarted
 }
 

@@ -8,6 +8,7 @@ use super::reservations::{NodeAllocation, NodeUsage, Port, Reservation};
 use peer_model::generic_resources;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::EngineState;
+use peer_model::probes;
 use peer_model::spec::{Mode, ServiceSpec};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,6 +52,9 @@ pub fn run_filters(
     }
 
     if let Some(failure) = check_fit(allocation, usage, spec, reservation) {
+        if allocation.not_ready_reason.is_some() {
+            probes::hit("a suspected node was rejected for another reason");
+        }
         return Some(failure);
     }
     if allocation.node.has_disk_pressure && !is_injected(Bug::IgnoresDiskPressure) {

@@ -11,6 +11,7 @@ use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
 use peer_executor::Worker;
 use peer_model::ids::TaskId;
+use peer_model::probes;
 use peer_model::time::{MonoTime, Now};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,6 +49,7 @@ impl OrphanTracker {
                 continue;
             }
 
+            probes::hit("a container without a task record was stopped");
             outbox.warn(format!(
                 "stopping the containers of task {task}: it has no task record"
             ));
