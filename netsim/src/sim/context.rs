@@ -66,8 +66,13 @@ impl Context {
     /// Drops the in-flight messages of a replaced machine, so that they are not attributed to its
     /// replacement.
     pub fn drop_in_flight_messages(&mut self, sender: usize) {
-        self.queue
+        let dropped = self
+            .queue
             .cancel(|event| matches!(*event, SimEvent::Deliver { from, .. } if from == sender));
+        if dropped > 0 {
+            self.coverage
+                .hit("a message of a replaced machine was dropped");
+        }
     }
 
     /// Removes the next event and advances the time to it, unless it is due after `end`.

@@ -93,13 +93,16 @@ impl<E> EventQueue<E> {
         }
     }
 
-    /// Cancels every queued event for which `should_cancel` returns true.
-    pub fn cancel(&mut self, should_cancel: impl Fn(&E) -> bool) {
+    /// Cancels every queued event for which `should_cancel` returns true. Returns their number.
+    pub fn cancel(&mut self, should_cancel: impl Fn(&E) -> bool) -> usize {
+        let mut cancelled = 0;
         for slot in &mut self.events {
             if slot.as_ref().is_some_and(&should_cancel) {
                 *slot = None;
+                cancelled += 1;
             }
         }
+        cancelled
     }
 }
 

@@ -134,6 +134,11 @@ impl World {
         if let Some(n) = event.process()
             && let Some(at) = self.cluster.nodes[n].defer(&event, self.ctx.now)
         {
+            if at < self.cluster.nodes[n].paused_until {
+                self.ctx
+                    .coverage
+                    .hit("an event kept its order in an extended pause");
+            }
             self.ctx.schedule_at(at, event);
             return true;
         }

@@ -8,6 +8,7 @@ use crate::sim::exemptions::Exemption;
 use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::{ServiceId, TaskId};
+use peer_model::probes;
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,6 +95,8 @@ impl BudgetChecker {
             return;
         }
         if self.cancelled.contains(&task.id) && ctx.is_exempt(Exemption::CancelledReplacement) {
+            ctx.coverage
+                .hit("a cancelled replacement had started to serve");
             return;
         }
 
@@ -225,6 +228,7 @@ fn is_disruption_over(nodes: &Nodes, now: u64, service: ServiceId, slot: Slot) -
 /// Returns whether a replacement has no node, is running, or has failed or ended.
 fn has_outcome(core: &Core, task: &Task) -> bool {
     if task.node.is_none() {
+        probes::hit("a disruption ended because the replacement had no node");
         return true;
     }
 
