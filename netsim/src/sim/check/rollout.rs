@@ -9,7 +9,7 @@ use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::probes;
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The disruption budget of each service, and the slots that count against it.
@@ -233,7 +233,29 @@ fn has_outcome(core: &Core, task: &Task) -> bool {
     }
 
     let status = core.inspect().store().status(task.id);
-    status.is_some_and(|status| {
-        status.phase == TaskPhase::Running || status.ever_failed() || status.has_ended()
-    })
+    status.is_some_and(reports_outcome)
+}
+
+/// Returns whether a status shows that its task is running, or has failed or ended.
+fn reports_outcome(status: &TaskStatus) -> bool {
+    status.phase == TaskPhase::Running || status.ever_failed() || status.has_ended()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_model::ids::NodeId;
+    use peer_model::time::WallTime;
+
+    /// The leader stops the next slot on this report, even if the container is about to exit.
+    #[test]
+    fn disruption_ends_when_replacement_reports_running() {
+        let mut status = TaskStatus::new(TaskId::from_u128(1), NodeId::from_u128(1), WallTime(0));
+
+        status.phase = TaskPhase::Starting;
+        assert!(!reports_outcome(&status));
+
+        status.phase = TaskPhase::Running;
+        assert!(reports_outcome(&status));
+    }
 }
