@@ -601,8 +601,9 @@ impl Records for Harness {
 
     fn tasks(&self, filter: TaskFilter) -> Box<dyn Iterator<Item = &Task> + '_> {
         Box::new(self.tasks.values().filter(move |task| match filter {
-            TaskFilter::All | TaskFilter::Service(_) => true,
-            TaskFilter::Slot(_, slot) => task.slot == slot,
+            TaskFilter::All => true,
+            TaskFilter::Service(service) => task.service == service,
+            TaskFilter::Slot(service, slot) => task.service == service && task.slot == slot,
             TaskFilter::Node(node) => task.node == Some(node),
         }))
     }

@@ -264,3 +264,29 @@ fn permanently_ended_task_holds_no_reservation() {
     harness.deploy_spec(two_cpu_spec("once", 4));
     harness.run_until("two more serve", |s| s.serving().len() == 2);
 }
+
+/// Regression: another service received the reservations of tasks that were still running.
+#[test]
+fn task_of_removed_service_keeps_reservation_until_it_stops() {
+    let placed_tasks = |harness: &Harness| {
+        let (plan, _) = harness.plan_with(&mut Orchestrator::default());
+        plan.changes
+            .iter()
+            .filter(|change| matches!(change, Change::PutTask(task) if task.node.is_some()))
+            .count()
+    };
+    let mut harness = Harness::with_spec(1, two_cpu_spec("1", 2));
+    harness.run_until("the node is full", |s| s.serving().len() == 2);
+
+    // Remove the service, and create another one with the same spec.
+    harness.service.id = ServiceId::from_u128(2);
+    for task in harness.tasks.values_mut() {
+        task.desired = DesiredState::Remove;
+    }
+    assert_eq!(placed_tasks(&harness), 0);
+
+    for status in harness.status.values_mut() {
+        status.phase = TaskPhase::Shutdown;
+    }
+    assert_eq!(placed_tasks(&harness), 2);
+}

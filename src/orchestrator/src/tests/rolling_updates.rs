@@ -227,6 +227,38 @@ fn two_updates_without_leader_roll_back_to_running_revision() {
     );
 }
 
+/// Regression: two operators wrote concurrently on top of a failed revision, and the later write
+/// made that revision its rollback target.
+#[test]
+fn concurrent_updates_after_failed_rollout_keep_good_rollback_target() {
+    let deploy = |tag| Deployment {
+        tag,
+        ..Deployment::default()
+    };
+    let mut harness = Harness::running(3, &deploy("1"));
+    let good = harness.service.current;
+
+    // The update pauses, but one of its tasks keeps serving.
+    let failed = harness.deploy(&deploy("2"));
+    harness.run_until("two slots are updated", |s| s.serving_count(failed) == 2);
+    let newest = harness.serving().iter().map(|task| task.id).max().unwrap();
+    harness.fail_task(newest);
+    harness.run_until("the pause", |s| {
+        s.rollout_state() == Some(RolloutState::Paused)
+    });
+    assert_eq!(harness.serving_count(failed), 1);
+
+    // The second write is not based on the first.
+    harness.deploy(&deploy("3"));
+    harness.reconcile_and_apply();
+    let latest = harness.deploy(&deploy("4"));
+    harness.service.previous = Some(failed);
+    harness.reconcile_and_apply();
+
+    let rollout = harness.rollout.as_ref().unwrap();
+    assert_eq!((rollout.from, rollout.to), (Some(good), latest));
+}
+
 /// Regression: a container was killed during one rollout. Its task recovered, but paused every
 /// later rollout of the same image.
 #[test]
