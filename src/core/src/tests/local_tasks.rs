@@ -28,10 +28,9 @@ fn orphaned_container_is_stopped_after_grace_period() {
     );
 }
 
-/// A leader deletes a status that it receives before the task
-/// (`netsim/seeds/status-arrives-before-task.toml`). Each log is replicated without gaps, so this
-/// needs a task and a status from different authors, and the task's author must fail before the
-/// next anti-entropy round. No simulator seed reaches this case.
+/// A leader deletes a status that it receives before the task. Each log is replicated without gaps,
+/// so this needs a task and a status from different authors, and the task's author must fail before
+/// the next anti-entropy round. No simulator seed reaches this case.
 #[test]
 fn deleted_status_of_local_task_is_written_again() {
     let is_status_restored = || {
@@ -86,6 +85,31 @@ fn deleted_status_of_local_task_is_written_again() {
     peer_model::injected_bugs::inject_in_thread(Some(Bug::DeletedStatusNotRewritten));
     assert!(!is_status_restored());
     peer_model::injected_bugs::inject_in_thread(None);
+}
+
+/// Regression: after a disk was restored, a status that the node had forgotten replaced its newer
+/// one. The leader then waited forever for the task to end.
+#[test]
+fn forgotten_status_of_local_task_is_overwritten() {
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    node.create(1);
+    node.advance(Duration::from_secs(1));
+
+    let now = node.now();
+    let store = &mut node.core.cluster.store;
+    let current = store.statuses().next().unwrap().clone();
+    let mut forgotten = current.clone();
+    forgotten.message = "written before the restore".to_owned();
+    let change = (
+        Key::TaskStatus(current.task),
+        Some(Value::TaskStatus(forgotten)),
+    );
+    store.write(vec![change], Term::ZERO, now);
+    assert_ne!(store.status(current.task), Some(&current));
+
+    node.advance(Duration::ZERO);
+    assert_eq!(node.core.cluster.store.status(current.task), Some(&current));
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Tests of services, their revisions and the objects that they use.
 
 use super::*;
+use peer_model::record::Hlc;
+use peer_model::service::Revision;
 
 /// Regression: after `service rm` and `service create` with the same name, the old revisions were
 /// listed and were valid rollback targets.
@@ -32,6 +34,70 @@ fn recreated_service_has_no_history() {
     ));
     node.advance(Duration::from_secs(10));
     assert_eq!(node.core.query().revisions(service).len(), 1);
+}
+
+/// Regression: such an update won over a concurrent removal, and the service had no spec.
+#[test]
+fn update_without_change_writes_its_revision_again() {
+    let mut node = SingleNode::new_leader();
+    let create = Request::CreateService {
+        spec_json: SPEC.into(),
+        auth: None,
+    };
+    let id: ServiceId = node.request(create).unwrap().id.parse().unwrap();
+    let revision = node.core.cluster.store.service(id).unwrap().current;
+    let key = Key::Revision(id, revision);
+    let first_write = node.core.cluster.store.index(&key).unwrap();
+
+    node.request(Request::UpdateService {
+        id,
+        version: None,
+        spec_json: SPEC.into(),
+        auth: None,
+    })
+    .unwrap();
+
+    let store = &node.core.cluster.store;
+    assert_eq!(store.service(id).unwrap().current, revision);
+    assert!(store.index(&key).unwrap() > first_write);
+}
+
+/// Regression: the leader deleted such a revision, and the next leader committed its creation.
+#[test]
+fn revision_of_concurrent_creation_is_kept_for_an_hour() {
+    let mut node = SingleNode::new_leader();
+    let id: ServiceId = node
+        .publish("web", "9901/tcp/host")
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
+
+    // Another node has created the same service a millisecond earlier.
+    let now = node.now();
+    let store = &mut node.core.cluster.store;
+    let service = store.service(id).unwrap();
+    let rival = RevisionId {
+        hlc: Hlc::new(WallTime(service.created.0 - 1), 1),
+        author: NodeId::from_u128(2),
+    };
+    let revision = Revision {
+        id: rival,
+        ..store.revision(id, service.current).unwrap().clone()
+    };
+    store.propose(
+        vec![(Key::Revision(id, rival), Some(Value::Revision(revision)))],
+        now,
+    );
+
+    let mut is_kept_after = |minutes: u32| {
+        for _ in 0..minutes * 60 {
+            node.advance(Duration::from_secs(1));
+        }
+        node.core.cluster.store.revision(id, rival).is_some()
+    };
+    assert!(is_kept_after(59));
+    assert!(!is_kept_after(3));
 }
 
 #[test]
