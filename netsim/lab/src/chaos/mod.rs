@@ -142,11 +142,13 @@ fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> 
     let mut fault_rng = Rng::for_purpose(config.seed, "lab faults");
     let mut operator_rng = Rng::for_purpose(config.seed, "lab operators");
 
+    let mut planned = 0;
     let mut injected = 0;
     for _ in 0..rounds {
         harness.run_fault_free_phase(&mut operator_rng, fault_free_duration);
 
         let plan = plan::generate(&mut fault_rng, config.nodes, fault_duration);
+        planned += plan.len();
         harness.events.log(
             "all",
             &format!("fault phase of {} s starts", fault_duration.as_secs()),
@@ -160,6 +162,10 @@ fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> 
 
     harness.run_fault_free_phase(&mut operator_rng, FINAL_FAULT_FREE_DURATION);
     harness.heal_and_converge()?;
+
+    if planned > 0 && injected == 0 {
+        anyhow::bail!("none of the {planned} planned faults could be injected; see the event log");
+    }
     Ok(injected)
 }
 
