@@ -163,9 +163,10 @@ fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> 
     harness.run_fault_free_phase(&mut operator_rng, FINAL_FAULT_FREE_DURATION);
     harness.heal_and_converge()?;
 
-    if planned > 0 && injected == 0 {
-        anyhow::bail!("none of the {planned} planned faults could be injected; see the event log");
-    }
+    ensure!(
+        planned == 0 || injected > 0,
+        "none of the {planned} planned faults could be injected; see the event log"
+    );
     Ok(injected)
 }
 
