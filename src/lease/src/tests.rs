@@ -447,6 +447,54 @@ fn candidate_drops_ballot_after_accepting_higher_proposal() {
     );
 }
 
+/// Tests R2 and R7: a candidate receives a leader's release, and then a delayed proposal of that
+/// leader with a changed voter set.
+///
+/// Regression: the candidate adopted the set without saving it, and counted the promises of its
+/// campaign against it.
+#[test]
+fn proposal_with_released_ballot_does_not_change_voter_set() {
+    let [me, leader, third, spare] = [1, 2, 3, 4].map(NodeId::from_u128);
+    let first = VoterSet {
+        voters: [me, leader, third].into(),
+        ..VoterSet::initial(me)
+    };
+    let durable = DurableState::new(first.clone());
+    let mut lease = Lease::new(me, timing(), durable, true, 1, MonoTime(0));
+
+    let now = MonoTime(SECOND);
+    lease.handle_deadline(now);
+    assert!(lease.ballot().is_some());
+    while lease.poll_output().is_some() {}
+
+    let ballot = Term {
+        round: 9,
+        node: leader,
+    };
+    let changed = VoterSet {
+        id: VoterSetId {
+            term: ballot,
+            version: 1,
+            ..first.id
+        },
+        voters: [me, leader, third, spare].into(),
+    };
+    let proposal = LeaseMessage::Propose {
+        ballot,
+        seq: 2,
+        voter_set: changed.clone(),
+    };
+    lease.handle(leader, LeaseMessage::Release { ballot }, now);
+    lease.handle(leader, proposal, now);
+    assert_eq!(*lease.voter_set(), first);
+    assert_eq!(lease.poll_output(), None);
+
+    // The same set from the store is saved, and ends the campaign.
+    lease.learn_voter_set(changed, now);
+    assert!(matches!(lease.poll_output(), Some(Output::Persist(_))));
+    assert_eq!(lease.ballot(), None);
+}
+
 // Fixed scenarios.
 
 /// Runs until the voter set is exactly `expected` and there is a leader.
