@@ -191,14 +191,14 @@ impl Lease {
             return;
         }
 
-        let is_new_voter_set = voter_set.id > self.durable.voter_set.id;
-        if is_new_voter_set {
-            self.adopt(voter_set);
-        }
-
         // The leader has given up this ballot, so the proposal is a delayed one.
         if self.acceptor.released == Some(ballot) {
             return;
+        }
+
+        let is_new_voter_set = voter_set.id > self.durable.voter_set.id;
+        if is_new_voter_set {
+            self.adopt(voter_set);
         }
 
         // An ordinary renewal changes nothing that is persisted, so it needs no write (R4).
