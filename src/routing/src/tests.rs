@@ -340,6 +340,35 @@ fn range_has_one_entry_in_each_part_of_the_table() {
     assert_eq!(**router.table(), RouteTable::default());
 }
 
+/// Regression: a task inherited the range of another task with the same ingress address, so ports
+/// that it does not publish were forwarded to it.
+#[test]
+fn shared_ingress_address_has_only_the_range_of_its_routed_task() {
+    let ingress_ip = Ipv4Addr::new(10, 192, 0, 7);
+    let target = (Protocol::Tcp, SocketAddrV4::new(ingress_ip, 10_000));
+    let replica = |task| {
+        std::iter::once(Endpoint {
+            ingress_ip: Some(ingress_ip),
+            ..endpoint(task, 1)
+        })
+    };
+
+    // The first task also publishes the start of its range as a single port.
+    let mut ports = range(10_000, 20_000);
+    ports.push(port(30_000, 10_000));
+    let mut router = Router::new(ME);
+    router.update(WEB, &service_ports(&ports), replica(1));
+    assert_eq!(router.table().ingress_ranges, map([(target, 20_000)]));
+
+    router.update(OTHER, &service_ports(&[port(80, 10_000)]), replica(2));
+    let second_task = SocketAddr::from(([172, 17, 0, 2], 10_000));
+    assert_eq!(router.table().ingress_targets, map([(target, second_task)]));
+    assert!(router.table().ingress_ranges.is_empty());
+
+    router.update_task(OTHER, TaskId::from_u128(2), None);
+    assert_eq!(router.table().ingress_ranges, map([(target, 20_000)]));
+}
+
 #[test]
 fn overlap_with_range_is_won_by_oldest_service_in_any_order() {
     let (low, high, single) = (range(1_000, 2_000), range(2_000, 3_000), [port(1_500, 80)]);
