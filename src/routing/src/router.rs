@@ -95,7 +95,14 @@ impl IngressClaims {
             published_port: 0,
         };
         let following = self.claims.range(first..);
-        for (_, claim) in following.take_while(|(key, _)| key.target == target) {
+        let mut previous_task = None;
+        for (key, claim) in following.take_while(|(key, _)| key.target == target) {
+            // One task can have several claims, but it must not inherit another task's range.
+            if previous_task != Some(key.task) {
+                table.ingress_ranges.remove(&target);
+            }
+            previous_task = Some(key.task);
+
             table.ingress_targets.insert(target, claim.address);
             if let Some(last) = claim.last {
                 table.ingress_ranges.insert(target, last);
