@@ -286,6 +286,24 @@ fn scaled_canary_release_keeps_stable_revision_for_rollback_and_backup() {
     assert_eq!(node.core.query().service(id).unwrap().spec_json, SPEC);
 }
 
+/// Regression: the error reported that the cluster's settings were missing.
+#[test]
+fn backup_without_current_revision_names_the_service() {
+    let mut node = SingleNode::new_leader();
+    let created = node.publish("web", "9901/tcp/host").unwrap();
+    let id: ServiceId = created.id.parse().unwrap();
+    let now = node.now();
+
+    let store = &mut node.core.cluster.store;
+    let current = store.service(id).unwrap().current;
+    store.write(vec![(Key::Revision(id, current), None)], Term::ZERO, now);
+
+    let Err(error) = crate::backup::capture(&node.core.cluster, now.wall) else {
+        panic!("a backup must not lack a service's current revision");
+    };
+    assert!(error.to_string().contains("service web"), "{error}");
+}
+
 /// Regression: revision numbers changed between `service history` and `rollback --to`.
 #[test]
 fn revision_keeps_its_number_when_older_ones_are_deleted() {
