@@ -125,7 +125,9 @@ fn capture_service(
 
     // A large revision can arrive after its service.
     if !revisions.iter().any(|revision| revision.id == current) {
-        return Err(RequestError::SettingsMissing);
+        return Err(RequestError::RevisionNotReplicated {
+            service: service.name.clone(),
+        });
     }
 
     // The rollout's record is not restored, so the service's own record must name the revision to

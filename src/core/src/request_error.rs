@@ -285,6 +285,12 @@ pub enum RequestError {
     /// This node has joined but does not have the cluster's settings yet.
     #[error("the cluster's settings have not reached this node yet: try again")]
     SettingsMissing,
+    /// This node has a service's record, but not yet the revision that the service runs.
+    #[error("the spec of service {service} has not reached this node yet: try again")]
+    RevisionNotReplicated {
+        /// The service's name.
+        service: String,
+    },
     /// This node cannot seal a new value, or open a stored one.
     #[error(transparent)]
     KeyUnavailable(#[from] peer_crypto::SealError),
@@ -383,6 +389,7 @@ impl RequestError {
             | Self::WorkerNode
             | Self::DuplicateNode { .. }
             | Self::SettingsMissing
+            | Self::RevisionNotReplicated { .. }
             | Self::KeyUnavailable(_)
             | Self::KeyRotationDue
             | Self::DiskFailing { .. }
