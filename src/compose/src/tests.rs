@@ -356,6 +356,26 @@ fn extended_service_paths_are_relative_to_its_file() {
     );
 }
 
+/// Regression: the colon of a drive letter was taken for the end of the source.
+#[test]
+fn extended_volumes_with_drive_letters_are_merged_by_target() {
+    let files = TestFiles::new(&[(
+        "a.yml",
+        "services: {base: {image: x, volumes: ['C:/data:/a', 'C:/old:/b']}, \
+         web: {extends: base, volumes: ['/new:/b', 'C:/data:/c']}}",
+    )]);
+    let web = spec(&files.load(&["a.yml"]).unwrap(), "web");
+
+    let mounts = web["TaskTemplate"]["ContainerSpec"]["Mounts"]
+        .as_array()
+        .unwrap();
+    let sources: Vec<&Value> = mounts.iter().map(|mount| &mount["Source"]).collect();
+    assert_eq!(
+        sources,
+        [&json!("C:/data"), &json!("/new"), &json!("C:/data")]
+    );
+}
+
 #[test]
 fn port_options_become_service_labels() {
     let files = TestFiles::new(&[(
