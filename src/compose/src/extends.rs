@@ -5,6 +5,7 @@ use crate::context::LoadReport;
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping, read_compose_file};
 use crate::error::{ComposeError, ExtendsError};
 use crate::interpolate::Environment;
+use crate::volumes::split_short_syntax;
 use serde_json::Value;
 use std::path::Path;
 
@@ -191,7 +192,7 @@ fn merge(into: &mut Value, mut from: Value, key: &str) {
         }
         // A volume replaces an earlier one with the same target path.
         (Value::Array(into), Value::Array(from)) if key == "volumes" => {
-            let new_targets: Vec<Option<&str>> = from.iter().map(mount_target).collect();
+            let new_targets: Vec<Option<String>> = from.iter().map(mount_target).collect();
             into.retain(|old| !new_targets.contains(&mount_target(old)));
             into.extend(from);
         }
@@ -206,9 +207,12 @@ fn merge(into: &mut Value, mut from: Value, key: &str) {
 }
 
 /// Returns the path in the container of an entry of `volumes`, in either syntax.
-fn mount_target(volume: &Value) -> Option<&str> {
+fn mount_target(volume: &Value) -> Option<String> {
     match volume.as_str() {
-        Some(text) => text.split(':').nth(1).or(Some(text)),
-        None => volume.get("target")?.as_str(),
+        Some(text) => {
+            let parts = split_short_syntax(text);
+            parts.get(1).or(parts.first()).cloned()
+        }
+        None => volume.get("target")?.as_str().map(str::to_owned),
     }
 }

@@ -168,7 +168,7 @@ fn parse(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeErr
 
 /// Splits an entry at its colons. As in Docker, a colon after a single letter belongs to a Windows
 /// drive and does not split.
-fn split_short_syntax(text: &str) -> Vec<String> {
+pub fn split_short_syntax(text: &str) -> Vec<String> {
     let mut parts: Vec<String> = Vec::new();
     for part in text.split(':') {
         match parts.last_mut() {
