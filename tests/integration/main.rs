@@ -32,6 +32,7 @@ mod duplicate_node;
 mod engine_conformance;
 mod events;
 mod formats;
+mod interrupt;
 mod logging;
 mod networks;
 mod overload;

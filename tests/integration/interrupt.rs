@@ -1,0 +1,48 @@
+//! Tests of how the CLI handles Ctrl-C.
+#![cfg(target_os = "linux")]
+
+use crate::support::cli::{CliCommand, PEER, command};
+use crate::support::{TIMEOUT, require_program, wait_until};
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+use rustix::termios::{LocalModes, tcgetattr};
+use tokio::process::Child;
+use tokio::time::timeout;
+
+const EXIT_INTERRUPTED: i32 = 130;
+
+/// Waits until `child` exits. Returns its exit code, or `None` if a signal ended it.
+async fn exit_code(child: &mut Child) -> Option<i32> {
+    let exit = timeout(TIMEOUT, child.wait()).await;
+    exit.expect("the command did not exit").unwrap().code()
+}
+
+#[tokio::test]
+async fn ctrl_c_at_passphrase_prompt_restores_echo() {
+    require_program("setsid");
+    let dir = tempfile::tempdir().unwrap();
+
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let keyboard = openpt(flags).unwrap();
+    unlockpt(&keyboard).unwrap();
+    let terminal = ioctl_tiocgptpeer(&keyboard, flags).unwrap();
+    let has_echo = || {
+        let settings = tcgetattr(&terminal).unwrap();
+        settings.local_modes.contains(LocalModes::ECHO)
+    };
+
+    // Only a controlling terminal turns Ctrl-C into a signal. The prompt precedes the first
+    // request, so the command needs no agent.
+    let mut child = command("setsid", dir.path())
+        .args(["--ctty", PEER])
+        .socket(&dir.path().join("peer.sock"))
+        .words("cluster backup -o backup.age")
+        .stdin(terminal.try_clone().unwrap())
+        .spawn()
+        .unwrap();
+    wait_until("the prompt hides the input", async || !has_echo()).await;
+
+    rustix::io::write(&keyboard, b"secret\x03").unwrap();
+    let code = exit_code(&mut child).await;
+    assert!(has_echo());
+    assert_eq!(code, Some(EXIT_INTERRUPTED));
+}
