@@ -3,15 +3,13 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
+use super::hidden_input;
 use clap::Args;
 use peer_api_types::{EmptyResponse, ErrorCode, UnlockKeyResponse, UnlockRequest, UpdateResponse};
-use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, IsTerminal, Read};
 
 /// How much of standard input is read. A key has 52 characters.
 const MAX_KEY_BYTES: u64 = 1_024;
-/// The character that Ctrl-C sends.
-const INTERRUPT: u8 = 3;
 
 const WRONG_KEY_HINT: &str = "\
     enter the key that `peer unlock-key` shows on a running full node (SWMKEY-1-...), or the \
@@ -49,11 +47,9 @@ pub struct UnlockKeyArgs {
 
 /// Runs `peer unlock`.
 pub async fn unlock(client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let line = read_key(console)
-        .map_err(|error| CliError::new(format!("cannot read the unlock key: {error}")))?;
-    if line.as_bytes().last() == Some(&INTERRUPT) {
-        return Err(CliError::interrupted());
-    }
+    let line = read_key()
+        .map_err(|error| CliError::new(format!("cannot read the unlock key: {error}")))?
+        .ok_or_else(CliError::interrupted)?;
 
     let request = UnlockRequest {
         unlock_key: line.trim().to_owned(),
@@ -73,32 +69,16 @@ pub async fn unlock(client: &Client, console: &mut Console) -> Result<(), CliErr
 }
 
 /// Reads one line from standard input. A terminal gets a prompt and does not show the input.
-fn read_key(console: &mut Console) -> io::Result<String> {
+/// Returns `None` if the user pressed Ctrl-C at the prompt.
+fn read_key() -> io::Result<Option<String>> {
     let stdin = io::stdin();
-    let Ok(original) = tcgetattr(&stdin) else {
-        // Standard input is not a terminal.
-        let mut line = String::new();
-        stdin.lock().take(MAX_KEY_BYTES).read_line(&mut line)?;
-        return Ok(line);
-    };
+    if stdin.is_terminal() {
+        return hidden_input::prompt("Enter the unlock key: ");
+    }
 
-    // Ctrl-C ends the line instead of the process, so that the terminal is always restored.
-    let mut hidden = original.clone();
-    hidden
-        .local_modes
-        .remove(LocalModes::ECHO | LocalModes::ISIG);
-    hidden.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;
-    tcsetattr(&stdin, OptionalActions::Now, &hidden)?;
-
-    console.print_to_err("Enter the unlock key: ");
-    let result = stdin
-        .lock()
-        .fill_buf()
-        .map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    console.print_to_err("\n");
-
-    tcsetattr(&stdin, OptionalActions::Now, &original)?;
-    result
+    let mut line = String::new();
+    stdin.lock().take(MAX_KEY_BYTES).read_line(&mut line)?;
+    Ok(Some(line))
 }
 
 /// Runs `peer unlock-key`.

@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
+use crate::hidden_input;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
@@ -10,7 +11,6 @@ use peer_api_types::{BackupRequest, BackupResponse};
 use peer_backup::{DecryptionKey, Recipient};
 use peer_model::backup::Backup;
 use peer_model::limits::MAX_BACKUP_BYTES;
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
@@ -247,33 +247,15 @@ fn new_passphrase(file: Option<&Path>) -> Result<String, CliError> {
 
 /// Reads a passphrase from the terminal without showing it. `flags` names the alternatives.
 fn prompt(question: &str, flags: &str) -> Result<String, CliError> {
-    let stdin = io::stdin();
-    if !stdin.is_terminal() {
+    if !io::stdin().is_terminal() {
         return Err(CliError::usage(
             "a passphrase is required, but standard input is not a terminal",
         )
         .hint(format!("add {flags}")));
     }
 
-    let line = read_hidden_line(&stdin, question)
-        .map_err(|error| CliError::new(format!("cannot read the passphrase: {error}")))?;
+    let line = hidden_input::prompt(question)
+        .map_err(|error| CliError::new(format!("cannot read the passphrase: {error}")))?
+        .ok_or_else(CliError::interrupted)?;
     first_line(&line).ok_or_else(|| CliError::usage("the passphrase is empty"))
-}
-
-/// Prints `question`, and reads a line while the terminal echoes only the line ending.
-fn read_hidden_line(stdin: &io::Stdin, question: &str) -> io::Result<String> {
-    let original = tcgetattr(stdin)?;
-    let mut hidden = original.clone();
-    hidden.local_modes = (original.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
-    tcsetattr(stdin, OptionalActions::Now, &hidden)?;
-
-    let mut line = String::new();
-    let result = io::stderr()
-        .write_all(question.as_bytes())
-        .and_then(|()| stdin.read_line(&mut line));
-
-    // The terminal is restored even if the read has failed.
-    tcsetattr(stdin, OptionalActions::Now, &original)?;
-    result?;
-    Ok(line)
 }

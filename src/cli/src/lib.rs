@@ -44,6 +44,7 @@ mod error;
 mod events;
 #[cfg(test)]
 mod fixtures;
+mod hidden_input;
 mod hosts;
 mod image;
 mod inspect;
