@@ -1,8 +1,9 @@
 //! Tests of how the CLI handles Ctrl-C.
 #![cfg(target_os = "linux")]
 
-use crate::support::cli::{CliCommand, PEER, command};
+use crate::support::cli::{CliCommand, CliHarness, PEER, RunningCommand, command};
 use crate::support::{TIMEOUT, require_program, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 use tokio::process::Child;
@@ -45,4 +46,26 @@ async fn ctrl_c_at_passphrase_prompt_restores_echo() {
     let code = exit_code(&mut child).await;
     assert!(has_echo());
     assert_eq!(code, Some(EXIT_INTERRUPTED));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ctrl_c_during_scale_ends_the_waits_for_all_services() {
+    let cli = CliHarness::start(PEER, 1).await;
+
+    // No node satisfies the constraint, so neither service converges.
+    for name in ["a", "b"] {
+        let create = format!(
+            "service create -d --name {name} --constraint node.labels.zone==none demo/greeter:1"
+        );
+        cli.run(0, &create).await;
+    }
+
+    let mut scale = RunningCommand::spawn(&mut cli.command(0, "service scale a=2 b=2"));
+    scale
+        .wait_for_line("the progress", |line| line.starts_with("overall progress"))
+        .await;
+
+    let pid = Pid::from_raw(scale.child.id().unwrap() as i32).unwrap();
+    kill_process(pid, Signal::INT).unwrap();
+    assert_eq!(exit_code(&mut scale.child).await, Some(EXIT_INTERRUPTED));
 }
