@@ -477,7 +477,11 @@ async fn update(
             poll_interval: progress::POLL_INTERVAL,
         };
         if let Err(error) = progress::wait(&target, client, console).await {
+            let is_interrupt = error.is_interrupt();
             errors.push(error);
+            if is_interrupt {
+                break;
+            }
         }
     }
 

@@ -443,7 +443,11 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
             .wait_unless_detached(args.wait_args, client, console)
             .await
         {
+            let is_interrupt = error.is_interrupt();
             errors.push(error);
+            if is_interrupt {
+                break;
+            }
         }
     }
 

@@ -91,7 +91,11 @@ pub async fn rebalance(
         if is_pending {
             errors.push(CliError::pending(&service.name));
         } else if let Err(error) = wait_for_rebalancing(service, options, client, console).await {
+            let is_interrupt = error.is_interrupt();
             errors.push(error);
+            if is_interrupt {
+                break;
+            }
         }
     }
 
@@ -131,7 +135,11 @@ async fn wait_for_rebalancing(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    wait_for_moves(service, options, client, console).await?;
+    // After the wait for an earlier service, Ctrl-C no longer ends the process by itself.
+    tokio::select! {
+        result = wait_for_moves(service, options, client, console) => result?,
+        _ = tokio::signal::ctrl_c() => return Err(CliError::interrupted()),
+    }
     check_tasks_moved(service, client).await?;
 
     let target = WaitTarget {
