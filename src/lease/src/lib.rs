@@ -653,6 +653,9 @@ impl Lease {
                 self.send(to, LeaseMessage::Release { ballot });
             }
             self.acceptor.drop_grant(ballot);
+
+            // This may replace a higher ballot, whose delayed proposal can then start a grant. As
+            // with a lost `Release`, that only delays the next election.
             self.acceptor.released = Some(ballot);
         }
 

@@ -137,6 +137,7 @@ impl Netlink {
                 }
 
                 match message.kind {
+                    // A conntrack dump sends this in a read of its own, so no batch is missed.
                     NLMSG_DONE => return Ok(()),
                     NLMSG_ERROR => return decode_acknowledgement(message.body),
                     _ => on_message(message.body.get(NF_HEADER_BYTES..).unwrap_or_default()),

@@ -348,6 +348,8 @@ impl Poller {
         }
     }
 
+    /// Deletes `entries`, and stops at the first error. A missing entry is not an error, so an
+    /// error concerns the socket. Each further request could block until its timeout.
     async fn delete(&self, entries: Vec<ConntrackEntry>) {
         let deleted = self.with_netlink(move |netlink| {
             for entry in &entries {

@@ -182,7 +182,8 @@ impl Fetch<'_> {
             let search = self.search(candidates, started).await;
             let sources = select_sources(search.reports, pushed.map(recorded_details), &platform);
 
-            // While a source was busy or failing, other nodes may have got the image.
+            // While a source was busy or failing, other nodes may have got the image. A busy source
+            // is awaited even if it is a worker, because it may have the only copy.
             let should_retry = search.should_retry || !sources.is_empty();
 
             for source in sources {

@@ -341,7 +341,8 @@ impl Planner {
         record.is_some_and(|record| record.stamp.term < self.term)
     }
 
-    /// Returns true if the stored version of a volume's binding is the committed one.
+    /// Returns true if the stored version of a volume's binding is the committed one. The
+    /// orchestrator calls this only for a binding that is stored.
     fn is_binding_committed(&self, name: &str, store: &Store) -> bool {
         let stored = store.record(&Key::Volume(name.to_owned()));
         self.committed_volumes.get(name) == stored.map(|record| &record.stamp)
