@@ -153,8 +153,9 @@ impl Members {
         self.liveness(node) != Liveness::Down
     }
 
-    /// Returns true if a majority of the voters is alive or suspect.
-    pub fn has_quorum(&self, voter_set: &VoterSet) -> bool {
+    /// Returns true if a majority of the voters is alive or suspect. Unlike a quorum, this
+    /// majority may include a voter that was demoted.
+    pub fn is_majority_reachable(&self, voter_set: &VoterSet) -> bool {
         let voters = voter_set.voters.iter();
         voter_set.is_majority(voters.filter(|voter| self.is_reachable(**voter)))
     }

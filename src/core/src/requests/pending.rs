@@ -151,7 +151,7 @@ impl PendingWrites {
             confirmation_persist: PersistId(0),
             started_at: now,
             probe: members
-                .has_quorum(voter_set)
+                .is_majority_reachable(voter_set)
                 .then(|| QuorumProbe::start(members, voter_set, now)),
             requested: None,
             durable_at: None,
