@@ -489,14 +489,10 @@ impl EventLoop {
             // The large futures are boxed, so that the tasks of all other streams stay small.
             match kind {
                 StreamKind::MeshConnection => {
-                    mesh.accept_tunnel(TunnelKind::Connection, from, send, recv)
+                    mesh.accept_tunnel(TunnelKind::Connection, send, recv)
                 }
-                StreamKind::MeshRequests => {
-                    mesh.accept_tunnel(TunnelKind::Requests, from, send, recv)
-                }
-                StreamKind::MeshDatagrams => {
-                    mesh.accept_tunnel(TunnelKind::Datagrams, from, send, recv)
-                }
+                StreamKind::MeshRequests => mesh.accept_tunnel(TunnelKind::Requests, send, recv),
+                StreamKind::MeshDatagrams => mesh.accept_tunnel(TunnelKind::Datagrams, send, recv),
                 StreamKind::Logs => logs.serve(send, recv).await,
                 StreamKind::Stats => node_stats.serve(send, recv).await,
                 StreamKind::Probe => probes.serve(send, recv).await,

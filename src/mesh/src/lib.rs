@@ -57,7 +57,7 @@ pub use userspace::UserspaceDataPlane;
 pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
 
 use futures_util::future::BoxFuture;
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::TaskId;
 use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
 use std::sync::Arc;
@@ -77,7 +77,6 @@ pub trait DataPlane: Send + Sync {
     fn accept_tunnel(
         &self,
         kind: TunnelKind,
-        from: NodeId,
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     );

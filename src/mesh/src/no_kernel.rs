@@ -1,7 +1,7 @@
 //! Stub of the kernel data plane for platforms without nftables. [`acquire`] always fails.
 
 use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::TaskId;
 use peer_routing::RouteTable;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -63,7 +63,6 @@ impl DataPlane for KernelDataPlane {
     fn accept_tunnel(
         &self,
         _: TunnelKind,
-        _: NodeId,
         _: peer_transport::SendStream,
         _: peer_transport::RecvStream,
     ) {

@@ -16,7 +16,7 @@ use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, proxy_protocol, traffic, udp};
 use futures_util::future::BoxFuture;
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::TaskId;
 use peer_model::limits::MAX_PROXIED_RANGE;
 use peer_model::spec::{PortOptions, Protocol};
 use peer_routing::{Backend, MeshEvent, Port, RouteTable};
@@ -173,7 +173,6 @@ impl DataPlane for UserspaceDataPlane {
     fn accept_tunnel(
         &self,
         kind: TunnelKind,
-        _from: NodeId,
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     ) {

@@ -78,7 +78,6 @@ impl DataPlane for FakeDataPlane {
     fn accept_tunnel(
         &self,
         _: TunnelKind,
-        _: NodeId,
         _: peer_transport::SendStream,
         _: peer_transport::RecvStream,
     ) {

@@ -42,7 +42,7 @@ use host::RulesLock;
 pub use host::{acquire, check_support};
 use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::TaskId;
 use peer_routing::{Backend, Port, RouteTable};
 use ranges::TargetIndex;
 use reconciler::Reconciler;
@@ -158,11 +158,10 @@ impl DataPlane for KernelDataPlane {
     fn accept_tunnel(
         &self,
         kind: TunnelKind,
-        from: NodeId,
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     ) {
-        self.userspace.accept_tunnel(kind, from, send, recv);
+        self.userspace.accept_tunnel(kind, send, recv);
     }
 
     /// Reads the rules and the connections back from the kernel.

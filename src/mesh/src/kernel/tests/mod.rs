@@ -12,6 +12,7 @@ mod ranges;
 use super::*;
 use crate::{ReplicaState, TunnelFuture};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry};
+use peer_model::ids::NodeId;
 use peer_model::spec::Protocol;
 use peer_routing::{BackendAddress, MeshEvent, Subnets};
 use std::collections::BTreeSet;
