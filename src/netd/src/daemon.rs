@@ -359,7 +359,8 @@ impl Daemon {
                 });
             }
             Input::Request(Request::Call { id, call }) => self.call(id, call).await,
-            Input::Request(Request::Ping) => self.agent.send(Report::Pong),
+            // `serve_agents` responds to pings and does not forward them.
+            Input::Request(Request::Ping) => {}
         }
     }
 
