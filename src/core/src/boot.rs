@@ -20,7 +20,7 @@ use crate::requests::audit::AuditOutcomes;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
 use crate::{Core, disk};
-use peer_executor::Worker;
+use peer_executor::Executor;
 use peer_lease::{DurableState, Lease};
 use peer_membership::Membership;
 use peer_model::engine::ContainerOwner;
@@ -138,7 +138,7 @@ impl Core {
             cluster: boot.cluster,
             node: me,
         };
-        let worker = Worker::new(owner, boot.hostname.clone(), 1, now.mono);
+        let executor = Executor::new(owner, boot.hostname.clone(), 1, now.mono);
 
         Self {
             description: LocalDescription::new(boot, &store, now),
@@ -162,7 +162,7 @@ impl Core {
             leader: Leader::new(timing.rebalance_delay, timing.tombstone_retention),
             provisional: ProvisionalReplicas::default(),
             disk_monitor: crate::local::DiskMonitor::default(),
-            local: LocalTasks::new(owner, worker, now.mono),
+            local: LocalTasks::new(owner, executor, now.mono),
             permits: PermitClient::default(),
             routes: Routes::new(boot.cluster, me, &boot.network),
             traffic: crate::canary::TrafficReporter::default(),
@@ -290,7 +290,9 @@ impl Core {
         self.local
             .assign_changed(&self.cluster.store, &self.cluster.specs, now);
         for (task, until) in permits {
-            self.local.worker.restore_permit(task, MonoTime(until), now);
+            self.local
+                .executor
+                .restore_permit(task, MonoTime(until), now);
         }
 
         self.cluster.members.restore(members, now.mono);

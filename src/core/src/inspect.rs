@@ -90,7 +90,7 @@ impl<'a> Inspector<'a> {
         self,
         task: peer_model::ids::TaskId,
     ) -> Option<&'a peer_model::engine::ObservedContainer> {
-        self.core.local.worker.current_container(task)
+        self.core.local.executor.current_container(task)
     }
 
     /// Returns the parsed spec of a revision, if its record has arrived.

@@ -19,7 +19,6 @@
 //! - The *driver* runs the core and carries out its effects. It is the agent or the simulator.
 //! - A *generation* is one run of the agent.
 //! - A *full node* has all rights. A *worker* is a node whose role lets it only run tasks.
-//! - The type `Worker` and the variables named `worker` are the executor, which every node has.
 //! - R1 to R10 are the lease rules in `ARCHITECTURE.md`. Its glossary defines the other terms.
 //!
 //! # Modules
@@ -131,7 +130,7 @@ impl Core {
         Query {
             cluster: &self.cluster,
             routes: &self.routes,
-            worker: &self.local.worker,
+            executor: &self.local.executor,
             disk_space: self.disk_monitor.latest(),
             outbox: &self.outbox,
             changes: &self.changes,
@@ -183,7 +182,7 @@ impl Core {
             self.provisional.deadline(),
             self.local.sync_deadline(),
             self.local.keys.deadline(),
-            self.local.worker.deadline(),
+            self.local.executor.deadline(),
             self.permits.deadline(),
             self.traffic.deadline(),
             self.deregistrations.deadline(),
@@ -199,7 +198,7 @@ impl Core {
         loop {
             match self.outbox.poll()? {
                 // A failing disk delayed this operation until the executor abandoned it.
-                Effect::Engine { op, .. } if !self.local.worker.is_awaiting(op) => {}
+                Effect::Engine { op, .. } if !self.local.executor.is_awaiting(op) => {}
                 effect => return Some(effect),
             }
         }
@@ -236,7 +235,7 @@ impl Core {
                 self.outbox.warn(format!("disk write failed: {reason}"));
                 self.outbox.persist_failed(id, reason, now.mono);
             }
-            Event::Engine(event) => self.local.worker.handle_engine(event, now),
+            Event::Engine(event) => self.local.executor.handle_engine(event, now),
             Event::Mesh(event) => self.on_mesh(event, now),
             Event::Network(event) => self.on_network(event, now),
             Event::Attachments(attachments) => {
@@ -326,8 +325,8 @@ impl Core {
             progressed = true;
         }
 
-        while let Some(output) = self.local.worker.poll_output() {
-            self.on_worker(output, now);
+        while let Some(output) = self.local.executor.poll_output() {
+            self.on_executor(output, now);
             progressed = true;
         }
         self.local
@@ -393,9 +392,9 @@ impl Core {
     /// Sends the permit request, the commit requests and the traffic counts that are due. Returns
     /// true if it sent a permit request.
     fn send_to_leader(&mut self, now: Now) -> bool {
-        let permit_request = self
-            .permits
-            .poll_request(&self.cluster, &mut self.local.worker, now);
+        let permit_request =
+            self.permits
+                .poll_request(&self.cluster, &mut self.local.executor, now);
         let requests_permits = permit_request.is_some();
         if let Some((leader, request)) = permit_request {
             self.deliver(leader, request, now);
@@ -446,8 +445,8 @@ impl Core {
             ..
         } = self;
 
-        let published = routes.publish(cluster, &local.worker, outbox);
-        let finished = deregistrations.finish_confirmed(routes, cluster, &mut local.worker, now);
+        let published = routes.publish(cluster, &local.executor, outbox);
+        let finished = deregistrations.finish_confirmed(routes, cluster, &mut local.executor, now);
         let confirmed =
             deregistrations.confirm_applied(routes, &cluster.store, &cluster.members, outbox);
 
@@ -474,7 +473,7 @@ impl Core {
         let outbox = &mut self.outbox;
         self.pusher.relay(members, outbox, now.mono);
         self.deregistrations
-            .send_requests(store, members, &self.local.worker, outbox, now);
+            .send_requests(store, members, &self.local.executor, outbox, now);
         self.shutdown
             .check(has_pending_writes, members, &self.local, outbox, now.mono);
     }
@@ -499,8 +498,8 @@ impl Core {
         if is_due(self.cluster.lease.deadline()) {
             self.cluster.lease.handle_deadline(now.mono);
         }
-        if is_due(self.local.worker.deadline()) {
-            self.local.worker.handle_deadline(now);
+        if is_due(self.local.executor.deadline()) {
+            self.local.executor.handle_deadline(now);
         }
 
         self.outbox.handle_deadline(now.mono);
@@ -533,7 +532,7 @@ impl Core {
         if self.leader.is_ready() {
             orphans.mark_in_sync(&self.cluster, now.mono);
         }
-        orphans.stop_expired(&mut self.local.worker, &mut self.outbox, now);
+        orphans.stop_expired(&mut self.local.executor, &mut self.outbox, now);
 
         self.cluster.update_heartbeat_peers(now.mono);
     }
@@ -625,7 +624,7 @@ impl Core {
     fn drain_networks(&mut self, task: TaskId, now: Now) {
         let addresses = self.routes.network_addresses(task, &self.cluster.store);
         if addresses.is_empty() {
-            self.local.worker.handle_drained(task, now);
+            self.local.executor.handle_drained(task, now);
         } else {
             self.outbox
                 .push_now(Effect::AwaitNetworkDrained { task, addresses });
@@ -636,7 +635,7 @@ impl Core {
     fn on_network(&mut self, event: NetworkEvent, now: Now) {
         match event {
             NetworkEvent::Applied { version } => self.routes.mark_network_applied(version),
-            NetworkEvent::Drained { task } => self.local.worker.handle_drained(task, now),
+            NetworkEvent::Drained { task } => self.local.executor.handle_drained(task, now),
             NetworkEvent::Unreachable(nodes) => {
                 self.routes
                     .set_unreachable(nodes, &self.cluster, &mut self.outbox)

@@ -212,7 +212,7 @@ impl Core {
                     tasks,
                 };
                 self.permits
-                    .handle_grant(from, grant, &mut self.local.worker, outbox, now);
+                    .handle_grant(from, grant, &mut self.local.executor, outbox, now);
             }
             Message::Committed(version) => self.on_committed(from, version, now),
             Message::CanaryTraffic(traffic) => self.leader.handle_traffic(from, traffic),

@@ -134,7 +134,7 @@ impl Core {
     }
 
     /// Handles an output of the executor, which runs this node's containers.
-    pub(crate) fn on_worker(&mut self, output: peer_executor::Output, now: Now) {
+    pub(crate) fn on_executor(&mut self, output: peer_executor::Output, now: Now) {
         use peer_executor::Output;
 
         match output {
@@ -170,14 +170,14 @@ impl Core {
         // Without a record, other nodes have nothing to confirm, so draining starts immediately.
         let Some(record) = store.record(&Key::Task(task)) else {
             self.local
-                .worker
+                .executor
                 .handle_deregistered(task, limits::DRAIN_GRACE, now);
             return;
         };
 
         // Publish the table without the task now, so that its version covers the change.
         self.routes
-            .publish(&self.cluster, &self.local.worker, &mut self.outbox);
+            .publish(&self.cluster, &self.local.executor, &mut self.outbox);
         self.deregistrations
             .start(task, record, self.routes.version(), members, now);
     }

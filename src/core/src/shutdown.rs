@@ -63,7 +63,7 @@ impl Shutdown {
         // no other node has it.
         let is_replicated = !has_pending_writes && outbox.is_durable(outbox.last_persist());
         let is_removal_complete =
-            members.is_removed(members.me()) && local.worker.is_idle() && is_replicated;
+            members.is_removed(members.me()) && local.executor.is_idle() && is_replicated;
 
         if deadline <= now || is_removal_complete {
             self.deadline = None;

@@ -9,7 +9,7 @@
 //! stored permit never starts a container.
 
 use super::state_machine::{Step, TaskMachine};
-use super::{NO_CONTAINERS, TaskContainers, TaskContext, Worker, is_running};
+use super::{Executor, NO_CONTAINERS, TaskContainers, TaskContext, is_running};
 use peer_model::ids::TaskId;
 use peer_model::task::{DesiredState, ERROR_LOST_LEADER_CONTACT, TaskPhase};
 use peer_model::time::{MonoTime, Now};
@@ -20,14 +20,14 @@ use std::time::Duration;
 pub(super) const WAITING_FOR_PERMIT: &str =
     "waiting for a permit from the leader: at most one task may run at a time";
 
-impl Worker {
+impl Executor {
     /// Returns the shortest `stop-after-disconnect` timeout among this node's tasks, or `None` if
     /// no task has one.
     pub fn disconnect_timeout(&self) -> Option<Duration> {
         self.index.disconnect_timeout()
     }
 
-    /// Returns whether [`Worker::permit_requests`] may differ from its last result. A permit's
+    /// Returns whether [`Executor::permit_requests`] may differ from its last result. A permit's
     /// expiry counts as a change, because it fires the task's timer.
     pub fn permit_requests_may_have_changed(&self) -> bool {
         self.tasks_changed

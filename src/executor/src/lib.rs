@@ -1,5 +1,5 @@
 //! The executor, which reconciles this node's assigned tasks with the containers of its Docker
-//! Engine. Its entry point is [`Worker`], which every node runs, whatever its role.
+//! Engine. Its entry point is [`Executor`], which every node runs, whatever its role.
 //!
 //! Its inputs are assignments and engine events. Its outputs are engine operations and task
 //! statuses. It depends on no other node: it keeps, restarts and adopts containers even if the rest
@@ -107,10 +107,10 @@ pub struct Assignment {
     pub stored_status: Option<TaskStatus>,
 }
 
-/// An action or report that the caller of [`Worker::poll_output`] must handle.
+/// An action or report that the caller of [`Executor::poll_output`] must handle.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// Run an engine operation and pass the result to [`Worker::handle_engine`].
+    /// Run an engine operation and pass the result to [`Executor::handle_engine`].
     Engine {
         /// The id that the result must carry.
         op: OpId,
@@ -120,9 +120,9 @@ pub enum Output {
     /// Store and replicate a task's new status.
     Status(TaskStatus),
     /// Stop routing new connections to the task on all nodes, then call
-    /// [`Worker::handle_deregistered`].
+    /// [`Executor::handle_deregistered`].
     Deregister(TaskId),
-    /// Call [`Worker::handle_drained`] once no connection to the task is open through this node.
+    /// Call [`Executor::handle_drained`] once no connection to the task is open through this node.
     AwaitDrained {
         /// The task that is being stopped.
         task: TaskId,
@@ -130,7 +130,7 @@ pub enum Output {
         /// connections to the task.
         deregistered_everywhere: bool,
     },
-    /// The result of [`Worker::address`] has changed for the task.
+    /// The result of [`Executor::address`] has changed for the task.
     AddressChanged(TaskId),
     /// The engine's state or description has changed.
     EngineState {
@@ -145,7 +145,7 @@ pub enum Output {
 type TaskContainers = BTreeMap<u32, ObservedContainer>;
 
 /// Sans-IO state machine that runs this node's tasks.
-pub struct Worker {
+pub struct Executor {
     node: LocalNode,
     engine: EngineState,
     info: Option<EngineInfo>,
@@ -166,10 +166,10 @@ pub struct Worker {
     list_not_before: MonoTime,
     /// The time at which a needed but rate-limited listing may be requested.
     next_list_at: Option<MonoTime>,
-    /// Whether this node has left the cluster. See [`Worker::remove_all_tasks`].
+    /// Whether this node has left the cluster. See [`Executor::remove_all_tasks`].
     left_cluster: bool,
     /// Whether a task or container may have changed since the last call to
-    /// [`Worker::permit_requests`].
+    /// [`Executor::permit_requests`].
     tasks_changed: bool,
     outbox: Outbox,
 }
@@ -205,7 +205,7 @@ struct TaskContext<'a> {
     /// Whether the engine is reachable and its containers have been listed.
     engine_ready: bool,
     listing_count: u64,
-    /// See [`Worker::has_running_predecessor`].
+    /// See [`Executor::has_running_predecessor`].
     predecessor_stopping: bool,
     containers: &'a TaskContainers,
     node: &'a LocalNode,
@@ -215,7 +215,7 @@ struct TaskContext<'a> {
 
 static NO_CONTAINERS: TaskContainers = BTreeMap::new();
 
-impl Worker {
+impl Executor {
     /// Creates an executor with no tasks. Operation ids start at `first_op_id`, which must exceed
     /// every id whose result may still arrive from an earlier executor.
     pub fn new(owner: ContainerOwner, hostname: String, first_op_id: u64, now: MonoTime) -> Self {
@@ -279,7 +279,7 @@ impl Worker {
     }
 
     /// Returns the unknown tasks that have containers on this node. The containers are left alone
-    /// until [`Worker::remove_task`] is called.
+    /// until [`Executor::remove_task`] is called.
     pub fn orphaned_tasks(&self) -> Vec<TaskId> {
         self.orphans.iter().copied().collect()
     }
@@ -308,7 +308,7 @@ impl Worker {
 
     /// Returns whether no task is assigned or being stopped.
     ///
-    /// After [`Worker::remove_all_tasks`], the containers must also have been listed, unless the
+    /// After [`Executor::remove_all_tasks`], the containers must also have been listed, unless the
     /// engine is unreachable.
     pub fn is_idle(&self) -> bool {
         let awaiting_listing = self.left_cluster
@@ -409,7 +409,7 @@ impl Worker {
         self.request_list_if_needed(now);
     }
 
-    /// Returns the time at which [`Worker::handle_deadline`] must be called next.
+    /// Returns the time at which [`Executor::handle_deadline`] must be called next.
     pub fn deadline(&self) -> Option<MonoTime> {
         let list_timeout = self.pending_list.map(|list| list.deadline);
         let list_deadline = earlier_deadline(list_timeout, self.next_list_at);

@@ -7,7 +7,7 @@
 //! so that they survive an agent restart.
 
 use super::state_machine::{Step, TaskMachine};
-use super::{TaskContainers, Worker, has_exited};
+use super::{Executor, TaskContainers, has_exited};
 use peer_model::engine::ObservedContainer;
 use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::ids::TaskId;
@@ -110,7 +110,7 @@ impl NamedResources {
     }
 }
 
-impl Worker {
+impl Executor {
     /// Restores allocations from container labels, for containers of an earlier agent generation or
     /// of unknown tasks.
     pub(super) fn restore_named_resources(

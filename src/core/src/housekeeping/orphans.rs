@@ -9,7 +9,7 @@
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
-use peer_executor::Worker;
+use peer_executor::Executor;
 use peer_model::ids::TaskId;
 use peer_model::probes;
 use peer_model::time::{MonoTime, Now};
@@ -39,10 +39,10 @@ impl OrphanTracker {
     }
 
     /// Stops the containers that have lacked a record for the grace period.
-    pub fn stop_expired(&mut self, worker: &mut Worker, outbox: &mut Outbox, now: Now) {
+    pub fn stop_expired(&mut self, executor: &mut Executor, outbox: &mut Outbox, now: Now) {
         // The map is rebuilt, so that it forgets the tasks whose records have arrived.
         let first_seen = std::mem::take(&mut self.first_seen);
-        for task in worker.orphaned_tasks() {
+        for task in executor.orphaned_tasks() {
             let since = first_seen.get(&task).copied().unwrap_or(now.mono);
             if self.last_in_sync < since + GRACE_PERIOD {
                 self.first_seen.insert(task, since);
@@ -53,7 +53,7 @@ impl OrphanTracker {
             outbox.warn(format!(
                 "stopping the containers of task {task}: it has no task record"
             ));
-            worker.remove_task(task, now);
+            executor.remove_task(task, now);
         }
     }
 }

@@ -16,7 +16,7 @@
 use crate::cluster::ClusterState;
 use crate::disk;
 use crate::outbox::Outbox;
-use peer_executor::Worker;
+use peer_executor::Executor;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::Term;
 use peer_model::time::{MonoTime, Now};
@@ -73,10 +73,10 @@ impl PermitClient {
     pub fn poll_request(
         &mut self,
         cluster: &ClusterState,
-        worker: &mut Worker,
+        executor: &mut Executor,
         now: Now,
     ) -> Option<(NodeId, Message)> {
-        let Some(disconnect_timeout) = worker.disconnect_timeout() else {
+        let Some(disconnect_timeout) = executor.disconnect_timeout() else {
             self.next_request_at = None;
             return None;
         };
@@ -93,10 +93,10 @@ impl PermitClient {
         };
 
         let is_due = self.next_request_at.is_some_and(|at| at <= now.mono);
-        if !is_due && !worker.permit_requests_may_have_changed() {
+        if !is_due && !executor.permit_requests_may_have_changed() {
             return None;
         }
-        let requests = worker.permit_requests(now.mono);
+        let requests = executor.permit_requests(now.mono);
         if !is_due && is_same_report(&requests, &self.last_request) {
             return None;
         }
@@ -154,7 +154,7 @@ impl PermitClient {
         &mut self,
         from: NodeId,
         grant: PermitGrant,
-        worker: &mut Worker,
+        executor: &mut Executor,
         outbox: &mut Outbox,
         now: Now,
     ) {
@@ -180,17 +180,17 @@ impl PermitClient {
         let mut granted = tasks;
         granted.retain(|task| self.floors.get(task).is_some_and(|floor| number >= *floor));
         for task in &granted {
-            worker.handle_permit(*task, sent_at, now);
+            executor.handle_permit(*task, sent_at, now);
         }
 
         if number == self.number && !self.has_response {
             self.has_response = true;
-            self.next_request_at = self.next_request_after(sent_at, &granted, worker);
+            self.next_request_at = self.next_request_after(sent_at, &granted, executor);
         }
 
         // After a restart of the agent, the tasks keep running until their permits expire.
         if !granted.is_empty() {
-            let expiries: BTreeMap<TaskId, u64> = worker
+            let expiries: BTreeMap<TaskId, u64> = executor
                 .permit_expiries()
                 .into_iter()
                 .map(|(task, at)| (task, at.0))
@@ -204,9 +204,9 @@ impl PermitClient {
         &self,
         sent_at: MonoTime,
         granted: &[TaskId],
-        worker: &Worker,
+        executor: &Executor,
     ) -> Option<MonoTime> {
-        let disconnect_timeout = worker.disconnect_timeout()?;
+        let disconnect_timeout = executor.disconnect_timeout()?;
 
         // A node that has reported an empty list sends nothing more until the list or the leader
         // changes.

@@ -1,4 +1,4 @@
-//! The link between the store and the executor ([`Worker`]): task records become assignments, and
+//! The link between the store and the [`Executor`]: task records become assignments, and
 //! the executor's statuses become records.
 //!
 //! An assignment is derived from several records, its *inputs*. Each assignment is indexed by the
@@ -18,7 +18,7 @@ use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use peer_crypto::Keyring;
-use peer_executor::{Assignment, Worker};
+use peer_executor::{Assignment, Executor};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -43,7 +43,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The tasks that are assigned to this node.
 pub struct LocalTasks {
     /// Runs the tasks' containers.
-    pub worker: Worker,
+    pub executor: Executor,
     /// Opens the tasks' sealed values.
     pub keys: TaskKeys,
     cluster: ClusterId,
@@ -79,9 +79,9 @@ struct ContainerConfig {
 
 impl LocalTasks {
     /// Creates an empty set of tasks for the node in `owner`.
-    pub fn new(owner: ContainerOwner, worker: Worker, now: MonoTime) -> Self {
+    pub fn new(owner: ContainerOwner, executor: Executor, now: MonoTime) -> Self {
         Self {
-            worker,
+            executor,
             keys: TaskKeys::default(),
             cluster: owner.cluster,
             me: owner.node,
@@ -199,8 +199,8 @@ impl LocalTasks {
         // A task of another node can still be running here: a later leader may have overridden an
         // assignment to this node that it had not received.
         let is_deleted = store.task(id).is_none();
-        if is_deleted || self.worker.status(id).is_some() {
-            self.worker.remove_task(id, now);
+        if is_deleted || self.executor.status(id).is_some() {
+            self.executor.remove_task(id, now);
         }
     }
 
@@ -252,7 +252,7 @@ impl LocalTasks {
             volumes,
             stored_status: stored_status.cloned(),
         };
-        self.worker.assign(assignment, now);
+        self.executor.assign(assignment, now);
     }
 
     /// Resolves the references of a task's stored `spec`, and opens its sealed values.
@@ -374,9 +374,9 @@ impl LocalTasks {
     /// Stops and removes all containers, including those without a task record.
     pub fn remove_all(&mut self, store: &Store, now: Now) {
         for task in store.tasks_on(self.me) {
-            self.worker.remove_task(task.id, now);
+            self.executor.remove_task(task.id, now);
         }
-        self.worker.remove_all_tasks(now);
+        self.executor.remove_all_tasks(now);
     }
 
     /// Queues a status from the executor for [`LocalTasks::write_statuses`].
@@ -401,7 +401,7 @@ impl LocalTasks {
             return;
         }
 
-        if let Some(status) = self.worker.status(id)
+        if let Some(status) = self.executor.status(id)
             && store.status(id) != Some(status)
         {
             self.queue_status(status.clone());

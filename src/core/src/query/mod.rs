@@ -22,7 +22,7 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events::ChangeTracker;
 use crate::outbox::Outbox;
 use crate::routing::Routes;
-use peer_executor::Worker;
+use peer_executor::Executor;
 use peer_model::ids::ID_TEXT_LEN;
 use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Hlc, Key, Term, Value};
@@ -34,7 +34,7 @@ use view::{ClusterView, ObjectView, StartTime};
 pub struct Query<'a> {
     pub(crate) cluster: &'a ClusterState,
     pub(crate) routes: &'a Routes,
-    pub(crate) worker: &'a Worker,
+    pub(crate) executor: &'a Executor,
     pub(crate) disk_space: Option<peer_model::disk::DiskSpace>,
     pub(crate) outbox: &'a Outbox,
     pub(crate) changes: &'a ChangeTracker,

@@ -200,6 +200,6 @@ impl<'a> Query<'a> {
 
     /// Returns the task that an engine operation belongs to.
     pub fn task_of(&self, op: OpId) -> Option<TaskId> {
-        self.worker.task_of(op)
+        self.executor.task_of(op)
     }
 }

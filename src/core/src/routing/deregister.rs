@@ -21,7 +21,7 @@
 use super::Routes;
 use crate::cluster::{ClusterState, Members};
 use crate::outbox::Outbox;
-use peer_executor::Worker;
+use peer_executor::Executor;
 use peer_membership::Member;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
@@ -153,10 +153,10 @@ impl Positions {
 
 impl Round {
     /// Brings the tasks and the awaited positions up to date before the round is sent.
-    fn refresh(&mut self, store: &Store, worker: &Worker) {
+    fn refresh(&mut self, store: &Store, executor: &Executor) {
         // After a timeout, the executor stops a task without the confirmations.
         let is_running = |task: &TaskId| {
-            worker
+            executor
                 .status(*task)
                 .is_some_and(|status| !status.has_ended())
         };
@@ -261,7 +261,7 @@ impl Deregistrations {
         &mut self,
         store: &Store,
         members: &Members,
-        worker: &Worker,
+        executor: &Executor,
         outbox: &mut Outbox,
         now: Now,
     ) {
@@ -278,7 +278,7 @@ impl Deregistrations {
         let mut requests = Positions::default();
         for round in &mut self.rounds {
             if is_resend || !round.is_sent {
-                round.refresh(store, worker);
+                round.refresh(store, executor);
                 round.is_sent = true;
                 requests.add_all(&round.awaited);
             }
@@ -305,7 +305,7 @@ impl Deregistrations {
         &mut self,
         routes: &Routes,
         cluster: &ClusterState,
-        worker: &mut Worker,
+        executor: &mut Executor,
         now: Now,
     ) -> bool {
         let confirmed: Vec<Round> = self
@@ -320,7 +320,7 @@ impl Deregistrations {
             } else {
                 limits::DRAIN_GRACE
             };
-            worker.handle_deregistered(task, grace, now);
+            executor.handle_deregistered(task, grace, now);
         }
 
         !confirmed.is_empty()

@@ -23,7 +23,7 @@ use crate::cluster::{ClusterState, Members, StoreExt};
 use crate::io::Effect;
 use crate::outbox::Outbox;
 use network::{NetworkRoutes, NetworkUpdate};
-use peer_executor::Worker;
+use peer_executor::Executor;
 use peer_model::canary::Canary;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -314,14 +314,14 @@ impl Routes {
     pub fn publish(
         &mut self,
         cluster: &ClusterState,
-        worker: &Worker,
+        executor: &Executor,
         outbox: &mut Outbox,
     ) -> bool {
         let version_before = self.version;
 
         // The route table depends on the network table, so that one is updated first.
         let mut routes_changed = self.publish_network_table(cluster, outbox);
-        routes_changed |= self.update_route_table(cluster, worker, outbox);
+        routes_changed |= self.update_route_table(cluster, executor, outbox);
         if routes_changed {
             self.version += 1;
             self.mesh_progress.sent = self.version;
@@ -384,14 +384,14 @@ impl Routes {
     fn update_route_table(
         &mut self,
         cluster: &ClusterState,
-        worker: &Worker,
+        executor: &Executor,
         outbox: &mut Outbox,
     ) -> bool {
         let mut changed = false;
 
         if !self.dirty_services.is_empty() {
             for service in std::mem::take(&mut self.dirty_services) {
-                changed |= self.update_service(service, cluster, worker);
+                changed |= self.update_service(service, cluster, executor);
             }
             self.log_port_conflicts(&cluster.store, outbox);
         }
@@ -401,12 +401,12 @@ impl Routes {
                 .store
                 .task(id)
                 .filter(|task| task.service == service);
-            let endpoint = task.and_then(|task| self.endpoint(task, cluster, worker));
+            let endpoint = task.and_then(|task| self.endpoint(task, cluster, executor));
             changed |= self.router.update_task(service, id, endpoint);
         }
 
         for task in std::mem::take(&mut self.changed_addresses) {
-            let address = worker.address(task);
+            let address = executor.address(task);
             changed |= self.router.prune_draining_targets(task, address);
         }
 
@@ -425,7 +425,12 @@ impl Routes {
     }
 
     /// Recomputes the ports and the backends of a service. Returns true if the table has changed.
-    fn update_service(&mut self, id: ServiceId, cluster: &ClusterState, worker: &Worker) -> bool {
+    fn update_service(
+        &mut self,
+        id: ServiceId,
+        cluster: &ClusterState,
+        executor: &Executor,
+    ) -> bool {
         let store = &cluster.store;
         if is_rolled_back(id, store) {
             self.rolled_back.insert(id);
@@ -443,7 +448,7 @@ impl Routes {
 
         let endpoints: Vec<Endpoint> = store
             .tasks_of(id)
-            .filter_map(|task| self.endpoint(task, cluster, worker))
+            .filter_map(|task| self.endpoint(task, cluster, executor))
             .collect();
         let published = ServicePorts {
             created: service.created,
@@ -461,7 +466,12 @@ impl Routes {
     }
 
     /// Returns a task as a possible backend, or `None` if it has no node with a known address.
-    fn endpoint(&self, task: &Task, cluster: &ClusterState, worker: &Worker) -> Option<Endpoint> {
+    fn endpoint(
+        &self,
+        task: &Task,
+        cluster: &ClusterState,
+        executor: &Executor,
+    ) -> Option<Endpoint> {
         let node = task.node?;
         let node_addr = cluster.members.address(node)?;
         let status = cluster.store.status_of(task);
@@ -476,7 +486,7 @@ impl Routes {
             routable: peer_routing::is_routable(task, status, liveness),
             open_ports: peer_routing::open_ports(task, status, liveness),
             liveness,
-            local_ip: worker.address(task.id),
+            local_ip: executor.address(task.id),
             ingress_ip: self
                 .network
                 .as_ref()

@@ -437,7 +437,7 @@ fn split_follows_rollout_and_abort_command() {
             now,
         );
         routes.record_changed(&key, &cluster.store);
-        assert!(routes.publish(cluster, &local.worker, outbox));
+        assert!(routes.publish(cluster, &local.executor, outbox));
         assert_eq!(
             routes
                 .router_table()

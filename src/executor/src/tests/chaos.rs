@@ -133,7 +133,7 @@ fn check_outcome(harness: &Harness, seed: u64) {
             continue;
         };
         let status = harness
-            .worker
+            .executor
             .status(task_id(id))
             .unwrap_or_else(|| panic!("seed {seed}: task {id} has no status"));
         let context = format!(
@@ -159,12 +159,12 @@ fn check_outcome(harness: &Harness, seed: u64) {
     }
     let known: usize = harness.assignments.len();
     assert_eq!(
-        harness.worker.tasks.len(),
+        harness.executor.tasks.len(),
         known,
         "seed {seed}: removed tasks must be dropped"
     );
     assert!(
-        harness.worker.statuses().all(|s| s.retry_at.is_none()),
+        harness.executor.statuses().all(|s| s.retry_at.is_none()),
         "seed {seed}"
     );
 }

@@ -221,7 +221,7 @@ fn late_response_is_ignored() {
     let mut harness = Harness::running(spec());
     for op in 0..100 {
         let result = Err(OpError::Refused("late".into()));
-        harness.worker.handle_engine(
+        harness.executor.handle_engine(
             EngineEvent::Done {
                 op: OpId(op),
                 result,
@@ -244,7 +244,7 @@ fn restarted_agent_adopts_container_without_new_status() {
         (status_count, op_count)
     );
     assert_eq!(harness.phase(1), Running);
-    assert!(harness.worker.current_container(task_id(1)).is_some());
+    assert!(harness.executor.current_container(task_id(1)).is_some());
 }
 
 #[test]
@@ -430,7 +430,7 @@ fn externally_removed_container_is_replaced() {
 fn one_stale_listing_does_not_fail_new_container() {
     let mut harness = Harness::running(spec());
     harness
-        .worker
+        .executor
         .handle_engine(EngineEvent::Observed(Vec::new()), harness.now());
     harness.run(secs(5));
     assert_eq!((harness.status(1).attempt, harness.phase(1)), (0, Running));
@@ -480,7 +480,7 @@ fn containers_of_unknown_tasks_are_counted_and_left_alone() {
     harness.run(secs(1_000));
     assert_eq!(
         (
-            harness.worker.orphaned_tasks().len(),
+            harness.executor.orphaned_tasks().len(),
             harness.engine.containers.len()
         ),
         (1, 2)
@@ -488,7 +488,7 @@ fn containers_of_unknown_tasks_are_counted_and_left_alone() {
 }
 
 #[test]
-fn worker_requests_listing_when_engine_sends_none() {
+fn executor_requests_listing_when_engine_sends_none() {
     let mut harness = Harness::new();
     harness.engine.suppress_listings = true;
     harness.assign(assignment(1, DesiredState::Running, spec()));
@@ -498,7 +498,7 @@ fn worker_requests_listing_when_engine_sends_none() {
     let mut harness = Harness::disconnected();
     harness.engine.up = true;
     harness
-        .worker
+        .executor
         .handle_engine(EngineEvent::Reachable(EngineInfo::default()), harness.now());
     harness.assign(assignment(1, DesiredState::Running, spec()));
     harness.run(secs(7));

@@ -13,13 +13,13 @@ fn at_most_once_spec() -> ServiceSpec {
 impl Harness {
     /// Grants a permit for a request that was sent `ago` before now.
     fn grant_permit(&mut self, id: u128, ago: Duration) {
-        self.worker
+        self.executor
             .handle_permit(task_id(id), self.mono - ago, self.now());
         self.process_outputs();
     }
 
     fn permit_request(&mut self) -> Option<(bool, bool)> {
-        let requests: Vec<PermitRequest> = self.worker.permit_requests(self.mono);
+        let requests: Vec<PermitRequest> = self.executor.permit_requests(self.mono);
         requests
             .first()
             .map(|request| (request.may_be_running, request.permit_valid))
@@ -94,7 +94,7 @@ fn stopped_task_releases_permit() {
         (harness.phase(1), harness.permit_request()),
         (Shutdown, None)
     );
-    assert!(harness.worker.permit_expiries().is_empty());
+    assert!(harness.executor.permit_expiries().is_empty());
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn adopted_container_runs_until_stored_permit_expires() {
         harness.restart_agent();
         if restored {
             harness
-                .worker
+                .executor
                 .restore_permit(task_id(1), until, harness.now());
         }
         assert_eq!(
@@ -136,7 +136,7 @@ fn stored_permit_does_not_start_container() {
     harness.run(secs(1));
     harness.restart_agent();
     harness
-        .worker
+        .executor
         .restore_permit(task_id(1), harness.mono + secs(30), harness.now());
     harness.run(secs(20));
     assert_eq!(

@@ -20,10 +20,10 @@ fn task_is_pulled_created_and_started() {
         (status.container_id.as_deref(), status.pid),
         (Some("c1"), Some(4_711))
     );
-    let container = harness.worker.current_container(task_id(1)).unwrap();
+    let container = harness.executor.current_container(task_id(1)).unwrap();
     assert_eq!(container.address, Some([172, 17, 0, 9].into()));
     assert_eq!(
-        harness.worker.deadline(),
+        harness.executor.deadline(),
         None,
         "a running task needs no timer"
     );
@@ -178,7 +178,7 @@ fn progress_of_pull_appears_in_status_until_it_ends() {
     let report = |harness: &mut Harness, message: &str| {
         // Only the id of the pull in flight has an effect.
         for op in (0..100).map(OpId) {
-            harness.worker.handle_engine(
+            harness.executor.handle_engine(
                 EngineEvent::Progress {
                     op,
                     message: message.to_owned(),
@@ -227,7 +227,7 @@ fn task_without_spec_waits_and_publishes_no_status() {
         ..complete.clone()
     });
     harness.run(secs(100));
-    assert!(harness.ops.is_empty() && harness.worker.status(task_id(1)).is_none());
+    assert!(harness.ops.is_empty() && harness.executor.status(task_id(1)).is_none());
     harness.assign(complete);
     harness.run(secs(1));
     assert_eq!(harness.phase(1), Running);
@@ -238,7 +238,7 @@ fn task_of_another_node_is_ignored() {
     let mut harness = Harness::new();
     let mut foreign = assignment(1, DesiredState::Running, spec());
     foreign.task.node = Some(NodeId::from_u128(8));
-    harness.worker.assign(foreign, harness.now());
+    harness.executor.assign(foreign, harness.now());
     harness.run(secs(10));
     assert!(harness.ops.is_empty() && harness.statuses.is_empty());
 }
@@ -449,7 +449,7 @@ fn task_stays_failed_after_max_attempts() {
         (status.attempt, status.phase, status.will_not_restart),
         (2, Failed, true)
     );
-    assert_eq!(harness.worker.deadline(), None);
+    assert_eq!(harness.executor.deadline(), None);
     assert!(
         harness
             .engine

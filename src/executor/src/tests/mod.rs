@@ -110,7 +110,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
 
 /// An executor with a fake engine and a virtual clock. Checks every output against the invariants.
 struct Harness {
-    pub worker: Worker,
+    pub executor: Executor,
     pub engine: FakeEngine,
     pub mono: MonoTime,
     pub assignments: BTreeMap<TaskId, Assignment>,
@@ -146,7 +146,7 @@ impl Harness {
     pub fn disconnected() -> Self {
         let mono = MonoTime(1_000_000);
         Self {
-            worker: Worker::new(OWNER, "host7".to_owned(), 0, mono),
+            executor: Executor::new(OWNER, "host7".to_owned(), 0, mono),
             engine: FakeEngine::default(),
             mono,
             assignments: BTreeMap::new(),
@@ -175,7 +175,7 @@ impl Harness {
     pub fn assign(&mut self, assignment: Assignment) {
         self.assignments
             .insert(assignment.task.id, assignment.clone());
-        self.worker.assign(assignment, self.now());
+        self.executor.assign(assignment, self.now());
         self.process_outputs();
     }
 
@@ -189,31 +189,31 @@ impl Harness {
         self.removed_tasks.insert(task_id(id));
         self.assignments.remove(&task_id(id));
         self.stored_statuses.remove(&task_id(id));
-        self.worker.remove_task(task_id(id), self.now());
+        self.executor.remove_task(task_id(id), self.now());
         self.process_outputs();
     }
 
     pub fn confirm_deregistered(&mut self, id: u128) {
-        self.worker
+        self.executor
             .handle_deregistered(task_id(id), DRAIN_GRACE, self.now());
         self.process_outputs();
     }
 
     pub fn confirm_drained(&mut self, id: u128) {
-        self.worker.handle_drained(task_id(id), self.now());
+        self.executor.handle_drained(task_id(id), self.now());
         self.process_outputs();
     }
 
     /// Restarts the agent. Responses to the previous agent's operations are lost.
     pub fn restart_agent(&mut self) {
-        self.worker = Worker::new(OWNER, "host7".to_owned(), self.next_first_op_id, self.mono);
+        self.executor = Executor::new(OWNER, "host7".to_owned(), self.next_first_op_id, self.mono);
         self.next_first_op_id += 1 << 32;
         self.addresses.clear();
         self.agent_started_at = self.mono;
         self.engine.agent_died();
         for (task, assignment) in self.assignments.clone() {
             let stored_status = self.stored_statuses.get(&task).cloned();
-            self.worker.assign(
+            self.executor.assign(
                 Assignment {
                     stored_status,
                     ..assignment
@@ -241,7 +241,7 @@ impl Harness {
         let end = self.mono + time;
         self.process_outputs();
         loop {
-            let next = [self.worker.deadline(), self.engine.next_event_time()]
+            let next = [self.executor.deadline(), self.engine.next_event_time()]
                 .into_iter()
                 .flatten()
                 .min();
@@ -259,9 +259,9 @@ impl Harness {
                 };
                 self.handle_engine(event);
             } else {
-                self.worker.handle_deadline(self.now());
+                self.executor.handle_deadline(self.now());
                 assert!(
-                    self.worker.deadline().is_none_or(|at| at > self.mono),
+                    self.executor.deadline().is_none_or(|at| at > self.mono),
                     "the deadline is still due after it was handled"
                 );
             }
@@ -274,14 +274,14 @@ impl Harness {
     /// asserts that the tasks that the executor skipped have nothing to do.
     fn handle_engine(&mut self, event: EngineEvent) {
         let is_later_listing =
-            matches!(event, EngineEvent::Observed(_)) && self.worker.containers_listed;
+            matches!(event, EngineEvent::Observed(_)) && self.executor.containers_listed;
         let (watchers, before) = (
-            self.worker.index.listing_watchers().clone(),
-            self.worker.containers.clone(),
+            self.executor.index.listing_watchers().clone(),
+            self.executor.containers.clone(),
         );
         let event = match event {
             EngineEvent::Observed(containers)
-                if is_later_listing && self.worker.listing_count.is_multiple_of(2) =>
+                if is_later_listing && self.executor.listing_count.is_multiple_of(2) =>
             {
                 let mut last = LastListing::default();
                 last.replace(before.values().flat_map(BTreeMap::values).cloned());
@@ -289,33 +289,33 @@ impl Harness {
             }
             event => event,
         };
-        self.worker.handle_engine(event, self.now());
-        let due = self.worker.index.due(self.mono);
+        self.executor.handle_engine(event, self.now());
+        let due = self.executor.index.due(self.mono);
         let is_skipped = |task: &TaskId| {
             !watchers.contains(task)
                 && !due.contains(task)
-                && before.get(task) == self.worker.containers.get(task)
+                && before.get(task) == self.executor.containers.get(task)
         };
         let skipped: Vec<_> = self
-            .worker
+            .executor
             .tasks
             .keys()
             .copied()
             .filter(|t| is_later_listing && is_skipped(t))
             .collect();
         for task in skipped {
-            let progress = |worker: &Worker| {
-                let state = worker
+            let progress = |executor: &Executor| {
+                let state = executor
                     .tasks
                     .get(&task)
                     .map(|machine| (machine.step, machine.needs_listing()));
-                (state, worker.outbox.queue.len())
+                (state, executor.outbox.queue.len())
             };
-            let before = progress(&self.worker);
-            self.worker
+            let before = progress(&self.executor);
+            self.executor
                 .advance(task, self.now(), TaskMachine::handle_listing);
             assert_eq!(
-                progress(&self.worker),
+                progress(&self.executor),
                 before,
                 "the listing should have advanced task {task}"
             );
@@ -324,13 +324,13 @@ impl Harness {
 
     /// Asserts that the indexes match a scan of all tasks.
     fn check_indexes(&self) {
-        let Worker {
+        let Executor {
             tasks,
             containers,
             index,
             orphans,
             ..
-        } = &self.worker;
+        } = &self.executor;
         assert_eq!(
             index.next_timer(),
             tasks
@@ -350,13 +350,13 @@ impl Harness {
         for task in tasks.keys().chain(self.addresses.keys()) {
             assert_eq!(
                 self.addresses.get(task).copied().flatten(),
-                self.worker.address(*task)
+                self.executor.address(*task)
             );
         }
     }
 
     fn process_outputs(&mut self) {
-        while let Some(output) = self.worker.poll_output() {
+        while let Some(output) = self.executor.poll_output() {
             match output {
                 Output::Status(status) => self.record(status),
                 Output::Engine { op, operation } => {
@@ -367,19 +367,19 @@ impl Harness {
                 Output::Deregister(task) => {
                     self.deregistrations.push((self.mono, task));
                     if self.auto_confirm_routing {
-                        self.worker
+                        self.executor
                             .handle_deregistered(task, DRAIN_GRACE, self.now());
                     }
                 }
                 Output::AwaitDrained { task, .. } => {
                     self.drains.push((self.mono, task));
                     if self.auto_confirm_routing {
-                        self.worker.handle_drained(task, self.now());
+                        self.executor.handle_drained(task, self.now());
                     }
                 }
                 Output::EngineState { state, .. } => self.engine_states.push(state),
                 Output::AddressChanged(task) => {
-                    _ = self.addresses.insert(task, self.worker.address(task))
+                    _ = self.addresses.insert(task, self.executor.address(task))
                 }
             }
         }
@@ -441,7 +441,7 @@ impl Harness {
     // ---- Queries
 
     pub fn status(&self, id: u128) -> &TaskStatus {
-        self.worker
+        self.executor
             .status(task_id(id))
             .expect("the task has a status")
     }

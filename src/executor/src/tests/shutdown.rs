@@ -51,7 +51,7 @@ fn published_task_is_deregistered_and_drained_before_stop() {
             .contains_key(&harness.container_name(1, 0)),
         "kept for its logs"
     );
-    assert_eq!(harness.worker.deadline(), None);
+    assert_eq!(harness.executor.deadline(), None);
 }
 
 #[test]
@@ -264,15 +264,15 @@ fn remove_task_deletes_container_without_publishing_status() {
     let mut harness = Harness::running(publishing(80));
     let status_count = harness.statuses.len();
     harness.remove_task(1);
-    assert!(harness.worker.status(task_id(1)).is_none());
+    assert!(harness.executor.status(task_id(1)).is_none());
     harness.run(secs(5));
     assert!(harness.engine.containers.is_empty());
     assert_eq!(
         (harness.deregistrations.len(), harness.statuses.len()),
         (1, status_count)
     );
-    assert!(harness.worker.tasks.is_empty());
-    assert_eq!(harness.worker.deadline(), None);
+    assert!(harness.executor.tasks.is_empty());
+    assert_eq!(harness.executor.deadline(), None);
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn removing_ended_task_deletes_retained_container() {
     harness.run(secs(1));
     harness.remove_task(1);
     harness.run(secs(1));
-    assert!(harness.engine.containers.is_empty() && harness.worker.tasks.is_empty());
+    assert!(harness.engine.containers.is_empty() && harness.executor.tasks.is_empty());
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn task_removed_during_agent_downtime_stops_gracefully() {
     harness.restart_agent();
     harness.run(secs(1));
     assert_eq!(
-        harness.worker.orphaned_tasks().len(),
+        harness.executor.orphaned_tasks().len(),
         1,
         "the container is left alone until its task is removed"
     );
@@ -306,19 +306,19 @@ fn task_removed_during_agent_downtime_stops_gracefully() {
     harness.confirm_deregistered(1);
     harness.confirm_drained(1);
     harness.run(secs(1));
-    assert!(harness.engine.containers.is_empty() && harness.worker.tasks.is_empty());
+    assert!(harness.engine.containers.is_empty() && harness.executor.tasks.is_empty());
 }
 
 #[test]
 fn removing_unknown_task_sends_no_operation() {
     let mut harness = Harness::new();
     harness.remove_task(9);
-    assert!(harness.worker.tasks.is_empty() && harness.ops.is_empty());
+    assert!(harness.executor.tasks.is_empty() && harness.ops.is_empty());
     let mut disconnected = Harness::disconnected();
     disconnected.remove_task(9);
     disconnected.engine.connect(disconnected.mono);
     disconnected.run(secs(1));
-    assert!(disconnected.worker.tasks.is_empty() && disconnected.ops.is_empty());
+    assert!(disconnected.executor.tasks.is_empty() && disconnected.ops.is_empty());
 }
 
 /// Regression: `peer node rm --force` on a live node left its containers running unmanaged.
@@ -333,18 +333,18 @@ fn removed_node_stops_existing_and_late_containers() {
         harness.run(secs(1));
     };
     add_unknown_container(&mut harness, "web.9.unknown", 99);
-    assert_eq!(harness.worker.orphaned_tasks().len(), 1);
+    assert_eq!(harness.executor.orphaned_tasks().len(), 1);
     let original_assignment = harness.assignments.remove(&task_id(1)).unwrap();
-    harness.worker.remove_all_tasks(harness.now());
+    harness.executor.remove_all_tasks(harness.now());
     add_unknown_container(&mut harness, "web.8.late", 98);
-    harness.worker.assign(original_assignment, harness.now());
+    harness.executor.assign(original_assignment, harness.now());
     harness.run(secs(60));
     assert_eq!(
         harness.engine.containers.keys().collect::<Vec<_>>(),
         [""; 0],
         "all containers are removed and none is created"
     );
-    assert!(harness.worker.is_idle());
+    assert!(harness.executor.is_idle());
     assert_eq!(
         harness
             .op_names()
@@ -360,16 +360,16 @@ fn removed_node_stops_existing_and_late_containers() {
 #[test]
 fn removed_node_is_not_idle_before_engine_state_is_known() {
     let mut harness = Harness::disconnected();
-    harness.worker.remove_all_tasks(harness.now());
+    harness.executor.remove_all_tasks(harness.now());
     assert!(
-        !harness.worker.is_idle(),
+        !harness.executor.is_idle(),
         "the containers have not been listed yet"
     );
     harness
-        .worker
+        .executor
         .handle_engine(EngineEvent::Unreachable("gone".into()), harness.now());
     assert!(
-        harness.worker.is_idle(),
+        harness.executor.is_idle(),
         "an unreachable engine is not waited for"
     );
 }
