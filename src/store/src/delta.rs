@@ -9,6 +9,7 @@
 use super::{Position, Store};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_DELTA_PAGES;
+use peer_model::probes;
 use peer_model::record::{LogId, Record};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::{Message, Scope, VersionVector};
@@ -321,6 +322,9 @@ impl Store {
                     continue;
                 }
                 if number != reached.saturating_add(1) {
+                    if !check.too_far_ahead.is_empty() {
+                        probes::hit("a delta with rejected records stopped at a gap");
+                    }
                     result.has_skipped = true;
                     continue;
                 }
@@ -328,6 +332,7 @@ impl Store {
             }
 
             if self.is_collected_tombstone(&record) {
+                probes::hit("a collected tombstone was not accepted again");
                 result.collected.push((log, number));
                 continue;
             }
@@ -351,6 +356,9 @@ impl Store {
         let mut changed_logs = BTreeSet::new();
         for (&log, &last) in up_to {
             if !check.contiguous_logs.contains(&log) {
+                if probes::ENABLED && last > self.versions.highest_ever(log) {
+                    probes::hit("a delta claimed records that the requester never had");
+                }
                 continue;
             }
 
