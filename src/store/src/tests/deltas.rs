@@ -162,6 +162,34 @@ fn push_after_gap_is_dropped_and_triggers_delta_request() {
 }
 
 #[test]
+fn gap_repair_includes_superseding_record_of_another_log() {
+    let mut cluster = TestCluster::new(3);
+    let lagging = node(3);
+
+    // The lagging node misses a write of node 1, and the tombstone of node 2 that supersedes it.
+    cluster.write(node(1), "superseded");
+    cluster.in_flight.retain(|(_, to, _)| *to != lagging);
+    cluster.deliver_all();
+
+    let now = cluster.now();
+    let deleter = cluster.stores.get_mut(&node(2)).unwrap();
+    deleter.write(vec![(Key::Cluster, None)], Term::ZERO, now);
+    cluster.process_outputs(node(2));
+    cluster.in_flight.retain(|(_, to, _)| *to != lagging);
+    cluster.deliver_all();
+
+    // The next push reveals a gap in the log of node 1 only.
+    let now = cluster.now();
+    let writer = cluster.stores.get_mut(&node(1)).unwrap();
+    writer.write(node_specs(0..1), Term::ZERO, now);
+    cluster.process_outputs(node(1));
+    cluster.deliver_all_and_repair_gaps();
+
+    assert!(cluster.stores[&lagging].record(&Key::Cluster).is_some());
+    cluster.assert_converged();
+}
+
+#[test]
 fn reordered_pushes_need_no_delta() {
     let mut cluster = TestCluster::new(2);
     for label in ["a", "b", "c"] {

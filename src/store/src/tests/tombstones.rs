@@ -162,3 +162,30 @@ fn collected_tombstones_do_not_block_later_records_of_their_log() {
         cluster.stores[&node(2)].version_vector()
     );
 }
+
+#[test]
+fn delayed_push_after_collection_does_not_restore_record() {
+    let mut cluster = TestCluster::new(2);
+    let members = [node(1), node(2)];
+    let receiver = cluster.stores.get_mut(&node(2)).unwrap();
+    receiver.set_voters(BTreeSet::from(members));
+
+    // The write has two records. One of them stays, and keeps the log in the version vector.
+    cluster.write(node(1), "deleted later");
+    let delayed_push = cluster.in_flight[0].clone();
+    cluster.deliver_all();
+
+    let now = cluster.now();
+    let writer = cluster.stores.get_mut(&node(1)).unwrap();
+    writer.write(vec![(Key::Cluster, None)], Term::ZERO, now);
+    cluster.process_outputs(node(1));
+    cluster.deliver_all();
+
+    let later = time_at(limits::TOMBSTONE_RETENTION.as_millis() as u64 + 1_000);
+    let receiver = cluster.stores.get_mut(&node(2)).unwrap();
+    assert_eq!(collect_after_message_delay(receiver, &members, later), 1);
+
+    cluster.in_flight.push(delayed_push);
+    cluster.deliver_all();
+    assert_eq!(cluster.stores[&node(2)].record(&Key::Cluster), None);
+}
