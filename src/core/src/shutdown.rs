@@ -7,6 +7,7 @@ use crate::io::Effect;
 use crate::local::LocalTasks;
 use crate::outbox::Outbox;
 use peer_lease::Lease;
+use peer_model::probes;
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
@@ -62,8 +63,11 @@ impl Shutdown {
         // A node that accepted its own removal must replicate that write before it exits, because
         // no other node has it.
         let is_replicated = !has_pending_writes && outbox.is_durable(outbox.last_persist());
-        let is_removal_complete =
-            members.is_removed(members.me()) && local.executor.is_idle() && is_replicated;
+        let is_removed_and_idle = members.is_removed(members.me()) && local.executor.is_idle();
+        let is_removal_complete = is_removed_and_idle && is_replicated;
+        if is_removed_and_idle && has_pending_writes {
+            probes::hit("a removed node delayed its exit for a pending write");
+        }
 
         if deadline <= now || is_removal_complete {
             self.deadline = None;

@@ -9,6 +9,7 @@ use crate::io::{RequestError, ResourceKind};
 use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::node::{Availability, NodeSpec};
+use peer_model::probes;
 use peer_model::record::{Hlc, Key, SwarmSettings, Value};
 use peer_model::trust::{Admission, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -212,6 +213,11 @@ pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), Req
         return Ok(());
     }
 
+    if cluster.members.is_reachable(id) {
+        probes::hit("the removal of a running voter was refused");
+    } else {
+        probes::hit("the removal of an unreachable voter was refused");
+    }
     Err(RequestError::QuorumAtRisk {
         alive: remaining.len(),
         voters,
