@@ -4,6 +4,7 @@
 use super::harness::{Conditions, MS, SECOND, World, node_id, timing};
 use super::*;
 use peer_model::injected_bugs::inject_in_thread;
+use peer_model::wire::message::RecoveryState;
 use rand::RngExt;
 use std::collections::BTreeSet;
 
@@ -216,6 +217,31 @@ fn restored_disks_never_cause_two_leaders() {
     for seed in 0..600 {
         run_with_disk_restores(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
+}
+
+#[test]
+fn recovery_of_restored_voter_does_not_wait_for_removed_voter() {
+    let [me, other, removed] = [1, 2, 3].map(NodeId::from_u128);
+    let voter_set = VoterSet {
+        voters: BTreeSet::from([me, other, removed]),
+        ..VoterSet::initial(me)
+    };
+    let now = MonoTime(SECOND);
+    let durable = DurableState::new(voter_set.clone());
+    let mut lease = Lease::new(me, timing(), durable, false, 1, now);
+    lease.on_disk_restored(now);
+
+    let response = LeaseMessage::RecoveryResponse {
+        nonce: lease.recovery_nonce().unwrap(),
+        promised: Term::ZERO,
+        voter_set,
+        state: RecoveryState::Recovered,
+    };
+    lease.handle(other, response, now);
+    assert!(lease.is_recovering(), "the third voter has not responded");
+
+    lease.forget_voter(removed, now);
+    assert!(!lease.is_recovering());
 }
 
 #[test]
