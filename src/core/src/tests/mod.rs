@@ -7,6 +7,7 @@ mod cluster_key;
 mod deregistration;
 mod disk;
 mod disk_pressure;
+mod housekeeping;
 mod images;
 mod local_tasks;
 mod ports;
