@@ -137,6 +137,10 @@ impl Cluster {
         }
 
         if self.is_unsafe_restored_start(n) && ctx.is_exempt(Exemption::RestoredNodeIsolated) {
+            if self.only_crashed_leader_has_last_term(n) {
+                ctx.coverage
+                    .hit("a restored node waited for the last leader");
+            }
             ctx.schedule_in(START_RETRY_US, SimEvent::Start { node: n });
             return;
         }
@@ -661,6 +665,9 @@ impl Cluster {
         if node.disk.accepts(is_retry) {
             self.check.on_write(n, id, &writes);
             node.disk.issue(id, writes);
+        } else if node.disk.full_until <= ctx.now {
+            ctx.coverage
+                .hit("a disk with free space refused a write before the retry");
         }
 
         let outcome =

@@ -758,6 +758,7 @@ pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
         return;
     }
 
+    ctx.coverage.hit("a stranded node was powered off");
     ctx.log(Some(n), || {
         "powered off: it was removed and has no member to contact".to_owned()
     });

@@ -9,6 +9,7 @@ use peer_core::Core;
 use peer_core::io::{PersistId, RequestId};
 use peer_model::engine::OpId;
 use peer_model::limits::{MAX_GOSSIP_PACKET_BYTES, MAX_MESSAGE_BYTES, MAX_REVISIONS};
+use peer_model::record::RevisionId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Size of the message envelope around a gossip packet.
@@ -16,8 +17,14 @@ const ENVELOPE_BYTES: usize = 16;
 
 /// Returns the largest number of revisions that one service keeps and that no task uses.
 fn max_unused_revisions(core: &Core) -> usize {
+    let tasks = core.inspect().store().tasks();
+    let in_use = tasks.map(|task| task.revision).collect();
+    max_revisions(core, &in_use)
+}
+
+/// Returns the largest number of revisions that one service keeps, apart from the `ignored` ones.
+fn max_revisions(core: &Core, ignored: &BTreeSet<RevisionId>) -> usize {
     let store = core.inspect().store();
-    let in_use: BTreeSet<_> = store.tasks().map(|task| task.revision).collect();
 
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
     for (id, revision) in store.all_revisions() {
@@ -25,7 +32,7 @@ fn max_unused_revisions(core: &Core) -> usize {
         // last tasks.
         let service = store.service(id);
         let is_own = service.is_none_or(|service| !service.is_revision_of_predecessor(revision));
-        if is_own && !in_use.contains(&revision) {
+        if is_own && !ignored.contains(&revision) {
             *counts.entry(id).or_default() += 1;
         }
     }
@@ -46,9 +53,19 @@ pub fn check_sizes(ctx: &mut Context, nodes: &Nodes, n: usize) {
     // Check only the leader: it prunes revisions, and the other nodes converge to its state
     // (S1). The factor of two allows for revisions added since its last plan.
     let now = nodes[n].clock.now(ctx.now).mono;
-    if core.inspect().is_active_leader(now) {
+    let is_leader = core.inspect().is_active_leader(now);
+    let limit = 2 * MAX_REVISIONS;
+    if is_leader {
         let count = max_unused_revisions(core);
-        check_size(ctx, n, "revisions of a service", count, 2 * MAX_REVISIONS);
+        check_size(ctx, n, "revisions of a service", count, limit);
+    }
+
+    if max_revisions(core, &BTreeSet::new()) > limit {
+        ctx.coverage.hit(if is_leader {
+            "tasks kept more revisions than the limit"
+        } else {
+            "a follower had more revisions than the limit"
+        });
     }
 }
 
