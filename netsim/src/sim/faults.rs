@@ -886,3 +886,20 @@ fn is_worker_anywhere(cluster: &Cluster, id: NodeId) -> bool {
         matches!(value, Some(Value::Admission(admission)) if admission.role == Role::Worker)
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::generate::{Profile, RunSize, generate_plan};
+
+    /// No node has a voter set on disk or in memory, so only the committed set can need a node.
+    #[test]
+    fn quorum_needs_majority_of_committed_set_that_no_node_uses() {
+        let mut cluster = Cluster::new(&generate_plan(1, Profile::Calm, RunSize::default()));
+        cluster.voters = cluster.nodes.iter().take(4).map(|node| node.id).collect();
+        assert!(quorum_survives_without(&cluster, 0, &[]));
+
+        cluster.nodes[3].gone = true;
+        assert!(!quorum_survives_without(&cluster, 0, &[]));
+    }
+}

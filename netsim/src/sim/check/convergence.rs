@@ -279,11 +279,7 @@ impl ConvergenceChecker {
     /// too: a new node that copied the log from such a node never receives the tombstones.
     fn expiring_logs(&self, nodes: &Nodes, now: u64, live: &[(usize, &Core)]) -> BTreeSet<LogId> {
         let retention = self.tombstone_retention;
-        let latest = nodes
-            .iter()
-            .map(|node| node.clock.latest_wall(now))
-            .max()
-            .unwrap_or(WallTime(0));
+        let latest = latest_wall_time(nodes, now);
 
         let mut unexpired = BTreeSet::new();
         let mut disputed = BTreeSet::new();
@@ -345,6 +341,15 @@ fn wrong_member_view(nodes: &Nodes, live: &[(usize, &Core)]) -> Option<Violation
     }
 
     None
+}
+
+/// Returns an upper bound on the wall times that any node has seen, whether or not it is running.
+fn latest_wall_time(nodes: &Nodes, now: u64) -> WallTime {
+    nodes
+        .iter()
+        .map(|node| node.clock.latest_wall(now))
+        .max()
+        .unwrap_or(WallTime(0))
 }
 
 fn version_vector(core: &Core) -> &VersionVector {
@@ -489,4 +494,37 @@ fn merged_version_vector(nodes: &Nodes) -> VersionVector {
     }
 
     union
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::cluster::Cluster;
+    use crate::sim::generate::{Profile, RunSize, generate_plan};
+
+    const HOUR_MS: i64 = 3_600_000;
+
+    /// Returns nodes whose agents are not running.
+    fn stopped_nodes() -> Nodes {
+        Cluster::new(&generate_plan(1, Profile::Calm, RunSize::default())).nodes
+    }
+
+    #[test]
+    fn latest_wall_time_includes_clock_of_lost_node() {
+        let mut nodes = stopped_nodes();
+        nodes[0].clock.jump(HOUR_MS);
+        nodes[0].gone = true;
+
+        assert_eq!(latest_wall_time(&nodes, 0), nodes[0].clock.now(0).wall);
+    }
+
+    #[test]
+    fn latest_wall_time_stays_after_clock_is_set_back() {
+        let mut nodes = stopped_nodes();
+        nodes[0].clock.jump(HOUR_MS);
+        let ahead = nodes[0].clock.now(0).wall;
+        nodes[0].clock.jump(-HOUR_MS);
+
+        assert_eq!(latest_wall_time(&nodes, 0), ahead);
+    }
 }
