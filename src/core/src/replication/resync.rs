@@ -1,12 +1,24 @@
 //! Repair of a worker that has records which no full node has.
 //!
-//! A worker cannot relay. It may be the only node that received a write of a leader that was then
-//! lost, such as a task that no later leader knows. Its own log may also be blocked, by the status
-//! of such a task or by a write from before its demotion.
+//! A *worker* is a node that may only run tasks. Other nodes accept only its own records from it,
+//! so it cannot pass on a record of another author. It can get ahead of the full nodes in two ways:
+//!
+//! - It is the only node that received a write of a leader that was then lost, such as a task that
+//!   no later leader knows.
+//! - It has written a record that the full nodes refuse: the status of such a task, or a write from
+//!   before its demotion. They accept a log only up to the first refused record (see
+//!   [`crate::worker_filter`]), so that record *blocks* all later ones.
 //!
 //! If the full nodes lack a record for [`PATIENCE`], the worker fetches a *snapshot*: all records
-//! of the leader. It reverts the records of other authors that the leader lacks, and withdraws its
-//! own records that the leader would not accept.
+//! of the leader. It then *reverts* the records in question: it replaces each with the snapshot's
+//! version, or deletes it if the snapshot has none.
+//!
+//! # Terms
+//!
+//! - A *log* is the numbered sequence of records that one node wrote in one run of its agent. A
+//!   record's *position* is its log and its number in that log.
+//! - A version vector *covers* a position if its node has that record, or one that has replaced it.
+//! - A [`Scope`] selects the logs that one anti-entropy exchange compares.
 //!
 //! # Invariants
 //!
@@ -28,29 +40,30 @@ use std::time::Duration;
 
 /// How long the full nodes must lack a record. Anti-entropy between them takes a few seconds.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How often the wait between two snapshots doubles while they do not help.
+/// How many times the wait between two snapshots doubles while they do not help.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
 
 /// The records of this worker that the full nodes lack.
 #[derive(Default)]
 pub struct Resync {
-    /// The logs in which the full nodes lack a record.
-    missing: BTreeMap<LogId, Gap>,
+    /// The logs in which this worker is ahead of the full nodes.
+    tails: BTreeMap<LogId, UnreplicatedTail>,
     /// The earliest time of the next request for a snapshot.
     not_before: MonoTime,
-    /// The number of snapshots that were requested since a gap became overdue.
+    /// The number of snapshots that were requested since a tail became overdue.
     attempts: u32,
 }
 
 /// The end of a log that this worker has and the full nodes lack.
-struct Gap {
+struct UnreplicatedTail {
     /// The number of the first record that they lack.
     first: u32,
     /// When this node noticed that.
     since: MonoTime,
 }
 
-impl Gap {
+impl UnreplicatedTail {
+    /// Returns true if the full nodes have lacked the tail for longer than replication takes.
     fn is_overdue(&self, now: MonoTime) -> bool {
         now.since(self.since) >= PATIENCE
     }
@@ -59,11 +72,11 @@ impl Gap {
 impl Resync {
     /// Returns true if the full nodes lacked a record at the last comparison.
     pub fn is_ahead(&self) -> bool {
-        !self.missing.is_empty()
+        !self.tails.is_empty()
     }
 
     /// Compares this worker's version vector with a full node's `versions` within `scope`. Requests
-    /// a snapshot if that node lacks a record that has been missing for too long.
+    /// a snapshot if the full nodes have lacked one of this worker's records for too long.
     pub fn compare(
         &mut self,
         scope: &Scope,
@@ -72,14 +85,14 @@ impl Resync {
         rng: &mut ChaCha8Rng,
         now: MonoTime,
     ) {
-        let has_overdue_gap = self.update_gaps(scope, versions, &cluster.store, now);
+        let has_overdue_tail = self.update_tails(scope, versions, &cluster.store, now);
 
-        // The backoff ends only when no gap is overdue, not even one outside this scope.
-        if !self.missing.values().any(|gap| gap.is_overdue(now)) {
+        // The backoff ends only when no tail is overdue, not even one outside this scope.
+        if !self.tails.values().any(|tail| tail.is_overdue(now)) {
             self.attempts = 0;
         }
 
-        if !has_overdue_gap || now < self.not_before {
+        if !has_overdue_tail || now < self.not_before {
             return;
         }
         let Some((leader, _)) = cluster.leader(now) else {
@@ -92,8 +105,9 @@ impl Resync {
         cluster.store.request_snapshot(leader, nonce);
     }
 
-    /// Updates the gaps of the logs in `scope`. Returns true if one of those is overdue.
-    fn update_gaps(
+    /// Updates the unreplicated tails of the logs in `scope`. Returns true if one of those is
+    /// overdue.
+    fn update_tails(
         &mut self,
         scope: &Scope,
         versions: &VersionVector,
@@ -101,35 +115,35 @@ impl Resync {
         now: MonoTime,
     ) -> bool {
         // A log is dropped when all of its records have been superseded.
-        self.missing
+        self.tails
             .retain(|log, _| store.version_vector().contains_key(log));
 
-        let mut has_overdue_gap = false;
+        let mut has_overdue_tail = false;
         for (log, local) in store.versions_in(scope) {
             let remote = versions.get(&log).copied().unwrap_or(0);
             if remote >= local {
-                self.missing.remove(&log);
+                self.tails.remove(&log);
                 continue;
             }
 
-            match self.missing.get(&log) {
-                Some(gap) if remote < gap.first => has_overdue_gap |= gap.is_overdue(now),
-                // The gap is new, or the full nodes have made progress. The wait starts again.
+            match self.tails.get(&log) {
+                Some(tail) if remote < tail.first => has_overdue_tail |= tail.is_overdue(now),
+                // The tail is new, or the full nodes have made progress. The wait starts again.
                 _ => {
-                    let gap = Gap {
+                    let tail = UnreplicatedTail {
                         first: remote + 1,
                         since: now,
                     };
-                    self.missing.insert(log, gap);
+                    self.tails.insert(log, tail);
                 }
             }
         }
-        has_overdue_gap
+        has_overdue_tail
     }
 
     /// Records that a full node has the same version vector.
     pub fn mark_in_sync(&mut self) {
-        self.missing.clear();
+        self.tails.clear();
         self.attempts = 0;
     }
 
@@ -151,55 +165,72 @@ impl Resync {
             return;
         }
 
+        let lost_logs = self.take_lost_logs(&snapshot, cluster.me(), now.mono);
+
         // The order matters: which statuses are permitted depends on the tasks that remain.
-        let mut count = self.revert_lost(&snapshot, cluster, now.mono);
-        count += withdraw_blocked(&snapshot, cluster);
+        let mut count = revert_replaced_and_lost(lost_logs, &snapshot, &mut cluster.store);
+        count += revert_refused(&snapshot, cluster);
 
         if count > 0 {
             outbox.warn(format!("discarded records that no full node has: {count}"));
         }
     }
 
-    /// Reverts the records that the leader has lost or replaced. Returns their number.
-    fn revert_lost(
+    /// Returns the logs of other authors whose tail is lost: it is overdue, and the leader lacks it
+    /// too. Stops tracking those tails.
+    fn take_lost_logs(
         &mut self,
         snapshot: &Snapshot,
-        cluster: &mut ClusterState,
+        me: NodeId,
         now: MonoTime,
-    ) -> usize {
-        // The end of another author's log is lost if it is overdue and the leader lacks it too.
+    ) -> BTreeSet<LogId> {
         let lost_logs: BTreeSet<LogId> = self
-            .missing
+            .tails
             .iter()
-            .filter(|(log, _)| log.author != cluster.me())
-            .filter(|(log, gap)| gap.is_overdue(now) && !snapshot.covers((**log, gap.first)))
+            .filter(|(log, _)| log.author != me)
+            .filter(|(log, tail)| tail.is_overdue(now) && !snapshot.covers((**log, tail.first)))
             .map(|(log, _)| *log)
             .collect();
-        self.missing.retain(|log, _| !lost_logs.contains(log));
 
-        // If the snapshot covers a record's position but lacks the record, the leader has replaced
-        // it. Any other record that the snapshot lacks may simply be newer.
-        let stale = differing_keys(&cluster.store, snapshot, |record| {
-            let (log, number) = record.position();
-            snapshot.covers((log, number)) || lost_logs.contains(&log)
-        });
-
-        let count = stale.len();
-        cluster.store.revert(stale, lost_logs, snapshot);
-        count
+        self.tails.retain(|log, _| !lost_logs.contains(log));
+        lost_logs
     }
 }
 
-/// Withdraws this worker's own records that the full nodes refuse, because they block the rest of
-/// its log. Returns their number.
-fn withdraw_blocked(snapshot: &Snapshot, cluster: &mut ClusterState) -> usize {
+/// Reverts the records that the leader has replaced, whichever node wrote them, and the records of
+/// `lost_logs` that the leader lacks. Returns their number.
+fn revert_replaced_and_lost(
+    lost_logs: BTreeSet<LogId>,
+    snapshot: &Snapshot,
+    store: &mut Store,
+) -> usize {
+    // Any other record that the snapshot lacks may simply be newer than the snapshot.
+    let stale = differing_keys(store, snapshot, |record| {
+        let (log, number) = record.position();
+
+        // The leader has passed this position, but no longer has the record.
+        let is_replaced = snapshot.covers((log, number));
+        is_replaced || lost_logs.contains(&log)
+    });
+
+    // This also sets this node's version of each lost log back to the leader's.
+    let count = stale.len();
+    store.revert(stale, lost_logs, snapshot);
+    count
+}
+
+/// Reverts this worker's own records that the full nodes refuse. Returns their number.
+///
+/// The log keeps its numbers. The next delta simply omits these positions, as it omits those of
+/// records that were replaced, so the full nodes accept the rest of the log.
+fn revert_refused(snapshot: &Snapshot, cluster: &mut ClusterState) -> usize {
     let me = cluster.me();
-    let blocked = differing_keys(&cluster.store, snapshot, |record| {
+    let refused = differing_keys(&cluster.store, snapshot, |record| {
         record.stamp.author == me && permission(record, &cluster.store) != Permission::Granted
     });
 
-    let count = blocked.len();
-    cluster.store.revert(blocked, BTreeSet::new(), snapshot);
+    let count = refused.len();
+    cluster.store.revert(refused, BTreeSet::new(), snapshot);
     count
 }
 
