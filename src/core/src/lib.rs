@@ -227,7 +227,7 @@ impl Core {
                 let detector = &mut self.cluster.members.detector;
                 detector.hint_unreachable(node, now.mono);
             }
-            Event::AgentStopped { node } => self.leader.record_agent_missing(node, now.mono),
+            Event::AgentStopped { node } => self.leader.handle_agent_missing(node, now.mono),
             Event::RemovalRecord { from, bytes } => self.receive_removal(from, &bytes, now),
             Event::Wake => {}
             Event::Persisted(id) => self.outbox.persisted(id),

@@ -78,7 +78,7 @@ impl ClockCheck {
 
     /// Returns true if the responses since the previous check show that this node's clock is wrong.
     /// Otherwise requests the voters' times if there is a symptom.
-    pub fn is_clock_wrong(
+    pub fn detect_wrong_clock(
         &mut self,
         cluster: &ClusterState,
         outbox: &mut Outbox,

@@ -1,5 +1,31 @@
 //! The leader's work: catching up, committing writes, planning, and granting run permits.
 //!
+//! The *leader* is the node that holds the *lease*, which a majority of the *voters* grants for a
+//! few seconds at a time. Its *term* is the ballot under which it was elected: a round number and
+//! its node id. R1 to R10 are the lease rules in `ARCHITECTURE.md`.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`clock_check`] | Detects that this node's clock is wrong, so that it gives up the lease |
+//! | [`voter_sync`] | Reads the voters' records, and waits for them before the voter set changes |
+//! | [`former_nodes`] | Gives new nodes the settings of the nodes in a restored backup |
+//! | [`commits`] | Confirms the writes of operators, and reports when they are committed |
+//! | [`planner`] | Runs a *plan*, which decides the tasks and their addresses |
+//! | [`garbage`], [`key_rotation`] | Delete unused records, and replace the cluster key |
+//! | [`permits`] | Responds to requests for run permits |
+//!
+//! # Terms
+//!
+//! - A version of a record is *committed* once the leader has confirmed it and a majority of the
+//!   voters has stored it. There is no shared log: each key is committed by itself.
+//! - The *baseline* is the set of records that the leader had when it caught up, or when the voter
+//!   set last changed. A majority must have them before the next change (R6).
+//! - A *run permit* is a time-limited permission without which an at-most-once task does not run.
+//!   The orchestrator keeps the table of permits, because its plans depend on it. [`PermitIssuer`]
+//!   decides the requests in that table.
+//! - The *leadership id* is a random number that a permit request must repeat. A node learns it
+//!   only from this leader's response, so a request that has it was sent during this term.
+//!
 //! # Invariants
 //!
 //! - A new leader *catches up* before its first decision: it reads all records from a majority of
@@ -63,8 +89,9 @@ struct LeaderState {
     planner: Planner,
     canaries: CanaryMonitor,
     permit_issuer: PermitIssuer,
-    /// True if a member may have to inherit the settings of a node from a restored backup.
-    has_new_nodes: bool,
+    /// True at the start of the term, and after a node's description has changed. That node may be
+    /// new, and may have the hostname of a node in a restored backup. See [`former_nodes`].
+    is_inheritance_check_due: bool,
 }
 
 /// The result of [`Leader::step`].
@@ -123,7 +150,7 @@ impl Leader {
             ),
             canaries: CanaryMonitor::default(),
             permit_issuer: PermitIssuer::new(rng.random_range(1..u64::MAX)),
-            has_new_nodes: true,
+            is_inheritance_check_due: true,
         }));
     }
 
@@ -141,7 +168,9 @@ impl Leader {
             .is_some_and(|state| state.voter_sync.is_caught_up())
     }
 
-    /// Returns true if a plan is due, or waits only for the end of the cooldown.
+    /// Returns true if a plan is due, or waits only for the short pause that separates two plans.
+    ///
+    /// The simulator uses this to check the leader's decisions only when they reflect all changes.
     pub fn has_pending_plan(&self, now: MonoTime) -> bool {
         self.state
             .as_ref()
@@ -159,7 +188,8 @@ impl Leader {
         ];
         let next_work = work_deadlines.into_iter().flatten().min();
 
-        // That work waits until the leader has caught up, so until then only the catch-up is due.
+        // That work waits until the leader has caught up. `voter_sync` has a deadline only until
+        // then.
         let next_step = state.voter_sync.deadline().or(next_work);
         earlier_deadline(next_step, state.permit_issuer.deadline())
     }
@@ -182,7 +212,10 @@ impl Leader {
             return Step::default();
         }
 
-        if state.clock_check.is_clock_wrong(cluster, outbox, now.mono) {
+        if state
+            .clock_check
+            .detect_wrong_clock(cluster, outbox, now.mono)
+        {
             outbox.warn(
                 "giving up the lease: this node's clock or timestamps differ from those of the \
                  other voters by more than a day: correct the clock",
@@ -203,7 +236,7 @@ impl Leader {
 
         // The next plan must already use the inherited labels and availability, so the step ends
         // here if they were written.
-        if std::mem::take(&mut state.has_new_nodes) {
+        if std::mem::take(&mut state.is_inheritance_check_due) {
             let wrote_settings = former_nodes::pass_on_settings(cluster, now);
             if wrote_settings {
                 return Step::progress();
@@ -213,7 +246,7 @@ impl Leader {
         state.decide(cluster, rng, outbox, now)
     }
 
-    /// Schedules the work that depends on a record.
+    /// Schedules the work that depends on the record of `key`, which was written or deleted.
     pub fn record_changed(&mut self, key: &Key) {
         let Some(state) = &mut self.state else { return };
 
@@ -222,7 +255,7 @@ impl Leader {
         state.canaries.record_changed(key);
         state.key_rotation.record_changed(key);
 
-        state.has_new_nodes |= matches!(key, Key::NodeDescription(_));
+        state.is_inheritance_check_due |= matches!(key, Key::NodeDescription(_));
         if matches!(key, Key::Task(_)) {
             state.permit_issuer.recheck();
         }
@@ -238,6 +271,8 @@ impl Leader {
 
     /// Returns the changes that another plan would make now. Returns nothing if the leader is still
     /// catching up or a plan is already due.
+    ///
+    /// The simulator uses this to check that a plan leaves nothing for the next one to do.
     pub fn dry_run_plan(&self, cluster: &ClusterState, now: Now) -> Vec<String> {
         let Some(state) = &self.state else {
             return Vec::new();
@@ -249,7 +284,8 @@ impl Leader {
         state.planner.dry_run(cluster, now)
     }
 
-    /// Records that a member's complete response to the delta request `nonce` has been merged.
+    /// Counts a member towards the catch-up. Its complete response to the request for records with
+    /// the id `nonce` has been merged into the store.
     pub fn delta_merged(&mut self, from: NodeId, nonce: u64) {
         if let Some(state) = &mut self.state {
             state.voter_sync.delta_merged(from, nonce);
@@ -273,8 +309,11 @@ impl Leader {
             .unwrap_or_default()
     }
 
-    /// Records that a member's machine is up but its agent is not running.
-    pub fn record_agent_missing(&mut self, node: NodeId, now: MonoTime) {
+    /// Handles the report that a member's machine is up but its agent is not running.
+    ///
+    /// Nothing stops that node's containers when their run permits expire. The wait before its
+    /// at-most-once tasks are replaced therefore starts again.
+    pub fn handle_agent_missing(&mut self, node: NodeId, now: MonoTime) {
         if let Some(state) = &mut self.state {
             state.planner.permits().record_agent_missing(node, now);
         }
@@ -299,9 +338,12 @@ impl Leader {
     ) -> Option<Message> {
         let state = self.state.as_deref_mut()?;
         match message {
+            // The sender waits until a version of `key` with a stamp above `after` is committed.
             Message::CommitRequest { key, after } => {
                 state.commits.handle_request(from, key, after, now.mono)
             }
+            // The planner sends commit requests too: a task starts only after the binding of its
+            // volume is committed.
             Message::Committed(version) => state.planner.handle_committed(&version),
             Message::ClockResponse { wall } => {
                 state.clock_check.handle_response(from, wall, cluster, now)
@@ -317,7 +359,7 @@ impl Leader {
                     return Some(state.permit_issuer.response(number, Vec::new()));
                 }
 
-                state.record_permit_requests(from, number, requests, &cluster.store, now.mono);
+                state.handle_permit_requests(from, number, requests, &cluster.store, now.mono);
             }
             _ => {}
         }
@@ -365,9 +407,9 @@ impl LeaderState {
         }
     }
 
-    /// Records a node's permit requests for the next step. They also report which of its tasks may
+    /// Stores a node's permit requests for the next step. They also report which of its tasks may
     /// be running, so the slots whose report has changed are planned again.
-    fn record_permit_requests(
+    fn handle_permit_requests(
         &mut self,
         from: NodeId,
         number: u64,
