@@ -35,8 +35,17 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The poll interval while removed backends only have established connections.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The addresses that were added to virtual IPs (true) or removed from them (false).
-pub type BackendChanges = BTreeMap<Ipv4Addr, bool>;
+/// What has happened to a backend of a virtual IP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackendChange {
+    /// A virtual IP now sends connections to the address.
+    Added,
+    /// A virtual IP no longer sends connections to the address.
+    Removed,
+}
+
+/// The latest change of each backend, by its address.
+pub type BackendChanges = BTreeMap<Ipv4Addr, BackendChange>;
 
 /// A request to the task.
 pub enum Job {
@@ -168,8 +177,8 @@ impl Poller {
     }
 
     fn record_backend_changes(&mut self, backends: BackendChanges, now: Instant) {
-        for (address, is_added) in backends {
-            if is_added {
+        for (address, change) in backends {
+            if change == BackendChange::Added {
                 self.removed.remove(&address);
                 continue;
             }

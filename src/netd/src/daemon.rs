@@ -242,7 +242,7 @@ async fn run(
             () = sleep_until(repair_at.unwrap_or_else(Instant::now)), if repair_at.is_some() => {
                 repair_at = None;
                 daemon.report_routes();
-                daemon.router.check_links();
+                daemon.router.request_link_repair();
             }
             Ok(()) = probe_reports.changed() => {
                 let report = probe_reports.borrow_and_update().clone();
@@ -253,7 +253,7 @@ async fn run(
                 if socket_file.is_gone() {
                     return router::uninstall().await;
                 }
-                daemon.router.check_host().await;
+                daemon.router.request_host_repair().await;
             }
             // An agent with another data directory is trying to take the lock.
             Ok((contender, _)) = lock.accept() => {
@@ -415,7 +415,7 @@ impl Daemon {
         for change in changes {
             match change {
                 Change::Backend { virtual_ip, .. } | Change::Split(virtual_ip, _) => {
-                    self.router.record_backends(virtual_ip, &table);
+                    self.router.before_backend_change(virtual_ip, &table);
                 }
                 Change::NameAddress {
                     address,
@@ -438,7 +438,7 @@ impl Daemon {
                     if matches!(inverse, Change::Peer(..) | Change::Ingress(_)) {
                         self.peers_changed = true;
                     }
-                    self.router.record(inverse);
+                    self.router.after_change(inverse);
                 }
             }
         }

@@ -1,14 +1,33 @@
 //! The router: a network namespace whose links, routes, rules and tunnel follow the network table.
 //!
-//! Each part is updated incrementally. A part whose state is unknown, as in a new daemon or after
-//! an error, is made equal to the table without interrupting traffic. No other program changes the
-//! router's namespace, so only the parts in the node's namespace need repairs.
+//! ```text
+//!  the node's namespace                  | the router's namespace
+//!                                        |
+//!  container --+                         |   +----------------+
+//!  container --+-- a network's bridge ---|---| isolation      |
+//!                                        |   | virtual IPs    |== tunnel == other routers
+//!  routing mesh -- ingress link ---------|---| routes         |
+//!                                        |   +----------------+
+//! ```
+//!
+//! The *network table* ([`NetworkTable`], here simply "the table") is the desired state, which the
+//! agent sends. It lists the other nodes (*peers*), this node's networks, and the [`Target`] of
+//! each address. The *ingress* network carries the traffic of published ports between nodes.
+//!
+//! There are three sets of nftables [`rules`]. The *router guard* keeps the networks apart inside
+//! the router, and the *host guard* does so in the node's namespace. The *balancer* translates each
+//! virtual IP of a service to the addresses of its tasks (its *backends*).
+//!
+//! The daemon reports each change of the table, and then calls [`Router::sync`]. Each part is
+//! updated incrementally. A part whose state is unknown, as in a new daemon or after an error, is
+//! made equal to the table without interrupting traffic. No other program changes the router's
+//! namespace, so only the parts in the node's namespace need repairs.
 
 mod arp;
 mod links;
 mod rules;
 
-use crate::connections::BackendChanges;
+use crate::connections::{BackendChange, BackendChanges};
 use crate::process::Settings;
 use crate::{Context, RouterStats, SharedTable, Unavailable, read};
 use arp::Announcer;
@@ -55,8 +74,9 @@ const OPTIONAL_SYSCTLS: [(&str, &str); 3] = [
 /// Lower bounds for the size of the ARP table, which all namespaces share. Each container has an
 /// entry for every task that it talks to, and the kernel's default limit is 1,024.
 const NEIGHBOUR_LIMITS: [(&str, u32); 2] = [("gc_thresh3", 65_536), ("gc_thresh2", 32_768)];
-/// In a larger batch of new addresses, only those that local containers just had are announced.
-const MAX_ANNOUNCEMENTS: usize = 256;
+/// New addresses are announced with ARP only if at most this many addresses have changed at once.
+/// An address that a local container just had is always announced.
+const SMALL_BATCH_LEN: usize = 256;
 
 /// Checks that this process can run a router. It changes nothing.
 pub async fn check_support() -> Result<(), Unavailable> {
@@ -66,7 +86,8 @@ pub async fn check_support() -> Result<(), Unavailable> {
         return Err(Unavailable::NotPrivileged);
     }
 
-    // In a user namespace, the capabilities may not apply to the node's network.
+    // In a user namespace, the capabilities may not apply to the node's network. Reading the
+    // generation number of the nftables rules needs them, and changes nothing.
     match Netlink::open().and_then(|mut netlink| netlink.generation()) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Err(Unavailable::NotPrivileged);
@@ -145,12 +166,13 @@ pub struct Router {
     changed_backends: BackendChanges,
 
     /// True if the isolation rules inside the router match the table.
-    is_guard_current: bool,
+    is_router_guard_current: bool,
+    /// If false, the next [`Router::sync`] creates, repairs and deletes links.
     are_links_current: bool,
     /// If false, the next [`Router::sync`] reads the local routes from the kernel.
     are_routes_known: bool,
-    /// If false, the next [`Router::sync`] repairs the tunnel.
-    is_tunnel_checked: bool,
+    /// If true, the next [`Router::sync`] repairs the open tunnel. A new tunnel needs no repair.
+    tunnel_needs_repair: bool,
 }
 
 impl Router {
@@ -183,15 +205,16 @@ impl Router {
             changed_addresses: BTreeMap::new(),
             changed_peers: BTreeSet::new(),
             changed_backends: BTreeMap::new(),
-            is_guard_current: false,
+            is_router_guard_current: false,
             are_links_current: false,
             are_routes_known: false,
-            is_tunnel_checked: true,
+            tunnel_needs_repair: false,
         })
     }
 
-    /// Records a change of the table, given as its inverse.
-    pub fn record(&mut self, inverse: Change) {
+    /// Marks the parts that a change of the table affects. Call it after the change. `inverse` is
+    /// the result of [`NetworkTable::apply`]: the change that would restore the previous value.
+    pub fn after_change(&mut self, inverse: Change) {
         match inverse {
             Change::Address(prefix, previous) => {
                 self.changed_addresses
@@ -202,23 +225,26 @@ impl Router {
                 self.changed_peers.insert(node);
             }
             Change::Network(..) => {
-                self.is_guard_current = false;
+                self.is_router_guard_current = false;
                 self.are_links_current = false;
             }
             Change::Ingress(_) => {
-                self.is_guard_current = false;
+                self.is_router_guard_current = false;
                 self.are_links_current = false;
                 self.are_routes_known = false;
             }
             Change::Transport(_) | Change::Name(..) | Change::NameAddress { .. } => {}
-            // See `record_backends`.
+            // See `before_backend_change`.
             Change::Backend { .. } | Change::Split(..) => {}
         }
     }
 
-    /// Records that a [`Change::Backend`] or a [`Change::Split`] is about to be applied to `table`.
-    /// Only the first change before each [`Router::sync`] copies the backends.
-    pub fn record_backends(&mut self, virtual_ip: Ipv4Addr, table: &NetworkTable) {
+    /// Saves the backends of a virtual IP. Call it before a [`Change::Backend`] adds or removes
+    /// one, or a [`Change::Split`] sets the share of the connections for a canary release.
+    ///
+    /// The inverse of such a change lacks the old list, which [`Router::sync`] needs. Only the
+    /// first change before each sync copies that list.
+    pub fn before_backend_change(&mut self, virtual_ip: Ipv4Addr, table: &NetworkTable) {
         let prefix = Ipv4Net::from(virtual_ip);
         self.changed_addresses
             .entry(prefix)
@@ -236,17 +262,19 @@ impl Router {
     }
 
     /// Makes the next [`Router::sync`] repair the links.
-    pub fn check_links(&mut self) {
+    pub fn request_link_repair(&mut self) {
         self.are_links_current = false;
     }
 
-    /// Makes the next [`Router::sync`] repair the tunnel and the rules in the node's namespace.
-    pub async fn check_host(&mut self) {
+    /// Makes the next [`Router::sync`] repair the tunnel, and also the host guard if another
+    /// program has changed it.
+    pub async fn request_host_repair(&mut self) {
         self.host_guard.verify().await;
-        self.is_tunnel_checked = false;
+        self.tunnel_needs_repair = true;
     }
 
-    /// Returns the changes of the virtual IPs' backends since the last call.
+    /// Returns the changes of the virtual IPs' backends since the last call. [`crate::connections`]
+    /// uses them to move clients away from the removed backends.
     pub fn take_backend_changes(&mut self) -> BackendChanges {
         take(&mut self.changed_backends)
     }
@@ -266,11 +294,11 @@ impl Router {
         }
     }
 
-    /// Connects the router to a network's bridge. Returns false if the network is not in the table
-    /// or has no bridge.
+    /// Connects the router to a network's bridge. Returns false if the router guard is outdated, or
+    /// if the network is not in the table or has no bridge.
     pub async fn connect(&self, network: ObjectId) -> io::Result<bool> {
         // A network must not be connected before the rules that isolate it are installed.
-        if !self.is_guard_current {
+        if !self.is_router_guard_current {
             return Ok(false);
         }
         let Some(subnet) = read(&self.table).networks.get(&network).cloned() else {
@@ -285,20 +313,20 @@ impl Router {
 
     /// Makes the kernel's state match the table. It does nothing if nothing has changed.
     ///
-    /// # Errors
-    /// Returns the first error. The other parts are still updated, unless the isolation rules are
-    /// missing. The next call retries the parts that failed.
+    /// # Errors Returns the first error, other than a failed ARP announcement. The other parts are
+    /// still updated, unless the isolation rules are missing. The next call retries the parts that
+    /// failed.
     pub async fn sync(&mut self) -> io::Result<()> {
         self.host_guard.install(rules::host_guard()).await?;
-        if !self.is_guard_current {
+        if !self.is_router_guard_current {
             let script = {
                 let table = read(&self.table);
-                rules::guard(table.networks.values(), table.ingress)
+                rules::router_guard(table.networks.values(), table.ingress)
             };
             self.nft(&script)
                 .await
                 .context("cannot install the router's isolation rules")?;
-            self.is_guard_current = true;
+            self.is_router_guard_current = true;
         }
 
         // A backend needs its route before it receives connections, so the tunnel comes first.
@@ -324,6 +352,7 @@ impl Router {
         tunnel.and(balancer).and(links).and(routes)
     }
 
+    /// Runs an nftables script in the router's namespace.
     async fn nft(&self, script: &str) -> io::Result<()> {
         tool::run_in(Some(&self.namespace), "nft", &["-f", "-"], script)
             .await
@@ -331,6 +360,8 @@ impl Router {
             .map_err(io::Error::other)
     }
 
+    /// Updates the peers and the routes of the tunnel. Opens a new tunnel if there is none, or if
+    /// the table has switched between WireGuard and VXLAN.
     async fn sync_tunnel(&mut self, previous: &PreviousTargets) -> io::Result<()> {
         let peers = take(&mut self.changed_peers);
 
@@ -353,9 +384,9 @@ impl Router {
             return Ok(());
         };
 
-        // If a step below fails, the flag stays false, so that the next call repairs the tunnel.
-        let needs_repair = !self.is_tunnel_checked;
-        self.is_tunnel_checked = false;
+        // If a step below fails, the flag stays set, so that the next call repairs the tunnel.
+        let needs_repair = self.tunnel_needs_repair;
+        self.tunnel_needs_repair = true;
         if !changes.peers.is_empty() || !changes.routes.is_empty() {
             tunnel.apply(changes).await?;
         }
@@ -363,7 +394,7 @@ impl Router {
             tunnel.repair().await?;
         }
 
-        self.is_tunnel_checked = true;
+        self.tunnel_needs_repair = false;
         Ok(())
     }
 
@@ -413,6 +444,7 @@ impl Router {
         }
     }
 
+    /// Updates the rules of the virtual IPs, and collects the changes of their backends.
     async fn sync_balancer(&mut self, previous: &PreviousTargets) -> io::Result<()> {
         let (balancer, script) = {
             let table = read(&self.table);
@@ -421,14 +453,15 @@ impl Router {
             // Additions come last, so that a backend that moves between virtual IPs counts as
             // added.
             for backend in changes.iter().flat_map(VirtualIpChange::removed) {
-                self.changed_backends.insert(backend, false);
+                self.changed_backends
+                    .insert(backend, BackendChange::Removed);
             }
             for backend in changes.iter().flat_map(VirtualIpChange::added) {
-                self.changed_backends.insert(backend, true);
+                self.changed_backends.insert(backend, BackendChange::Added);
             }
 
-            // If the script fails, `self.balancer` stays `None`, and the next call replaces the
-            // table.
+            // If the script fails, `self.balancer` stays `None`, and the next call replaces all of
+            // its rules.
             match self.balancer.take() {
                 Some(mut balancer) => {
                     let script = balancer.update(&changes);
@@ -577,7 +610,10 @@ fn all_routes(table: &NetworkTable, installed: Vec<Ipv4Addr>) -> RouteChanges {
 /// Returns the route that an address with this target needs outside the tunnel.
 fn local_route(table: &NetworkTable, target: Option<&Target>) -> Option<LocalRoute> {
     match target? {
+        // No packet takes this route. It only makes the router answer ARP requests for the address.
         Target::Virtual(_) => Some(LocalRoute::Loopback),
+        // This is the ingress address of a local task, not an address of the node. The routing mesh
+        // in the node's namespace forwards its packets to the container.
         Target::Host => table.ingress.map(|ingress| LocalRoute::Host(ingress.host)),
         Target::Container(_) | Target::Node(_) => None,
     }
@@ -594,7 +630,7 @@ fn addresses_to_announce(
         let is_block = prefix.prefix_len() != 32;
         let may_be_cached = match old {
             Some(old) => matches!(old, Target::Container(_)),
-            None => previous.len() <= MAX_ANNOUNCEMENTS,
+            None => previous.len() <= SMALL_BATCH_LEN,
         };
         if is_block || !may_be_cached {
             continue;
@@ -617,6 +653,7 @@ fn target<'a>(table: &'a NetworkTable, prefix: &Ipv4Net) -> Option<&'a Target> {
     table.addresses.get(prefix).map(|address| &address.target)
 }
 
+/// Returns the other node to which the tunnel carries the packets of a target, if any.
 fn node_of(target: Option<&Target>) -> Option<NodeId> {
     match target? {
         Target::Node(node) => Some(*node),
@@ -624,6 +661,7 @@ fn node_of(target: Option<&Target>) -> Option<NodeId> {
     }
 }
 
+/// Returns the backends of a target that is a virtual IP.
 fn backends_of(target: Option<&Target>) -> Option<&[Ipv4Addr]> {
     match target? {
         Target::Virtual(backends) => Some(backends),

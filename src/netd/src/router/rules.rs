@@ -43,7 +43,10 @@ pub fn host_guard() -> String {
 ///
 /// A packet passes only if its source, its destination and its link belong to one network. Every
 /// node has the same gateway and router addresses, so those are never used between nodes.
-pub fn guard<'a>(networks: impl Iterator<Item = &'a Subnet>, ingress: Option<Ingress>) -> String {
+pub fn router_guard<'a>(
+    networks: impl Iterator<Item = &'a Subnet>,
+    ingress: Option<Ingress>,
+) -> String {
     // Chain `prerouting` dispatches by the destination to one chain for each network.
     let mut chains = String::new();
     let mut dispatch = Vec::new();
@@ -455,7 +458,7 @@ pub fn sample() -> String {
         split: Some(&split),
     }]);
 
-    guard(std::iter::empty(), Some(ingress))
+    router_guard(std::iter::empty(), Some(ingress))
         + &base
         + &service
         + &format!("table {HOST_TABLE} {{\n{}\n}}\n", host_guard())

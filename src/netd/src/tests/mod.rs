@@ -2,7 +2,7 @@
 
 mod fixture;
 
-use crate::connections::{self, Job};
+use crate::connections::{self, BackendChange, Job};
 use crate::protocol::Reporter;
 use crate::{SharedTable, Unavailable};
 use fixture::*;
@@ -299,7 +299,11 @@ fn pending_connection_to_backend_that_has_returned_is_not_rerouted() {
             )
             .unwrap();
             let (backends, not_before) = (
-                [(returned, false), (removed, false)].into(),
+                [
+                    (returned, BackendChange::Removed),
+                    (removed, BackendChange::Removed),
+                ]
+                .into(),
                 tokio::time::Instant::now(),
             );
             assert!(
