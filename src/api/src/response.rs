@@ -56,8 +56,9 @@ impl ApiError {
         self
     }
 
-    /// Puts the text of Swarm's error before the message, for the clients that match on it.
-    pub fn after_swarm_text(mut self, text: &str) -> Self {
+    /// Puts the text of Swarm's error before the message, for the clients that match on it. The
+    /// message without that text stays available as the `detail`.
+    pub fn with_swarm_prefix(mut self, text: &str) -> Self {
         let detail = self.body.plain_message().to_owned();
         let separator = if text.ends_with('.') { " " } else { ": " };
 
@@ -134,6 +135,7 @@ fn docker_prefix(error: &RequestError) -> &'static str {
     match error {
         RequestError::OutOfSequence => "rpc error: code = Unknown desc = ",
         RequestError::ObjectInUse { .. } => "rpc error: code = InvalidArgument desc = ",
+        // A full node is one that is not a worker. Docker's API shows it as a manager.
         RequestError::IngressInUse { .. }
         | RequestError::NoIngress
         | RequestError::DemotesLastFullNode

@@ -1,7 +1,11 @@
 //! Updating and publishing a task's status.
 //!
-//! Phases only advance, texts have a bounded length, and an unchanged status is not published
-//! again. Several changes within one call are published as one status.
+//! A task runs in *attempts*: each restart on the same node is a new attempt of the same task.
+//! Within an attempt, the phase only advances. Texts have a bounded length.
+//!
+//! To *publish* a status is to pass it to the core, which replicates it. The methods that change
+//! the status do not publish it, so several changes become one write. An unchanged status is not
+//! published again.
 
 use super::state_machine::TaskMachine;
 use super::{Output, TaskContext, is_running};
@@ -75,10 +79,16 @@ impl TaskMachine {
 
     /// Publishes the status if it has changed.
     pub(super) fn publish_status(&mut self, ctx: &mut TaskContext<'_>) {
-        // A removed task has no record, and the task's own record shows that it is assigned.
-        if self.marked_for_removal || self.status.phase <= TaskPhase::Assigned {
+        // The task is no longer assigned to this node, so no node needs its status.
+        if self.marked_for_removal {
             return;
         }
+
+        // Such a status adds nothing: the leader's record already shows that the task is assigned.
+        if self.status.phase <= TaskPhase::Assigned {
+            return;
+        }
+
         if self.published_status.as_ref() == Some(&self.status) {
             return;
         }
@@ -115,6 +125,8 @@ fn chosen_ports<'a>(
         return None;
     }
 
+    // One container port can be published several times, with and without a number. Each host port
+    // therefore counts only once.
     let mut taken: BTreeSet<_> = numbered
         .iter()
         .map(|port| (port.protocol, port.published))

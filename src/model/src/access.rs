@@ -90,7 +90,8 @@ pub struct ApiCa {
 }
 
 impl ApiCa {
-    /// The context with which the key is sealed.
+    /// The context with which the key is sealed, that is, encrypted under the cluster key.
+    /// Decryption fails with any other context, so the value cannot pass for another sealed value.
     pub const SEAL_CONTEXT: &[u8] = b"api ca";
 }
 

@@ -1,8 +1,12 @@
 //! Invariants, each defined once as a predicate over plain values.
 //!
-//! The core asserts them in debug builds. The simulator and the lab's chaos tests check them
-//! against the state of every node (`netsim/src/invariants`). Codes such as P3 are the ids under
-//! which those checks report a violation.
+//! The core asserts them in debug builds. Two kinds of tests check them against the state of every
+//! node (`netsim/src/invariants`): the simulator, and the *lab*, which runs real agents and engines
+//! in network namespaces.
+//!
+//! Codes such as P3 are the ids under which those checks report a violation. The letter names a
+//! group: L is the lease, P the placement and status of tasks, and U updates.
+//! `docs/internals/invariants.md` lists all of them.
 
 use crate::canary::Canary;
 use crate::ids::NodeId;
@@ -39,8 +43,8 @@ pub fn is_terminal(phase: TaskPhase) -> bool {
     phase >= TaskPhase::Complete
 }
 
-/// Checks P2 and P3 for a leader's update of a task. The id, service, slot and revision do not
-/// change. An assigned node does not change. The desired state never moves backward.
+/// Checks a leader's update of a task. The id, service, slot and revision do not change. An
+/// assigned node does not change (P2). The desired state never moves backward (P3).
 pub fn task_moves_forward(old: &Task, new: &Task) -> bool {
     let is_same_task = old.id == new.id
         && old.service == new.service
@@ -58,7 +62,8 @@ pub fn task_moves_forward(old: &Task, new: &Task) -> bool {
 /// - A rollback can only start from an update that is in progress.
 /// - Failed tasks stay counted, except that a rollback starts with its own failure count.
 /// - A canary release never returns to an earlier step, and never changes its outcome. That also
-///   holds when scaling carries it into another rollout.
+///   holds across rollouts: scaling the service during a release creates a revision, whose rollout
+///   continues the same release.
 pub fn rollout_moves_forward(old: &Rollout, new: &Rollout) -> bool {
     let is_same_rollout = old.to == new.to && old.started == new.started;
 

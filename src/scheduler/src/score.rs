@@ -12,17 +12,19 @@ use std::collections::BTreeMap;
 /// The parent of the branches on the outermost level of a [`SpreadTree`].
 const ROOT: u32 = u32::MAX;
 
-/// A node's score for one request. Fields are compared in order, and lower is better.
+/// A node's score for one request. [`SpreadTree::compare`] applies the criteria in the order of the
+/// fields, and lower is better.
 #[derive(Debug, Clone, Copy)]
 pub struct Score {
     /// Number of recent failures of this revision on the node.
     pub failures: u32,
-    /// Offset of the node's path in the [`SpreadTree`]. The task counts along that path are
-    /// compared.
+    /// Where the node's path starts in the [`SpreadTree`]. The offset itself is not compared, but
+    /// the task counts along that path are.
     pub path_offset: usize,
     /// Number of the service's tasks on the node.
     pub service_tasks: u32,
-    /// The node's load, including the new task's reservation.
+    /// The node's load, including the new task. Each task adds 1,000. The reserved share of the
+    /// CPUs or of the memory, whichever is larger, adds up to 10,000.
     pub load: u64,
     /// Hash of the service and node ids. See [`rendezvous_hash`].
     pub tie_breaker: u64,
@@ -55,6 +57,9 @@ impl SpreadTree {
 
         // A branch is identified by its parent and by its value of the level's attribute.
         let mut branch_ids: BTreeMap<(u32, Cow<'_, str>), u32> = BTreeMap::new();
+
+        // There is one allocation for each node, sorted by id. The cursor therefore finds the
+        // service's tasks on all nodes in a single pass.
         let mut service_reservations =
             NodeMapCursor::new(scheduler.by_service.get(&request.service));
         tree.path.reserve(scheduler.allocations.len() * tree.levels);
@@ -66,7 +71,8 @@ impl SpreadTree {
 
             let mut parent = ROOT;
             for attribute in preferences {
-                // The number of branches is at most nodes times levels.
+                // The number of branches is at most nodes times levels, so the conversion does not
+                // fail. The fallback only avoids a panic, and differs from `ROOT`.
                 let next_branch = u32::try_from(tree.tasks.len()).unwrap_or(ROOT - 1);
                 let branch = *branch_ids
                     .entry((parent, allocation.node.attribute(attribute)))

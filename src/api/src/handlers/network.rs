@@ -117,7 +117,7 @@ async fn removal_error(api: &Api, view: &NetworkView, error: RequestError) -> Ap
         _ => return error.into(),
     };
 
-    ApiError::from(error).after_swarm_text(&format!(
+    ApiError::from(error).with_swarm_prefix(&format!(
         "{FAILED_PRECONDITION}network {} is in use by {user}",
         view.object.public_id()
     ))
@@ -709,7 +709,7 @@ async fn validate_cluster_network(
         let swarm_text = "rpc error: code = InvalidArgument desc = driver name: if driver is \
             specified name is required";
         let error = ApiError::invalid_field("Driver", "expected a name, such as overlay");
-        return Err(error.after_swarm_text(swarm_text));
+        return Err(error.with_swarm_prefix(swarm_text));
     }
 
     check_config_from(spec)?;
@@ -726,7 +726,7 @@ async fn validate_cluster_network(
         let swarm_text = format!(
             "rpc error: code = AlreadyExists desc = ingress network ({id}) is already present"
         );
-        return Err(ApiError::from(RequestError::IngressExists).after_swarm_text(&swarm_text));
+        return Err(ApiError::from(RequestError::IngressExists).with_swarm_prefix(&swarm_text));
     }
 
     let name = spec.name.as_deref().unwrap_or_default();

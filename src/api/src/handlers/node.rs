@@ -92,7 +92,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let swarm_text = format!("invalid Availability: {availability:?}");
     let availability = availability
         .parse::<Availability>()
-        .map_err(|e| ApiError::from(e).after_swarm_text(&swarm_text))?;
+        .map_err(|e| ApiError::from(e).with_swarm_prefix(&swarm_text))?;
 
     let receipt = api
         .backend
@@ -142,7 +142,7 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
 fn removal_error(id: NodeId, error: RequestError) -> ApiError {
     match error {
         RequestError::LastNode { .. } | RequestError::RemovesLastFullNode { .. } => {
-            ApiError::from(error).after_swarm_text(&format!(
+            ApiError::from(error).with_swarm_prefix(&format!(
                 "{FAILED_PRECONDITION}node {id} is a cluster manager and is a member of the raft \
                  cluster. It must be demoted to worker before removal"
             ))

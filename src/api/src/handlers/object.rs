@@ -407,7 +407,7 @@ async fn update(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedReque
         let swarm_text =
             "rpc error: code = InvalidArgument desc = only updates to Labels are allowed";
         return Err(ApiError::invalid(reason)
-            .after_swarm_text(swarm_text)
+            .with_swarm_prefix(swarm_text)
             .with_code(ErrorCode::ImmutableContent));
     }
 

@@ -135,7 +135,7 @@ pub fn to_api_error(error: RequestError) -> ApiError {
 
     ApiError {
         status,
-        ..ApiError::from(error).after_swarm_text(&format!("{prefix}{text}"))
+        ..ApiError::from(error).with_swarm_prefix(&format!("{prefix}{text}"))
     }
 }
 

@@ -86,15 +86,17 @@ fn name(node: &CheckedNode) -> &str {
 }
 
 /// A pair of nodes that is blocked or has a reduced MTU.
-struct Path<'a> {
+struct ProblemPath<'a> {
     first: &'a CheckedNode,
     second: &'a CheckedNode,
     state: &'a PathState,
+    /// Set only in the state [`PathState::ReducedMtu`].
     mtu: Option<u16>,
 }
 
-/// Returns the paths of the report with their nodes. Skips a path whose nodes are not listed.
-fn resolve_paths(check: &NetworkCheck) -> Vec<Path<'_>> {
+/// Returns the paths of the report with their nodes. The report lists only the paths that have a
+/// problem. Skips a path whose nodes are not listed.
+fn problem_paths(check: &NetworkCheck) -> Vec<ProblemPath<'_>> {
     let nodes: BTreeMap<&String, &CheckedNode> =
         check.nodes.iter().map(|node| (&node.id, node)).collect();
 
@@ -104,7 +106,7 @@ fn resolve_paths(check: &NetworkCheck) -> Vec<Path<'_>> {
         if let Some(first) = nodes.get(first_id)
             && let Some(second) = nodes.get(second_id)
         {
-            paths.push(Path {
+            paths.push(ProblemPath {
                 first,
                 second,
                 state: &path.state,
@@ -118,7 +120,7 @@ fn resolve_paths(check: &NetworkCheck) -> Vec<Path<'_>> {
 
 /// Formats the report as paragraphs. A healthy cluster with the default MTU has only the summary.
 fn format_check(check: &NetworkCheck) -> String {
-    let paths = resolve_paths(check);
+    let paths = problem_paths(check);
     let paragraphs = [
         summary(check),
         node_problems(&check.nodes),
@@ -176,7 +178,7 @@ fn node_problems(nodes: &[CheckedNode]) -> String {
         .collect()
 }
 
-fn path_table(paths: &[Path<'_>]) -> String {
+fn path_table(paths: &[ProblemPath<'_>]) -> String {
     if paths.is_empty() {
         return String::new();
     }
@@ -190,10 +192,12 @@ fn path_table(paths: &[Path<'_>]) -> String {
     table
 }
 
-fn path_row(path: &Path<'_>) -> Vec<String> {
+/// Returns the names of both nodes, the state of their agents' connection, and that of the tunnel.
+fn path_row(path: &ProblemPath<'_>) -> Vec<String> {
     let (agents, tunnel) = match (path.state, path.mtu) {
         (PathState::Blocked, _) => ("blocked", "blocked".to_owned()),
         (_, Some(mtu)) => ("ok", format!("ok, MTU reduced to {mtu}")),
+        // The state is `TunnelBlocked`, because a tunnel that works is listed only with its MTU.
         (_, None) => ("ok", "blocked".to_owned()),
     };
 
@@ -206,7 +210,7 @@ fn path_row(path: &Path<'_>) -> Vec<String> {
 }
 
 /// Explains what to do about each kind of problem in the report.
-fn advice(check: &NetworkCheck, paths: &[Path<'_>]) -> String {
+fn advice(check: &NetworkCheck, paths: &[ProblemPath<'_>]) -> String {
     let mut text = ports_to_open(paths);
 
     if paths
@@ -243,7 +247,7 @@ fn advice(check: &NetworkCheck, paths: &[Path<'_>]) -> String {
 }
 
 /// Lists the port of each node on a blocked path, with the addresses that must reach it.
-fn ports_to_open(paths: &[Path<'_>]) -> String {
+fn ports_to_open(paths: &[ProblemPath<'_>]) -> String {
     // The source IP addresses, by the name and the address of the destination.
     let mut sources: BTreeMap<(&str, SocketAddr), BTreeSet<String>> = BTreeMap::new();
     for path in paths

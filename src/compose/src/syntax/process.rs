@@ -10,8 +10,10 @@ const UNLIMITED: i64 = -1;
 #[error("expected a capability, for example NET_ADMIN")]
 pub struct EmptyCapability;
 
-/// Normalizes a capability name: `net_admin` becomes `CAP_NET_ADMIN`. `ALL` and `RESET` get no
-/// prefix.
+/// Normalizes a capability name: `net_admin` becomes `CAP_NET_ADMIN`.
+///
+/// Two keywords of the docker CLI get no prefix. `ALL` stands for every capability, and `RESET`
+/// clears a service's list of added or dropped capabilities.
 pub fn parse_capability(text: &str) -> Result<String, EmptyCapability> {
     let upper = text.trim().to_ascii_uppercase();
     match upper.as_str() {
@@ -33,8 +35,8 @@ pub enum UlimitError {
     SoftExceedsHard,
 }
 
-/// Parses a ulimit such as `nofile=1024:2048` or `core=unlimited`. The result has all its fields
-/// set, and its name is in lower case.
+/// Parses a ulimit such as `nofile=1024:2048` or `core=unlimited`. The result always has a name, in
+/// lower case, and both limits. Without a hard limit, the soft one applies to both.
 pub fn parse_ulimit(text: &str) -> Result<Ulimit, UlimitError> {
     let (name, limits) = text
         .split_once('=')
@@ -52,6 +54,7 @@ pub fn parse_ulimit(text: &str) -> Result<Ulimit, UlimitError> {
         name: Some(name.to_ascii_lowercase()),
         soft: Some(soft),
         hard: Some(hard),
+        // The remaining field holds unknown JSON keys.
         ..Ulimit::default()
     })
 }

@@ -1,7 +1,17 @@
 //! Cluster events for operators: changes of records, membership and the lease.
 //!
-//! Recording is off until [`crate::Core::enable_event_recording`] is called, so it costs the
-//! simulator nothing.
+//! A *record* is one replicated key and value, such as a service or a task. The *lease* makes one
+//! node the leader, which assigns the tasks. A majority of the *voter set* (one, three or five
+//! nodes) grants it.
+//!
+//! Each node derives the events from its own state. [`ClusterEvent`]s are not replicated.
+//!
+//! - `tracker` counts the changes, and passes them to `recorder`.
+//! - `recorder` compares each changed object with its previous state, and returns the events.
+//! - `canary` has the events of canary releases, and `builder` collects an event's attributes.
+//!
+//! Recording is off until [`crate::Core::enable_event_recording`] is called. The simulator
+//! (`netsim`), which runs many cores in one process, therefore does not pay for it.
 
 mod builder;
 mod canary;
@@ -81,12 +91,13 @@ impl From<ObjectKind> for ClusterEventKind {
     }
 }
 
-/// The time at which a state began.
+/// The time since which the current leader has held the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StartTime {
     /// The time, by the wall clock.
     pub at: WallTime,
-    /// If false, the state may have begun earlier.
+    /// If false, `at` is only when this node first saw the leader, which may have been elected
+    /// earlier.
     pub is_exact: bool,
 }
 

@@ -1,4 +1,8 @@
 //! Queries about the cluster key and the values that it seals.
+//!
+//! To *seal* a value is to encrypt it under the *cluster key*. Only *full nodes* have that key. A
+//! *worker*, which may only run tasks, does not. A service's environment is sealed too: its stored
+//! spec has a *placeholder* instead of the variables.
 
 use super::Query;
 use crate::autolock::Autolock;
@@ -16,7 +20,8 @@ impl Query<'_> {
         self.cluster.keys.keyring().clone()
     }
 
-    /// Returns the generation of the current cluster key, or 0 if its record has not arrived.
+    /// Returns the generation of the current cluster key, or 0 if its record has not arrived. The
+    /// first key has generation 1, and each rotation increases it.
     pub fn key_generation(&self) -> u64 {
         current_key(&self.cluster.store).map_or(0, |key| key.generation)
     }
@@ -28,6 +33,10 @@ impl Query<'_> {
     }
 
     /// Returns the autolock setting.
+    ///
+    /// Without a record, the result is [`Autolock::Unset`]. Autolock may then be on although the
+    /// record has not arrived, so the agent leaves its key file as it is. It decrypts that file
+    /// only for [`Autolock::Off`].
     pub fn autolock(&self) -> Autolock {
         match self.cluster.store.get(&Key::UnlockKey) {
             Some(Value::UnlockKey(Some(sealed))) => Autolock::On(self.open_unlock_key(sealed)),

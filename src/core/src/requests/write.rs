@@ -1,4 +1,9 @@
 //! The write that carries out a request, before and after it is applied to the store.
+//!
+//! A change of a record that operators share, such as a service or a secret, is stored as a
+//! *proposal*: it takes effect on this node at once, and the leader confirms it later. A proposal
+//! *loses* if the leader confirms another write that is based on the same version. A new revision
+//! and the removal of a node cannot conflict, so they are written directly.
 
 use super::proposal::{Proposal, resource_of};
 use crate::io::{RequestError, RequestId, Warning, WriteReceipt};
@@ -23,7 +28,8 @@ pub struct ValidatedWrite {
     pub changes: Changes,
     /// Warnings for the client.
     pub warnings: Vec<Warning>,
-    /// Set if the request starts a local operation instead of writing records.
+    /// Set if the request starts a local operation instead of writing records. The core takes it
+    /// and starts that operation before it calls [`ValidatedWrite::apply`].
     pub action: Option<Action>,
     /// The entry of the audit log, which is written atomically with the records.
     pub audit_entry: Option<AuditEntry>,
@@ -109,7 +115,8 @@ impl ValidatedWrite {
         }
     }
 
-    /// Writes the records to the store.
+    /// Writes the records and the audit entry to the local store, and prepares the reply. It
+    /// ignores the `action`.
     pub fn apply(self, request: RequestId, store: &mut Store, now: Now) -> AppliedWrite {
         let Self {
             object,
@@ -121,7 +128,8 @@ impl ValidatedWrite {
         } = self;
         let has_records = !changes.is_empty();
 
-        // If a proposal loses, its error depends on whether it created or removed an object.
+        // Keep the kind and the name of each object before the write. If a proposal loses, its
+        // client gets "already exists" for a creation, and "not found" for a removal.
         let old_resources: Vec<_> = changes
             .iter()
             .map(|(key, _)| (key.clone(), store.get(key).and_then(resource_of)))
@@ -138,6 +146,8 @@ impl ValidatedWrite {
             }
         }
 
+        // Docker's `Version.Index` is the hybrid time of the write. A request without changes may
+        // name a key that has no record, and then reports 0.
         let index = store
             .record(&key)
             .map_or(Hlc(0), |record| record.write_id().hlc);

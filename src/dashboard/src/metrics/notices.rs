@@ -1,4 +1,7 @@
 //! Counters for the core's notices.
+//!
+//! A [`Notice`] is an occurrence on this node that the agent writes to its log. It is unrelated to
+//! the cluster events that `docker events` shows.
 
 use super::scrape::Scrape;
 use peer_core::io::Notice;
@@ -57,6 +60,7 @@ impl NoticeCounters {
         counter.inc();
     }
 
+    /// Adds all counters to the response for Prometheus.
     pub(super) fn add_to(&self, scrape: &mut Scrape) {
         scrape.add(
             "nodes_up",

@@ -1,7 +1,10 @@
 //! Streaming check of a tar archive, in constant memory.
 //!
-//! Docker extracts an archive that was cut between two entries without an error, and it ignores
-//! the entry of the top directory. The scanner detects the former and reports the latter.
+//! The scanner makes up for two things that Docker does when it extracts an archive:
+//!
+//! - Docker reports no error if the archive was cut between two entries. The scanner requires the
+//!   end marker.
+//! - Docker ignores the entry of the top directory. The scanner returns its owner, mode and time.
 
 use tar::{EntryType, Header, PaxExtensions};
 
@@ -87,7 +90,8 @@ pub(super) struct ArchiveScanner {
     header: Vec<u8>,
     /// The number of bytes before the next header.
     remaining: u64,
-    /// The PAX records for the next entry.
+    /// The PAX records of the latest extended header. They override fields of the entry that
+    /// follows that header, and are cleared once that entry has used them.
     pax: Vec<u8>,
     /// The number of bytes of `pax` that are still missing.
     pax_remaining: usize,
