@@ -113,8 +113,10 @@ pub(super) fn truncate(text: &str) -> String {
     text.chars().take(MAX_ERROR_CHARS).collect()
 }
 
-/// Returns the bound number of each requested port that has no published port, or `None` if one is
-/// not known. A container's port can be published several times, with and without a number.
+/// Returns the host ports that the engine chose for the `requested` ports whose number is 0, in
+/// their order. `bound` are the container's actual ports.
+///
+/// Returns `None` if there is no such port, or if one of them is not bound yet.
 fn chosen_ports<'a>(
     requested: impl Iterator<Item = &'a PublishedPort>,
     bound: &[BoundPort],
