@@ -125,11 +125,12 @@ impl Core {
             seed ^ 1,
             now.mono,
         );
+        let is_first_start = boot.first_boot.is_some();
         let lease = Lease::new(
             me,
             lease_timing(&timing),
             state.lease.clone(),
-            boot.first_boot.is_some(),
+            is_first_start,
             seed ^ 2,
             now.mono,
         );
@@ -138,7 +139,8 @@ impl Core {
             cluster: boot.cluster,
             node: me,
         };
-        let executor = Executor::new(owner, boot.hostname.clone(), 1, now.mono);
+        let first_op_id = 1;
+        let executor = Executor::new(owner, boot.hostname.clone(), first_op_id, now.mono);
 
         Self {
             description: LocalDescription::new(boot, &store, now),
@@ -239,7 +241,9 @@ impl Core {
         initial_values: Vec<(Key, Value)>,
         now: Now,
     ) {
-        self.cluster.keys.found(&mut self.cluster.store, now);
+        self.cluster
+            .keys
+            .write_first_key(&mut self.cluster.store, now);
 
         let mut values = BTreeMap::from([
             (Key::Cluster, Value::Cluster(ClusterSettings::new(now.wall))),

@@ -140,7 +140,7 @@ impl CanaryMonitor {
                     .or_insert_with(|| Release::new(canary, &report, now.mono));
 
                 release.advance(canary, policy, is_due, &mut report, now);
-                if let Some(assessment) = release.publish(policy) {
+                if let Some(assessment) = release.take_new_assessment(policy) {
                     assessments.push((service, Some(assessment)));
                 }
                 reports.push(report);
@@ -311,7 +311,7 @@ impl Release {
     }
 
     /// Returns a new assessment if it can change a decision of the orchestrator.
-    fn publish(&mut self, policy: Option<&CanaryPolicy>) -> Option<StepAssessment> {
+    fn take_new_assessment(&mut self, policy: Option<&CanaryPolicy>) -> Option<StepAssessment> {
         let assessment = self.assessment(policy);
 
         // Without an assessment, the orchestrator already assumes the default one.

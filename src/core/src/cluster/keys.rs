@@ -54,7 +54,7 @@ impl ClusterKeys {
     }
 
     /// Writes the first key and the first metrics token of a new cluster.
-    pub fn found(&mut self, store: &mut Store, now: Now) {
+    pub fn write_first_key(&mut self, store: &mut Store, now: Now) {
         let key = self.create(1, &BTreeMap::new(), BTreeSet::new());
         self.keyring.set_current(Some(key.id));
 

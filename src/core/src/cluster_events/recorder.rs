@@ -163,7 +163,7 @@ impl EventRecorder {
         let mut events = Vec::new();
         for key in self.take_changed_keys(cluster) {
             // This also updates the snapshot, so it is needed for old records too.
-            let key_events = self.record_events(cluster, &key);
+            let key_events = self.events_of_record(cluster, &key);
 
             let record = cluster.store.record(&key);
             let is_history =
@@ -221,7 +221,7 @@ impl EventRecorder {
     }
 
     /// Updates the snapshot that depends on a record, and returns the resulting events.
-    fn record_events(&mut self, cluster: &ClusterState, key: &Key) -> Vec<EventBuilder> {
+    fn events_of_record(&mut self, cluster: &ClusterState, key: &Key) -> Vec<EventBuilder> {
         match *key {
             Key::NodeDescription(id)
             | Key::NodeSpec(id)

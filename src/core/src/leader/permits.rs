@@ -33,7 +33,7 @@ pub struct PermitIssuer {
     /// sent before the period began.
     leadership_id: u64,
     /// True if the open requests must be evaluated again because an input may have changed.
-    due: bool,
+    has_changes: bool,
     /// When to evaluate deferred requests again.
     recheck_at: Option<MonoTime>,
 }
@@ -53,7 +53,7 @@ impl PermitIssuer {
     pub fn new(leadership_id: u64) -> Self {
         Self {
             leadership_id,
-            due: false,
+            has_changes: false,
             recheck_at: None,
         }
     }
@@ -70,7 +70,7 @@ impl PermitIssuer {
 
     /// Makes the next [`PermitIssuer::respond`] evaluate all open requests.
     pub fn recheck(&mut self) {
-        self.due = true;
+        self.has_changes = true;
     }
 
     /// Returns the response to request `number` that grants permits for `tasks`.
@@ -90,10 +90,10 @@ impl PermitIssuer {
         now: Now,
     ) -> Vec<(NodeId, Message)> {
         let is_recheck_due = self.recheck_at.is_some_and(|at| at <= now.mono);
-        if !self.due && !is_recheck_due {
+        if !self.has_changes && !is_recheck_due {
             return Vec::new();
         }
-        self.due = false;
+        self.has_changes = false;
         self.recheck_at = None;
 
         let mut responses = Vec::new();

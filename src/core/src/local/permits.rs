@@ -49,7 +49,7 @@ pub struct PermitClient {
     sent: VecDeque<SentRequest>,
     /// For each task, the number of the latest request that reported no permit for it. A response
     /// to an earlier request grants the task nothing.
-    floors: BTreeMap<TaskId, u64>,
+    oldest_valid_numbers: BTreeMap<TaskId, u64>,
     /// True if the leader has responded to the latest request.
     has_response: bool,
     next_request_at: Option<MonoTime>,
@@ -128,13 +128,13 @@ impl PermitClient {
         let number = (self.number + 1).max(generation << 32);
         self.number = number;
 
-        let old_floors = std::mem::take(&mut self.floors);
+        let previous = std::mem::take(&mut self.oldest_valid_numbers);
         for request in requests {
-            let floor = match old_floors.get(&request.task) {
-                Some(old_floor) if request.may_be_running => *old_floor,
+            let oldest_valid = match previous.get(&request.task) {
+                Some(oldest) if request.may_be_running => *oldest,
                 _ => number,
             };
-            self.floors.insert(request.task, floor);
+            self.oldest_valid_numbers.insert(request.task, oldest_valid);
         }
 
         self.sent.push_back(SentRequest {
@@ -178,7 +178,11 @@ impl PermitClient {
         let sent_at = request.sent_at;
 
         let mut granted = tasks;
-        granted.retain(|task| self.floors.get(task).is_some_and(|floor| number >= *floor));
+        granted.retain(|task| {
+            self.oldest_valid_numbers
+                .get(task)
+                .is_some_and(|oldest_valid| number >= *oldest_valid)
+        });
         for task in &granted {
             executor.handle_permit(*task, sent_at, now);
         }

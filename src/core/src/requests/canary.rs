@@ -62,10 +62,10 @@ pub fn check_running_tasks(
 /// Refuses an update that starts or continues a canary release if its `ports` lack a port of the
 /// stable revision. Ports apply to all tasks at once, so no step would limit the damage.
 ///
-/// `in_steps` is the stable revision of the release in progress, if there is one.
+/// `stable_in_progress` is the stable revision of the release in progress, if there is one.
 pub fn check_stable_ports(
     service: &Service,
-    in_steps: Option<RevisionId>,
+    stable_in_progress: Option<RevisionId>,
     new: &ServiceSpec,
     ports: &[PublishedPort],
     store: &Store,
@@ -74,11 +74,11 @@ pub fn check_stable_ports(
     if new.canary.is_none() {
         return Ok(());
     }
-    let stable = in_steps.unwrap_or_else(|| store.effective_revision(service));
+    let stable = stable_in_progress.unwrap_or_else(|| store.effective_revision(service));
     let Some(stable_spec) = specs.get(stable) else {
         return Ok(());
     };
-    if in_steps.is_none() && !starts_release(service, stable_spec, new, store, specs) {
+    if stable_in_progress.is_none() && !starts_release(service, stable_spec, new, store, specs) {
         return Ok(());
     }
 

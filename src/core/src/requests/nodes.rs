@@ -127,11 +127,14 @@ pub fn remove(
         });
     }
 
-    removal(id, cluster)
+    remove_even_if_last(id, cluster)
 }
 
 /// Validates the removal of a node that may be the last node, as when it leaves.
-pub fn removal(id: NodeId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+pub fn remove_even_if_last(
+    id: NodeId,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
     if leaves_only_workers(id, cluster) || leaves_without_successor(id, cluster) {
         return Err(RequestError::RemovesLastFullNode {
             hostname: cluster.store.hostname(id),

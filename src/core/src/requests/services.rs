@@ -87,7 +87,7 @@ impl<'a> ServiceValidator<'a> {
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
-        if let Some(warning) = self.warn_of_missing_workers(&spec) {
+        if let Some(warning) = self.missing_workers_warning(&spec) {
             warnings.push(warning);
         }
 
@@ -187,7 +187,7 @@ impl<'a> ServiceValidator<'a> {
         self.check_references(&spec, old_spec, new_object)?;
         let ports = self.assign_ports(id, &spec, &self.specs.ports_of(&service, effective))?;
         let binding_warning =
-            old_spec.and_then(|old| self.warn_of_ignored_binding(service.public_id(), old, &spec));
+            old_spec.and_then(|old| self.ignored_binding_warning(service.public_id(), old, &spec));
 
         let new = self.seal(id, spec, spec_json, auth)?;
         let stable = self.stable_revision(&service);
@@ -204,8 +204,8 @@ impl<'a> ServiceValidator<'a> {
         // Do not repeat the warnings that were already reported for the old spec.
         self.drop_known_warnings(&mut warnings, id, effective);
         let old_lacked_workers =
-            old_spec.is_some_and(|old| self.warn_of_missing_workers(old).is_some());
-        if !old_lacked_workers && let Some(warning) = self.warn_of_missing_workers(&new.parsed) {
+            old_spec.is_some_and(|old| self.missing_workers_warning(old).is_some());
+        if !old_lacked_workers && let Some(warning) = self.missing_workers_warning(&new.parsed) {
             warnings.push(warning);
         }
         if let Some(warning) = binding_warning {
@@ -339,7 +339,7 @@ impl<'a> ServiceValidator<'a> {
     }
 
     /// Returns a warning if the spec requires a worker, but the cluster has none.
-    fn warn_of_missing_workers(&self, spec: &ServiceSpec) -> Option<Warning> {
+    fn missing_workers_warning(&self, spec: &ServiceSpec) -> Option<Warning> {
         if self.members.detector.worker_count() > 0 {
             return None;
         }
@@ -360,7 +360,7 @@ impl<'a> ServiceValidator<'a> {
     }
 
     /// Returns a warning if the number of replicas in `new` makes the tasks ignore a binding.
-    fn warn_of_ignored_binding(
+    fn ignored_binding_warning(
         &self,
         id: PublicId,
         old: &ServiceSpec,
