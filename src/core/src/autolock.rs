@@ -2,6 +2,9 @@
 //!
 //! The key is a sealed record, so only a running full node can read it. The agent watches the
 //! record, and encrypts its key file again whenever the unlock key changes.
+//!
+//! With *autolock* on, a full node that restarts cannot use its keys without the unlock key. To
+//! *seal* a value is to encrypt it under the cluster key, which only full nodes have.
 
 use crate::cluster::ClusterState;
 use crate::cluster::sealing::UNLOCK_KEY_CONTEXT;
@@ -13,10 +16,11 @@ use peer_model::sealed::Sealed;
 /// The autolock setting, as far as this node can read it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Autolock {
-    /// There is no record: autolock was never on, or the record has not arrived.
+    /// There is no record: autolock was never on, or the record has not arrived. The agent leaves
+    /// its key file as it is.
     #[default]
     Unset,
-    /// An operator has turned autolock off.
+    /// An operator has turned autolock off. The agent decrypts its key file.
     Off,
     /// Autolock is on. The key is `None` on a worker, and until the cluster key has arrived.
     On(Option<UnlockKey>),

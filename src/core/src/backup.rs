@@ -3,6 +3,10 @@
 //! A restored cluster has the same id, so every object keeps its id. Its nodes are new. Volumes
 //! stay bound to the former nodes, so their tasks wait until an operator has provided the data.
 //!
+//! A *former node* is a node of the cluster that was backed up. To *seal* a value is to encrypt it
+//! under the cluster key, which only full nodes have. To *open* it is to decrypt it. The *founder*
+//! is the node that creates the restored cluster.
+//!
 //! # Invariants
 //!
 //! - A [`Backup`] holds plaintext, because the restored cluster has a new cluster key. The caller

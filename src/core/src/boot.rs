@@ -1,5 +1,9 @@
 //! Startup of the core, either from persisted state or as a new node.
 //!
+//! A *generation* is one run of the agent. A new node either joins a cluster, or creates one as its
+//! *founder*. A node's *admission* is the record that makes it a member. The lease state holds the
+//! node's *promises*: its votes in elections, which it must never forget.
+//!
 //! # Invariants
 //!
 //! - Every start has a higher generation number than the previous one.

@@ -2,6 +2,10 @@
 //!
 //! The store owns all keys that start with `r`, `n` or `d`, so no key here may start with one of
 //! these letters.
+//!
+//! The *store* holds the replicated records. The values here belong to this node alone. A
+//! *generation* is one run of the agent, and a *run permit* is the leader's time-limited permission
+//! to run an at-most-once task.
 
 use peer_model::wire::codec;
 use serde::Serialize;

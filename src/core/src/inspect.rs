@@ -1,5 +1,8 @@
 //! Read-only access to the core for invariant checkers, and decoders for its messages and its disk.
 //! Only the simulator and the tests use this module.
+//!
+//! The checks themselves are in `netsim`, and `docs/internals/invariants.md` lists them. The
+//! [crate's documentation](crate#terms) defines the terms.
 
 use crate::routing::MAX_PENDING_CONFIRMATIONS;
 use crate::{Core, disk};

@@ -3,6 +3,19 @@
 //!
 //! The module holds only plain types. It re-exports the request errors, and imports nothing else
 //! from this crate.
+//!
+//! # Terms
+//!
+//! - A *generation* is one run of the agent.
+//! - The *data plane* of the published ports is the routing mesh, which applies the *route table*.
+//!   The *router* connects the cluster networks, and applies the *network table*.
+//! - To *deregister* a task is to remove it from those tables on every node. It then *drains*: it
+//!   finishes its open connections before it is stopped.
+//! - A write is *pending* until the leader has confirmed it and a majority of the voters has it.
+//! - `Version.Index` is Docker's version of an object. Here it is the hybrid time of its last
+//!   write.
+//!
+//! The [crate's documentation](crate#terms) defines the other terms.
 
 pub use crate::request_error::{AdmissionError, CanaryError, RequestError};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
@@ -421,13 +434,13 @@ pub enum Request {
         /// The new role. `None` keeps the current one.
         role: Option<Role>,
     },
-    /// Creates a secret, config, network or API client.
+    /// Creates a secret, config or network.
     CreateObject {
         /// The type of the object.
         kind: ObjectKind,
         /// Docker's spec as JSON, without `Data`.
         spec_json: String,
-        /// The content of a config, or the encrypted content of a secret.
+        /// The content of a secret or config, in plaintext. The core encrypts it.
         data: Vec<u8>,
     },
     /// Changes an object's labels. The name must stay the same.
@@ -451,7 +464,7 @@ pub enum Request {
         old: BTreeSet<ObjectId>,
         /// Docker's spec of the new object as JSON, without `Data`.
         spec_json: String,
-        /// The content of a config, or the encrypted content of a secret.
+        /// The content of a secret or config, in plaintext. The core encrypts it.
         data: Vec<u8>,
     },
     /// Removes an object. Fails while a service uses it.

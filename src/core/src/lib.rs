@@ -18,6 +18,19 @@
 //!
 //! - The *driver* runs the core and carries out its effects. It is the agent or the simulator.
 //! - A *generation* is one run of the agent.
+//! - A *record* is one replicated key and value. Its *stamp* (term, hybrid time, author) orders its
+//!   versions, and a *tombstone* marks its key as deleted. In `record_changed`, the word is this
+//!   noun.
+//! - The *leader* holds the *lease*, which a majority of the *voters* grants. It writes its
+//!   decisions under its *term*, the ballot that elected it. A write that needs no leader uses
+//!   `Term::ZERO`.
+//! - A leader has *caught up* once it has read all records of a majority of the voters.
+//! - A *revision* is one immutable version of a service's spec. The *effective* revision is the one
+//!   that the service should run: the operator's latest choice, or the target of an automatic
+//!   rollback.
+//! - A task is *live* if its desired state is `Ready` or `Running`.
+//! - `is_injected(Bug::..)` enables a known bug, to check that the simulator detects it. It is
+//!   false in production.
 //! - A *full node* has all rights. A *worker* is a node whose role lets it only run tasks.
 //! - R1 to R10 are the lease rules in `ARCHITECTURE.md`. Its glossary defines the other terms.
 //!
@@ -118,7 +131,7 @@ pub struct Core {
     housekeeping: housekeeping::Housekeeping,
     shutdown: shutdown::Shutdown,
     changes: ChangeTracker,
-    /// True once this generation has received all records of another node.
+    /// True once this generation has completed anti-entropy with a full node.
     is_synchronized: bool,
     /// The time of the latest event. Queries use it as the current time.
     last_now: Now,

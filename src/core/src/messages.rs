@@ -1,5 +1,12 @@
 //! Dispatch of the messages from other nodes to the components.
 //!
+//! A *worker* is a node that may only run tasks. All other nodes are *full nodes*.
+//!
+//! Records travel in two ways. Their author *pushes* them at once. In *anti-entropy*, two nodes
+//! compare their version vectors, first by a hash, and send each other a *delta* with the missing
+//! records. The *nonce* of a delta request is 0, except in a new leader's catch-up and in a
+//! worker's request for a snapshot.
+//!
 //! # Invariants
 //!
 //! - Messages from a removed node are dropped unread.
@@ -255,6 +262,9 @@ impl Core {
     }
 
     /// Sends `from` the records that it lacks, given its `versions` within `scope`.
+    ///
+    /// `is_reverse` is true if the request is itself the response to a request of this node. It
+    /// then causes no further request.
     fn on_delta_request(
         &mut self,
         from: NodeId,

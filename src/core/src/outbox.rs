@@ -4,6 +4,9 @@
 //! that write is durable. A promise, acknowledgement or version vector therefore never reports
 //! state that a power failure could undo, and the rest of the core need not track this.
 //!
+//! A *promise* is a vote in the election of a leader. A *renewal* is a message that extends the
+//! leader's lease, or the response to one. Rule R9 is in `ARCHITECTURE.md`.
+//!
 //! # Invariants
 //!
 //! - An effect from [`Outbox::push`] leaves only after all earlier writes are durable.

@@ -1,5 +1,10 @@
 //! Forwarding of each component's outputs to the components that depend on them.
 //!
+//! The components are sans-IO state machines, each of which queues its outputs: the failure
+//! detector, the lease (the election of the leader), the executor (this node's containers) and the
+//! store (the replicated records). The [crate's documentation](crate#terms) defines the terms, and
+//! R7 is a lease rule in `ARCHITECTURE.md`.
+//!
 //! Invariant: every changed record passes through [`Core::on_record_changed`], and so does every
 //! stored record at startup. The components keep their caches current from these calls alone.
 
@@ -264,7 +269,8 @@ impl Core {
                 lease.observe_term(record.stamp.term, now.mono);
             }
 
-            // Only a record that the leader confirms has a lineage, and can be in conflict.
+            // Only a record that the leader confirms has a lineage (the list of the writes that led
+            // to it), and can be in conflict.
             if !record.lineage.is_empty() {
                 conflicts.record_changed(record, &mut self.outbox);
             }

@@ -1,6 +1,9 @@
 //! The reasons why the core rejects an operator's request.
 //!
 //! Most modules return these types, so this module imports no other module of the crate.
+//!
+//! The [crate's documentation](crate#terms) defines the terms, such as *full node*, *worker* and
+//! *voter*.
 
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
 use peer_model::ids::{NodeId, PublicId, TokenId};

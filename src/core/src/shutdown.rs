@@ -47,7 +47,7 @@ impl Shutdown {
     }
 
     /// Emits [`Effect::Stopped`] at the deadline, or as soon as a removed node has finished its
-    /// work.
+    /// work. `has_pending_writes` is true while a request still waits for the outcome of its write.
     pub fn check(
         &mut self,
         has_pending_writes: bool,

@@ -1,5 +1,8 @@
 //! Trace recorder: logs what a real agent does, so that the invariants can be checked later.
 //!
+//! The simulator inspects its cores directly. The *lab*, which runs real agents, reads their traces
+//! instead. The [crate's documentation](crate#terms) defines the terms.
+//!
 //! Invariant: a trace contains no content of a secret or config, no environment, no registry
 //! credentials and no cluster key.
 

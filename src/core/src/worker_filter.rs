@@ -4,6 +4,12 @@
 //! worker. Records from full nodes are not checked again, so a record that one full node has
 //! accepted reaches all nodes.
 //!
+//! A *worker* is a node that may only run tasks. A *log* is the numbered sequence of records that
+//! one node wrote in one run of its agent, and a record's *position* is its log and its number. A
+//! *push* sends new records, and a *delta* sends those that anti-entropy has found missing. A
+//! delta's `up_to` has, for each log, the number up to which the receiver may then consider itself
+//! complete.
+//!
 //! # Invariants
 //!
 //! - From a worker, a node accepts only records that the worker wrote and that [`permission`]
@@ -14,7 +20,7 @@
 //!   different contents.
 //!
 //! A forged record therefore blocks only the later records of the forger's own log. A correct
-//! worker withdraws a record that stays blocked (see `replication::resync`).
+//! worker reverts a record that stays blocked (see `replication::resync`).
 //!
 //! `peer-membership` filters gossip itself, because only that crate can decode it.
 

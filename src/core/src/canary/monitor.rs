@@ -1,5 +1,14 @@
 //! The leader's analysis of canary releases, and the reports that it writes.
 //!
+//! A *release* is a canary release, as the [parent module](super) describes it. Its result takes
+//! three forms:
+//!
+//! - A [`Finding`] is the latest result of the statistical tests. Its *verdict* is *bad* if the
+//!   canary is worse than the stable revision.
+//! - An [`Assessment`] is the part of the finding on which the orchestrator acts.
+//! - A [`CanaryReport`] is the replicated record for operators. Its *outcome* shows how the release
+//!   ended.
+//!
 //! # Invariants
 //!
 //! - A bad verdict is written before the orchestrator receives it. A node that has the rollback
@@ -229,8 +238,8 @@ impl Release {
         self.latest.insert(from, traffic);
     }
 
-    /// Follows the release's progress, and assesses it if that is due. Changes `report` only if it
-    /// must be written.
+    /// Follows the release's progress, and assesses it if that is due. `is_due` is true once in
+    /// each [`INTERVAL`]. Changes `report` only if it must be written.
     fn advance(
         &mut self,
         canary: &Canary,
@@ -310,7 +319,8 @@ impl Release {
         Some(baseline)
     }
 
-    /// Returns a new assessment if it can change a decision of the orchestrator.
+    /// Returns the assessment if it differs from the one that the orchestrator received last, and
+    /// remembers it as received.
     fn take_new_assessment(&mut self, policy: Option<&CanaryPolicy>) -> Option<StepAssessment> {
         let assessment = self.assessment(policy);
 

@@ -1,4 +1,7 @@
 //! The node's cumulative counts of the traffic of canary releases.
+//!
+//! The *data plane* is the routing mesh, which forwards the traffic of published ports and counts
+//! it for each task. The [parent module](super) describes releases and their shares.
 
 use super::{INTERVAL, active_canary};
 use crate::cluster::ClusterState;

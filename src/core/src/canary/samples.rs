@@ -1,5 +1,8 @@
 //! The samples of a canary report, which the dashboard draws.
 //!
+//! A *sample* summarizes the traffic of both revisions in one interval. The [parent module](super)
+//! describes releases and their steps.
+//!
 //! Invariant: a report has at most [`MAX_SAMPLES`] samples, in the order of their times.
 
 use peer_model::canary::{MAX_SAMPLES, Sample, TrafficSummary};

@@ -4,6 +4,11 @@
 //! grants for the nodes that existed when the key was created. A node that joins or is promoted
 //! later gets its grant in a separate record. The leader's part is in `leader::key_rotation`.
 //!
+//! The *cluster key* encrypts (*seals*) secrets, configs and environments. Only *full nodes* get
+//! it, and *workers*, which only run tasks, do not. A key's *generation* increases with each
+//! *rotation*, which replaces the key. It is unrelated to the generation of an agent, and a grant
+//! of a key is unrelated to a grant of the lease.
+//!
 //! # Invariants
 //!
 //! - Every key has an immutable record under its own id, so neither a change of leader nor a

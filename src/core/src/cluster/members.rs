@@ -1,6 +1,15 @@
 //! The member list: the failure detector's view, combined with the removals by operators. Messages
 //! to members are sent through this module, because it has their addresses.
 //!
+//! # Terms
+//!
+//! - A member's [`Liveness`] is *alive*, *suspect* (it has missed a probe), *away* (its agent
+//!   stopped gracefully) or *down*. It is *reachable* if it is alive or suspect, and *present*
+//!   unless it is down.
+//! - To *ban* a removed node is to make the transport refuse its connections.
+//! - A *generation* is one run of the agent. Gossip carries its number, so that other nodes notice
+//!   a restart.
+//!
 //! # Invariants
 //!
 //! - The set of removed nodes only grows. Each of them, except this node, is banned exactly once
@@ -328,7 +337,8 @@ impl Members {
         }
     }
 
-    /// Like [`Members::send`], for a message that is already encoded.
+    /// Like [`Members::send`], for a message that is already encoded. With `datagram`, the
+    /// transport may send it unordered and without retransmission.
     pub fn send_bytes(&self, to: NodeId, datagram: bool, bytes: Vec<u8>, outbox: &mut Outbox) {
         if let Some(addr) = self.address(to) {
             outbox.push(Effect::Send {

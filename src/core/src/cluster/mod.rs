@@ -3,6 +3,16 @@
 //! Almost every component reads this state. A function that only reads takes `&ClusterState`. A
 //! function that writes takes the parts that it needs, or documents which parts it writes.
 //!
+//! # Terms
+//!
+//! - A *record* is one replicated key and value. A `seq` is a record's sequence number among the
+//!   writes of its author.
+//! - The *lease* makes one node the leader for a few seconds. The *voters* grant it, and a *quorum*
+//!   is a majority of them.
+//! - A node's *admission* is the record that makes it a member, and has its role. A *worker* is a
+//!   node that may only run tasks. All other nodes are *full nodes*.
+//! - A node's *block* is the part of a network's subnet that the leader has given to that node.
+//!
 //! # Invariants
 //!
 //! - A removal is final: a node that was removed never counts as a member again.

@@ -2,6 +2,10 @@
 //!
 //! [`Service::ports`] belongs to the current revision. An automatic rollback does not rewrite that
 //! record, so every node derives the ports of the restored revision in the same way.
+//!
+//! A service's *effective* revision is the one that it should run: the operator's latest choice, or
+//! the target of an automatic rollback. A *dynamic* port has no published number in its spec, and
+//! gets a free one when the service is written. A port's *target* is the port in the container.
 
 use super::{SpecCache, StoreExt};
 use peer_model::record::RevisionId;

@@ -1,4 +1,12 @@
 //! Lookups in the store that several components share.
+//!
+//! Three records describe a node. Its *admission* makes it a member, and has its role and its first
+//! keys. Its *spec* has the settings of operators, such as labels. Its *description* has the facts
+//! that the node reports about itself, such as its hostname.
+//!
+//! A service's id is derived from its name, so a removed service of the same name, its
+//! *predecessor*, had the same id. Clients see a *public id*, which also depends on the time of the
+//! creation.
 
 use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TokenId};
 use peer_model::limits;

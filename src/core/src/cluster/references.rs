@@ -1,5 +1,10 @@
 //! Resolution of a spec's references to secrets, configs and networks.
 //!
+//! An *overlay* network spans the cluster, and a *node-local* one exists separately on each engine.
+//! An *attachable* overlay network also accepts containers that are not tasks. Each node has a
+//! *block* of its addresses for those. A *provisional* task is one that a node started by itself
+//! while there was no leader.
+//!
 //! Invariant: a missing record is never taken for a removal. A reference without a record does not
 //! resolve, so its task waits. Only a tombstone means that the object was removed.
 

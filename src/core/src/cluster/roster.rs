@@ -1,6 +1,10 @@
 //! Publisher of the *roster*: the members' keys and roles, by which the transport authenticates
 //! connections.
 //!
+//! A *ban* makes the transport refuse a removed node. A node is *endorsed* if the leader that
+//! admitted it has signed its key. The transport can then accept it before its admission record has
+//! arrived.
+//!
 //! Invariant: the transport receives this node's own entry only after all earlier bans. That entry
 //! makes the transport of a new node accept unlisted nodes that a member has endorsed, and a
 //! removed node still has such an endorsement.

@@ -3,6 +3,10 @@
 //! To *seal* a value is to encrypt it under a *data key*, which is derived from the cluster key for
 //! that one value.
 //!
+//! To *open* a sealed value is to decrypt it. A service's environment is sealed apart from its
+//! spec, and the stored spec has a *placeholder* instead of the variables. A worker has no cluster
+//! key, and requests the data keys of its own tasks from a full node.
+//!
 //! # Invariants
 //!
 //! - A sealed value is bound to its *context*, and opens in no other: a secret or config to its id,

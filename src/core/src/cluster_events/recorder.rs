@@ -4,6 +4,9 @@
 //! The recorder keeps a *snapshot* of each object. An event describes how the object differs from
 //! that snapshot.
 //!
+//! A *generation* is one run of this agent. A *term* identifies one period of leadership, and a
+//! *rollout* is the update or rollback of a service's tasks.
+//!
 //! # Invariants
 //!
 //! - Records from before this generation update the snapshots but produce no event, so a node that
@@ -482,7 +485,8 @@ impl EventRecorder {
         Some(event)
     }
 
-    /// Returns the event for a new leader, or for the loss of the leader.
+    /// Returns the event for a new leader, or for the loss of the leader. `leader` is the current
+    /// leader and its term.
     fn leader_event(
         &mut self,
         cluster: &ClusterState,

@@ -3,6 +3,9 @@
 //! Tombstones are collected by age. A clock that is briefly days ahead would make them all look
 //! old. They would be collected while messages that can resurrect the deleted records are still in
 //! flight.
+//!
+//! A *tombstone* is the record that marks a key as deleted. To *collect* it is to drop it from the
+//! store.
 
 use peer_model::time::{MonoTime, Now};
 use std::time::Duration;

@@ -3,6 +3,16 @@
 //! The records of a service are checked whenever an operator changes it. A periodic sweep checks
 //! all records. Deleted records leave tombstones, which every node collects by itself.
 //!
+//! # Terms
+//!
+//! - A *tombstone* marks a key as deleted. It is *settled* once it is old enough and every member
+//!   has it. To *collect* it is to drop it from the store.
+//! - A *proposal* is a write that the leader confirms later, like those of operators. A *decision*
+//!   is a write of a record that only the leader writes.
+//! - A service's id is derived from its name, so a removed service of the same name, its
+//!   *predecessor*, had the same id.
+//! - A *former node* is a node in a restored backup (see [`super::former_nodes`]).
+//!
 //! # Invariants
 //!
 //! - A removed node stays banned forever. Its id is in a [`Value::RemovedNodes`] list before its

@@ -7,6 +7,11 @@
 //! 2. Once a majority of the voters has that record, the leader makes the key current.
 //! 3. The leader deletes the records and the grants of the older keys.
 //!
+//! The *cluster key* encrypts (*seals*) secrets, configs and environments. A rotation is due when a
+//! node that may have the key was removed or demoted, or when an operator requests one. A key
+//! *excludes* the removed nodes that must never receive it. [`crate::cluster::keys`] has each
+//! node's side.
+//!
 //! # Invariants
 //!
 //! - No value is sealed under a new key that the loss of a minority could destroy.

@@ -4,6 +4,9 @@
 //! the leader. Its node renews the permit, and stops the task when the permit expires. The
 //! orchestrator keeps the table of requests and grants, and `local::permits` is the node's side.
 //!
+//! A *slot* is one replica's position in a service, which successive tasks fill. The other tasks of
+//! a task's slot are its *rivals*. A task is *unfenced* if it may run without a permit.
+//!
 //! # Invariants
 //!
 //! - A permit is granted only when no other task of the slot can still be running.

@@ -1,6 +1,14 @@
 //! The leader's planner. A *plan* runs the orchestrator, which decides the tasks, and then the
 //! address allocator. The planner turns their changes into writes.
 //!
+//! # Terms
+//!
+//! - The *cooldown* is the short pause after a plan, in which further changes accumulate.
+//! - A *binding* names the node that has a volume's data. It is *committed* once the leader has
+//!   confirmed it and a majority of the voters has it (see [`super::commits`]).
+//! - An *assessment* is the result of the traffic analysis of a canary release.
+//! - A *term* is one period of leadership.
+//!
 //! # Invariants
 //!
 //! - Every change of an input schedules a plan. A plan visits only what has changed.

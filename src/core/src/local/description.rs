@@ -1,6 +1,10 @@
 //! This node's description and standalone containers, which it publishes as records. A standalone
 //! container is one that is no task, but is attached to a cluster network.
 //!
+//! The *description* has the facts that a node reports about itself, such as its hostname, its
+//! resources and the state of its engine. The record of the standalone containers is called
+//! `Attachments`. A *generation* is one run of the agent.
+//!
 //! Invariant: the values in memory are authoritative. A stored record that differs is overwritten.
 
 use crate::cluster::{SpecCache, StoreExt};

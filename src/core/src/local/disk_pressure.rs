@@ -13,7 +13,8 @@ use peer_model::time::Now;
 /// Derives this node's disk pressure from the driver's measurements.
 #[derive(Default)]
 pub struct DiskMonitor {
-    /// Until the first measurement, the record of the previous generation stays in effect.
+    /// True after the first measurement. Until then, the record from the previous run of the agent
+    /// stays in effect.
     has_measured: bool,
     /// The latest measurement, if it succeeded.
     latest: Option<DiskSpace>,

@@ -6,6 +6,11 @@
 //! Each request lists all local tasks that need a permit, and reports whether each may be running.
 //! The leader relies on that report to give a slot to another task.
 //!
+//! A *run permit* is the leader's time-limited permission to run a task of a service with
+//! `--stop-after-disconnect`. The *leadership id* is a random number that identifies one period of
+//! leadership. The leader accepts only requests that repeat it, because those cannot have been sent
+//! before that period.
+//!
 //! # Invariants
 //!
 //! - A permit's time runs from when its request was sent, so a delayed response cannot extend it.

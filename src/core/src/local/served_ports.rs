@@ -1,5 +1,8 @@
 //! Summary of the ports that each service's live tasks serve. A new task must open the same ports
 //! before it counts as running.
+//!
+//! A task is *live* if its desired state is `Ready` or `Running`. A task *serves* the ports that a
+//! probe has found open, or all ports if it has a health check.
 
 use crate::multiset::Multiset;
 use peer_executor::{ReadinessPorts, ServedPorts};

@@ -3,6 +3,10 @@
 //! A full node uses its cluster keys. A worker has none. It requests *data keys* from a full node,
 //! each of which opens one sealed value.
 //!
+//! A *sealed* value is a secret, a config, an environment or registry credentials in encrypted
+//! form, and to *open* it is to decrypt it. See [`crate::cluster::sealing`]. A *worker* is a node
+//! that may only run tasks. All other nodes are *full nodes*.
+//!
 //! Invariant: data keys are kept only in memory, so a worker's disk opens nothing.
 
 use crate::cluster::sealing::{

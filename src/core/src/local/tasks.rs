@@ -4,6 +4,12 @@
 //! An assignment is derived from several records, its *inputs*. Each assignment is indexed by the
 //! keys of those records, so a changed record updates only the tasks that depend on it.
 //!
+//! An *assignment* is everything that the executor needs to run one task: its spec, its decrypted
+//! files, its networks and its volumes. A volume is *bound* to the node that has its data, and is
+//! *held* while that data is copied. A task is *live* if its desired state is `Ready` or `Running`.
+//! A service's *effective* revision is the one that it should run: the operator's latest choice, or
+//! the target of an automatic rollback.
+//!
 //! # Invariants
 //!
 //! - After a restart, no container starts until this node has current records, or until
@@ -219,6 +225,8 @@ impl LocalTasks {
             (None, Some(spec)) => spec.ports.as_slice(),
             (None, None) => &[],
         };
+
+        // The task receives traffic through the routing mesh only while its service exists.
         let ingress =
             service.is_some() && ports.iter().any(|port| port.mode == PublishMode::Ingress);
 

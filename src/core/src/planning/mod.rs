@@ -1,5 +1,9 @@
 //! Adapters between the records and the orchestrator. The leader uses them for its plans, and any
 //! node uses them for provisional replicas and to plan a rebalancing.
+//!
+//! A *plan* is one round of decisions about tasks. A *provisional replica* is a task that a node
+//! starts by itself while there is no leader. A *rebalancing* moves tasks to even out a service
+//! over the nodes.
 
 pub mod addresses;
 mod provisional;
@@ -35,6 +39,7 @@ fn node_info(id: NodeId, cluster: &ClusterState) -> Option<NodeInfo> {
         description: cluster.store.description(id)?.clone(),
         spec: cluster.store.node_spec(id),
         liveness: cluster.members.liveness(id),
+        // Without workers, a constraint on the role matches every node.
         role: cluster.has_workers().then(|| cluster.role(id)),
         has_disk_pressure: cluster.disk_pressure(id).is_some(),
     })

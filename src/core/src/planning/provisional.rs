@@ -1,6 +1,9 @@
 //! Provisional replicas. While the cluster has no leader, a full node may start a replica of a
 //! service that has no reachable one. The next leader adopts or stops that task.
 //!
+//! [`peer_orchestrator::provisional_tasks`] selects the services and the node. This module decides
+//! when to call it, and writes the result. A *full node* is one that does not have the worker role.
+//!
 //! Invariant: without a leader, a node only creates tasks for itself. It changes no existing task,
 //! and writes no other decision.
 

@@ -1,4 +1,7 @@
 //! Queries for the API's clients and its certificate authority.
+//!
+//! The private key of the certificate authority (CA) is encrypted under the cluster key, which a
+//! node with the worker role does not have.
 
 use super::Query;
 use peer_model::access::{ApiCa, ApiClient, UnsealedApiCa};

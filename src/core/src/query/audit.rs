@@ -1,4 +1,7 @@
 //! Queries for the audit log and for backups.
+//!
+//! An entry's *outcome* shows whether its change was applied, is still pending, or lost to another
+//! write. See [`crate::requests::audit`].
 
 use super::Query;
 use crate::io::RequestError;

@@ -1,4 +1,8 @@
 //! Queries for canary releases.
+//!
+//! In a *canary release*, a new revision runs beside the *stable* one and gets a growing share of
+//! the traffic, step by step. The id of a release is that of the revision that started it. Its
+//! *report* is the record with the measured traffic, which includes a time series of *samples*.
 
 use super::Query;
 use crate::cluster_events::change_id;

@@ -1,4 +1,8 @@
 //! Queries for image cleanup and disk metrics.
+//!
+//! A *pushed* image is stored on the cluster's nodes instead of in a registry. A service's id is
+//! derived from its name, so a removed service of the same name, its *predecessor*, had the same
+//! id.
 
 use super::Query;
 use crate::cluster::ClusterState;

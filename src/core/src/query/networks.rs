@@ -1,4 +1,8 @@
 //! Queries for cluster networks.
+//!
+//! The *ingress* network carries published ports between nodes. A *standalone* container is one
+//! that is not a task. It can join an *attachable* network, with an address from its node's *block*
+//! of that network's subnet.
 
 use super::Query;
 use super::view::{NetworkStatusView, NetworkView, ServiceView, TaskView};

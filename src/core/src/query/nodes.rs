@@ -1,4 +1,8 @@
 //! Queries for nodes and their health.
+//!
+//! A node's *admission* is the record that makes it a member. Its *description* has the facts that
+//! it reports about itself, and arrives only after it has started. This node's *neighbors* are the
+//! members that it regularly probes and replicates to.
 
 use super::view::{HealthView, MemberHealth, NodeView};
 use super::{Query, is_id_prefix};

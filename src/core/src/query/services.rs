@@ -1,4 +1,14 @@
 //! Queries for services, their history and their pending changes.
+//!
+//! # Terms
+//!
+//! - A *revision* is one version of a service's spec. A service's *effective* revision is the one
+//!   that it should run: the operator's latest choice, or the target of an automatic rollback.
+//! - A *rollout* replaces a service's tasks with those of another revision.
+//! - An operator's write is a *proposal* until the leader has confirmed it. It is *pending* until a
+//!   majority of the voters also has it.
+//! - A service's id is derived from its name, so a removed service of the same name, its
+//!   *predecessor*, had the same id.
 
 use super::view::{PendingNote, RebalanceError, RevisionView, ServiceView};
 use super::{Query, is_id_prefix};

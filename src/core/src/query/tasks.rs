@@ -1,4 +1,8 @@
 //! Queries for tasks.
+//!
+//! A service's *effective* revision is the one that it should run: the operator's latest choice, or
+//! the target of an automatic rollback. A *change id* names the revision that created a task, as in
+//! [`cluster_events::change_id`].
 
 use super::Query;
 use super::view::TaskView;

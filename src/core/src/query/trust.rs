@@ -1,4 +1,8 @@
 //! Queries about the list of members and the join tokens.
+//!
+//! A node's *admission* is the record that makes it a member. The *roster* has each member's
+//! current key and role. A *worker* is a node that may only run tasks. All other nodes are *full
+//! nodes*. [`admission`] describes the two kinds of token, *issued* and *standing*.
 
 use super::Query;
 use crate::cluster::StoreExt;

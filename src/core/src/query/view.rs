@@ -1,5 +1,14 @@
 //! Result types of the core's queries. They own their data, so the API can use them outside the
 //! core.
+//!
+//! # Terms
+//!
+//! - A *revision* is one version of a service's spec. A service's *effective* revision is the one
+//!   that it should run: the operator's latest choice, or the target of an automatic rollback.
+//! - A *rollout* replaces a service's tasks with those of another revision.
+//! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
+//!   that belong to its slot alone.
+//! - A write is *pending* until the leader has confirmed it and a majority of the voters has it.
 
 pub use crate::io::PendingNote;
 use peer_api_types::canary::CanaryStatus;
@@ -39,7 +48,8 @@ pub struct ServiceView {
     /// The revision that is Docker's `PreviousSpec`, and its spec. As in Swarm, there is none after
     /// an automatic rollback.
     pub previous: Option<(RevisionId, String)>,
-    /// The spec of `service.previous`, if that is a different revision than `previous`.
+    /// The spec to which a manual rollback returns (`service.previous`), if that is a different
+    /// revision than `previous`.
     pub rollback_json: Option<String>,
     /// The rollout of `service.current`, if any.
     pub rollout: Option<Rollout>,
@@ -163,7 +173,7 @@ pub struct NodeView {
     pub role: Role,
 }
 
-/// A secret, config, network or API client with its version.
+/// A secret, config or network with its version.
 #[derive(Debug, Clone)]
 pub struct ObjectView {
     /// The object's record. Its content is plaintext, or empty if this node lacks the cluster key.

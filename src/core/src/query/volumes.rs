@@ -1,4 +1,7 @@
 //! Queries for bound volumes.
+//!
+//! A volume is *bound* if a record, its *binding*, names the node that has its data. A task
+//! *claims* the node-local volumes that belong to its slot alone, and runs only on their node.
 
 use super::Query;
 use super::view::VolumeView;
@@ -96,6 +99,8 @@ impl Query<'_> {
 
         let problem = self.unavailability(binding.node)?;
         let hostname = store.hostname(binding.node);
+
+        // The data cannot be copied while the node or its engine is unavailable.
         let can_move = false;
         Some(waiting_reason(&binding.name, &hostname, problem, can_move))
     }

@@ -3,6 +3,10 @@
 //!
 //! Rounds slow down while nothing changes, so that an idle cluster sends very little traffic.
 //!
+//! A *push* sends new records at once, and may be lost. A *delta* is the response with the records
+//! that a round has found missing. This node's *neighbors* are the members that it regularly
+//! replicates to.
+//!
 //! Invariant: a node is never idle while it waits for an acknowledgement.
 
 use crate::cluster::Members;
@@ -69,7 +73,9 @@ impl AntiEntropy {
     }
 
     /// Starts a round with one live node and schedules the next round. `awaited` are the voters
-    /// whose acknowledgements this node is waiting for.
+    /// whose acknowledgements this node is waiting for. `has_unreplicated_records` is true if this
+    /// node has records that other nodes are known or likely to lack, which keeps it from becoming
+    /// idle.
     pub fn start_round(
         &mut self,
         awaited: &[NodeId],

@@ -8,6 +8,11 @@
 //! Workers relay nothing. A full node therefore also sends to its *dependents*, which are the
 //! workers that have selected it as a source. Every node prefers a full node for anti-entropy.
 //!
+//! A node's *neighbors* are the members that it regularly probes and replicates to. A *worker* is a
+//! node that may only run tasks. A *log* is the numbered sequence of records that one node wrote in
+//! one *generation*, which is one run of its agent. A *version vector* has, for each log, the
+//! number up to which a node has all records.
+//!
 //! # Invariants
 //!
 //! - A push may be lost. Correctness depends only on anti-entropy.

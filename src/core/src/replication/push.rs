@@ -1,5 +1,9 @@
 //! Pushing of new records, and their relaying in a large cluster.
 //!
+//! The author *pushes* a record to the voters and to its *neighbors*, the members that it regularly
+//! replicates to. In a large cluster not all nodes are neighbors, so each receiver *relays* the
+//! record to its own. A lost push is repaired by anti-entropy.
+//!
 //! Invariant: a node relays a record at most once, when the record is new to it.
 
 use crate::cluster::{ClusterState, Members};

@@ -1,4 +1,7 @@
 //! Validation of the requests that change the API's clients and its certificate authority.
+//!
+//! A client is accepted if one of its certificates is listed in its record. The private key of the
+//! certificate authority (CA) is *sealed*: encrypted under the cluster key.
 
 use super::write::ValidatedWrite;
 use crate::cluster::ClusterState;

@@ -3,6 +3,10 @@
 //! There are two kinds of token. An *issued* token has a record. A *standing* token, which Docker's
 //! API shows, is derived from the current cluster key.
 //!
+//! To *admit* a node is to write its *admission*, the record that makes it a member. The cluster's
+//! settings have a token *generation* for each role, and raising it invalidates all tokens of that
+//! role. A leader has *caught up* once it has read all records of a majority of the voters.
+//!
 //! # Invariants
 //!
 //! - Only a leader that has caught up admits nodes. It has every acknowledged revocation, so an

@@ -5,6 +5,11 @@
 //! lineage is short, so the entry's author also stores the outcome once the leader has reported it
 //! as committed. It does so in periodic batches, which keeps that write out of a request's path.
 //!
+//! A *proposal* is a change that the leader has not confirmed yet (see [`super::proposal`]). It is
+//! *committed* once it is confirmed and a majority of the voters has it. It ends in a *conflict* if
+//! the leader confirms another write instead. The *outcome* is `Unknown` if the records no longer
+//! show which of these happened.
+//!
 //! Invariant: only the author stores an entry's outcome, and only while the entry is pending.
 
 use super::proposal::{Outcome, Proposal};

@@ -1,5 +1,8 @@
 //! The description of a request in the audit log.
 //!
+//! An entry names the *actor* (the client and where it connected from), the *action* (such as
+//! `service.update`) and the object. [`super::audit`] later adds whether the change took effect.
+//!
 //! Invariant: every text that a client can choose is shortened and stripped of control characters
 //! before it is stored.
 

@@ -3,6 +3,10 @@
 //! [`validate`] turns a request into a write, and [`PendingWrites`] sends the reply once the
 //! outcome of that write is known.
 //!
+//! A write is applied to the local store at once, as a *proposal*. The leader *orders* the
+//! proposals for one key: it confirms one of those that are based on the same version, and the
+//! others lose.
+//!
 //! # Invariants
 //!
 //! - A request is fully validated before anything is written, and its records are written
@@ -45,7 +49,8 @@ use write::ValidatedWrite;
 
 /// Checks a request and returns the write that carries it out.
 ///
-/// Changes no record. `cluster` is mutable only to allocate the timestamps of new revisions.
+/// Changes no record. `cluster` is mutable only to allocate the timestamps of new revisions, and to
+/// draw random numbers for encryption.
 pub fn validate(
     request: Request,
     cluster: &mut ClusterState,

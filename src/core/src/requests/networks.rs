@@ -1,4 +1,8 @@
 //! Validation of networks and of the cluster's network settings.
+//!
+//! The *cluster network* is the tunnel between the nodes, over which overlay networks span the
+//! cluster. A *node-local* network does not use it. The *ingress* network carries published ports
+//! between nodes. A *standalone* container is one that is not a task.
 
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};

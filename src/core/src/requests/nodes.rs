@@ -1,5 +1,10 @@
 //! Validation of the requests that change nodes or the settings of the cluster.
 //!
+//! A *worker* is a node that may only run tasks. All other nodes are *full nodes*. A *demotion*
+//! makes a full node a worker, and a *promotion* does the reverse. The *voters* are the one, three
+//! or five full nodes that elect the leader, and a *quorum* is a majority of them. R8 is a lease
+//! rule in `ARCHITECTURE.md`.
+//!
 //! Invariant: a removal or a demotion is refused if, as far as this node can see, the remaining
 //! nodes could not elect a leader afterwards.
 
@@ -100,7 +105,7 @@ fn check_demotion(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError
     Ok(())
 }
 
-/// Validates the removal of a node.
+/// Validates the removal of a node by an operator. Without `force`, the node must be down.
 pub fn remove(
     id: NodeId,
     force: bool,
@@ -130,7 +135,7 @@ pub fn remove(
     remove_even_if_last(id, cluster)
 }
 
-/// Validates the removal of a node that may be the last node, as when it leaves.
+/// Validates the removal of a node that may be running and may be the last node, as when it leaves.
 pub fn remove_even_if_last(
     id: NodeId,
     cluster: &ClusterState,

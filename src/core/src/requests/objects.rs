@@ -1,5 +1,9 @@
 //! Validation of the requests that change *objects*: secrets, configs and networks.
 //!
+//! To *seal* a value is to encrypt it under the cluster key, which only full nodes have. To
+//! *rotate* a secret or config is to create a new one and to switch all services to it in the same
+//! write.
+//!
 //! # Invariants
 //!
 //! - An object's content is sealed before it is stored. An update changes only the labels.

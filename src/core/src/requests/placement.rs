@@ -3,6 +3,9 @@
 //! A *binding* names the node that has a volume's data. A *hold* keeps the volume's tasks stopped
 //! while that data is copied.
 //!
+//! To *release* a volume is to delete its binding. A *rebalancing* moves tasks to even out a
+//! service over the nodes.
+//!
 //! # Invariants
 //!
 //! - Every change of a binding names the version that it is based on.

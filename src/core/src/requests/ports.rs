@@ -5,6 +5,10 @@
 //!
 //! The checks use only this node's records. Two nodes can therefore assign one port concurrently;
 //! `routing` detects and reports that.
+//!
+//! A *dynamic* port is an ingress port that the spec publishes as 0, and that gets a free number
+//! here. An automatic rollback changes a service's ports without rewriting its record (see
+//! [`SpecCache::ports_of`]).
 
 use crate::cluster::{Members, SpecCache, StoreExt};
 use crate::io::RequestError;

@@ -8,6 +8,10 @@
 //! A service's id is derived from its name. A removed service of the same name, its *predecessor*,
 //! thus had the same id. Its revisions are recognized by their age.
 //!
+//! A *revision* is one version of the spec, and a *rollout* replaces the tasks with those of
+//! another revision. During a canary release, the *stable* revision keeps running beside the new
+//! one. The environment and the registry credentials are *sealed*: encrypted under the cluster key.
+//!
 //! # Invariants
 //!
 //! - A service's record is always written together with its current revision.
@@ -278,6 +282,8 @@ impl<'a> ServiceValidator<'a> {
     }
 
     /// Returns the revision to which a rollback returns after an update from `effective`.
+    ///
+    /// `is_same_spec` is true if the update repeats the spec of `effective`.
     fn rollback_target(
         &self,
         service: &Service,

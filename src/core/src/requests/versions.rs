@@ -3,6 +3,10 @@
 //! The first use of a feature also raises the cluster's minimum protocol version. From then on, an
 //! older agent is not admitted, does not start, and stops when it receives the record.
 //!
+//! A [`Feature`] is something that a record can contain and that older agents cannot read. It has
+//! the protocol version that introduced it, and each node's description has the versions that its
+//! agent supports.
+//!
 //! Invariant: the minimum only rises. Each version has its own immutable record, so concurrent
 //! writes cannot conflict or lower it.
 

@@ -9,6 +9,10 @@
 //! log. One message per node therefore serves any number of tasks. The tasks that stop at about the
 //! same time form a *round*, and wait for their confirmations together.
 //!
+//! A *log* is the numbered sequence of records that one node wrote in one run of its agent. The
+//! *data plane* forwards the traffic: it consists of the routing mesh and the router (see the
+//! [parent module](super)). A deregistered task then *drains*: it finishes its open connections.
+//!
 //! # Invariants
 //!
 //! - A task is reported as deregistered only when every awaited node has confirmed, or is down or

@@ -7,6 +7,10 @@
 //! A change marks the tasks and services that depend on it as *dirty*. [`Routes::publish`]
 //! recomputes only those.
 //!
+//! A *backend* is a task that receives traffic. A *direct* port is a published port that other
+//! nodes connect to without the tunnel. To *deregister* a task is to remove it from the tables of
+//! all nodes before it stops.
+//!
 //! # Invariants
 //!
 //! - After [`Routes::publish`], both tables reflect all records that this node has.
@@ -69,7 +73,7 @@ pub struct Routes {
     network_progress: Progress,
     /// `None` if this node does not take part in the cluster network.
     network: Option<NetworkRoutes>,
-    /// Computes the route table.
+    /// Computes the route table. It is unrelated to the router that applies the network table.
     router: Router,
     /// The service of each task. A deleted task's record no longer names it.
     service_of: BTreeMap<TaskId, ServiceId>,

@@ -2,6 +2,17 @@
 //! node's router needs. A change marks the tasks, services and nodes that depend on it as *dirty*,
 //! and [`NetworkRoutes::update`] recomputes only those.
 //!
+//! # Terms
+//!
+//! - The *router* is the network namespace that connects this node's containers to other nodes. A
+//!   *peer* is another node to which it has a tunnel.
+//! - The *ingress* network carries published ports between nodes.
+//! - A *standalone* container is one that is not a task. It gets its address from its node's
+//!   *block* of a subnet.
+//! - A *worker* is a node that may only run tasks, and is trusted only about itself. It is
+//!   *shadowed* while another node, its *rival*, has the tunnel key or the address that it claims.
+//! - A task is *live* if its desired state is `Ready` or `Running`.
+//!
 //! # Invariants
 //!
 //! - The table has only the networks that a container on this node uses, and the ingress network.
