@@ -4,6 +4,14 @@
 //! run the rollout's `to` revision, in addition to the *stable slots*, which run `from`.
 //! `rolling_update` fills and repairs both kinds of slots in the same way.
 //!
+//! A release is *in its steps*, or *active*, until it ends in one of three ways. It is *promoted*
+//! after its last step, and the rest is a rolling update. It is *rejected*, and rolled back, after
+//! a failure, a bad verdict of the analysis or an operator's abort. It is *superseded* by a later
+//! update.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *rollout*, *live*, *serving* and
+//! *outdated*.
+//!
 //! Invariants:
 //!
 //! - Until the release is promoted, no task of the new revision is created in a stable slot, and no

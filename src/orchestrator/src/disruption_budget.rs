@@ -12,6 +12,14 @@
 //! count against the budget, because they do not reduce availability. Spec updates are not prepared
 //! in advance: the preparation time gives a bad release time to fail before it reaches the next
 //! slot.
+//!
+//! A slot is *in transition* from the start of its replacement until the new task has served for
+//! the update delay. It is *unavailable* if it is in transition and none of its tasks is serving,
+//! or if its new task is still within that delay. A *surge* is a start-first move of a service
+//! whose updates are stop-first, and has its own limit.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *successor*, *serving*, *prepared* and
+//! *loaded*.
 
 use super::ServiceReconciler;
 use super::replacement_rules::ReplacementCause;

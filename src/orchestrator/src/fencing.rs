@@ -3,6 +3,10 @@
 //! Nodes send periodic permit requests that list their tasks (see `fencing` in `peer-executor`).
 //! The leader uses them to track which task of each slot may be running.
 //!
+//! An *at-most-once* task belongs to a service with `--stop-after-disconnect`. It runs only while
+//! it has a *permit*: a time-limited permission from the leader. A *slot* is one replica's position
+//! in a service, and a *term* is one period of leadership.
+//!
 //! Invariant: while a task may be running, no other task of its slot receives a permit.
 //!
 //! A task may be running until its node reports that it is not, or until the fencing timeout has
@@ -43,6 +47,7 @@ pub struct PermitTable {
 /// The latest permit request message from a node.
 #[derive(Debug, Clone)]
 struct NodeReport {
+    /// The number of the message. It increases with each message of the node.
     sequence: u64,
     received_at: MonoTime,
     /// Tasks that may be running on the node: those that it reported, and those granted a permit
@@ -50,6 +55,7 @@ struct NodeReport {
     active_tasks: BTreeSet<TaskId>,
     /// Requests that have not been granted or denied yet.
     pending: Vec<PermitRequest>,
+    /// True once the leader has sent a response to this message.
     responded: bool,
 }
 

@@ -1,4 +1,9 @@
 //! The cluster state that the orchestrator reads.
+//!
+//! A volume's *binding* names the node that has its data. It is *committed* once a majority of the
+//! voters has it, so that every later leader does too. The *moves* of a rebalancing name the tasks
+//! to move, each with its new node. The [crate's documentation](crate#terms) defines *slot*,
+//! *revision* and *rollout*.
 
 use peer_model::canary::{Canary, CanaryCommand, Verdict};
 use peer_model::ids::{NodeId, ServiceId, TaskId};

@@ -10,6 +10,9 @@
 //! There are two differences from Swarm. Tasks on lost nodes are rescheduled immediately instead of
 //! after a day. A new leader reads the completed slots from the task records, whereas Swarm reruns
 //! jobs after a leader change (moby#53632).
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *live*, *lost* and *prepared*. A slot
+//! is *open* if it needs a task, and *busy* if it counts against the limit on concurrent tasks.
 
 use super::ServiceReconciler;
 use super::slot_index::Mark;
@@ -23,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The state of one slot in the current run.
 #[derive(Debug, Default)]
 struct JobSlotState {
+    /// A task of the slot has exited successfully.
     completed: bool,
     /// The slot's task has exhausted its restarts.
     failed: bool,

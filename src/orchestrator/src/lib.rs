@@ -29,9 +29,17 @@
 //!
 //! # Terms
 //!
+//! - A **slot** is one replica's position in a service. Successive tasks fill the same slot. It is
+//!   **loaded** if the current reconciliation has read its tasks.
+//! - A **revision** is one immutable version of a service's spec. A **rollout** replaces the tasks
+//!   with those of another revision: it is an update or a rollback.
+//! - A **plan** is the result of one call to [`Orchestrator::reconcile`].
 //! - A task is **live** if its desired state is `Ready` or `Running`. It is **serving** if it is
 //!   reported as running and its node is not down. Neither implies the other.
-//! - A task is **placed** if it has a node.
+//! - A task is **placed** if it has a node. With the desired state `Ready` it is only **prepared**:
+//!   its node pulls the image and creates the container, but does not start it.
+//! - An **attempt** is one run of a task's container. A restart on the same node is a new attempt.
+//! - An **at-most-once** task runs only while it has a time-limited **run permit** from the leader.
 //! - A node is **lost** if it is down or removed, or if its engine has stayed unreachable.
 //! - A slot's **current** task serves it, or is expected to. Its **successor** is replacing it.
 //! - The **target** revision is the one that all slots should run in the end. A task is

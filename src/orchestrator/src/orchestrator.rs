@@ -1,4 +1,9 @@
 //! The entry point for a leader: tracks what has changed, and reconciles the affected slots.
+//!
+//! A slot is *due* if it must be reconciled in the next plan. A [`Scope`] names the slots of one
+//! service, and the [`Worklist`] has the due scopes and the timers. A *resync* makes all services
+//! due. A task's *reservation* is what it holds on its node, such as memory and host ports. The
+//! [crate's documentation](crate#terms) defines *slot*, *plan* and *run permit*.
 
 use super::reservations::Reservations;
 use super::slot_index::{Mark, SlotIndex};
@@ -212,8 +217,8 @@ impl Orchestrator {
         is_resync_due || suspension_changed
     }
 
-    /// Applies the reported changes to the timers and reservations, and fills the worklist. Returns
-    /// the volume table for the plan.
+    /// Applies the reported changes to the timers and reservations, and fills the worklist. With
+    /// `is_resync`, rebuilds them for all services. Returns the volume table for the plan.
     fn observe_changes(
         &mut self,
         input: &ReconcileInput,

@@ -1,6 +1,11 @@
 //! Assignment of tasks to nodes through the scheduler.
 //!
 //! If no node is suitable, the reason is stored in the task's message.
+//!
+//! A task's *reservation* is what it holds on its node: CPUs, memory and host ports. A volume is
+//! *bound* if a record names the node that has its data. *Start-first* and *stop-first* are the
+//! update orders of [`crate::rolling_update`]. The [crate's documentation](crate#terms) defines
+//! *slot*, *successor*, *live*, *serving* and *placed*.
 
 use super::ServiceReconciler;
 use super::replacement_rules::MOVE_AFTER_FAILURES;

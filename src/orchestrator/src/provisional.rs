@@ -7,6 +7,10 @@
 //! A provisional task takes the slot of a task on an unreachable node. To the next leader it is an
 //! ordinary second task in that slot: the leader adopts it if the slot needs it, and otherwise
 //! stops it once the other task is serving.
+//!
+//! A service is *stateless* if its tasks have no data or identity of their own (see
+//! [`ServiceSpec::is_stateless`]). The [crate's documentation](crate#terms) defines *slot*, *live*,
+//! *serving* and *target*.
 
 use super::ReconcileInput;
 use super::reservations::Reservations;

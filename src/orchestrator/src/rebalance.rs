@@ -3,6 +3,11 @@
 //! The moves are stored in a record, and `rolling_update` carries them out like a drain. A move is
 //! dropped when its task has been replaced, or when the new task cannot run. A rebalancing
 //! therefore always ends, and a failure leaves the old task serving.
+//!
+//! A *move* names a task and the node of its replacement. A service is *converged* if all of its
+//! tasks are running and up to date. A node's *crowding* is the number of the service's tasks in
+//! each of its spread groups, and then on the node itself. The *rebalancing delay* is how long a
+//! node must have been ready before it receives tasks without a request.
 
 use super::reservations::Reservations;
 use super::soft_state::SoftState;

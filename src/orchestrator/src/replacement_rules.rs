@@ -8,6 +8,13 @@
 //! Start-first needs capacity for both tasks. If no node has it, a failing task that is not serving
 //! is replaced stop-first. Otherwise failing tasks could occupy the nodes forever. The old task is
 //! checked again before it is stopped, and is kept if it is serving by then.
+//!
+//! With *start-first*, the successor starts before the old task stops. With *stop-first*, it is
+//! only prepared until then. The *monitor period* is how long a new task must run before its
+//! failures stop counting against the update.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *successor*, *serving*, *outdated* and
+//! *lost*.
 
 use super::soft_state::SoftState;
 use super::{ServiceReconciler, accepts_new_tasks};

@@ -1,4 +1,9 @@
 //! The scheduler's reservations, kept in step with the tasks.
+//!
+//! A *reservation* is what a task holds on its node until it has finished: CPUs, memory, generic
+//! resources and host ports. A *deferred* reservation belongs to a task that is stopping, or that
+//! waits for the task that it replaces on the same node. It blocks new placements, but never causes
+//! a running task to be evicted.
 
 use super::{ReconcileInput, TaskFilter};
 use peer_model::ids::{NodeId, ServiceId, TaskId};

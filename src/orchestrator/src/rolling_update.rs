@@ -11,6 +11,10 @@
 //!   runs. Then the old task is stopped. The successor starts after the old task has ended.
 //! - **start-first**: the successor starts while the old task runs. The old task is stopped after
 //!   the successor is *observed* running.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *successor*, *live*, *serving*, *lost*
+//! and *at-most-once*. The *disruption budget* is the number of slots that may be replaced at the
+//! same time. A *provisional* task is one that a node started by itself while there was no leader.
 
 use super::ServiceReconciler;
 use super::disruption_budget::ignores_budget;

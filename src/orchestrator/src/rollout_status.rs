@@ -2,6 +2,13 @@
 //!
 //! The rollout record stores no progress. Progress is derived from the revisions that the slots
 //! run. The tasks themselves are replaced in `rolling_update`.
+//!
+//! A rollout leads `from` the last good revision `to` the service's current one. An automatic
+//! rollback keeps both, and changes the rollout's state. A task has `in_rollout` set if a rollout
+//! created it. Its failure counts against the rollout until it has run for the *monitor period*.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *target*, *outdated* and
+//! *serving*.
 
 use super::slot_index::Mark;
 use super::slots::SlotTasks;

@@ -4,6 +4,9 @@
 //! disruption budget. Each total is the size of a set of slots with one [`Mark`]. A reconciliation
 //! recomputes the marks of the slots that it visits, and then reads the totals of all slots.
 //!
+//! [`crate::disruption_budget`] defines *in transition*, *unavailable* and *surge*. The
+//! [crate's documentation](crate#terms) defines *slot*, *successor*, *live* and *serving*.
+//!
 //! Invariant: a slot's entries are what a visit would compute now, or the slot is on the worklist.
 
 use peer_model::ids::NodeId;
@@ -78,6 +81,7 @@ pub(super) struct Priority {
     /// An attempt can take longer than a slot's backoff. Slots with fewer failed attempts go first,
     /// because they could otherwise starve.
     pub failed_attempts: usize,
+    /// A slot that is not serving goes first, because its replacement costs no availability.
     pub is_serving: bool,
     pub slot: Slot,
 }

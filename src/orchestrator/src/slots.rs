@@ -1,4 +1,11 @@
 //! Slots: the set that a service should have, and the role of each task within a slot.
+//!
+//! A *slot* is one replica's position in a service, which successive tasks fill. A replicated
+//! service has numbered slots, and a global service has one for each node. A slot is *desired* if
+//! the service should have it, and *loaded* if this reconciliation has read its tasks. *Canary
+//! slots* are additional ones for a canary release (see [`crate::canary`]).
+//!
+//! The [crate's documentation](crate#terms) defines *live*, *serving*, *outdated* and *lost*.
 
 use super::slot_index::Mark;
 use super::soft_state::SoftState;

@@ -2,6 +2,10 @@
 //!
 //! This state is not replicated. A new leader starts with only the set of down nodes. In the worst
 //! case it repeats a wait that the previous leader had begun.
+//!
+//! A *term* is one period of leadership. To *reschedule* a task is to replace it because its node
+//! is lost. The [crate's documentation](crate#terms) defines *slot*, *attempt*, *live*, *lost* and
+//! *run permit*.
 
 use super::fencing::PermitTable;
 use super::{ENGINE_GRACE, ReconcileInput, Records, TaskFilter};
@@ -130,7 +134,8 @@ struct AutomaticRebalance {
 }
 
 impl AutomaticRebalance {
-    /// Returns whether the next `moves` show that this rebalancing has failed.
+    /// Returns whether the next `moves` show that this rebalancing has failed. `delay` is how long
+    /// a node must have been ready before it receives tasks.
     fn has_failed(&self, moves: &Moves, delay: Duration, now: MonoTime) -> bool {
         // A move that succeeds replaces its task, so the same task cannot be moved again.
         if self.moves.keys().any(|task| moves.contains_key(task)) {

@@ -1,6 +1,9 @@
 //! Copy-on-write view of some of a service's slots during one reconciliation.
 //!
 //! Most reconciliations change at most one task, so a task is copied only when it is modified.
+//!
+//! A *slot* is one replica's position in a service. It is *loaded* once the overlay has read its
+//! tasks. Most methods see only the loaded slots.
 
 use super::{Change, Records, TaskFilter};
 use peer_model::ids::{NodeId, ServiceId, TaskId};

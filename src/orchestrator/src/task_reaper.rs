@@ -1,4 +1,8 @@
 //! The task reaper, which keeps a limited history of ended tasks and deletes the rest.
+//!
+//! To *reap* a task is to delete its record. A slot's *history* is its latest ended tasks, which
+//! `peer service ps` shows. An *orphan* is a task whose service was removed. The
+//! [crate's documentation](crate#terms) defines *slot*, *live*, *placed* and *at-most-once*.
 
 use super::soft_state::SoftState;
 use super::worklist::Scope;

@@ -4,6 +4,10 @@
 //! those volumes to the selected node, and later tasks are placed only there.
 //! An operation such as a move puts a *hold* on a binding, which keeps the volume's tasks stopped.
 //!
+//! A *binding* is the record that names a volume's node. It is *committed* once a majority of the
+//! voters has it. To *release* a volume is to delete its binding. The
+//! [crate's documentation](crate#terms) defines *slot*, *live*, *prepared* and *lost*.
+//!
 //! # Invariants
 //!
 //! - A task with claims is created with the desired state `Ready`. It starts only when its bindings

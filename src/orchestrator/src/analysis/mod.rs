@@ -8,6 +8,10 @@
 //! condition, a cold start or one pause of a task would be strong evidence at a high request rate.
 //!
 //! `docs/internals/canary-analysis.md` has the thresholds and the measured error rates.
+//!
+//! The new revision (the *canary*) runs beside the stable one. Each *step* of the release sends it
+//! a given share of the traffic. A *z-score* measures the evidence that the canary is worse, in
+//! standard deviations.
 
 mod statistics;
 #[cfg(test)]

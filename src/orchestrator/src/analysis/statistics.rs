@@ -4,6 +4,9 @@
 //! Each test returns a z-score, which is not positive if the observed difference is tolerated. The
 //! cost of a test does not depend on the counts. It uses only the floating-point operations that
 //! IEEE 754 defines exactly, so every build and platform computes the same result.
+//!
+//! Latencies are counted in the *buckets* of a histogram. The *tail* is the slowest 5% of the
+//! requests.
 
 use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram};
 use std::f64::consts::{LN_2, SQRT_2};
