@@ -1,4 +1,7 @@
 //! The agent's connection to the network daemon.
+//!
+//! The [crate's documentation](crate#terms) defines *router*, *network table*, *peer* and
+//! *drained*.
 
 use crate::protocol::{Call, Reply};
 use peer_model::ids::{NodeId, ObjectId, TaskId};

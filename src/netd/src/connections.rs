@@ -8,6 +8,11 @@
 //! A [`RemovalTracker`] decides when to send the two reports. This task reads the table only while
 //! a task drains or a removed backend has connections. Reading takes long if the table is large, so
 //! it happens on another thread.
+//!
+//! A *backend* is the address of a task behind a virtual IP. A *version* identifies one update of
+//! the network table. Before a task is stopped, every node must report a version without that task
+//! as applied. To *reroute* a removed backend is to delete the entries of its connection attempts
+//! and UDP flows, after a short time in which it may still answer them.
 
 use crate::protocol::Reporter;
 use crate::{SharedTable, probe, read};
@@ -147,6 +152,7 @@ impl Poller {
         }
     }
 
+    /// Starts watching for the report that `job` requests.
     fn add(&mut self, job: Job) {
         let now = Instant::now();
         match job {
@@ -176,6 +182,7 @@ impl Poller {
         }
     }
 
+    /// Starts watching the removed backends, and stops watching those that were added again.
     fn record_backend_changes(&mut self, backends: BackendChanges, now: Instant) {
         for (address, change) in backends {
             if change == BackendChange::Added {
@@ -198,6 +205,7 @@ impl Poller {
         self.next_poll = Some(self.next_poll.map_or(soon, |planned| planned.min(soon)));
     }
 
+    /// Reports the versions that no connection attempt delays any more, and whose time has come.
     fn report_applied(&mut self) {
         let now = Instant::now();
         for applied in self.tracker.take_applied(|next| next.not_before <= now) {
@@ -206,6 +214,8 @@ impl Poller {
         }
     }
 
+    /// Reads the connections of the watched addresses, reports the drained tasks, deletes the stale
+    /// entries and schedules the next poll.
     async fn poll(&mut self) {
         let started = Instant::now();
         self.drains.retain(|_, drain| !drain.agent.is_closed());

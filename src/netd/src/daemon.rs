@@ -4,6 +4,11 @@
 //! tunnel, the probes and the agent's connection are separate tasks, so they continue meanwhile.
 //!
 //! A new daemon changes nothing and answers no DNS query until it has received a table.
+//!
+//! The *table* is the network table, the desired state that the agent sends. Each update has a
+//! *version*, which the daemon reports as *applied* once the kernel's state matches it and no new
+//! connection can reach an address that it has removed. An address is *withdrawn* if a DNS name no
+//! longer resolves to it.
 
 use crate::client::CONNECT_TIMEOUT;
 use crate::connections::{self, Job};
@@ -378,6 +383,7 @@ impl Daemon {
         self.agent.event(NetworkEvent::Unreachable(unreachable));
     }
 
+    /// Makes `table` the whole table. If there is one already, applies only the differences.
     fn replace(&mut self, version: u64, table: NetworkTable) {
         if self.has_table {
             let changes = read(&self.table).changes_to(&table);
@@ -391,6 +397,7 @@ impl Daemon {
         self.unapplied_version = Some(version);
     }
 
+    /// Applies `changes` to the table. The next [`Daemon::sync`] applies them to the kernel.
     fn update(&mut self, version: u64, changes: Vec<Change>) {
         let withdrawn = self.apply_changes(changes);
 
@@ -451,6 +458,7 @@ impl Daemon {
         withdrawn
     }
 
+    /// Starts a request that has a reply. Only the reply to [`Call::Stats`] is sent at once.
     async fn call(&mut self, id: u64, call: Call) {
         match call {
             Call::Connect(network) => {
@@ -480,7 +488,9 @@ impl Daemon {
         }
     }
 
-    /// Makes the kernel's state match the table, and reports the result. An error is fatal.
+    /// Makes the kernel's state match the table, and reports the result to the agent. A failed
+    /// update is retried later. This function fails only if the DNS server cannot start, which ends
+    /// the daemon.
     async fn sync(&mut self) -> io::Result<()> {
         if !self.has_table {
             return Ok(());

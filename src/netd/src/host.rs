@@ -1,4 +1,7 @@
 //! The node's own network namespace: its routes, and notifications about changes.
+//!
+//! The agent reports these routes to the cluster, so that the leader allocates no subnet that
+//! overlaps them. A change of the node's links also makes the daemon repair the router's links.
 
 use ipnet::Ipv4Net;
 use peer_model::limits::MAX_NODE_ROUTES;

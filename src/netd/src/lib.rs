@@ -8,6 +8,17 @@
 //! - `daemon` is the main loop. `router` applies the table, and `host` watches the node.
 //! - `connections` reports when a change is in effect and when a task is drained.
 //! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
+//!
+//! # Terms
+//!
+//! - The *router* is a network namespace that connects this node's containers to other nodes. The
+//!   `router` module has a sketch.
+//! - The *network table* is the router's desired state: the other nodes (*peers*), this node's
+//!   networks, the destination of each address, and the DNS names. Each update has a *version*.
+//! - The *tunnel* is WireGuard or VXLAN between the routers of two nodes.
+//! - A *virtual IP* is a service's stable address. Its *backends* are the addresses of its tasks.
+//! - The *ingress* network carries the traffic of published ports between nodes.
+//! - A task is *drained* when it has no active connections left, so that it can be stopped.
 
 #![allow(
     clippy::disallowed_methods,

@@ -6,6 +6,10 @@
 //! A new daemon receives the resources and its [`Settings`] on standard input, and then listens on
 //! a socket in the data directory. It greets each connection with the resources and its identity.
 //! The format of that greeting must not change, because an upgraded agent reads it.
+//!
+//! The *router* is the network namespace that connects this node's containers to other nodes. The
+//! *lock* ensures that the node's own namespace has only one router. A daemon's *identity*
+//! describes its executable and its settings.
 
 use crate::protocol::{read_frame, write_frame};
 use crate::{Context, RouterConfig, Unavailable, dns, router};

@@ -2,6 +2,9 @@
 //!
 //! It keeps a replica of the table and all unanswered requests, and sends them again to each new
 //! daemon. Until the agent's first update there is no replica, and the daemon keeps its own table.
+//!
+//! The *table* is the network table, which is the router's desired state. The agent *adopts* a
+//! daemon that is already running if it has the same executable and settings.
 
 use crate::client::Command;
 use crate::process::{Greeting, Process, Resources, SOCKET_FILE, Settings};

@@ -6,6 +6,10 @@
 //!
 //! A cluster name is answered without waiting for anything. Forwarded queries and TCP connections
 //! are limited, and a container that exceeds a limit displaces only its own.
+//!
+//! The *router* is the network namespace that connects this node's containers to other nodes. The
+//! *table* is the network table, which has the names of the services and tasks. An *upstream*
+//! server is one of the node's own DNS servers.
 
 mod message;
 #[cfg(test)]
@@ -297,6 +301,7 @@ impl Resolver {
         Action::Respond(response)
     }
 
+    /// Returns the response of an upstream server, or SERVFAIL if none responds.
     async fn forward(&self, request: &Request) -> Vec<u8> {
         let Some(response) = self.upstream.forward(request).await else {
             return self.fail(request);
@@ -305,6 +310,7 @@ impl Resolver {
         response
     }
 
+    /// Counts a query that could not be forwarded, and returns its SERVFAIL response.
     fn fail(&self, request: &Request) -> Vec<u8> {
         self.counters.failed.fetch_add(1, Ordering::Relaxed);
         request.empty_response(ResponseCode::ServFail)

@@ -3,6 +3,10 @@
 //! A probe is an ICMP echo request from this node's router to a peer's router. It takes the same
 //! path as the containers' packets, and the peer's kernel answers it. The agents' own connections
 //! can work while this path does not, for example behind a firewall that inspects UDP.
+//!
+//! A *peer* is another node on the cluster network. A node's *router* is the network namespace that
+//! contains its end of the tunnel. A *session* probes from one source address, with one socket and
+//! one schedule.
 
 mod schedule;
 mod socket;

@@ -2,6 +2,9 @@
 //!
 //! Each link is a veth pair. The end in the router has an alias that describes its addresses. The
 //! alias is set last, so a pair with the expected alias is complete, and any other is replaced.
+//!
+//! The [parent module](super) has a sketch. In this module, the *host* is the node's own namespace.
+//! The *ingress* link connects it to the router, and carries the traffic of published ports.
 
 use crate::Context;
 use futures_util::TryStreamExt;
@@ -212,7 +215,9 @@ impl Links {
     }
 
     /// Creates or repairs the link to the node. Returns true if it is new, and thus has no routes.
-    /// The node's end gets its address and its route only with `connects_host`.
+    /// The node's end gets its address and its route only with `connects_host`, which is
+    /// [`crate::RouterConfig::accepts_ingress`]. Without it, the link only gives the router the
+    /// address that other nodes probe.
     pub async fn connect_ingress(&self, ingress: Ingress, connects_host: bool) -> io::Result<bool> {
         let Ingress {
             subnet,

@@ -313,8 +313,9 @@ impl Router {
 
     /// Makes the kernel's state match the table. It does nothing if nothing has changed.
     ///
-    /// # Errors Returns the first error, other than a failed ARP announcement. The other parts are
-    /// still updated, unless the isolation rules are missing. The next call retries the parts that
+    /// # Errors
+    /// Returns the first error, other than a failed ARP announcement. The other parts are still
+    /// updated, unless the isolation rules are missing. The next call retries the parts that
     /// failed.
     pub async fn sync(&mut self) -> io::Result<()> {
         self.host_guard.install(rules::host_guard()).await?;

@@ -5,6 +5,10 @@
 //! and one chain during a canary release, so the cost does not depend on the number of services.
 //! The table [`HOST_TABLE`] is in the node's own namespace, and keeps the node from forwarding
 //! between networks.
+//!
+//! A *virtual IP* is a service's stable address, and its *backends* are the addresses of its tasks.
+//! During a canary release, a [`Split`] sends a share of the connections to the *canary* backends,
+//! which run the new revision. The others are the *stable* backends.
 
 use super::links::INGRESS_LINK;
 use peer_linux::conntrack::MARK;
