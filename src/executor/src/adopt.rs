@@ -4,6 +4,9 @@
 //! container is adopted. A task that should be running but has no running container has failed. The
 //! stored status can lag behind the containers, if the agent died between an operation and storing
 //! its result. It is never ahead of them for long.
+//!
+//! The [crate's documentation](crate#terms) defines *attempt*, *listing*, *generation* and
+//! *permit*.
 
 use super::TaskContext;
 use super::state_machine::{Step, TaskMachine};

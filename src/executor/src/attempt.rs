@@ -1,4 +1,7 @@
 //! The end of a task's attempt (exit or failure) and the start of the next attempt.
+//!
+//! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing*, *outage*, *adopt*
+//! and *fence*.
 
 use super::restart::{AttemptOutcome, RestartDecision};
 use super::state_machine::{AttemptState, Step, TaskMachine};
@@ -46,7 +49,7 @@ impl TaskMachine {
         Some(failure)
     }
 
-    /// Ends an attempt whose container could not be started.
+    /// Ends an attempt whose container could not be started, with the phase `Rejected`.
     pub(super) fn reject(&mut self, reason: &str, ctx: &mut TaskContext<'_>) {
         self.end_attempt(TaskPhase::Rejected, reason, ctx);
     }

@@ -1,6 +1,10 @@
 //! Builds a task's container configuration: name, labels, environment and expanded templates.
 //!
 //! The result is deterministic, so repeating a create operation produces the same container.
+//!
+//! A *named resource* is a unit of a generic resource that has a name, such as one GPU.
+//!
+//! The [crate's documentation](crate#terms) defines *assignment* and *attempt*.
 
 use super::Assignment;
 use super::file_templates::expand_file_templates;

@@ -2,6 +2,12 @@
 //!
 //! A lost response never decides the outcome. The task waits for the next container listing and
 //! repeats the operation if it had no effect.
+//!
+//! A result is *inconclusive* if the operation may have failed only temporarily, or its outcome is
+//! unknown.
+//!
+//! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing*, *stale container*
+//! and *probe*.
 
 use super::state_machine::{Step, TaskMachine};
 use super::status::truncate;

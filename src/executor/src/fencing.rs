@@ -7,6 +7,9 @@
 //!
 //! After an agent restart, a running container continues under the rest of its stored permit. A
 //! stored permit never starts a container.
+//!
+//! The [crate's documentation](crate#terms) defines *at-most-once*, *permit*, *fence*, *slot*,
+//! *generation* and *listing*.
 
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, NO_CONTAINERS, TaskContainers, TaskContext, is_running};

@@ -2,6 +2,8 @@
 //!
 //! Each task's [`IndexKeys`] are derived from its state machine after every step, so the state
 //! machine itself maintains no index.
+//!
+//! The [crate's documentation](crate#terms) defines *listing*, *permit* and *assignment*.
 
 use super::TaskContainers;
 use super::state_machine::TaskMachine;
@@ -19,8 +21,11 @@ pub(super) struct IndexKeys {
     pub address: Option<IpAddr>,
     timer: Option<MonoTime>,
     op: Option<OpId>,
+    /// See [`TaskMachine::needs_listing`].
     needs_listing: bool,
+    /// See [`TaskMachine::watches_listings`].
     watches_listings: bool,
+    /// See [`TaskMachine::may_need_permit`].
     may_need_permit: bool,
     disconnect_timeout: Option<Duration>,
     volumes: Vec<String>,

@@ -5,6 +5,11 @@
 //! Invariant: two tasks that may be running never share a name. A stop-first successor is created
 //! with its predecessor's names if no others are free. The names are stored in a container label,
 //! so that they survive an agent restart.
+//!
+//! A *stop-first successor* is a task that replaces another, and starts only after that one has
+//! stopped.
+//!
+//! The [crate's documentation](crate#terms) defines *predecessor* and *generation*.
 
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, TaskContainers, has_exited};

@@ -8,6 +8,10 @@
 //! it can take that task's place: it has opened one port, and every port that the service's other
 //! tasks have open. A port that is closed in all tasks therefore delays no update. The wait ends
 //! after [`PORT_WAIT`].
+//!
+//! A *run* is a sequence of consecutive port numbers.
+//!
+//! The [crate's documentation](crate#terms) defines *probe*, *assignment* and *listing*.
 
 use super::TaskContext;
 use super::engine_ops::OpKind;

@@ -2,15 +2,17 @@
 //!
 //! Each node applies the policy locally, so restarts need no leader (see ARCHITECTURE.md).
 //!
-//! The policy's delay applies to the first three consecutive short runs. After that the delay
-//! doubles up to one minute, but is never shorter than the policy's delay. A run of ten seconds
-//! resets the backoff. An attempt that ended with its engine restarts immediately, unless the
-//! backoff is already active.
+//! A *short run* is an attempt that ends within ten seconds. The policy's delay applies to the
+//! first three consecutive short runs. After that the delay doubles up to one minute, but is never
+//! shorter than the policy's delay. A run of ten seconds resets the backoff. An attempt that ended
+//! with its engine restarts immediately, unless the backoff is already active.
 //!
 //! As in Swarm, `max_attempts` counts restarts, but restarts after an engine outage are exempt.
 //! Without a window, the count is the attempt number, which survives an agent restart. The exempt
 //! restarts are then recovered from the last few attempts only. With a window, only restarts in the
 //! current generation of the agent count.
+//!
+//! The [crate's documentation](crate#terms) defines *attempt*, *outage*, *generation* and *adopt*.
 
 use peer_model::spec::{RestartCondition, RestartPolicy};
 use peer_model::task::TaskPhase;

@@ -6,6 +6,9 @@
 //!
 //! Each [`Step`] has a method `step_*`. It returns true if it has changed the state, so that
 //! another step may be possible at once. It returns false if the task must wait for an event.
+//!
+//! The [crate's documentation](crate#terms) defines *assignment*, *attempt*, *listing*, *stale
+//! container*, *generation*, *outage*, *probe*, *permit* and *predecessor*.
 
 use super::container_config::{build_container_config, container_name};
 use super::engine_ops::{OpKind, PendingOp};
@@ -54,6 +57,7 @@ pub(super) enum Step {
     /// Started, and waiting to be observed running, and healthy if it has a health check.
     Starting {
         deadline: MonoTime,
+        /// True once the container runs and `deadline` has been extended for its health check.
         awaiting_health: bool,
     },
     /// Running, and waiting for its ports to accept connections.
@@ -74,6 +78,7 @@ pub(super) enum Step {
 }
 
 impl Step {
+    /// Returns true unless the attempt is being stopped or has ended.
     fn is_before_stopping(self) -> bool {
         !matches!(
             self,
@@ -125,6 +130,8 @@ pub(super) struct TaskMachine {
     pub(super) id: TaskId,
     /// `None` for a task that was removed before this executor received its assignment.
     pub(super) assignment: Option<Assignment>,
+    /// True once the task's record was deleted. Its containers are then removed, and no status is
+    /// published.
     pub(super) marked_for_removal: bool,
     /// An assignment received after the task was removed. It is applied once the cleanup has
     /// finished.
@@ -340,6 +347,7 @@ impl TaskMachine {
         }
     }
 
+    /// Returns true if the desired state is `Shutdown` or `Remove`.
     pub(super) fn should_stop(&self) -> bool {
         !self.desired().is_live()
     }
@@ -802,7 +810,8 @@ impl TaskMachine {
         false
     }
 
-    /// Ends the attempt and returns `true` if its container has exited or is unhealthy.
+    /// Ends the attempt and returns `true` if its container has exited, even successfully, or is
+    /// unhealthy.
     pub(super) fn end_attempt_if_container_failed(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         match self.container_state(ctx.containers) {
             Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(*code, error, ctx),

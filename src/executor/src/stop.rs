@@ -2,6 +2,9 @@
 //!
 //! The order is: deregister the task from routing, drain its open connections, then send SIGTERM
 //! (see ARCHITECTURE.md). Each wait has a timeout. A container that never started is only removed.
+//!
+//! The [crate's documentation](crate#terms) defines *deregister*, *drain*, *attempt*, *listing*,
+//! *predecessor* and *assignment*.
 
 use super::engine_ops::OpKind;
 use super::state_machine::{Step, TaskMachine};
@@ -111,6 +114,8 @@ impl TaskMachine {
         true
     }
 
+    /// Starts the wait for open connections, which lasts at most `grace` and at most the stop grace
+    /// period. `deregistered_everywhere` is false if the deregistration has timed out.
     fn enter_drain(
         &mut self,
         deregistered_everywhere: bool,
@@ -218,6 +223,7 @@ impl TaskMachine {
         self.may_be_running_in(ctx.containers)
     }
 
+    /// Like [`Self::may_be_running`], for the task's `containers` in the last listing.
     pub(super) fn may_be_running_in(&self, containers: &TaskContainers) -> bool {
         if self.attempt.stopped {
             return false;

@@ -6,6 +6,11 @@
 //! Promises are persisted, so they also bind the voter after a restart. Grants are not persisted. A
 //! restarted voter therefore assumes that it has just granted the lease to the node that has its
 //! last promise.
+//!
+//! R1, R2 and R4 are lease rules in `ARCHITECTURE.md`.
+//!
+//! The [crate's documentation](crate#terms) defines *ballot*, *promise*, *proposal*, *grant*,
+//! *release* and *generation*.
 
 use super::{DurableState, Lease, MAX_ROUND, Timing, is_valid_voter_set};
 use peer_model::ids::NodeId;

@@ -6,6 +6,12 @@
 //! Instants are hashed relative to now, in steps of the checker's clock. Their age is capped where
 //! it no longer matters. Every struct is destructured in full, so that a new field does not compile
 //! until it is hashed or explicitly ignored.
+//!
+//! The *model checker* is `netsim model`, which explores all orders of the messages and timers of a
+//! few nodes.
+//!
+//! The [crate's documentation](crate#terms) defines *ballot*, *grant*, *campaign*, *spare* and
+//! *recovery*.
 
 use super::acceptor::Acceptor;
 use super::members::{MemberState, Members};

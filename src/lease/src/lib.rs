@@ -22,6 +22,28 @@
 //! - `members`: the liveness and roles of the cluster's members.
 //! - `jitter`: the random and optional delays.
 //! - `fingerprint`: the state hash for the model checker.
+//!
+//! # Terms
+//!
+//! - The **voters** are the few nodes that elect the leader. The **voter set** lists them, and has
+//!   an id that orders its versions. A set is **committed** once a majority of its own voters has
+//!   accepted it.
+//! - A **ballot** is a **round** number and a node's id. The leader's ballot is its **term**.
+//! - A **campaign** is a candidate's attempt to become the leader. It first collects **promises**:
+//!   a voter that promises a ballot accepts no lower one.
+//! - A **proposal** then requests the lease. It is unrelated to the proposals of the record store.
+//!   A voter that accepts one starts a **grant**, during which it promises nothing to other nodes.
+//!   The **lease** lasts slightly less than the grants of a majority. A **renewal** is a further
+//!   proposal with the same ballot.
+//! - To **step down** is to give up a campaign or the lease. To **release** the lease is also to
+//!   notify the voters, so that they drop their grants.
+//! - A **generation** is one run of the agent. The **boot wait** is the grant that a restarted
+//!   voter assumes. **Recovery** is its query of the other voters for promises that its disk may
+//!   have lost. A **forced recovery** is something else: an operator's replacement of the voter
+//!   set.
+//! - A **spare** is a live node that could become a voter. It must first accept a **trial**
+//!   proposal.
+//! - A **worker** is a node whose role lets it only run tasks, so it never votes.
 
 mod acceptor;
 mod fingerprint;

@@ -1,4 +1,9 @@
 //! The lease's view of the cluster's members.
+//!
+//! A node has *departed* if it is no longer among the members that the caller reports. It is
+//! *removed* only if an operator's removal is known. To *demote* a node is to make it a worker.
+//!
+//! The [crate's documentation](crate#terms) defines *voter*, *worker* and *generation*.
 
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;

@@ -7,6 +7,11 @@
 //! partitioned voter therefore does not promise ballots that no other node has seen, and it can
 //! still accept the leader's renewals after the partition heals. For the same reason, a candidate
 //! retries with the same ballot until a voter reports a higher promise.
+//!
+//! R3 and the like are lease rules in `ARCHITECTURE.md`.
+//!
+//! The [crate's documentation](crate#terms) defines *ballot*, *term*, *campaign*, *promise*,
+//! *proposal*, *grant*, *renewal*, *committed* and *spare*.
 
 use super::{LeaderHint, Lease, MAX_ROUND, Output, Timing};
 use peer_model::ids::NodeId;
@@ -278,7 +283,8 @@ impl Role {
 
 // Role transitions.
 impl Lease {
-    /// Schedules a campaign after `from`, and after this voter's grant to another node expires.
+    /// Schedules a campaign after the time `from`, and after this voter's grant to another node
+    /// expires.
     pub(super) fn schedule_campaign(&mut self, from: MonoTime) {
         if !self.may_campaign() || self.is_recovering() {
             self.campaign.next_at = None;
@@ -762,6 +768,7 @@ impl Lease {
 // Changing the voter set (R6). A change is persisted locally and proposed immediately. It is
 // committed when a majority of the new set accepts it.
 impl Lease {
+    /// Stores `voters` as the next voter set, and proposes it. Does nothing unless this node leads.
     pub(super) fn change_voter_set(
         &mut self,
         voters: BTreeSet<NodeId>,

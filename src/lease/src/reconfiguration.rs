@@ -14,6 +14,15 @@
 //! reverted: the leader restores the previous voters under a higher id. Nodes may then have the
 //! previous set, the attempted set or the restored set. The majorities of all three intersect
 //! pairwise, as after any step.
+//!
+//! A node is *responsive* if it has recently accepted a proposal, and *silent* for as long as it
+//! has not. A voter is *dead* once it has been both down and silent for a while. A spare is
+//! *verified* if it has accepted a *trial*, which is a proposal whose acceptance does not count as
+//! a vote.
+//!
+//! R6 and the like are lease rules in `ARCHITECTURE.md`.
+//!
+//! The [crate's documentation](crate#terms) defines *voter set*, *proposal*, *term* and *lease*.
 
 use super::members::Members;
 use super::proposer::{Leading, PendingChange, Role};
@@ -143,7 +152,7 @@ impl ReconfigPlanner<'_> {
         voters.filter(move |node| *node != me)
     }
 
-    /// Returns true if `node` was removed from the cluster or demoted.
+    /// Returns true if `node` was removed from the cluster or demoted, or is presumed to be.
     fn is_removed(&self, node: NodeId) -> bool {
         if self.members.is_excluded(node) || self.members.departed.contains(&node) {
             return true;

@@ -23,6 +23,11 @@
 //!
 //! A set of one or two voters may have been replaced without the other voter's involvement. In that
 //! case the node queries all members.
+//!
+//! R10 is a lease rule in `ARCHITECTURE.md`.
+//!
+//! The [crate's documentation](crate#terms) defines *promise*, *ballot*, *grant*, *voter set* and
+//! *generation*.
 
 use super::{DurableState, Lease, is_valid_voter_set};
 use peer_model::ids::NodeId;
@@ -248,7 +253,8 @@ impl Lease {
         peers
     }
 
-    /// Records that `node` was removed from the cluster, so that recovery stops waiting for it.
+    /// Records that `node`, which need not be a voter, was removed from the cluster, so that
+    /// recovery stops waiting for it.
     ///
     /// Members ignore a removed node, so its ballots cannot succeed, and it no longer responds.
     pub fn forget_voter(&mut self, node: NodeId, now: MonoTime) {

@@ -11,6 +11,9 @@
 //!   receives the result.
 //!
 //! A member has at most one check in progress, which may serve several of these purposes.
+//!
+//! The [crate's documentation](crate#terms) defines *direct message*, *indirect probe*,
+//! *heartbeat*, *suspicion*, *neighbor*, *generation*, *incarnation* and *detector time*.
 
 use super::identity::{self, Member as FocaMember};
 use super::table::MemberInfo;
@@ -234,8 +237,8 @@ impl Membership {
         }
     }
 
-    /// Returns true if a gossiped report that this generation of `node` is down can be accepted.
-    /// Otherwise starts a direct check.
+    /// Returns true if a gossiped report that this generation of `node` is down can be accepted
+    /// now. Otherwise starts a direct check, which marks the member as down if it fails.
     pub(super) fn accept_down_report(&mut self, node: NodeId, generation: u64) -> bool {
         if !self.must_verify_down_report(node, generation) {
             return true;

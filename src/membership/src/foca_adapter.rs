@@ -6,6 +6,12 @@
 //!
 //! Every call returns its effects, so nothing is buffered between calls. foca does not expose the
 //! local incarnation, so the adapter reads it from the packets that foca produces.
+//!
+//! foca is the library that implements SWIM. A member is *active* in foca if it is alive or
+//! suspect.
+//!
+//! The [crate's documentation](crate#terms) defines *gossip*, *announcement*, *indirect probe*,
+//! *generation* and *incarnation*.
 
 use super::identity::{Identity, Member, PacketCodec, Timer, peek_incarnation};
 use foca::{Foca, NoCustomBroadcast, Notification};
@@ -124,6 +130,7 @@ impl FocaAdapter {
         self.apply(members, false)
     }
 
+    /// Applies member updates. With `broadcast`, foca also queues them for gossip.
     fn apply(&mut self, members: Vec<Member>, broadcast: bool) -> FocaEffects {
         self.call(|foca, effects| foca.apply_many(members.into_iter(), broadcast, effects))
     }

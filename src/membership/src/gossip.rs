@@ -3,6 +3,12 @@
 //!
 //! foca applies every update in a packet. If this node does not accept some of the updates, foca
 //! therefore gets the packet's header and the accepted updates separately.
+//!
+//! foca is the library that implements SWIM. To *admit* a member here is only to add it to the
+//! member table.
+//!
+//! The [crate's documentation](crate#terms) defines *gossip*, *direct message*, *generation*,
+//! *rejoin*, *suspicion* and *worker*.
 
 use super::foca_adapter::FocaEffects;
 use super::identity::{self, Identity, Member as FocaMember, PacketView};

@@ -6,6 +6,12 @@
 //!
 //! If heartbeats cover every member and there is no sign of a failure, SWIM probes become rare. Any
 //! open check or suspicion restores the normal probe rate.
+//!
+//! A *heartbeat peer* is a member from which this node expects heartbeats. The *leader* and the
+//! *voters* are the nodes that hold and grant the cluster's lease.
+//!
+//! The [crate's documentation](crate#terms) defines *probe*, *check*, *suspicion*, *stall* and
+//! *detector time*.
 
 use super::Membership;
 use super::timers::TimerEvent;

@@ -8,6 +8,11 @@
 //!
 //! Decoding is bounded by the packet size. It rejects generations above [`MAX_GENERATION`], which
 //! reserves the higher values for local tombstones of removed nodes.
+//!
+//! foca is the library that implements SWIM. A *tombstone* here is an identity that keeps a removed
+//! node down forever.
+//!
+//! The [crate's documentation](crate#terms) defines *generation*, *incarnation* and *rejoin*.
 
 use bytes::{Buf, BufMut};
 use peer_model::ids::NodeId;

@@ -58,6 +58,8 @@
 //!   entries that differ.
 //! - **Rejoin**: a restart of the membership protocol with a higher generation, while the agent
 //!   keeps running.
+//! - **Worker**: a node whose role lets it only run tasks, and whose reports about other nodes are
+//!   not trusted. Every other node is a **full node**.
 //! - **Isolated**: this node has received no message from any member for several probe periods.
 //! - **Stall**: a period in which this node's process does not run, for example due to swapping.
 //!   **Detector time** is the failure detector's clock, which pauses during stalls.
@@ -271,6 +273,7 @@ pub struct Membership {
     schedule: Schedule,
     rejoin_limiter: RejoinLimiter,
     full_sync_limiter: FullSyncLimiter,
+    /// True after [`Membership::leave`]. This node then sends nothing and ignores messages.
     has_left: bool,
     /// The cached result of [`Membership::deadline`]. Every input clears it.
     deadline: Cell<Option<MonoTime>>,

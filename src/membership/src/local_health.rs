@@ -2,6 +2,9 @@
 //!
 //! As in Lifeguard, a node probes more slowly if its probes fail while it receives nothing, or if
 //! it has to refute suspicions.
+//!
+//! The [crate's documentation](crate#terms) defines *probe*, *check*, *direct message* and
+//! *detector time*.
 
 use peer_model::time::MonoTime;
 use std::time::Duration;

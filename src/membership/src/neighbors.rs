@@ -14,6 +14,9 @@
 //!
 //! foca cannot restrict its choice of members, so this module starts the probes and redirects
 //! foca's gossip.
+//!
+//! The [crate's documentation](crate#terms) defines *live*, *small cluster*, *large cluster*,
+//! *probe*, *indirect probe*, *gossip*, *isolated*, *worker* and *detector time*.
 
 use super::identity::{self, Header, Identity};
 use super::push_pull::mix_wide;

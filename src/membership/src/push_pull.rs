@@ -4,6 +4,12 @@
 //! Sending whole tables would cost each node traffic proportional to the cluster size. A node
 //! therefore sends one short hash per bucket of its table, and only the buckets that differ are
 //! exchanged. Nodes send whole tables only on first contact.
+//!
+//! A *bucket* is a group of members whose ids share a hash. foca is the library that implements
+//! SWIM.
+//!
+//! The [crate's documentation](crate#terms) defines *entry*, *gossip*, *away*, *presumed alive*,
+//! *generation*, *incarnation*, *rejoin* and *worker*.
 
 use super::identity::{self, Member as FocaMember};
 use super::{Delivery, Membership, Reply, SyncScope};

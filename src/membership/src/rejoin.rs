@@ -11,6 +11,11 @@
 //!   and gossiping that list would force each listed member to rejoin too. This node therefore
 //!   starts a new foca instance with a higher generation, keeps the live members, and announces
 //!   itself to the other members.
+//!
+//! foca is the library that implements SWIM.
+//!
+//! The [crate's documentation](crate#terms) defines *live*, *away*, *presumed alive*, *generation*,
+//! *neighbor*, *suspicion* and *full node*.
 
 use super::identity::{self, Identity, Member as FocaMember};
 use super::{FocaAdapter, Membership, Output, Reply, SyncScope};

@@ -15,6 +15,9 @@
 //!   expired suspicions. When messages arrive again, the node resends each suspicion and allows
 //!   time for a refutation. If the suspicions of all members expire, or the isolation lasts too
 //!   long, the node marks all members as down together and rejoins.
+//!
+//! The [crate's documentation](crate#terms) defines *direct check*, *indirect probe*, *refute*,
+//! *incarnation*, *neighbor*, *rejoin* and *detector time*.
 
 use super::identity::{self, Member as FocaMember};
 use super::timers::TimerEvent;

@@ -2,6 +2,11 @@
 //!
 //! The table combines foca's list with graceful leaves, members restored from disk and removals by
 //! an operator. The table has at most `MAX_MEMBERS` entries.
+//!
+//! foca is the library that implements SWIM.
+//!
+//! The [crate's documentation](crate#terms) defines *liveness*, *live*, *away*, *presumed alive*,
+//! *seen*, *unresponsive*, *generation* and *detector time*.
 
 use super::identity::{Identity, Member, to_entry};
 use peer_model::ids::NodeId;

@@ -10,6 +10,8 @@
 //! socket are read before any member is suspected. Later stalls cause no additional delay until a
 //! timer has fired. A node that is always late therefore still makes progress and is only slower to
 //! suspect others, as in Lifeguard.
+//!
+//! The [crate's documentation](crate#terms) defines *probe*, *check*, *suspicion* and *push-pull*.
 
 use peer_model::ids::NodeId;
 use peer_model::time::{MonoTime, earlier_deadline};

@@ -12,6 +12,11 @@
 //!   the member responds.
 //!
 //! In a cluster without workers, this module has no effect.
+//!
+//! A *verdict* is this node's own conclusion that a member is suspect or down.
+//!
+//! The [crate's documentation](crate#terms) defines *worker*, *full node*, *entry*, *check*,
+//! *indirect probe*, *neighbor* and *large cluster*.
 
 use super::Membership;
 use super::identity::{self, Identity, Member as FocaMember};

@@ -2,6 +2,8 @@
 //!
 //! A local replica is reached directly. A remote replica is reached through a tunnel to its node.
 //! The tunnel uses the agents' QUIC connection.
+//!
+//! The [crate's documentation](crate#terms) defines *backend* and *tunnel*.
 
 use super::copy::{configure_socket, reset_on_close};
 use super::tunnel::{self, CONNECT_TIMEOUT, TUNNEL_TIMEOUT, TunnelKind, TunnelOpener};

@@ -3,6 +3,9 @@
 //! A connection holds a buffer only while it has bytes that the receiver has not accepted, so idle
 //! connections hold none. A slow receiver pauses reading. This applies backpressure to the sender
 //! and keeps memory use bounded.
+//!
+//! Each transfer is recorded in the [`TrackedConnection`], so that a replica is not stopped while
+//! it has traffic.
 
 use super::routing::TrackedConnection;
 use std::cell::RefCell;

@@ -21,6 +21,27 @@
 //!   a canary release.
 //!
 //! Both report their state with the types in `view`.
+//!
+//! # Terms
+//!
+//! - The **route table** lists the **backends** of each published port: the replicas that are
+//!   **routable**, so that they may receive new connections.
+//! - A **target** is the port inside a container, or the address at which this node reaches that
+//!   port.
+//! - A **deregistered** replica has left the route table. It **drains** until its open connections
+//!   are closed or idle, and is stopped only then.
+//! - The kernel reaches a replica on another node over the **ingress network**, the built-in
+//!   cluster network. With **direct ports**, it uses the published port on that node's own address,
+//!   and that node is a **direct peer**. The userspace data plane opens a **tunnel**, a QUIC stream
+//!   to the other agent.
+//! - A **range** is a long run of consecutive published ports, which only the kernel forwards.
+//! - An **HTTP-aware** port balances each request, and not each connection.
+//! - A **flow** is the UDP traffic of one client.
+//! - A port is **blocked** if this node cannot open it, for example because another program uses
+//!   it.
+//! - During a **canary release**, the **canary** replicas run a new revision beside the **stable**
+//!   ones. A port then has a **split**, which gives the canary replicas a fixed share of its
+//!   traffic.
 
 #![allow(
     clippy::disallowed_methods,

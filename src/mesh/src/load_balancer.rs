@@ -1,5 +1,8 @@
 //! Load balancer: round robin, source affinity, and an optional preference for local replicas.
 //! During a canary release, it first selects a group by weight, and applies these within the group.
+//!
+//! The [crate's documentation](crate#terms) defines *backend*, *canary release*, *stable* and
+//! *split*.
 
 use peer_model::ids::TaskId;
 use peer_model::spec::PortOptions;

@@ -1,4 +1,6 @@
 //! Retry policy for connections and requests whose replica is unreachable.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*.
 
 use super::routing::{RoutingState, Selection};
 use peer_model::ids::TaskId;

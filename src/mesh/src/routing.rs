@@ -1,5 +1,11 @@
 //! Routing state of the userspace data plane: the active route table, replica selection and
 //! connection tracking.
+//!
+//! A connection is *tracked* from the selection of its replica until it ends, so that the replica
+//! is not stopped while the connection is in use.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*, *backend*, *target*,
+//! *deregistered*, *drain*, *tunnel*, *split* and *blocked*.
 
 use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
@@ -302,8 +308,8 @@ impl RoutingState {
         })
     }
 
-    /// Returns all traffic counters. Those that can no longer change are returned for the last
-    /// time.
+    /// Returns all traffic counters. Those that can no longer change are also removed, so they are
+    /// returned for the last time.
     pub fn traffic_counters(&self) -> Vec<((Port, TaskId), Arc<TaskCounters>)> {
         let mut inner = self.lock();
         let mut all = Vec::with_capacity(inner.traffic.len());

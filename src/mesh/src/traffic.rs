@@ -7,6 +7,11 @@
 //! opened is therefore not counted. A request that gets no response through a tunnel is ambiguous,
 //! because a dead node looks like a task that hangs. It is reported after [`CONFIRMATION_DELAY`],
 //! and only if the task has stayed in the route table.
+//!
+//! The leader compares these counts between the two revisions of a canary release. A count is
+//! *unconfirmed* during that delay.
+//!
+//! The [crate's documentation](crate#terms) defines *split*, *tunnel* and *route table*.
 
 use super::MeshEventSender;
 use super::routing::RoutingState;
@@ -29,6 +34,7 @@ const CONFIRMATION_DELAY: Duration = Duration::from_secs(4);
 /// The counters of one task on one port.
 #[derive(Default)]
 pub struct TaskCounters {
+    /// True if the task runs on another node, so that a timeout may be the fault of the path.
     is_remote: bool,
     requests: RequestCounters,
     /// The requests to a remote task that got no response.

@@ -4,6 +4,8 @@
 //! Replies are sent from the address to which the client sent. If a replica refuses before its
 //! first reply, the last datagram is resent to another replica. Otherwise, datagrams may be lost,
 //! as usual for UDP.
+//!
+//! The [crate's documentation](crate#terms) defines *flow*, *backend*, *deregistered* and *tunnel*.
 
 use super::connector::ReplicaStream;
 use super::http::ProxyContext;
@@ -66,7 +68,7 @@ struct FlowTable {
     full_at: Option<Instant>,
 }
 
-/// One flow's entry in the flow table.
+/// One flow's entry in the flow table. It is unrelated to the slots of a service.
 struct FlowSlot {
     id: u64,
     /// Time of the last datagram in either direction.
@@ -267,7 +269,7 @@ impl Listener {
 }
 
 /// Allows IP fragmentation again. quinn's socket setup disables it, but a replica's replies can
-/// have any size.
+/// have any size. `v6` is true for an IPv6 socket.
 fn allow_fragmentation(socket: &socket2::Socket, v6: bool) {
     #[cfg(target_os = "linux")]
     {

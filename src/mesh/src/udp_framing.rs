@@ -2,6 +2,8 @@
 //!
 //! In a tunnel, each datagram has a two-byte big-endian length prefix. A tunnel is reliable and
 //! ordered, which UDP does not require but tolerates.
+//!
+//! The [crate's documentation](crate#terms) defines *tunnel*, *flow* and *target*.
 
 use super::routing::TrackedConnection;
 use std::cell::RefCell;

@@ -3,6 +3,9 @@
 //! Each published TCP port has a listener. A connection is served by a copy loop or, on an
 //! HTTP-aware port, by a reverse proxy ([`super::http`]). Each published UDP port has one socket
 //! ([`super::udp`]). A range of ports would need thousands of sockets, so it gets none.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*, *HTTP-aware*, *range*, *tunnel*,
+//! *drain* and *blocked*.
 
 use super::connector::{Connector, ReplicaStream};
 use super::copy::{

@@ -1,4 +1,6 @@
 //! Status types of the data plane, used by `peer mesh ls` and the metrics.
+//!
+//! The [crate's documentation](crate#terms) defines *routable*, *drain*, *range* and *HTTP-aware*.
 
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol};

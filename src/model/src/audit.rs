@@ -2,6 +2,9 @@
 //!
 //! The node that accepts a request writes the entry atomically with the change. It rewrites the
 //! entry once, to store the outcome. An entry holds names, but never the contents of an object.
+//!
+//! A request's *proposals* are its writes that the leader must still confirm. See
+//! [`crate::record`].
 
 use crate::lineage::WriteId;
 use crate::record::Key;

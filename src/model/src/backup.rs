@@ -2,6 +2,12 @@
 //!
 //! `peer-backup` encodes a [`Backup`] as JSON and encrypts it. The names of the fields are
 //! therefore part of the file format. `Debug` output contains no specs and no contents.
+//!
+//! A *former node* is a node of the cluster that the backup was made from. The restored cluster has
+//! new nodes, which can inherit their settings.
+//!
+//! The [crate's documentation](crate#terms) defines *revision*, *binding*, *ingress network*, *full
+//! node* and *worker*.
 
 use crate::audit::Actor;
 use crate::ids::{ClusterId, NodeId};

@@ -7,6 +7,11 @@
 //! - [`Canary`] is part of the rollout record. It determines the slots and the routes.
 //! - [`CanaryCommand`] is an operator's request to promote or abort.
 //! - [`CanaryReport`] has the measurements. It is only displayed, and it outlives the rollout.
+//!
+//! To *promote* a step is to end it. After the last step, the whole release is promoted and
+//! continues as a rolling update. To *abort* a release is to roll it back.
+//!
+//! The [crate's documentation](crate#terms) defines *rollout*, *revision*, *slot* and *stable*.
 
 use crate::ids::ServiceId;
 use crate::record::RevisionId;

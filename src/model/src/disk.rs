@@ -2,6 +2,9 @@
 //!
 //! Each threshold is a fraction of the file system with an upper limit. The fraction suits a small
 //! disk. The limit keeps a large disk in use while it has room for several images.
+//!
+//! A node is under *disk pressure* while that file system is nearly full. It keeps its tasks, but
+//! gets no new ones.
 
 use crate::units::format_size;
 use serde::{Deserialize, Serialize};
@@ -26,6 +29,7 @@ impl DiskSpace {
 
     /// Returns whether the node is under disk pressure. Pressure starts when less than 10% and less
     /// than 1 GiB are free. It ends at [`Self::required_bytes`], so that it does not flap.
+    /// `was_under_pressure` is the result for the previous measurement.
     pub fn is_under_pressure(self, was_under_pressure: bool) -> bool {
         let threshold = if was_under_pressure {
             self.required_bytes()

@@ -1,6 +1,9 @@
-//! Interface between the worker and a container engine: operations and events as plain data.
+//! Interface between the executor and a container engine: operations and events as plain data.
 //!
 //! The drivers that execute the operations are in `peer-engine`.
+//!
+//! The [crate's documentation](crate#terms) defines *executor*, *engine*, *attempt* and *cluster
+//! network*.
 
 use crate::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use crate::object::{ResolvedFile, ResolvedNetwork};
@@ -40,7 +43,7 @@ pub struct ContainerOwner {
     pub node: NodeId,
 }
 
-/// An operation that the worker requests from the engine.
+/// An operation that the executor requests from the engine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum EngineOp {
     /// Ensures that the image is present. A local image is sufficient if it is referenced by
@@ -129,7 +132,7 @@ pub enum OpError {
     /// may succeed.
     #[error("{0}")]
     Busy(String),
-    /// The engine did not respond, or the connection broke. The outcome is unknown, so the worker
+    /// The engine did not respond, or the connection broke. The outcome is unknown, so the executor
     /// must list the containers before its next step.
     #[error("engine unreachable: {0}")]
     Unreachable(String),
@@ -141,7 +144,7 @@ pub enum OpError {
     PortsClosed(BTreeSet<u16>),
 }
 
-/// An event that the engine driver reports to the worker.
+/// An event that the engine driver reports to the executor.
 #[derive(Debug, Clone, PartialEq)]
 pub enum EngineEvent {
     /// An operation has finished.

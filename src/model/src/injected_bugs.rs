@@ -2,6 +2,10 @@
 //!
 //! Unless the Cargo feature `inject-bugs` is enabled, [`is_injected`] is a constant `false` and the
 //! compiler removes the buggy code.
+//!
+//! A voter *promises* a candidate to accept no lower ballot, and then *grants* it the lease for a
+//! few seconds. `ARCHITECTURE.md` has these rules, and its glossary defines the terms that the
+//! [crate's documentation](crate#terms) does not.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal),* $(,)?) => {
@@ -83,7 +87,7 @@ bugs! {
     NewLeaderResetsFailures = "new-leader-resets-failures",
     /// Replacements for a drained node ignore the parallelism limit.
     DrainIgnoresBudget = "drain-ignores-budget",
-    /// When the response to a start request is lost, the worker starts a second container.
+    /// When the response to a start request is lost, the executor starts a second container.
     DuplicateAfterLostReply = "duplicate-after-lost-reply",
     /// A node does not write the status of its own task again after that status was deleted.
     DeletedStatusNotRewritten = "deleted-status-not-rewritten",

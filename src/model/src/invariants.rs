@@ -7,6 +7,9 @@
 //! Codes such as P3 are the ids under which those checks report a violation. The letter names a
 //! group: L is the lease, P the placement and status of tasks, and U updates.
 //! `docs/internals/invariants.md` lists all of them.
+//!
+//! The [crate's documentation](crate#terms) defines *voter*, *attempt*, *slot*, *revision*,
+//! *rollout* and *canary release*.
 
 use crate::canary::Canary;
 use crate::ids::NodeId;
@@ -88,6 +91,7 @@ pub fn rollout_moves_forward(old: &Rollout, new: &Rollout) -> bool {
     is_transition_allowed(old.state, new.state) && keeps_failures && old.from == new.from
 }
 
+/// Returns true if one rollout may change from the state `old` to `new`.
 fn is_transition_allowed(old: RolloutState, new: RolloutState) -> bool {
     use RolloutState::{
         Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted, Updating,

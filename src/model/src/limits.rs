@@ -2,6 +2,12 @@
 //!
 //! Input from the network, from files and from users is checked against these limits before it is
 //! used. An error caused by a limit names that limit.
+//!
+//! A *delta* is the set of records that one node lacks and another sends to it, in *pages* of one
+//! message each.
+//!
+//! The [crate's documentation](crate#terms) defines *log*, *lineage*, *tombstone*, *revision*,
+//! *slot*, *executor*, *deregister* and *at-most-once*.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -38,7 +44,7 @@ pub const MAX_DIRECT_PUSH_NODES: usize = 32;
 pub const MAX_REPLICAS: u64 = 10_000;
 /// Maximum number of completions of one job.
 pub const MAX_JOB_COMPLETIONS: u64 = 50_000;
-/// Maximum product of a service's replicas and the size of its spec. The leader and the workers
+/// Maximum product of a service's replicas and the size of its spec. The leader and the executors
 /// read the spec once for each task.
 pub const MAX_SERVICE_BYTES: usize = 128 * 1024 * 1024;
 /// Maximum number of ports in a spec, including every port of a range. They fit in
@@ -127,7 +133,7 @@ pub const MAX_LINEAGE: usize = 16;
 /// How long a write waits for the local disk. An fsync can take seconds while the engine is writing
 /// a large image.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a worker waits for all live nodes to deregister a task. After that it stops the task
+/// How long an executor waits for all live nodes to deregister a task. After that it stops the task
 /// anyway.
 pub const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long open connections to a deregistered task may continue before SIGTERM, if the service

@@ -7,6 +7,13 @@
 //!
 //! The cluster network carries IPv4 only.
 //!
+//! A *block* is a small part of a subnet that one node may use without the leader. A *standalone
+//! container* is one that is not a task. With *direct ports*, nodes forward published ports to each
+//! other's own addresses.
+//!
+//! The [crate's documentation](crate#terms) defines *cluster network*, *router* and *ingress
+//! network*.
+//!
 //! [`Object`]: crate::object::Object
 //! [`Task::addresses`]: crate::task::Task::addresses
 

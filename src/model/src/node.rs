@@ -1,4 +1,7 @@
 //! Node records: the description that a node publishes, and the spec that operators set.
+//!
+//! The [crate's documentation](crate#terms) defines *agent*, *engine*, *admission*, *routing mesh*
+//! and *cluster network*.
 
 use crate::ids::NodeId;
 use crate::network::NetworkSupport;
@@ -94,8 +97,8 @@ pub enum Availability {
     Active,
     /// The node keeps its tasks but receives no new ones.
     Pause,
-    /// The node receives no new tasks. Its tasks move to other nodes, within each service's
-    /// disruption budget.
+    /// The node receives no new tasks. Its tasks move to other nodes, but each service replaces
+    /// only as many at once as its update policy allows.
     Drain,
 }
 

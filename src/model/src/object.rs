@@ -5,6 +5,8 @@
 //!
 //! The content of a secret or config is sealed before it is stored in a record. `Debug` output
 //! never includes content.
+//!
+//! The [crate's documentation](crate#terms) defines *sealed* and *cluster network*.
 
 use crate::ids::{ClusterId, ObjectId, PublicId};
 use crate::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};

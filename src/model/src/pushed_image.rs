@@ -1,6 +1,8 @@
 //! Records of the images that operators have pushed to the cluster.
 //!
 //! A record holds no image data. The data is in the engines of the nodes.
+//!
+//! A *revision* of a service is *pinned* to a push if its image reference has that push's digest.
 
 use crate::ids::NodeId;
 use crate::image::ImageRef;

@@ -1,4 +1,7 @@
 //! Records for rebalancing, which evens out a service's tasks over the nodes.
+//!
+//! A *move* replaces one task with a *successor* in the same slot on another node.
+//! [`crate::spec::ServiceSpec::is_stateless`] defines *stateless*.
 
 use crate::ids::{NodeId, ServiceId, TaskId};
 use serde::{Deserialize, Serialize};

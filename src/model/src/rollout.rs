@@ -1,6 +1,12 @@
 //! The replicated progress of a rolling update.
 //!
 //! Because it is a record, a new leader continues an update where the previous leader stopped.
+//!
+//! A canary release is *rejected* if it is rolled back, and *superseded* if another update replaces
+//! it.
+//!
+//! The [crate's documentation](crate#terms) defines *rollout*, *revision*, *slot* and *canary
+//! release*.
 
 use crate::canary::{Canary, CanaryPhase};
 use crate::ids::{ServiceId, TaskId};

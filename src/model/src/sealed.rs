@@ -1,6 +1,12 @@
 //! Encrypted values, and the records that distribute the cluster key.
 //!
 //! These types only hold bytes. `peer-crypto` creates and opens them.
+//!
+//! To *seal* a value is to encrypt it, and to *open* it is to decrypt it. Each value has its own
+//! *data key*, which is derived from the *cluster key*. A *grant* gives the cluster key to one full
+//! node. A *rotation* creates a new cluster key.
+//!
+//! The [crate's documentation](crate#terms) defines *full node*, *worker* and *founder*.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,11 @@
 //! Records for services and their revisions.
 //!
 //! The parsed form of a revision is [`crate::spec::ServiceSpec`].
+//!
+//! An operator's rollback changes [`Service::current`]. An *automatic rollback* does not: the
+//! leader records it in the rollout. See [`crate::rollout::Rollout::target`].
+//!
+//! The [crate's documentation](crate#terms) defines *revision*, *rollout* and *sealed*.
 
 use crate::audit::Actor;
 use crate::ids::{PublicId, ServiceId};

@@ -5,6 +5,9 @@
 //!
 //! There is one difference. A node restarts a crashed task without the leader, so a task has
 //! *attempts*. Statuses are ordered by attempt, then by phase.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *rollout*, *provisional
+//! task*, *at-most-once*, *deregister* and *ingress network*.
 
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::network::Addresses;

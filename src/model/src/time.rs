@@ -1,6 +1,7 @@
 //! Time as plain values.
 //!
-//! The core never reads a clock. Its driver passes the current time with every event.
+//! The core never reads a clock. Its driver, which is the agent or the simulator, passes the
+//! current time with every event.
 //!
 //! Timeouts and deadlines use [`MonoTime`]. [`WallTime`] is for display and for record stamps,
 //! where the store limits its drift. Wall time never decides when something expires on another

@@ -2,6 +2,12 @@
 //!
 //! A node is a member if the leader has committed its [`Admission`] and no operator has removed it.
 //! No key that a member holds can admit another node once that member is removed.
+//!
+//! An operator *issues* a join token with a lifetime, and it gets a record. To *rotate* the tokens
+//! of a role is to invalidate all of them, by raising that role's token *generation*.
+//!
+//! The [crate's documentation](crate#terms) defines *leader*, *committed*, *founder*, *cluster key*
+//! and *sealed*.
 
 use crate::ids::{NodeId, TokenId};
 use crate::injected_bugs::{Bug, is_injected};

@@ -5,6 +5,10 @@
 //! copied, and it fails if the hold has ended in the meantime.
 //!
 //! [`crate::spec::ServiceSpec::volume_claims`] selects the volumes that get a binding.
+//!
+//! A *hold* on a binding keeps the volume's tasks stopped while the data is copied. To *release* a
+//! volume is to delete its binding. [`crate::record`] describes how the writes of operators are
+//! *ordered*.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};

@@ -2,6 +2,8 @@
 //!
 //! The engine's resolver forwards a container's query from the container's own address. That
 //! address determines which networks' names the container can resolve.
+//!
+//! The [crate's documentation](crate#terms) defines *standalone container*.
 
 use crate::table::{DnsClient, Name, NetworkTable, Target};
 use peer_model::ids::ObjectId;

@@ -19,6 +19,23 @@
 //! - A canary task whose share is 0 % is not a backend of a virtual IP, and is not listed under its
 //!   service's names.
 //! - A container resolves only the names of its own networks.
+//!
+//! # Terms
+//!
+//! - A **virtual IP** is a service's stable address on one network. Its **backends** are the task
+//!   addresses over which it is balanced.
+//! - A **block** is a small part of a subnet that one node may use without the leader. A
+//!   **standalone container** is one that is not a task, and gets its address from a block of an
+//!   attachable network.
+//! - The **ingress network** is the built-in network that carries published ports between nodes.
+//! - The **tunnel** is the WireGuard or VXLAN link between routers, and a **peer** is another node
+//!   that may use it.
+//! - A task is **live** if its desired state is `Ready` or `Running`. It is **finished** once it
+//!   has ended and will not run again.
+//! - A node's **liveness** is the failure detector's view of it: alive, suspect, away or down, from
+//!   best to worst. It is away while its agent restarts.
+//! - During a **canary release**, the **canary** tasks run a new revision beside the **stable**
+//!   ones. A **split** gives them a fixed share of the connections.
 
 pub mod allocator;
 pub mod builder;

@@ -2,6 +2,11 @@
 //!
 //! The core sends [`Change`]s, so the cost of an update does not depend on the size of the table,
 //! or on the number of a service's tasks.
+//!
+//! The *router* is the network namespace that connects a node's bridges to other nodes.
+//!
+//! The [crate's documentation](crate#terms) defines *tunnel*, *peer*, *ingress network*, *virtual
+//! IP*, *backend*, *block* and *split*.
 
 use ipnet::Ipv4Net;
 use peer_model::ids::{NodeId, ObjectId, TaskId};

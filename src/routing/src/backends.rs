@@ -1,4 +1,6 @@
 //! The backends of one published port.
+//!
+//! The [crate's documentation](crate#terms) defines *backend*.
 
 use crate::Backend;
 use imbl::OrdMap;

@@ -14,6 +14,24 @@
 //! - At a share of 0 %, a canary task is a backend only of preview ports.
 //!
 //! This crate does not open sockets, apply tables or track which nodes have applied them.
+//!
+//! # Terms
+//!
+//! - The **data plane** forwards the traffic of published ports. It is in `peer-mesh`.
+//! - An **endpoint** is a task of a service that publishes ports. It is a **backend** of a port
+//!   while it may receive that port's new connections.
+//! - A **target** is a port inside a container. A **local target** is one on this node.
+//! - A **deregistered** task is no longer a backend. It **drains** until its open connections have
+//!   ended.
+//! - A **range** is a long run of consecutive published ports, which is routed as a whole.
+//! - The **ingress network** is the built-in network over which the kernel reaches replicas on
+//!   other nodes. With **direct ports**, it uses the published port on that node's own address
+//!   instead. Otherwise the agent opens a **tunnel**, a QUIC stream to the other agent.
+//! - A node's **liveness** is the failure detector's view of it: alive, suspect, away or down, from
+//!   best to worst.
+//! - During a **canary release**, the **canary** tasks run a new revision in additional slots,
+//!   beside the **stable** ones. A **split** gives them a fixed share of a port's traffic. A
+//!   **preview port** reaches only them.
 
 mod backends;
 mod router;

@@ -1,4 +1,10 @@
 //! The router, which keeps the route table up to date as services and tasks change.
+//!
+//! [`Router`] only computes the table. It is unrelated to the network namespace that the cluster
+//! network calls a router.
+//!
+//! The [crate's documentation](crate#terms) defines *endpoint*, *backend*, *local target*, *range*,
+//! *ingress network*, *liveness*, *split* and *preview port*.
 
 use crate::{
     Backend, BackendAddress, Backends, CanaryTraffic, Endpoint, Port, PortConflicts, RouteTable,
@@ -244,7 +250,8 @@ impl ServiceRoutes {
         })
     }
 
-    /// Selects the pools that receive the traffic of `port`.
+    /// Selects the pools that receive the traffic of `port`. `is_preview` is true for a preview
+    /// port.
     fn used_pools(&self, port: Port, is_preview: bool) -> UsedPools<'_> {
         let stable = self.best_pool(port, Group::Stable);
         let canary = self.best_pool(port, Group::Canary);

@@ -1,4 +1,7 @@
 //! The split of a port's traffic between the stable tasks and the canary tasks of a release.
+//!
+//! The [crate's documentation](crate#terms) defines *backend*, *canary release*, *stable* and
+//! *preview port*.
 
 use crate::Backends;
 use peer_model::canary::{Canary, CanaryCommand, CanaryPhase};

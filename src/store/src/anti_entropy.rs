@@ -18,6 +18,13 @@
 //! with [`Message::TombstonesCollected`]. That message proves that every member received the
 //! tombstone. Without it, a restarted node could wait forever for an acknowledgement from a member
 //! that has since failed. As a result, the number of nodes that have the tombstone only decreases.
+//!
+//! A *bucket* is a group of logs that share a hash. A request's *scope* is either all logs or some
+//! buckets. A *gap* is a missing number in a log. A node that receives a request and lacks records
+//! itself sends a *reverse request*.
+//!
+//! The [crate's documentation](crate#terms) defines *log*, *emptied*, *version vector*, *push*,
+//! *delta*, *tombstone* and *disk rollback*.
 
 use super::version_vector::{MAX_BUCKETS, bucket_index};
 use super::{Output, Store};
@@ -128,7 +135,8 @@ impl Store {
     }
 
     /// Handles [`Message::DeltaRequest`]. Sends the first page, and a reverse request if `from` has
-    /// records that this node lacks.
+    /// records that this node lacks. `is_reverse` is true if the request must not cause a reverse
+    /// request.
     pub fn handle_delta_request(
         &mut self,
         from: NodeId,
@@ -337,6 +345,8 @@ impl Store {
             return;
         }
 
+        // Only this node is known to lack records. Marking the request as reverse prevents a
+        // request in return.
         let request = Message::DeltaRequest {
             nonce: 0,
             scope: Scope::All,

@@ -5,6 +5,13 @@
 //! another log on a later page. The store therefore buffers the pages in memory and merges them
 //! together when the last one arrives. An incomplete delta changes nothing, and the next
 //! anti-entropy round requests it again.
+//!
+//! A delta's *base* is the part of the receiver's version vector that its records extend. A record
+//! is *superseded* if its key has a newer version, so a delta omits it. A record is *too far ahead*
+//! if its timestamp exceeds the local clock by more than the allowed drift.
+//!
+//! The [crate's documentation](crate#terms) defines *delta*, *page*, *log*, *position*, *emptied*,
+//! *tombstone* and *confirmed*.
 
 use super::{Position, Store};
 use peer_model::ids::NodeId;

@@ -4,6 +4,10 @@
 //! Requesting a delta for every such gap would send the records in transit again and again. The
 //! store therefore waits briefly for the missing records. To the rest of the store, a buffered
 //! record is simply a delayed push.
+//!
+//! A *gap* is a missing number in a log. A *run* is a sequence of records with consecutive numbers.
+//!
+//! The [crate's documentation](crate#terms) defines *push*, *log* and *delta*.
 
 use super::anti_entropy::estimated_size;
 use super::version_vector::VersionTracker;

@@ -22,6 +22,26 @@
 //! two records with the same number. A log with no current record is removed from the version
 //! vector. Its entry covers no record that another node needs, and old generations would otherwise
 //! accumulate.
+//!
+//! # Terms
+//!
+//! - A **record** is one version of a key. Its **stamp** (term, hybrid time, author) orders the
+//!   versions. A **tombstone** marks a key as deleted, and to **collect** it is to delete the
+//!   tombstone itself.
+//! - A **generation** is one run of an agent. A **log** is the numbered sequence of its writes. A
+//!   record's **position** is its log and its number there.
+//! - The **version vector** has, for each log, the number up to which this node lacks no record. A
+//!   log is **emptied** once none of its records is the current version of a key.
+//! - A **push** sends new records at once. **Anti-entropy** is the periodic comparison of two
+//!   version vectors. A **delta** has the records that one node lacks, and is sent in **pages**.
+//! - The leader orders the writes of operators to an **ordered key**. Such a write is a
+//!   **proposal** until the leader has **confirmed** it. Its **lineage** lists the writes that it
+//!   is based on. A **release** replaces a confirmed tombstone, so that the key can be created
+//!   again. [`peer_model::record`] describes these steps.
+//! - The **voters** elect the leader. A **full node** has all rights, and a **worker** may only run
+//!   tasks.
+//! - A **disk rollback** is the restore of a node's disk to an earlier state, such as a snapshot of
+//!   its machine. It is unrelated to a [`Snapshot`] of the records.
 
 mod anti_entropy;
 mod delta;
@@ -488,6 +508,8 @@ impl Store {
         stamps
     }
 
+    /// Returns true if this change needs the leader's confirmation and the key already has a
+    /// lineage.
     fn becomes_proposal(&self, key: &Key, value: Option<&Value>) -> bool {
         ordering::needs_order(key, value)
             && self
@@ -566,6 +588,7 @@ impl Store {
         }
     }
 
+    /// Queues new records of this node for sending to the other nodes.
     fn push(&mut self, records: Vec<Arc<Record>>) {
         let records = records.into_iter().map(Arc::unwrap_or_clone).collect();
         self.outputs.push_back(Output::Push(records));
@@ -690,8 +713,9 @@ impl Store {
         }
     }
 
-    /// Queues one disk write. It contains those of `records` that are still current, and the
-    /// version vector entries of `changed_logs` and of the logs that lost records.
+    /// Queues one disk write, which is all that *commit* means in this crate. It contains those of
+    /// `records` that are still current, and the version vector entries of `changed_logs` and of
+    /// the logs that lost records.
     fn commit(&mut self, records: &[Arc<Record>], mut changed_logs: BTreeSet<LogId>) {
         // A replaced proposal is written again in the same disk write, so a crash cannot lose it.
         let rewritten = self.resolve_replaced();
@@ -817,8 +841,8 @@ fn version_order(record: &Record) -> VersionOrder {
     }
 }
 
-/// Returns true if the record has a term exactly if the leader owns its key. A provisional task is
-/// exempt, because a node writes it without a leader.
+/// Returns true if a record without a lineage has a term exactly if the leader owns its key. A
+/// provisional task is exempt, because a node writes it without a leader.
 fn has_valid_term(record: &Record) -> bool {
     let has_term = record.stamp.term != Term::ZERO;
     record.key.is_leader_owned() == has_term || record.is_provisional_task()

@@ -1,4 +1,7 @@
 //! Typed lookups of records. A value that this build cannot read counts as absent.
+//!
+//! The [model's documentation](peer_model#terms) defines the kinds of records, such as *revision*,
+//! *rollout*, *binding* and *admission*.
 
 use super::Store;
 use super::records::KeyKind;

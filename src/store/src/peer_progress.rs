@@ -3,6 +3,9 @@
 //! For voters, all logs are tracked. For other nodes, only this node's own log and the logs with
 //! expired tombstones are tracked. This avoids storing a full version vector for every member of a
 //! large cluster.
+//!
+//! The [crate's documentation](crate#terms) defines *log*, *version vector*, *voter* and
+//! *tombstone*.
 
 use peer_model::ids::NodeId;
 use peer_model::record::LogId;

@@ -6,6 +6,8 @@
 //! The caller decides which version of a key wins.
 //!
 //! Invariant: iteration is always in key order. The hash table is only used to look up single keys.
+//!
+//! The [crate's documentation](crate#terms) defines *record* and *tombstone*.
 
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
@@ -22,6 +24,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// A group of keys that has its own ordered index. The variants are in key order.
+///
+/// It is unrelated to the kind of a key on the wire. `Other` and `Remaining` have no common
+/// meaning: each collects adjacent keys that need no index of their own. See [`KeyKind::of`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum KeyKind {
     Cluster,

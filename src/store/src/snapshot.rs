@@ -5,6 +5,9 @@
 //! fetches all records of the leader, and replaces its own version with the leader's.
 //!
 //! This is the only case in which the version of a key, or of a log, moves backward.
+//!
+//! The [crate's documentation](crate#terms) defines *worker*, *full node*, *log*, *version vector*
+//! and *delta*.
 
 use super::{Delta, Output, Store, disk_record_key, rejection_reason};
 use peer_model::ids::NodeId;
@@ -61,6 +64,8 @@ impl Store {
         self.snapshot_request = Some((from, nonce));
 
         // With an empty version vector, the delta contains every record.
+        //
+        // Marking the request as reverse prevents a request in return.
         let request = Message::DeltaRequest {
             nonce,
             scope: Scope::All,

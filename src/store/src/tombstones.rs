@@ -13,6 +13,12 @@
 //! is deleted when it is settled itself.
 //!
 //! Invariant: no member has a confirmed tombstone whose release another member has deleted.
+//!
+//! To *collect* a tombstone is to delete it without leaving another. It is *expired* once it is
+//! older than the retention period.
+//!
+//! The [crate's documentation](crate#terms) defines *tombstone*, *ordered key*, *proposal*,
+//! *confirmed*, *log* and *position*.
 
 use super::{Output, Store, disk_record_key};
 use peer_model::ids::NodeId;

@@ -2,6 +2,8 @@
 //!
 //! The hashes let two nodes find their differences without sending the whole vector. The hash of
 //! the whole vector is updated incrementally. The hashes of buckets of logs are computed on demand.
+//!
+//! The [crate's documentation](crate#terms) defines *version vector*, *log* and *emptied*.
 
 use peer_model::limits;
 use peer_model::record::LogId;

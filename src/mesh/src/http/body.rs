@@ -1,4 +1,7 @@
 //! Request and response bodies of the HTTP proxy.
+//!
+//! To *replay* a body is to send it again in a retry. An [`Attempt`] counts the request's result
+//! for the analysis of a canary release.
 
 use super::outcome::record_frame;
 use super::pool::PooledConnection;

@@ -8,6 +8,12 @@
 //!   is buffered.
 //!
 //! Any other failure is returned to the client as a one-line error response.
+//!
+//! A request is *replayable* if its method is idempotent and its whole body is buffered.
+//! [`Attempts`] is the state of its retries. An [`Attempt`] counts the result of one of them for
+//! the analysis of a canary release.
+//!
+//! The [crate's documentation](crate#terms) defines *backend*, *tunnel* and *drain*.
 
 use super::body::{InFlight, ProxiedBody, RequestBody, ResponseBody};
 use super::headers::{is_idempotent, requested_upgrade, rewrite_request, rewrite_response};

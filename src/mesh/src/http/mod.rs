@@ -9,6 +9,8 @@
 //!   requests when the port is removed or the agent stops.
 //!
 //! A request without a response is retried on another replica if that is safe. See [`forward`].
+//!
+//! The [crate's documentation](crate#terms) defines *HTTP-aware*, *route table* and *drain*.
 
 mod body;
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Classification of the results of HTTP requests for the [`crate::traffic`] counters.
+//!
+//! Those counters compare the two revisions of a canary release. An [`Attempt`] is *pending* until
+//! it has been counted.
 
 use crate::copy::IDLE_TIMEOUT;
 use crate::traffic::Attempt;

@@ -3,6 +3,9 @@
 //! An idle connection stays in the pool only while its replica is routable for its port. The route
 //! check and the insertion happen under the pool's lock, and the pool is pruned after every route
 //! table change. No connection to a deregistered replica can therefore remain.
+//!
+//! The [crate's documentation](crate#terms) defines *routable*, *deregistered*, *backend* and
+//! *route table*.
 
 use super::body::RequestBody;
 use crate::connector::ReplicaStream;
@@ -189,7 +192,8 @@ impl Pool {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks out an existing connection to `backend`, if one is available.
+    /// Checks out an existing connection to `backend`, if one is available. `h2` selects h2c
+    /// instead of HTTP/1.1.
     pub async fn take(
         self: &Arc<Self>,
         port: Port,
@@ -243,7 +247,8 @@ impl Pool {
         }
     }
 
-    /// Performs the HTTP handshake on `stream` and returns the new connection.
+    /// Performs the HTTP handshake on `stream` and returns the new connection. `h2` selects h2c
+    /// instead of HTTP/1.1.
     pub async fn open(
         self: &Arc<Self>,
         port: Port,
@@ -328,8 +333,8 @@ impl Pool {
         connections.h2.retain(|key, _| !matches_task(key));
     }
 
-    /// Removes the connections to replicas that are not in `table`. Called after every route table
-    /// change.
+    /// Removes the connections that `table` does not allow to stay open, such as those to replicas
+    /// that have left it. Called after every route table change.
     pub fn retain_routable(&self, table: &RouteTable) {
         let is_routable = |key: &PoolKey| table.allows_keep_alive(key.port, key.task, key.target);
         let mut connections = self.lock();

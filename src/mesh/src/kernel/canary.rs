@@ -4,6 +4,11 @@
 //! are read just before that. The counters of a previous agent process are never read.
 //!
 //! No packet shows that an attempt was never answered, so those attempts come from conntrack.
+//!
+//! An *attempt* is a TCP connection attempt. A canary replica is *withdrawn* when the rules no
+//! longer send it any traffic, as after an abort.
+//!
+//! The [crate's documentation](crate#terms) defines *split*, *canary* and *flow*.
 
 use super::rules::{CountedGroup, Rules};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry};

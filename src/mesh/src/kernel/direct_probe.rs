@@ -4,6 +4,8 @@
 //! then connects to the same port itself, and repeats that for as long as it fails. A working port
 //! is never probed continuously, because each probe is a connection to a replica. UDP has no
 //! handshake, so blocked UDP ports are not detected.
+//!
+//! The [crate's documentation](crate#terms) defines *direct ports* and *direct peer*.
 
 use futures_util::future::join_all;
 use std::collections::BTreeSet;

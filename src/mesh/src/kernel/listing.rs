@@ -1,6 +1,9 @@
 //! Parser for the output of `nft -j list table`, described in libnftables-json(5).
 //!
 //! It reads back the parts of the table that `rules` renders, and skips all other objects.
+//!
+//! The [crate's documentation](crate#terms) defines *target*, *ingress network*, *range* and
+//! *split*.
 
 use super::rules::{INGRESS_PORTS, Target};
 use peer_model::spec::Protocol;

@@ -14,6 +14,12 @@
 //!
 //! Entries for a stopped replica or a failed node are deleted, so that clients do not hang on them.
 //!
+//! To *uninstall* is to remove the rules permanently. The *rules lock* ensures that only one agent
+//! on a host writes them.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*, *backend*, *target*, *drain*,
+//! *ingress network* and *range*.
+//!
 //! [`MeshEvent::Applied`]: peer_routing::MeshEvent::Applied
 //! [`MeshEvent::Drained`]: peer_routing::MeshEvent::Drained
 

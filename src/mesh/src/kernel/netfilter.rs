@@ -2,6 +2,11 @@
 //! generation.
 //!
 //! Failures are logged here and not returned. The reconciler repeats its work periodically.
+//!
+//! The *nftables generation* is the kernel's counter of changes to all rules. A *dump* is a listing
+//! of conntrack entries.
+//!
+//! The [crate's documentation](crate#terms) defines *target* and *range*.
 
 use super::error::SyncError;
 use super::ranges::TargetIndex;

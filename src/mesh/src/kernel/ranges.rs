@@ -1,4 +1,6 @@
 //! Support for ranges of published ports, which have rules but no sockets.
+//!
+//! The [crate's documentation](crate#terms) defines *range*, *target* and *backend*.
 
 use super::rules::{Target, dnat_target};
 use peer_linux::conntrack::ConntrackEntry;
@@ -100,8 +102,9 @@ pub fn unreachable(table: &RouteTable) -> BTreeMap<Port, String> {
     reasons
 }
 
-/// Returns the ports inside `ranges` on which a program on this machine listens. For a single port,
-/// the listener's failure to bind shows the same.
+/// Returns the ports inside `ranges` on which a program on this machine listens. They are unrelated
+/// to ports that are published in host mode. For a single port, the listener's failure to bind
+/// shows the same.
 pub fn host_ports(ranges: &BTreeMap<Port, u16>) -> BTreeSet<Port> {
     let mut ports = BTreeSet::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {

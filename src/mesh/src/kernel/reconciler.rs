@@ -3,6 +3,13 @@
 //!
 //! It polls conntrack while a report is outstanding. A [`RemovalTracker`] decides from the entries
 //! when to send [`MeshEvent::Applied`] and [`MeshEvent::Drained`].
+//!
+//! The *adopted* rules are those that the previous agent process has left. The *forward rule* is
+//! the iptables rule that lets the mesh's traffic pass the engine's filter. The *generation* is the
+//! kernel's counter of changes to all nftables rules.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*, *target*, *deregistered*,
+//! *drain*, *range*, *split*, *direct ports* and *blocked*.
 
 use super::canary::{TrafficCounter, WithdrawnCanaries};
 use super::direct_probe::DirectProbe;

@@ -12,6 +12,12 @@
 //! A range never uses direct ports, because a program on that node may listen on one of its ports.
 //!
 //! During a canary release, a port's chain has one rule for each [`Group`] of replicas.
+//!
+//! A *target* here is the address and port to which a rule translates a connection (DNAT). An
+//! *ingress address* is a replica's address on the ingress network.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*, *backend*, *ingress network*,
+//! *direct peer*, *range* and *split*.
 
 use super::ranges;
 use super::split::{CounterNames, Group};

@@ -1,4 +1,7 @@
 //! The groups of replicas of a port whose service has a canary release.
+//!
+//! The [crate's documentation](crate#terms) defines *canary release*, *stable*, *split*, *target*
+//! and *direct ports*.
 
 use super::rules::dnat_target;
 use peer_model::ids::TaskId;

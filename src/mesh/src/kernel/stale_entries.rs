@@ -3,6 +3,11 @@
 //! A client that reuses its source port matches the old entry and goes to the old target, even if
 //! that replica is gone. The kernel drops the entry of a refused attempt only if the entry never
 //! saw a reply. Deleting the entry lets the client's next attempt reach another replica.
+//!
+//! A *target* here is the address and port to which a rule translates a connection. An entry is
+//! *stuck* if its connection makes no progress.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*, *flow* and *drain*.
 
 use super::netfilter::Netfilter;
 use super::rules::{self, Rules, Target};

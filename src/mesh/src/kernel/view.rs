@@ -1,4 +1,7 @@
 //! Status of the kernel data plane, built from the installed rules and the conntrack entries.
+//!
+//! The [crate's documentation](crate#terms) defines *backend*, *target*, *deregistered*, *range*
+//! and *blocked*.
 
 use super::rules::{direct_target, dnat_target};
 use super::{BackendsByPort, MeshView};

@@ -4,6 +4,8 @@
 //! A task of such a service stops itself after the given time without contact with the leader. No
 //! other task takes its slot before then. The setting is a label because Docker's spec has no field
 //! for it. It is part of the container spec, so changing it replaces the tasks.
+//!
+//! The [crate's documentation](crate#terms) defines *slot* and *leader*.
 
 use super::SpecError;
 use super::json_cursor::{JsonCursor, quoted};

@@ -1,6 +1,13 @@
 //! The policy of canary releases, which service labels store.
 //!
 //! The policy is not part of the task template, so changing it replaces no task.
+//!
+//! A release has *steps*, each with a higher share of the traffic. The *analysis* compares the
+//! errors and the latency of the two revisions. A *blue-green* release has one step without
+//! traffic, which an operator ends.
+//!
+//! The [crate's documentation](crate#terms) defines *canary release*, *revision*, *stable*, *slot*
+//! and *at-most-once*.
 
 use super::json_cursor::quoted;
 use super::{
@@ -167,6 +174,7 @@ impl fmt::Display for CanaryStep {
 
 /// The values of the labels that start with `peer.canary.`.
 struct CanarySettings {
+    /// False if `peer.canary.analysis` is `off`.
     is_analyzed: bool,
     thresholds: Thresholds,
     min_requests: u64,

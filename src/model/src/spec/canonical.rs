@@ -534,7 +534,8 @@ impl Input {
         }
     }
 
-    /// Returns true if this is an empty string in place of a keyword.
+    /// Returns true if this is an empty string in place of a keyword. It is false for an empty
+    /// string of any other `kind`.
     fn is_empty_text(&self, kind: Kind) -> bool {
         matches!((self, kind), (Self::Scalar(value), Kind::Keyword(..)) if value == "")
     }

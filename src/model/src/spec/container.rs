@@ -1,4 +1,7 @@
 //! Parser for `TaskTemplate.ContainerSpec`.
+//!
+//! To *reject the tasks* is to accept the spec with a warning, as Swarm does, although none of its
+//! tasks can run. See [`Findings`].
 
 use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};

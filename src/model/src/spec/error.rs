@@ -2,7 +2,7 @@
 //!
 //! The parser refuses a spec only if Swarm does, or if it exceeds a limit or has an invalid
 //! `peer.*` label. Swarm stores many specs whose tasks cannot run. The parser accepts those with a
-//! warning, and the worker rejects their tasks.
+//! warning, and the executor on each node rejects their tasks.
 
 use peer_api_types::{Warning, WarningCode};
 

@@ -3,6 +3,9 @@
 //! The API stores and returns a spec as a [`CanonicalSpec`]. [`parse()`] converts that JSON to
 //! these types. A value of these types is always valid and within its limits. Swarm's defaults
 //! (moby/swarmkit, `api/defaults/service.go`) are already applied.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *rollout*, *canary
+//! release*, *at-most-once*, *executor* and *routing mesh*.
 
 mod at_most_once;
 mod canary;
@@ -213,7 +216,7 @@ pub struct ContainerSpec {
     /// If set, at most one task runs in each slot. The task stops itself after this long without
     /// contact with the leader. It comes from a service label.
     pub stop_after_disconnect: Option<Duration>,
-    /// If set, Swarm stores this spec but cannot run it. The worker rejects every task with this
+    /// If set, Swarm stores this spec but cannot run it. The executor rejects every task with this
     /// reason, and the other fields may be incomplete.
     pub rejection: Option<String>,
 }

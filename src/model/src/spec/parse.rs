@@ -2,6 +2,9 @@
 //!
 //! The parser reads the canonical form of the spec. An error contains the exact JSON path and the
 //! expected value.
+//!
+//! A fault that does not prevent storing the spec goes to the [`Findings`]. It is either only a
+//! warning, or makes every node *reject* the service's tasks.
 
 use super::at_most_once::stop_after_disconnect;
 use super::canary::parse_policy;
@@ -449,7 +452,8 @@ fn parse_rollback_config(
     Ok(config)
 }
 
-/// Parses `EndpointSpec.Ports`. The result has no port that cannot be opened.
+/// Parses `EndpointSpec.Ports`. The result has no port that cannot be opened. `on_host_network` is
+/// true if the container uses the host network.
 fn parse_ports(
     field: &JsonCursor<'_>,
     endpoint_mode: EndpointMode,

@@ -6,6 +6,8 @@
 //! applies to every published port with target port 8080, which is the only way to name a port
 //! whose number the cluster assigns. If both labels exist, only the label for the published port is
 //! used.
+//!
+//! The [crate's documentation](crate#terms) defines *routing mesh* and *canary release*.
 
 use super::{Protocol, PublishMode, PublishedPort};
 use std::collections::BTreeMap;

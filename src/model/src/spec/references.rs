@@ -1,4 +1,6 @@
 //! Parser for a task's references to secrets, configs and networks.
+//!
+//! A fault that does not prevent storing the spec goes to the [`Findings`].
 
 use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};

@@ -3,6 +3,8 @@
 //! A revision stores its environment in sealed form. Its spec has one placeholder entry instead,
 //! which names the sealed value. The revisions of a service share one sealed value for equal
 //! environments, so a node can compare and schedule specs without any key.
+//!
+//! The [crate's documentation](crate#terms) defines *revision* and *sealed*.
 
 use super::edit::edit;
 use crate::sealed::DataKeyId;

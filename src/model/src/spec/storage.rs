@@ -1,5 +1,12 @@
 //! Classification of a service's mounts: which volumes bind a task to a node, and whether the
 //! service is stateless.
+//!
+//! A task *claims* the node-local volumes that belong to its slot alone. A claimed volume is
+//! *bound* once a record names the node with its data, and its tasks then run only there. This is
+//! unrelated to bind mounts. The cluster may move or duplicate the replicas of a *stateless*
+//! service by itself.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *revision* and *at-most-once*.
 
 use super::json_cursor::quoted;
 use super::template::{self, TemplateContext};
@@ -134,8 +141,8 @@ impl ServiceSpec {
     /// Returns the node-local volumes that belong to one slot alone: all named volumes of a service
     /// with a single replica, and the volumes whose name contains `{{.Task.Slot}}`.
     ///
-    /// `self` is the spec of the task's revision. `current` is the service's effective spec, whose
-    /// mode and labels can change without replacing the task.
+    /// `self` is the spec of the task's revision. `current` is the spec that the service should run
+    /// now, whose mode and labels can change without replacing the task.
     pub fn volume_claims(
         &self,
         current: &ServiceSpec,

@@ -14,6 +14,9 @@
 //! cannot validate it, so it must not stop a later release from starting or from replicating.
 //!
 //! Invariant: encoding a decoded record yields the bytes that its author encoded.
+//!
+//! [`crate::record`] defines *stamp*, *lineage* and *tombstone*, and describes how the leader
+//! *orders* the writes of operators.
 
 use super::codec;
 use super::version::Feature;

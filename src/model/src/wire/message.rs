@@ -2,6 +2,20 @@
 //!
 //! The receiver identifies the sender by the connection's certificate, never by the content of a
 //! message.
+//!
+//! The messages belong to several protocols. The crate that implements each one defines its terms:
+//!
+//! - `peer-membership`: the *member table* lists all nodes with their liveness. In a *push-pull*,
+//!   two nodes exchange the entries in which their tables differ.
+//! - `peer-store`: a node *pushes* its new records at once. *Anti-entropy* compares two nodes'
+//!   version vectors, and a *delta* has the records that one of them lacks. A *bucket* is a group
+//!   of logs, or of members, that share a hash.
+//! - `peer-lease`: a candidate collects *promises* for its *ballot*, and then *proposes* itself. A
+//!   voter that accepts issues a time-limited *grant*. After a restart, a voter *recovers* its
+//!   promises from the others.
+//!
+//! The [crate's documentation](crate#terms) defines *log*, *proposal*, *lineage*, *committed*,
+//! *at-most-once*, *run permit*, *data key* and *canary release*.
 
 use super::codec;
 use crate::ids::{NodeId, ServiceId, TaskId};
@@ -294,7 +308,7 @@ pub struct MemberEntry {
     pub node: NodeId,
     /// UDP address of the member's agent.
     pub addr: SocketAddr,
-    /// Identifies the run of the member's agent process. It only increases.
+    /// Increases when the member's agent restarts, and when it rejoins after it was marked down.
     pub generation: u64,
     /// SWIM incarnation number within the generation, maintained by foca.
     pub incarnation: u16,

@@ -1,7 +1,7 @@
 //! Messages between nodes, and the codec for the network and the disk.
 //!
-//! Agents of different releases form one cluster, so existing encodings never change. The book's
-//! page on formats describes how to extend them.
+//! Agents of different releases form one cluster, so existing encodings never change.
+//! `docs/internals/formats.md` describes how to extend them.
 
 pub mod codec;
 pub mod envelope;

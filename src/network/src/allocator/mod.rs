@@ -12,6 +12,13 @@
 //! [`Allocator::allocate`] rebuilds the address pools from all records. [`Allocator::update`] keeps
 //! the pools and visits only the changed tasks and services. It declines any change that could
 //! affect other records, such as a clash or a freed address on a full network.
+//!
+//! A *plan* is one round of the leader's decisions. To *claim* an address is to mark it as used
+//! because a record already has it. A *clash* is an address in two records. A network has a
+//! *shortage* while a task waits for an address on it.
+//!
+//! The [crate's documentation](crate#terms) defines *virtual IP*, *block*, *standalone container*,
+//! *ingress network*, *live* and *finished*.
 
 mod pool;
 mod subnets;
@@ -560,7 +567,7 @@ fn writes_for<K: Ord + Copy, V: PartialEq>(
 /// Each node's block on each network. It is `None` if the network had no room for one.
 type Blocks = BTreeMap<NodeId, BTreeMap<ObjectId, Option<Ipv4Net>>>;
 
-/// The state of one run of the allocator.
+/// The state of one run of the allocator. It is not the orchestrator's plan.
 struct Plan<'a> {
     allocator: &'a mut Allocator,
     services: &'a Services,

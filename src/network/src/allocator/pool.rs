@@ -3,6 +3,11 @@
 //! Blocks are allocated downwards in the upper half of the range. Single addresses are allocated by
 //! next fit, so a freed address is reused as late as possible: another node may still have a stale
 //! route or connection to it.
+//!
+//! To *claim* an address is to mark it as used because a record already has it. *Next fit*
+//! continues each search where the previous one ended, at the *cursor*.
+//!
+//! The [crate's documentation](crate#terms) defines *block*, *standalone container* and *finished*.
 
 use ipnet::Ipv4Net;
 use peer_model::network::Subnet;

@@ -2,6 +2,10 @@
 //!
 //! A bridge puts its subnet into the node's routing table. A subnet must therefore overlap neither
 //! another network nor any node's own routes.
+//!
+//! The *address pools* are the cluster's configured ranges, from which subnets are taken.
+//!
+//! The [crate's documentation](crate#terms) defines *ingress network*.
 
 use super::{AllocatorInput, NodeInput};
 use ipnet::Ipv4Net;

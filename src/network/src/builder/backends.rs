@@ -6,6 +6,9 @@
 //! During a canary release, that rule applies within the stable and the canary group. The canary
 //! group is not used while its nodes are less healthy than the stable group's. The reverse does not
 //! hold, so doubt never increases the canary's share. Published ports follow the same rules.
+//!
+//! The [crate's documentation](crate#terms) defines *backend*, *liveness*, *canary release*,
+//! *stable* and *split*.
 
 use super::ranked_set::RankedSet;
 use crate::table::Split;
@@ -31,7 +34,8 @@ pub struct Backends {
     percents: RankedSet<u8, ()>,
     /// The groups that were in use at the last [`Backends::take_changes`].
     reported_use: GroupUse,
-    /// The addresses that have joined or left the winners of a group since then.
+    /// The addresses that have joined or left the winners of a group since then. The *winners* are
+    /// the group's replicas on the nodes with the best liveness.
     changed: BTreeSet<Ipv4Addr>,
 }
 

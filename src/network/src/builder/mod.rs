@@ -4,6 +4,13 @@
 //! entries of one contributor, and merges only the keys that changed. `replicas` maintains the
 //! lists to which all tasks of a service contribute, one address at a time. The resulting table
 //! does not depend on the order of the updates.
+//!
+//! A *contributor* is such a service, task or node, and a *claim* is its entry for one address or
+//! name. If several claim the same key, the lowest *rank* wins. A key is *dirty* until its claims
+//! have been merged into the table.
+//!
+//! The [crate's documentation](crate#terms) defines *virtual IP*, *backend*, *block*, *standalone
+//! container*, *ingress network*, *liveness* and *canary*.
 
 mod backends;
 mod names;

@@ -1,4 +1,7 @@
 //! The claims for DNS names. Several services, tasks and containers can claim one name.
+//!
+//! A *claim* states that a name exists, and usually gives it one address. The *winners* of a name
+//! are the addresses of its claims with the lowest [`NameRank`].
 
 use super::ranked_set::RankedSet;
 use crate::table::{Change, Name, NetworkTable};
@@ -26,7 +29,7 @@ pub struct NameClaims {
 }
 
 impl NameClaims {
-    /// Adds or removes one claim.
+    /// Adds one claim if `is_added` is true, and otherwise removes it.
     pub fn update(
         &mut self,
         name: &Name,

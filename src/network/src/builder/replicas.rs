@@ -6,6 +6,12 @@
 //! The replicas of a clustered application may look for each other before they listen. So DNS also
 //! lists the service's *first replicas* while their ports are closed. A task that an update or a
 //! scale-up adds beside ready tasks is not listed, because it would fail their clients' requests.
+//!
+//! A *list name* is a DNS name that resolves to the replicas and not to a virtual IP, such as
+//! `tasks.web`. The *winners* of a [`RankedSet`] are its values with the lowest rank.
+//!
+//! The [crate's documentation](crate#terms) defines *virtual IP*, *backend*, *liveness* and
+//! *canary*.
 
 use super::backends::Backends;
 use super::names::{NameClaims, NameRank};
