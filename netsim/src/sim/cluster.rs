@@ -515,12 +515,12 @@ impl Cluster {
                 is_retry,
             } => self.persist(ctx, n, id, writes, is_retry),
             Effect::Engine { op, operation } => self.engine_submit(ctx, n, op, operation),
-            Effect::Publish { version, table } => {
+            Effect::UpdateRoutes { version, table } => {
                 self.nodes[n]
                     .mesh
                     .publish(ctx, &mut self.rng, version, table)
             }
-            Effect::AwaitDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
+            Effect::AwaitMeshDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
             Effect::UpdateNetwork { version, changes } => {
                 let node = &mut self.nodes[n];
                 node.router.update(ctx, node.generation, version, changes);

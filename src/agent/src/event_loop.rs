@@ -591,8 +591,8 @@ impl EventLoop {
                 self.span_for_op(op)
                     .in_scope(|| self.drivers.engine.submit(op, operation));
             }
-            Effect::Publish { version, table } => self.drivers.mesh.apply(version, table),
-            Effect::AwaitDrained {
+            Effect::UpdateRoutes { version, table } => self.drivers.mesh.apply(version, table),
+            Effect::AwaitMeshDrained {
                 task,
                 deregistered_everywhere,
             } => self

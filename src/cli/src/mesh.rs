@@ -1,4 +1,8 @@
 //! `peer mesh`: shows the published ports that are active in this node's data plane.
+//!
+//! The *data plane* forwards the traffic of published ports to replicas. Each port has a *path*:
+//! the kernel (nftables) or the agent's own proxy (userspace). A port is *blocked* if this node
+//! cannot open it, for example because another program uses it.
 
 use super::client::Client;
 use super::console::Console;
@@ -57,6 +61,7 @@ pub async fn run(
     }
 }
 
+/// Prints the rows that match the filters, and warns about every blocked port.
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = filters_by_field(&args.list.filter)?;
 
@@ -69,6 +74,7 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
         .collect();
     list::print_rows(&args.list, &HEADER, rows, console)?;
 
+    // `blocked` is the reason, or an empty string for a port that is open.
     for port in mesh.ports.iter().filter(|port| !port.blocked.is_empty()) {
         console.warn(&format!(
             "port {} cannot be opened on this node: {}",
@@ -82,6 +88,7 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
 /// The accepted values of each filtered field.
 type Filters<'a> = BTreeMap<&'static str, Vec<&'a str>>;
 
+/// Groups the values of the `--filter` flags by field. Fails for an unknown key.
 fn filters_by_field(flags: &[(String, String)]) -> Result<Filters<'_>, CliError> {
     let mut filters = Filters::new();
     for (key, value) in flags {
@@ -113,6 +120,7 @@ fn matches_filters(row: &Row, filters: &Filters) -> bool {
         })
 }
 
+/// Returns true if `cell` equals `value`. A port also matches a bare number that it includes.
 fn matches_value(field: &str, cell: &str, value: &str) -> bool {
     cell == value || (field == "Port" && includes_port(cell, value))
 }
@@ -159,6 +167,7 @@ fn port_rows(port: &MeshPort, no_trunc: bool) -> Vec<Row> {
         .collect()
 }
 
+/// Returns the cells of a replica. An unknown name or hostname is replaced by the id.
 fn replica_cells(replica: &MeshReplica, no_trunc: bool) -> ReplicaCells<'_> {
     let name = if replica.name.is_empty() {
         short_id(&replica.task_id, no_trunc)
@@ -182,6 +191,7 @@ fn replica_cells(replica: &MeshReplica, no_trunc: bool) -> ReplicaCells<'_> {
     }
 }
 
+/// Returns the row of one replica of `port`. The state of a blocked port hides that of the replica.
 fn row(port: &MeshPort, replica: ReplicaCells) -> Row {
     let numbers = match port.last_port {
         Some(last) => format!("{}-{last}", port.port),
@@ -193,7 +203,8 @@ fn row(port: &MeshPort, replica: ReplicaCells) -> Row {
         "blocked"
     };
 
-    // The kernel data plane does not count total connections.
+    // The kernel keeps no cumulative counts, so it has no total. The failures that it reports are
+    // the open connections that have had no reply yet.
     let total = if port.path == ForwardingPath::Kernel {
         "-".to_owned()
     } else {

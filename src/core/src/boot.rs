@@ -307,7 +307,7 @@ impl Core {
         self.cluster.inherit_voter_set(&mut self.outbox, now.mono);
 
         // The data plane starts with an empty route table and reports when it has applied it.
-        self.outbox.push_now(Effect::Publish {
+        self.outbox.push_now(Effect::UpdateRoutes {
             version: 0,
             table: Arc::default(),
         });

@@ -7,11 +7,22 @@
 //! # Terms
 //!
 //! - A *generation* is one run of the agent.
+//! - A node's *role* is *full* or *worker*. Every full node accepts commands and may become the
+//!   leader. A worker only runs tasks. To *demote* a node is to make it a worker. Its *admission*
+//!   is the record that makes it a member, and holds its role.
+//! - The *cluster key* encrypts (*seals*) the secrets and private keys in records. Only full nodes
+//!   have it.
+//! - An operator *issues* a join token with a lifetime. A *standing* token is the one that Docker's
+//!   API shows, which does not expire.
+//! - A volume's *binding* is the record that names the node with its data. A *hold* on the binding
+//!   keeps the volume's tasks stopped while the data is copied.
 //! - The *data plane* of the published ports is the routing mesh, which applies the *route table*.
 //!   The *router* connects the cluster networks, and applies the *network table*.
 //! - To *deregister* a task is to remove it from those tables on every node. It then *drains*: it
 //!   finishes its open connections before it is stopped.
-//! - A write is *pending* until the leader has confirmed it and a majority of the voters has it.
+//! - A write is *pending* until the leader has confirmed it and a majority of the voters has it. A
+//!   node accepts writes without a quorum too, so a pending write can still lose to another write
+//!   that is based on the same version.
 //! - `Version.Index` is Docker's version of an object. Here it is the hybrid time of its last
 //!   write.
 //!
@@ -164,13 +175,14 @@ pub enum Event {
         /// The member at the other end.
         node: NodeId,
     },
-    /// A member's machine is up but its agent is not running. Its containers may still be running.
+    /// A member's machine is up but its agent is not running: the machine has reported that the
+    /// agent's port is closed. Its containers may still be running.
     AgentStopped {
         /// The member whose agent is stopped.
         node: NodeId,
     },
-    /// A member has banned this node and sent the record from its [`Effect::Ban`]. That member no
-    /// longer replicates records to this node.
+    /// This node was removed from the cluster, and a member has sent the record of that removal. It
+    /// cannot arrive by replication, because the member refuses this node. See [`Effect::Ban`].
     RemovalRecord {
         /// The sender, authenticated by the connection.
         from: NodeId,
@@ -249,16 +261,17 @@ pub enum Effect {
         /// The operation to run.
         operation: EngineOp,
     },
-    /// Installs a route table in the data plane, which then reports [`MeshEvent::Applied`].
-    Publish {
+    /// Installs a route table in the data plane, which then reports [`MeshEvent::Applied`]. The
+    /// router's counterpart is [`Effect::UpdateNetwork`].
+    UpdateRoutes {
         /// Increases with each table of this generation.
         version: u64,
         /// The complete table.
         table: Arc<RouteTable>,
     },
     /// Requests a [`MeshEvent::Drained`] as soon as a task has no open connections through this
-    /// node.
-    AwaitDrained {
+    /// node's published ports. The router's counterpart is [`Effect::AwaitNetworkDrained`].
+    AwaitMeshDrained {
         /// The task to drain.
         task: TaskId,
         /// True if all nodes have confirmed that they route no new connections to the task.
@@ -312,12 +325,12 @@ pub enum Notice {
     NodeDown(NodeId),
     /// This node became the leader.
     LeaseAcquired {
-        /// The round number of the new term.
+        /// The election round. A term consists of this number and the leader's id.
         term: u64,
     },
     /// This node is no longer the leader.
     LeaseLost {
-        /// The round number of the term that ended.
+        /// The election round of the term that ended.
         term: u64,
     },
     /// The voter set changed.
@@ -350,7 +363,8 @@ pub enum Notice {
         /// The number of tasks to move.
         moves: usize,
     },
-    /// A pending write of this node lost to another write.
+    /// A pending write of this node was discarded, because another write of the same object took
+    /// effect without being based on it.
     WriteConflict {
         /// The `Version.Index` that the write's client received.
         index: Hlc,
@@ -585,13 +599,14 @@ pub enum Request {
     SetApiCa {
         /// The certificate of the current CA, as PEM. The request fails if it is another one.
         replaces: Option<String>,
-        /// The new CA.
+        /// The new CA, with its private key in plaintext. The core seals the key.
         ca: UnsealedApiCa,
     },
     /// Writes a record whose kind this build cannot read. The API never sends this request. It lets
     /// the simulator and the tests act as a later release.
     WriteUnknown {
-        /// The key. Its kind must be unknown, and must not belong to the leader.
+        /// The key. Its kind must be unknown, and must not be in the range of the kinds that only
+        /// the leader writes. See [`peer_model::wire::envelope::Writer`].
         key: RawKey,
         /// The value, or `None` to delete the record.
         value: Option<RawValue>,
@@ -630,7 +645,8 @@ pub struct Candidate {
     pub source: IpAddr,
     /// The protocol versions that the node supports.
     pub protocol: VersionRange,
-    /// The node's initial availability. A worker cannot write it itself.
+    /// The node's initial availability. The leader writes it, because a worker may not change its
+    /// own spec.
     pub availability: Availability,
 }
 
@@ -670,7 +686,8 @@ impl ContainerAccess {
         }
     }
 
-    /// Returns true for the reads that monitoring tools repeat.
+    /// Returns true for the reads that monitoring tools repeat. The API omits a recent repetition
+    /// of such a read from the audit log.
     pub fn is_polled(self) -> bool {
         matches!(self, Self::Inspect | Self::Logs)
     }
@@ -678,20 +695,28 @@ impl ContainerAccess {
 
 /// A change of a volume's binding.
 ///
-/// A move is `Hold`, a copy, and `Bind` with the version of the hold. Each end of the copy must
-/// check that its own [`crate::view::VolumeView::index`] is that version before it touches the
-/// volume. The source must also wait until its view lists no task.
+/// Moving a volume to another node takes three steps:
+///
+/// - `Hold` stops the volume's tasks. The `Version.Index` in its receipt is the fencing token for
+///   the other two steps.
+/// - The two nodes copy the data. Before it touches the volume, each must check that its own
+///   [`crate::view::VolumeView::index`] equals the token, which shows that the hold is in effect
+///   there. The source must also wait until that view lists no task, so that nothing writes to the
+///   volume.
+/// - `Bind` names the new node, with the token as the expected version. It fails if the hold has
+///   ended meanwhile, because the copy may then be outdated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeChange {
     /// Stops the volume's tasks until the hold ends. The leader ends it if this agent stops, is
     /// demoted or becomes unreachable. Fails if the volume is already held.
     Hold(HoldPurpose),
-    /// Ends the hold, and keeps the node.
+    /// Ends the hold. The binding still names the same node, where the tasks start again.
     Resume,
     /// Ends the hold and names the node that has the data now, or creates a binding. Fails for an
     /// existing binding that is not held.
     Bind(NodeId),
-    /// Deletes the binding, so that the volume's task may start empty on any node.
+    /// Deletes the whole binding, as `peer volume release` does, so that the volume's task may
+    /// start empty on any node. To end only a hold, use `Resume`.
     Release,
 }
 

@@ -19,20 +19,33 @@
 //! - The *driver* runs the core and carries out its effects. It is the agent or the simulator.
 //! - A *generation* is one run of the agent.
 //! - A *record* is one replicated key and value. Its *stamp* (term, hybrid time, author) orders its
-//!   versions, and a *tombstone* marks its key as deleted. In `record_changed`, the word is this
-//!   noun.
+//!   versions, and a *tombstone* marks its key as deleted. In the submodules' methods named
+//!   `record_changed`, the word is this noun. In other names, such as `record_activity`, it is the
+//!   verb.
 //! - The *leader* holds the *lease*, which a majority of the *voters* grants. It writes its
 //!   decisions under its *term*, the ballot that elected it. A write that needs no leader uses
 //!   `Term::ZERO`.
 //! - A leader has *caught up* once it has read all records of a majority of the voters.
+//! - An operator's write is applied on the node that accepts it, as a *proposal*. The leader
+//!   *confirms* it, and it is *committed* once a majority of the voters has the confirmed version
+//!   on disk. A *commit request* makes the leader respond when that has happened.
+//! - An *at-most-once* task runs only while its node has a *run permit* for it, which the leader
+//!   grants for a limited time.
+//! - A *provisional replica* is a task that a node starts for itself while there is no leader. The
+//!   next leader adopts or stops it.
+//! - *Anti-entropy* is the periodic comparison of two nodes' records. It repairs lost *pushes*,
+//!   with which a node sends its new records at once.
+//! - To *deregister* a task is to remove it from the routes of every node. It then *drains*: it
+//!   finishes its open connections before it is stopped.
 //! - A *revision* is one immutable version of a service's spec. The *effective* revision is the one
 //!   that the service should run: the operator's latest choice, or the target of an automatic
 //!   rollback.
 //! - A task is *live* if its desired state is `Ready` or `Running`.
-//! - `is_injected(Bug::..)` enables a known bug, to check that the simulator detects it. It is
-//!   false in production.
+//! - In the submodules, `is_injected(Bug::..)` enables a known bug, to check that the simulator
+//!   detects it. It is false in production.
 //! - A *full node* has all rights. A *worker* is a node whose role lets it only run tasks.
-//! - R1 to R10 are the lease rules in `ARCHITECTURE.md`. Its glossary defines the other terms.
+//! - R1 to R10, which the submodules cite, are the lease rules in `ARCHITECTURE.md`. Its glossary
+//!   defines the other terms.
 //!
 //! # Modules
 //!
@@ -108,23 +121,32 @@ pub struct Core {
     /// The random number generator that the components share. Its seed is not secret.
     rng: ChaCha8Rng,
 
+    /// Pushes this node's new records, and relays those of other nodes in a large cluster.
     pusher: replication::Pusher,
     anti_entropy: replication::AntiEntropy,
+    /// On a worker, reverts the records that no full node has.
     resync: replication::Resync,
 
+    /// The accepted requests that have no reply yet.
     pending_writes: requests::PendingWrites,
+    /// The audit entries whose outcome is not stored yet.
     audit: requests::audit::AuditOutcomes,
 
     leader: leader::Leader,
     provisional: planning::ProvisionalReplicas,
 
+    /// This node's executor, and the keys that decrypt its tasks' secrets.
     local: local::LocalTasks,
+    /// The record in which this node describes itself: its address, resources and engine.
     description: local::LocalDescription,
     disk_monitor: local::DiskMonitor,
+    /// Requests the run permits of this node's tasks from the leader.
     permits: local::PermitClient,
 
     routes: routing::Routes,
+    /// Sends this node's traffic counts of canary releases to the leader.
     traffic: canary::TrafficReporter,
+    /// Passes the members' keys and roles to the transport.
     roster: cluster::RosterPublisher,
     deregistrations: routing::Deregistrations,
 
@@ -169,13 +191,16 @@ impl Core {
         self.changes.count()
     }
 
-    /// Starts recording events for [`Core::take_events`]. Call this directly after [`Core::boot`].
+    /// Starts recording [`ClusterEvent`]s, the changes that `docker events` shows, for
+    /// [`Core::take_events`]. They are unrelated to the [`Event`]s that the driver passes in. Call
+    /// this directly after [`Core::boot`].
     pub fn enable_event_recording(&mut self, now: Now) {
         self.changes
             .enable_events(&self.cluster, self.last_now.mono, now);
     }
 
-    /// Returns the events since the last call, oldest first. Returns nothing if recording is off.
+    /// Returns the cluster events since the last call, oldest first. Returns nothing if recording
+    /// is off.
     pub fn take_events(&mut self, now: Now) -> Vec<ClusterEvent> {
         self.changes
             .take_events(&self.cluster, self.last_now.mono, now)
@@ -226,6 +251,8 @@ impl Core {
         self.handle_timers(now);
         self.run_to_fixpoint(now);
 
+        // After a change, anti-entropy returns to its normal rate. The leader or the voters may be
+        // others now, whose lease messages serve the failure detector as heartbeats.
         if self.changes.count() != change_count {
             self.anti_entropy.record_activity(now.mono);
             self.cluster.update_heartbeat_peers(now.mono);
@@ -290,10 +317,14 @@ impl Core {
     /// 6. Permit and commit requests come before the leader, which can then respond to its own
     ///    requests in this pass.
     /// 7. The leader commits writes, plans and grants permits. Without a leader, this node may
-    ///    start provisional replicas.
+    ///    start provisional replicas. The node then ends its wait for current records if it can,
+    ///    and requests the keys that its tasks lack.
     /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for
     ///    the latest table version, so that version must already reflect the received records.
     /// 9. Replies come after the routes, because they report port conflicts.
+    ///
+    /// After the last pass, the transport receives the bans of removed nodes and the changes of the
+    /// member list.
     ///
     /// The order also determines the sequence of effects and random draws. Changing the order
     /// changes every simulator run, so recorded seeds no longer reproduce their failures.
@@ -404,6 +435,10 @@ impl Core {
 
     /// Sends the permit request, the commit requests and the traffic counts that are due. Returns
     /// true if it sent a permit request.
+    ///
+    /// Only that counts as progress. If this node is the leader, it may respond at once with its
+    /// leadership id, and the next pass must repeat the request with that id. The leader handles
+    /// the other messages in step 7 of the same pass.
     fn send_to_leader(&mut self, now: Now) -> bool {
         let permit_request =
             self.permits
@@ -437,7 +472,8 @@ impl Core {
         deadline <= now || self.has_current_records()
     }
 
-    /// Returns true if this node has caught up since it started, or is the only member.
+    /// Returns true if this node's records are recent enough to start containers from. That is so
+    /// after anti-entropy with a full node, on a leader that has caught up, and on the only member.
     fn has_current_records(&self) -> bool {
         if self.is_synchronized || self.leader.is_ready() {
             return true;
@@ -467,14 +503,19 @@ impl Core {
     }
 
     /// Runs the timers that are due, except for those that [`Core::make_decisions`] checks.
+    ///
+    /// The housekeeping timer covers two steps: [`Core::write_periodic_records`] and
+    /// [`Core::run_housekeeping`]. As in [`Core::run_to_fixpoint`], changing the order of the steps
+    /// changes every simulator run.
     fn handle_timers(&mut self, now: Now) {
         let is_housekeeping_due = self.housekeeping.deadline() <= now.mono;
         if is_housekeeping_due {
             self.write_periodic_records(now);
         }
-        let has_pending_writes = !self.pending_writes.is_empty();
-
         self.handle_component_deadlines(now);
+
+        // Anti-entropy does not slow down, and a removed node does not exit, while a write waits.
+        let has_pending_writes = !self.pending_writes.is_empty();
         if self.anti_entropy.deadline() <= now.mono {
             self.start_anti_entropy_round(has_pending_writes, now.mono);
         }
@@ -493,7 +534,8 @@ impl Core {
 
     /// Brings this node's disk pressure record and its audit entries up to date.
     fn write_periodic_records(&mut self, now: Now) {
-        // The stored record may predate a restore of the disk.
+        // After this node's disk was restored from a snapshot, other nodes can send it a version of
+        // the record that it wrote and lost. Replace that version if it is not the current state.
         self.disk_monitor.write(&mut self.cluster, now);
 
         for (leader, request) in self.audit.store_outcomes(&mut self.cluster, now) {
@@ -524,6 +566,7 @@ impl Core {
         let mut awaited: Vec<NodeId> = self.pending_writes.awaited_voters(&self.cluster).collect();
         awaited.extend(self.leader.lagging_voters(&self.cluster));
 
+        // A worker is ahead if it has a record that the full nodes lack.
         let has_unreplicated_records = has_pending_writes || self.resync.is_ahead();
         let ClusterState { store, members, .. } = &mut self.cluster;
         self.anti_entropy.start_round(
@@ -541,6 +584,9 @@ impl Core {
         self.housekeeping
             .run(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
 
+        // An orphan is a container without a task record. The record may only be late, so the
+        // container is stopped only if this node still lacks it when it is in sync after a grace
+        // period.
         let orphans = &mut self.housekeeping.orphans;
         if self.leader.is_ready() {
             orphans.mark_in_sync(&self.cluster, now.mono);
@@ -561,7 +607,7 @@ impl Core {
         }
 
         // Validation consumes the request, so it is described for the audit log first.
-        let description =
+        let audit_description =
             actor.and_then(|actor| requests::Description::new(&request, actor, &self.cluster));
         let mut write = match requests::validate(request, &mut self.cluster, &self.outbox, now) {
             Ok(write) => write,
@@ -578,8 +624,8 @@ impl Core {
             None => {}
         }
 
-        if let Some(description) = description {
-            description.attach(&mut write, &mut self.cluster, now);
+        if let Some(audit_description) = audit_description {
+            audit_description.attach(&mut write, &mut self.cluster, now);
         }
         let audit_entry = write.audit_entry.as_ref().map(|entry| entry.id);
         let applied = write.apply(id, &mut self.cluster.store, now);
@@ -625,6 +671,8 @@ impl Core {
                 self.description
                     .set_blocked_ports(ports, store, specs, &mut self.outbox, now);
             }
+            // With direct ports, nodes forward to each other's published ports. A firewall can
+            // block that.
             MeshEvent::DirectPortsBlocked(ports) => {
                 self.routes
                     .set_blocked_direct_ports(ports, &self.cluster, &mut self.outbox);

@@ -151,7 +151,7 @@ impl Core {
                 task,
                 deregistered_everywhere,
             } => {
-                self.outbox.push_now(Effect::AwaitDrained {
+                self.outbox.push_now(Effect::AwaitMeshDrained {
                     task,
                     deregistered_everywhere,
                 });

@@ -165,7 +165,7 @@ impl TraceRecorder {
     pub fn on_effect(&mut self, effect: &Effect, now: Now) -> Option<TraceEntry> {
         let event = match effect {
             // A table is traced only once the data plane has applied it.
-            Effect::Publish { version, table } => {
+            Effect::UpdateRoutes { version, table } => {
                 let tasks = table
                     .ports
                     .values()

@@ -1,4 +1,7 @@
 //! Authorization of dashboard requests.
+//!
+//! The *dashboard token* is the secret in the link that `peer dashboard` prints, and permits
+//! everything. The *metrics token* permits only `/metrics`.
 
 use axum::http::HeaderMap;
 use axum::http::StatusCode;
@@ -9,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// Checks the bearer token of dashboard requests.
 pub struct Authorizer {
-    loopback: bool,
+    listens_on_loopback: bool,
     token: String,
 }
 
@@ -17,7 +20,7 @@ impl Authorizer {
     /// Creates an authorizer for a dashboard that listens on `addr`.
     pub fn new(addr: SocketAddr, token: String) -> Self {
         Self {
-            loopback: addr.ip().is_loopback(),
+            listens_on_loopback: addr.ip().is_loopback(),
             token,
         }
     }
@@ -25,12 +28,12 @@ impl Authorizer {
     /// Authorizes a read. The token is optional only if both the listener and the `Host` header are
     /// loopback.
     pub fn authorize_read(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        if self.has_valid_token(headers)? {
+        if self.verify_token_if_sent(headers)? {
             return Ok(());
         }
 
         // Checking the `Host` header blocks DNS rebinding attacks from other web sites.
-        if self.loopback && host_is_loopback(headers) {
+        if self.listens_on_loopback && host_is_loopback(headers) {
             return Ok(());
         }
 
@@ -38,6 +41,7 @@ impl Authorizer {
     }
 
     /// Authorizes a scrape: any permitted read, or a request with the metrics token.
+    /// `has_metrics_token` is true if the caller has verified that the request carries it.
     pub fn authorize_metrics(
         &self,
         headers: &HeaderMap,
@@ -55,19 +59,19 @@ impl Authorizer {
 
     /// Authorizes a change, or a read of sensitive data. The token is always required.
     pub fn require_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        if !self.has_valid_token(headers)? {
+        if !self.verify_token_if_sent(headers)? {
             return Err(unauthorized("for this operation"));
         }
         Ok(())
     }
 
-    /// Returns false if the request has no token. A wrong token is an error even if no token is
-    /// required.
-    fn has_valid_token(&self, headers: &HeaderMap) -> Result<bool, ApiError> {
+    /// Returns true if the request has the dashboard token, and false if it has no token. A wrong
+    /// token is an error even if no token is required.
+    fn verify_token_if_sent(&self, headers: &HeaderMap) -> Result<bool, ApiError> {
         if !headers.contains_key(AUTHORIZATION) {
             return Ok(false);
         }
-        if !has_token(headers, &self.token) {
+        if !bearer_token_equals(headers, &self.token) {
             return Err(unauthorized("and the one provided is wrong"));
         }
         Ok(true)
@@ -84,7 +88,8 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
         .map(str::trim)
 }
 
-fn has_token(headers: &HeaderMap, token: &str) -> bool {
+/// Returns true if the request's bearer token is `token`. The comparison takes constant time.
+fn bearer_token_equals(headers: &HeaderMap, token: &str) -> bool {
     bearer_token(headers).is_some_and(|sent| same_secret(sent, token))
 }
 
@@ -96,6 +101,7 @@ fn unauthorized(detail: &str) -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, text)
 }
 
+/// Returns true if the `Host` header names `localhost` or a loopback address.
 fn host_is_loopback(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(HOST).and_then(|h| h.to_str().ok()) else {
         return false;

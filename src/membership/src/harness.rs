@@ -2,6 +2,11 @@
 //!
 //! It has seeded latency and loss, partitions, crashes and stalls. Messages are sent in encoded
 //! form. A stream survives packet loss, at the cost of a retransmission delay, but not a partition.
+//!
+//! The *hub* stands for the leader, whose lease renewals are the heartbeats of a real cluster.
+//!
+//! The [crate's documentation](crate#terms) defines *generation*, *incarnation*, *rejoin*,
+//! *heartbeat* and *worker*.
 
 use super::{Config, HeartbeatPeers, Membership, Output};
 use peer_model::ids::NodeId;
@@ -24,6 +29,16 @@ pub const MS: Duration = Duration::from_millis(1);
 /// How often the hub exchanges heartbeats with all other nodes.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_250);
 
+/// The size of the largest datagram that fits in one packet of a new QUIC connection.
+const MAX_DATAGRAM_BYTES: usize = 1_160;
+
+/// Returns the stand-in for a renewal of the lease. Any message of another protocol would do,
+/// because membership only records that it has arrived.
+fn heartbeat() -> Message {
+    Message::HashMatch { hash: 0 }
+}
+
+/// Something that happens to one node.
 enum Event {
     Deliver { from: usize, bytes: Vec<u8> },
     Wake,
@@ -37,7 +52,8 @@ pub struct Node {
     up: bool,
     stalled_until: MonoTime,
     next_wake: Option<MonoTime>,
-    /// The persisted generation.
+    /// The persisted generation. It increases with every restart, and with every rejoin of a
+    /// running node.
     pub generation: u64,
     /// How many times the node has rejoined.
     pub rejoins: u32,
@@ -196,6 +212,8 @@ impl Sim {
                     HeartbeatPeers {
                         nodes,
                         interval: HEARTBEAT_INTERVAL,
+                        // This describes the cluster, not this node's peers: every node exchanges
+                        // heartbeats with some node.
                         covers_all_members: true,
                     },
                     now,
@@ -205,7 +223,8 @@ impl Sim {
         self.push(self.now, hub, Event::Heartbeat);
     }
 
-    /// Makes all nodes from index `first` on workers.
+    /// Makes all nodes from index `first` on workers. Other nodes then do not trust their reports
+    /// about third nodes, and gossip does not spread through them.
     pub fn set_workers(&mut self, first: usize) {
         self.workers = (first..self.nodes.len()).collect();
         for node in &mut self.nodes {
@@ -305,6 +324,7 @@ impl Sim {
         done(self)
     }
 
+    /// Runs the next event. A crashed node loses it, and a stalled node gets it later.
     fn step(&mut self) {
         let Some(((at, _), (i, event))) = self.events.pop_first() else {
             return;
@@ -339,54 +359,63 @@ impl Sim {
             Event::Heartbeat => {
                 self.push(at + HEARTBEAT_INTERVAL, i, Event::Heartbeat);
                 for to in (0..self.nodes.len()).filter(|to| *to != i) {
-                    self.send(i, to, &Message::HashMatch { hash: 0 }, false);
+                    self.send(i, to, &heartbeat(), false);
                 }
             }
-            Event::Deliver { from, bytes } => {
-                let message = codec::decode(&bytes, MAX_MESSAGE_BYTES).unwrap();
-                node.membership.record_message(id(from), at);
-                match message {
-                    Message::HashMatch { .. } if self.hub == Some(from) => {
-                        self.send(i, from, &Message::HashMatch { hash: 0 }, false)
-                    }
-                    Message::HashMatch { .. } => {}
-                    Message::Gossip(packet) => node.membership.handle_gossip(id(from), &packet, at),
-                    Message::Members {
-                        members,
-                        reply_requested: reply,
-                    } => {
-                        node.membership.handle_members(id(from), members, reply, at);
-                    }
-                    Message::MemberHashes { buckets } => {
-                        node.membership.handle_members_hash(id(from), &buckets, at)
-                    }
-                    Message::MemberBuckets {
-                        bucket_count,
-                        buckets,
-                        members,
-                        reply_requested: reply,
-                    } => {
-                        let part = super::MembersPart {
-                            bucket_count,
-                            buckets,
-                            members,
-                            reply,
-                        };
-                        node.membership.handle_members_part(id(from), part, at);
-                    }
-                    Message::Leaving => node.membership.handle_leaving(id(from), at),
-                    _ => unreachable!(),
-                }
-            }
+            Event::Deliver { from, bytes } => self.deliver(from, i, &bytes),
         }
         self.drain(i);
     }
 
+    /// Passes a message from the node `from` to the node `i`, which answers the hub's heartbeats.
+    fn deliver(&mut self, from: usize, i: usize, bytes: &[u8]) {
+        let at = self.now;
+        let node = &mut self.nodes[i];
+        let message = codec::decode(bytes, MAX_MESSAGE_BYTES).unwrap();
+        node.membership.record_message(id(from), at);
+
+        match message {
+            Message::HashMatch { .. } if self.hub == Some(from) => {
+                self.send(i, from, &heartbeat(), false)
+            }
+            Message::HashMatch { .. } => {}
+            Message::Gossip(packet) => node.membership.handle_gossip(id(from), &packet, at),
+            Message::Members {
+                members,
+                reply_requested: reply,
+            } => {
+                node.membership.handle_members(id(from), members, reply, at);
+            }
+            Message::MemberHashes { buckets } => {
+                node.membership.handle_members_hash(id(from), &buckets, at)
+            }
+            Message::MemberBuckets {
+                bucket_count,
+                buckets,
+                members,
+                reply_requested: reply,
+            } => {
+                let part = super::MembersPart {
+                    bucket_count,
+                    buckets,
+                    members,
+                    reply,
+                };
+                node.membership.handle_members_part(id(from), part, at);
+            }
+            Message::Leaving => node.membership.handle_leaving(id(from), at),
+            _ => unreachable!(),
+        }
+    }
+
+    /// Schedules an event for the node `i`. Events with the same time run in the order of the
+    /// calls.
     fn push(&mut self, at: MonoTime, i: usize, event: Event) {
         self.serial += 1;
         self.events.insert((at, self.serial), (i, event));
     }
 
+    /// Executes the outputs of the node `i`, and schedules its next wakeup.
     fn drain(&mut self, i: usize) {
         while let Some(output) = self.nodes[i].membership.poll_output() {
             match output {
@@ -437,6 +466,8 @@ impl Sim {
         }
     }
 
+    /// Schedules the delivery of a message, unless it is lost. With `datagram`, packet loss drops
+    /// the message. Otherwise it uses a stream, and packet loss only delays it.
     fn send(&mut self, from: usize, to: usize, message: &Message, datagram: bool) {
         let bytes = codec::encode(message);
         self.packets += 1;
@@ -444,7 +475,7 @@ impl Sim {
         let mut delay =
             self.extra_latency + Duration::from_micros(self.rng.random_range(200..1_500));
         if datagram {
-            assert!(bytes.len() <= 1_160, "does not fit a datagram");
+            assert!(bytes.len() <= MAX_DATAGRAM_BYTES, "does not fit a datagram");
             if self.loss > 0.0 && self.rng.random_bool(self.loss) {
                 return;
             }
@@ -453,10 +484,7 @@ impl Sim {
                 delay += 100 * MS;
             }
         }
-        if self.side[from] == self.side[to]
-            && to < self.nodes.len()
-            && !self.cut.contains(&(from, to))
-        {
+        if self.side[from] == self.side[to] && !self.cut.contains(&(from, to)) {
             let at = self.now + delay;
             self.push(at, to, Event::Deliver { from, bytes });
         }

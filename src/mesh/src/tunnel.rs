@@ -4,9 +4,13 @@
 //! certificates. It starts with a header that contains the kind, the task and the target port. The
 //! receiving node connects to the replica and responds with one status byte. It connects only to
 //! published targets of its own replicas, regardless of the header.
+//!
+//! This is not the WireGuard or VXLAN tunnel of the cluster network.
+//!
+//! The [crate's documentation](crate#terms) defines *target*, *deregistered* and *drain*.
 
 use super::copy::{configure_socket, copy, reset_on_close};
-use super::routing::RoutingState;
+use super::routing::{RoutingState, TrackedConnection};
 use super::udp_framing;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
@@ -145,32 +149,69 @@ where
     };
     let (task, target_port) = decode_header(header);
 
+    // `tracked` is not a socket. It counts the tunnel as an open connection of the replica until it
+    // is dropped.
     let target = (kind.protocol(), target_port);
-    let Some((address, connection)) = routing.admit_tunnel(task, target) else {
+    let Some((address, tracked)) = routing.admit_tunnel(task, target) else {
         let _ = send.write_u8(STATUS_NOT_FOUND).await;
         return Ok(());
     };
-    connection.set_blocks_drain(kind == TunnelKind::Requests);
+
+    // Every tunnel delays the replica's drain while it has traffic. An HTTP tunnel must also do so
+    // while it is idle, because the replica may still be computing a response.
+    tracked.set_blocks_drain(kind == TunnelKind::Requests);
 
     if kind == TunnelKind::Datagrams {
-        let Ok(socket) = udp_framing::connect(address).await else {
-            let _ = send.write_u8(STATUS_REFUSED).await;
-            return Ok(());
-        };
-        if send.write_u8(STATUS_CONNECTED).await.is_err() {
-            return Ok(());
-        }
+        let replica_removed = routing.wait_for_local_removal(task, target);
+        serve_udp(address, tracked, replica_removed, &stop, send, recv).await
+    } else {
+        serve_tcp(address, tracked, &stop, send, recv).await
+    }
+}
 
-        let result = tokio::select! {
-            result = udp_framing::relay(&connection, &socket, &mut send, &mut recv) => result,
-            () = routing.wait_for_local_removal(task, target) => {
-                Err(io::ErrorKind::NotConnected.into())
-            }
-            () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
-        };
-        return result.map_err(|_| send);
+/// Connects to the replica's UDP `address`, sends the status byte, and relays datagrams. UDP has no
+/// close, so the relay also ends when `replica_removed` completes. See [`serve`] for the error.
+async fn serve_udp<S, R>(
+    address: SocketAddr,
+    tracked: TrackedConnection,
+    replica_removed: impl Future<Output = ()>,
+    stop: &CancellationToken,
+    mut send: S,
+    mut recv: R,
+) -> Result<(), S>
+where
+    S: AsyncWrite + Unpin,
+    R: AsyncRead + Unpin,
+{
+    let Ok(socket) = udp_framing::connect(address).await else {
+        let _ = send.write_u8(STATUS_REFUSED).await;
+        return Ok(());
+    };
+    if send.write_u8(STATUS_CONNECTED).await.is_err() {
+        return Ok(());
     }
 
+    let result = tokio::select! {
+        result = udp_framing::relay(&tracked, &socket, &mut send, &mut recv) => result,
+        () = replica_removed => Err(io::ErrorKind::NotConnected.into()),
+        () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+    };
+    result.map_err(|_| send)
+}
+
+/// Connects to the replica's TCP `address`, sends the status byte, and copies in both directions.
+/// See [`serve`] for the error.
+async fn serve_tcp<S, R>(
+    address: SocketAddr,
+    tracked: TrackedConnection,
+    stop: &CancellationToken,
+    mut send: S,
+    recv: R,
+) -> Result<(), S>
+where
+    S: AsyncWrite + Unpin,
+    R: AsyncRead + Unpin,
+{
     let Ok(Ok(mut replica)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await else {
         let _ = send.write_u8(STATUS_REFUSED).await;
         return Ok(());
@@ -182,10 +223,11 @@ where
 
     let mut tunnel = tokio::io::join(recv, send);
     let copied = tokio::select! {
-        copied = copy(connection, &mut tunnel, &mut replica) => copied,
+        copied = copy(tracked, &mut tunnel, &mut replica) => copied,
         () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
     if copied.is_err() {
+        // The replica gets a TCP reset instead of a FIN, so it does not accept truncated data.
         reset_on_close(&replica);
         let (_, send) = tunnel.into_inner();
         return Err(send);

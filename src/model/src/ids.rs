@@ -24,6 +24,7 @@ const NAME_MASK: u128 = (1 << NAME_BITS) - 1;
 #[error("invalid id {0:?}: expected {ID_TEXT_LEN} characters from 0-9 and a-z")]
 pub struct InvalidId(String);
 
+/// Writes the text form of an id, padded with zeros.
 fn write_base36(mut value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     // Convert 12 digits at a time. They fit in 64 bits, and 64-bit division is much faster.
     const CHUNK_BASE: u128 = 36u128.pow(12);
@@ -42,6 +43,7 @@ fn write_base36(mut value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     f.pad(std::str::from_utf8(&text).unwrap_or_default())
 }
 
+/// Parses the text form of an id.
 fn read_base36(text: &str) -> Result<u128, InvalidId> {
     let invalid = || InvalidId(text.chars().take(64).collect());
     if text.len() != ID_TEXT_LEN {
@@ -66,8 +68,10 @@ fn read_base36(text: &str) -> Result<u128, InvalidId> {
 /// Reinterprets an id as two `f64` values for fast binary encoding.
 ///
 /// bincode writes an `f64` as one 8-byte block, but it writes a `[u8; 16]` byte by byte, which cost
-/// a busy agent about 8% of its CPU time. The encoded bytes are the same as for a big-endian
-/// `[u8; 16]`. No arithmetic is done on the values, so NaN bit patterns are preserved.
+/// a busy agent about 8% of its CPU time. Two `u64` values would not do, because bincode gives
+/// integers a variable length. It writes an `f64` in little-endian order, so the bytes are swapped
+/// first. The encoded bytes are then the same as for a big-endian `[u8; 16]`. No arithmetic is done
+/// on the values, so NaN bit patterns are preserved.
 fn to_f64_pair(id: u128) -> (f64, f64) {
     let half = |bits: u128| f64::from_bits((bits as u64).swap_bytes());
     (half(id >> 64), half(id))

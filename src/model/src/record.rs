@@ -1,8 +1,40 @@
 //! Replicated records.
 //!
 //! A record has a key, a value or a tombstone, a stamp that orders the versions of the key, and a
-//! sequence number that replication uses. Each key has one kind of writer: a node, the leader or
-//! operators (see ARCHITECTURE.md).
+//! sequence number that replication uses. A *tombstone* marks its key as deleted. Every node keeps
+//! the version with the highest stamp.
+//!
+//! # Writers
+//!
+//! Each kind of key has one [`Writer`], which selects how its versions are ordered:
+//!
+//! - A key of a *node* gets its values only from that node, with the current time and no term.
+//! - A key of the *leader* is written under its term, so a later leader's version wins.
+//! - An *ordered* key is written by operators through any node, as described below. The leader and
+//!   the founder write some of these keys too, in the role of an operator.
+//! - The remaining keys are unique and their records are immutable, so any node may write them.
+//!
+//! # The life of an ordered key
+//!
+//! - **Proposal.** The node that accepts an operator's write stamps it directly above the version
+//!   that it is based on: with the same term and time, and the counter increased by one. The
+//!   write's real time is in its *lineage*, the list of the latest writes that led to this version.
+//! - **Confirmation.** The leader writes the proposal again, with its own term, the current time
+//!   and a counter of zero. That stamp is above all proposals that are based on older versions, so
+//!   an outdated write loses on every node.
+//! - **Deletion.** A tombstone is proposed and confirmed in the same way.
+//! - **Release.** Nodes collect old tombstones at different times. A node that has done so stamps a
+//!   new object of the same name from zero, which would lose on a node that still has the
+//!   tombstone. The leader therefore first replaces the tombstone with a *release*: another
+//!   tombstone, which loses to such a proposal. It releases the key for reuse, and is unrelated to
+//!   a canary release or a release of the software.
+//!
+//! # Other terms
+//!
+//! In this module, the *generation* of a log is one run of an agent. Cluster keys and join tokens
+//! have generations too, which count their rotations. The [crate's documentation](crate#terms)
+//! defines *leader*, *founder*, *full node*, *provisional task*, *binding*, *admission* and
+//! *cluster key*.
 
 use crate::access::{ApiCa, ApiClient};
 use crate::audit::AuditEntry;
@@ -28,6 +60,10 @@ use std::collections::BTreeSet;
 ///
 /// The upper 48 bits are wall-clock milliseconds. The lower 16 bits are a counter within one
 /// millisecond. The API reports it as Docker's `Version.Index` for objects that operators write.
+///
+/// Two uses give the counter another meaning. In a [`RevisionId`] it is the revision's number. In
+/// the stamp of an ordered key it is zero for a confirmed version, and counts the proposals that
+/// were made on top of that version.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -52,8 +88,8 @@ impl Hlc {
 
 /// A leader's term, which is also its ballot in the lease protocol.
 ///
-/// It acts as a fencing token: records from a later term replace records from an earlier term.
-/// Records that nodes write have [`Term::ZERO`].
+/// It acts as a fencing token: records from a later term replace records from an earlier term. A
+/// node's records about itself have [`Term::ZERO`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Term {
     /// Election round.
@@ -63,7 +99,8 @@ pub struct Term {
 }
 
 impl Term {
-    /// The term of records that no leader has written. It is lower than all other terms.
+    /// The term of a version that no leader has written under its term, and that is not based on
+    /// such a version. It is lower than all other terms.
     pub const ZERO: Term = Term {
         round: 0,
         node: NodeId::from_u128(0),
@@ -73,9 +110,11 @@ impl Term {
 /// Orders the versions of one key: by term, then by timestamp, then by author.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp {
-    /// The leader's term, or [`Term::ZERO`].
+    /// The term of the leader that wrote the version, or [`Term::ZERO`]. A proposal and a release
+    /// have the term of the version that they are based on.
     pub term: Term,
-    /// When the version was written.
+    /// When the version was written. A proposal and a release have the time of the version that
+    /// they are based on. See [`Record::latest_timestamp`].
     pub hlc: Hlc,
     /// The node that wrote the version.
     pub author: NodeId,
@@ -101,6 +140,9 @@ impl RevisionId {
 }
 
 /// The key of a replicated record.
+///
+/// `remote = "Self"` makes serde derive inherent functions and not the traits.
+/// [`crate::wire::envelope`] implements the traits, and uses those functions only for JSON.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub enum Key {
@@ -138,7 +180,7 @@ pub enum Key {
     Subnet(ObjectId),
     /// The virtual IPs of a service. Written by the leader.
     VirtualIps(ServiceId),
-    /// The address blocks of a node. Written by the leader.
+    /// The address ranges that a node may use by itself on cluster networks. Written by the leader.
     NodeBlocks(NodeId),
     /// A node's standalone containers on cluster networks. Written by that node.
     Attachments(NodeId),
@@ -168,7 +210,8 @@ pub enum Key {
     /// What has replaced the built-in ingress network. Written by operators.
     IngressNetwork,
     /// An immutable list of removed nodes, which outlives their other records. Written by the
-    /// leader. The key is unique, so the record needs no term.
+    /// leader. Each list has a new key, so there are no competing versions that a term would have
+    /// to order.
     RemovedNodes(WriteId),
     /// A node's entry in the list of members. The leader creates it, and operators change its role.
     Admission(NodeId),
@@ -181,7 +224,8 @@ pub enum Key {
     /// One cluster key. The record is immutable. Written by the founder and by the leader.
     ClusterKey(KeyId),
     /// A cluster key for a node that became a full node after the key was created. Written by the
-    /// leader, or by another full node for the leader.
+    /// leader. If the leader is the node that lacks the key, another full node writes it on
+    /// request.
     KeyGrant(KeyId, NodeId),
     /// The pushed image with this name and tag. Written by operators.
     PushedImage(String),
@@ -196,7 +240,8 @@ pub enum Key {
 /// The value of a replicated record.
 ///
 /// See [`crate::wire::envelope`] for the encoding and for the changes that it allows. The derived
-/// encoding is only for traces.
+/// encoding is only for traces, the JSON logs from which tests check the invariants of a real
+/// agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Value {
     /// Value of [`Key::Cluster`].
@@ -297,8 +342,8 @@ pub struct Record {
     /// Sequence number assigned by `stamp.author`. The upper 32 bits are the author's generation.
     /// The lower 32 bits count the writes of that generation, from 1 and without gaps.
     pub seq: u64,
-    /// The operators' writes that led to this version. If it is not empty, the record is either a
-    /// proposal or a confirmed version.
+    /// The operators' writes that led to this version. If it is not empty, the record is a
+    /// proposal, a confirmed version or a release.
     pub lineage: Lineage,
 }
 
@@ -355,7 +400,9 @@ impl Record {
         known + unknown
     }
 
-    /// Returns the latest time in the record.
+    /// Returns when this version was really written, for advancing the local clock and for the age
+    /// of a tombstone. That is the stamp's time, except for a proposal or a release, whose lineage
+    /// has it.
     pub fn latest_timestamp(&self) -> Hlc {
         self.stamp.hlc.max(self.write_id().hlc)
     }
@@ -369,8 +416,13 @@ impl Record {
         is_operator_write && has_leader_stamp && !self.is_release()
     }
 
-    /// Returns true if this record replaces a confirmed tombstone that every member has. It has
-    /// that tombstone's term and timestamp, and ends the history of the key.
+    /// Returns true if this is a release: the tombstone with which the leader replaces a confirmed
+    /// tombstone that every member has, so that the key can be created again. See [the module's
+    /// documentation](crate::record#the-life-of-an-ordered-key) for the reason.
+    ///
+    /// A marker at the head of the lineage identifies it. It has the old tombstone's term and
+    /// timestamp, and the store has two rules for it: a release wins that tie, and it loses to a
+    /// [proposal without a base](Record::is_initial_proposal) that creates the key again.
     pub fn is_release(&self) -> bool {
         self.lineage.head().is_some_and(WriteId::is_release)
     }
@@ -387,7 +439,7 @@ impl Record {
 
     /// Returns true if this is an operator's write that no leader has confirmed. Its stamp has the
     /// term and the timestamp of the version that it is based on, with the counter increased by
-    /// one.
+    /// one. It therefore replaces its base, but loses to every version that is confirmed later.
     pub fn is_proposal(&self) -> bool {
         !self.lineage.is_empty() && !self.is_confirmed() && !self.is_release()
     }
@@ -405,11 +457,15 @@ impl Record {
 
     /// Returns true if the leader made this version of an ordered key without an operator's
     /// request.
+    ///
+    /// No client waits for such a write. It is therefore not listed as a pending change, and not
+    /// reported as a conflict if it loses.
     pub fn is_automatic(&self) -> bool {
         match &self.value {
             Some(Value::Volume(binding)) => binding.is_automatic,
             Some(Value::Rebalance(rebalance)) => rebalance.is_automatic,
             Some(_) => false,
+            // Only the leader's garbage collection deletes a rebalancing.
             None => matches!(self.key, Key::Rebalance(_)),
         }
     }

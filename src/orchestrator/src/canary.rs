@@ -436,7 +436,7 @@ impl ServiceReconciler<'_> {
             return StepProgress::InProgress(format!("{share}; waiting for a canary task"));
         }
 
-        let requests = (self.input.assessment)(self.service.id, canary).canary_requests;
+        let requests = (self.input.assess_canary)(self.service.id, canary).canary_requests;
         let minimum = policy.min_requests;
         if step.percent > 0 && requests < minimum {
             let status = format!("{share}; waiting for at least {minimum} requests");
@@ -517,7 +517,7 @@ impl ServiceReconciler<'_> {
             });
         }
 
-        let assessment = (self.input.assessment)(self.service.id, canary);
+        let assessment = (self.input.assess_canary)(self.service.id, canary);
         let reason = if assessment.verdict.is_worse() && policy.analysis.is_some() {
             assessment.summary
         } else {

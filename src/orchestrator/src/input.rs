@@ -43,6 +43,8 @@ pub trait Records {
     /// Returns a volume's binding.
     fn volume(&self, name: &str) -> Option<&VolumeBinding>;
     /// Returns whether a secret or config is a template that is rendered separately for each task.
+    /// Such a file can give a slot an identity, so the orchestrator does not run two of its tasks
+    /// at once by its own choice.
     fn is_template(&self, file: &FileRef) -> bool;
 }
 
@@ -72,14 +74,15 @@ pub struct ReconcileInput<'a> {
     pub nodes: &'a BTreeMap<NodeId, NodeInfo>,
     /// Number of ended tasks to keep per slot.
     pub history_limit: usize,
-    /// Returns whether a previous leader wrote the task's record.
+    /// Returns whether a previous leader wrote the task's record. If such a task has no node, that
+    /// leader may have assigned one in a write that this node has not received.
     pub is_inherited: Box<dyn Fn(TaskId) -> bool + 'a>,
     /// Returns whether this leader has seen the current version of a volume's binding committed.
     pub is_binding_committed: Box<dyn Fn(&str) -> bool + 'a>,
     /// Returns why a new task with this spec cannot get its addresses, if that is known.
     pub address_shortage: AddressShortage<'a>,
     /// Returns the result of the traffic analysis for a service's active canary release.
-    pub assessment: Assessor<'a>,
+    pub assess_canary: Assessor<'a>,
     /// When to rebalance services without a request.
     pub rebalance_policy: RebalancePolicy,
     /// How long a node must have been ready before tasks are moved to it without a request.
@@ -89,18 +92,21 @@ pub struct ReconcileInput<'a> {
 /// The type of [`ReconcileInput::address_shortage`].
 pub type AddressShortage<'a> = Box<dyn Fn(&ServiceSpec) -> Option<String> + 'a>;
 
-/// The type of [`ReconcileInput::assessment`].
+/// The type of [`ReconcileInput::assess_canary`].
 pub type Assessor<'a> = Box<dyn Fn(ServiceId, &Canary) -> Assessment + 'a>;
 
 /// The result of the traffic analysis of a canary release.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Assessment {
-    /// The verdict. If it is worse, the release is rolled back.
+    /// How the new revision compares with the stable one. If [`Verdict::is_worse`] is true, the
+    /// release is rolled back.
     pub verdict: Verdict,
     /// One sentence that explains the verdict. It becomes part of the message of a rollback.
     pub summary: String,
-    /// The requests and connections that the new revision has had in the current step. It needs
-    /// to be exact only in its comparison with the policy's `min_requests`.
+    /// The requests and connections that the new revision has had in the current step. The
+    /// orchestrator only tests whether it has reached the policy's `min_requests`. The leader
+    /// therefore reports 0 before that and `min_requests` afterwards, so that not every request
+    /// causes a plan.
     pub canary_requests: u64,
 }
 

@@ -4,6 +4,11 @@
 //! service, and the [`Worklist`] has the due scopes and the timers. A *resync* makes all services
 //! due. A task's *reservation* is what it holds on its node, such as memory and host ports. The
 //! [crate's documentation](crate#terms) defines *slot*, *plan* and *run permit*.
+//!
+//! After a *mass failure*, in which more than a third of the nodes go down within a short window,
+//! the leader briefly *suspends* the replacement of their tasks, because the fault is more likely
+//! its own. A node whose engine is unreachable keeps its tasks for the *engine grace period*. A
+//! slot *awaits capacity* while no node has room for its task.
 
 use super::reservations::Reservations;
 use super::slot_index::{Mark, SlotIndex};
@@ -11,8 +16,8 @@ use super::soft_state::SoftState;
 use super::volumes::VolumeTable;
 use super::worklist::{Scope, Scopes, Worklist};
 use super::{
-    Change, PermitTable, Plan, PlanContext, ReconcileInput, ServiceReconciler, TaskFilter,
-    rebalance, task_reaper,
+    Change, NeedsAllSlots, PermitTable, Plan, PlanContext, ReconcileInput, ServiceReconciler,
+    TaskFilter, rebalance, task_reaper,
 };
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::service::Service;
@@ -31,12 +36,15 @@ const MAX_TASKS_PER_PLAN: usize = 5_000;
 /// the `*_changed` methods, including the changes that result from a plan.
 #[derive(Debug, Clone, Default)]
 pub struct Orchestrator {
+    /// The timers of tasks and nodes, and the run permits. The other fields only record which work
+    /// is due, or cache what the records contain.
     soft_state: SoftState,
     changes: InputChanges,
     /// When all services are due again. `None` if they are due now.
     resync_at: Option<MonoTime>,
     worklist: Worklist,
     reservations: Reservations,
+    /// For each service, its totals and the slots in each state. Such a state is a [`Mark`].
     indexes: BTreeMap<ServiceId, SlotIndex>,
     /// The services that have a slot with [`Mark::AwaitsCapacity`].
     awaiting_capacity: BTreeSet<ServiceId>,
@@ -122,7 +130,7 @@ impl Orchestrator {
 
         plan.wake_at = earlier_deadline(
             self.worklist.deadline(now.mono),
-            self.soft_state.next_engine_loss(now.mono),
+            self.soft_state.next_engine_grace_end(now.mono),
         );
 
         // The caller may drop a change without a write. Its reservation must then be released.
@@ -163,6 +171,8 @@ impl Orchestrator {
 
             let Some(service) = input.records.service(id) else {
                 self.indexes.remove(&id);
+                // The service was removed. Drop its timer for a rollback revision that has not
+                // arrived, and remove its remaining tasks.
                 soft_state.forget_missing_rollback_target(id);
                 task_reaper::reap_orphans(id, &scope, soft_state, &mut context, plan);
                 continue;
@@ -192,24 +202,31 @@ impl Orchestrator {
             }
         }
 
+        // Add the changed bindings of volumes to the plan, and list those that must be committed
+        // before a task can start.
         plan.awaited_volumes = context.volumes.finish(&mut plan.changes);
         changed_services
     }
 
     /// Returns when [`Orchestrator::reconcile`] must run to check for automatic rebalancing.
+    /// [`Plan::wake_at`] does not include this periodic check, so the caller must wake at the
+    /// earlier of the two times.
     pub fn next_rebalance_check(&self) -> MonoTime {
         self.soft_state.next_rebalance_check()
     }
 
-    /// Updates the state of the nodes. Returns true if all services must be reconciled.
+    /// Updates the timers of the nodes if a resync is due. Returns true if all services must be
+    /// reconciled: if a resync is due, or if the suspension after a mass failure has begun, moved
+    /// or ended.
     fn observe_nodes(&mut self, input: &ReconcileInput, now: MonoTime) -> bool {
         let is_resync_due = self.resync_at.is_none_or(|at| at <= now);
         if is_resync_due {
             self.soft_state.observe_nodes(input.nodes, now);
         }
 
-        // The suspension can end earlier than the slots' timers, because old failures leave its
-        // window.
+        // A suspended slot has a timer for the end of the suspension. That end can come earlier,
+        // when old failures leave the window and the rest are no mass failure. The slots must then
+        // not wait for their timers.
         let suspension_changed = self
             .soft_state
             .update_reschedule_suspension(input.nodes, now);
@@ -264,6 +281,9 @@ impl Orchestrator {
         }
         self.worklist.expire_timers(now);
 
+        // The table reads these bindings only to end the holds whose coordinating node is gone. A
+        // change of a node causes a resync, so otherwise only a changed binding can have such a
+        // hold. All other lookups use the records.
         if is_resync {
             VolumeTable::new(records.volumes(), input.nodes)
         } else {
@@ -274,10 +294,11 @@ impl Orchestrator {
 
     /// Rebuilds the reservations and the timers of all tasks, and makes all services due.
     fn resync(&mut self, input: &ReconcileInput, now: MonoTime) {
-        // The loss of an engine affects all services, like any other change of a node.
+        // When an engine's grace period ends, its node counts as lost. That affects all services,
+        // like any other change of a node.
         self.resync_at = earlier_deadline(
             Some(now + RESYNC_INTERVAL),
-            self.soft_state.next_engine_loss(now),
+            self.soft_state.next_engine_grace_end(now),
         );
         self.reservations = Reservations::new(input);
         self.soft_state.observe_all_tasks(input.records, now);
@@ -297,6 +318,8 @@ impl Orchestrator {
     /// Makes the slots with [`Mark::AwaitsCapacity`] due if their capacity has changed.
     fn enqueue_slots_awaiting_capacity(&mut self) {
         let capacity = self.reservations.take_changes();
+        // Any service may use the memory, CPUs or host ports that were released. A change in the
+        // number of a service's tasks on a node matters only to that service.
         let affected = if capacity.is_shared {
             &self.awaiting_capacity
         } else {
@@ -337,8 +360,10 @@ fn reconcile_service(
 ) {
     for scope in [scope, Scope::All] {
         let reconciler = ServiceReconciler::new(service, scope, index, context);
-        if reconciler.run(soft_state, new_id, plan).is_ok() {
+
+        // The error leaves the plan unchanged, and cannot occur with all slots in scope.
+        let Err(NeedsAllSlots) = reconciler.run(soft_state, new_id, plan) else {
             return;
-        }
+        };
     }
 }

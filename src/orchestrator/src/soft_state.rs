@@ -400,7 +400,7 @@ impl SoftState {
     }
 
     /// Returns the next time at which an unreachable engine's grace period expires.
-    pub(super) fn next_engine_loss(&self, now: MonoTime) -> Option<MonoTime> {
+    pub(super) fn next_engine_grace_end(&self, now: MonoTime) -> Option<MonoTime> {
         self.engine_down
             .values()
             .map(|since| *since + ENGINE_GRACE)

@@ -308,7 +308,7 @@ impl Harness {
             is_inherited: Box::new(|_| false),
             is_binding_committed: Box::new(|name| self.placement.volumes[name].1),
             address_shortage: Box::new(|_| None),
-            assessment: Box::new(|_, _| self.assessment.clone()),
+            assess_canary: Box::new(|_, _| self.assessment.clone()),
             rebalance_policy: self.placement.policy,
             rebalance_delay: peer_model::limits::REBALANCE_DELAY,
         }

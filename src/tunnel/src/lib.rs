@@ -6,6 +6,11 @@
 //!
 //! Every part caches what it has installed and applies only the difference to the desired state.
 //! After an error or a restart it first reloads that cache from the kernel.
+//!
+//! The *router* is the network namespace that connects a node's bridges to other nodes. A *peer* is
+//! another node that may use the tunnel. The *port sharing rules* are the nftables rules above.
+//! They distinguish the tunnel's packets from the agent's QUIC packets by the first bytes of the
+//! payload, as `port_sharing` describes.
 
 #![cfg(target_os = "linux")]
 #![allow(
@@ -129,7 +134,9 @@ impl DesiredState {
         down.chain(live).map(|(node, peer)| (*node, peer))
     }
 
-    /// Returns the routes into the tunnel. A prefix has one only if its node is a reachable peer.
+    /// Returns the routes into the tunnel. A prefix has one only if its node is a peer and, for
+    /// VXLAN, has an IPv4 address. A peer that is down keeps its routes, because its containers may
+    /// still run.
     fn tunnel_routes(&self, transport: Transport) -> BTreeMap<Ipv4Net, Route> {
         let mut routes = BTreeMap::new();
         for (prefix, node) in &self.routes {
@@ -363,6 +370,8 @@ struct BackendUpdate<'a> {
 }
 
 impl BackendUpdate<'_> {
+    /// Updates WireGuard in the kernel. The device sends as soon as it has peers, so the rules come
+    /// before them.
     async fn apply_to_kernel(&mut self, kernel: &mut KernelWireGuard) -> io::Result<()> {
         if self.reload {
             self.links.bring_up().await?;
@@ -371,6 +380,8 @@ impl BackendUpdate<'_> {
 
         let are_rules_new = self.install_wireguard_rules(kernel.port()).await;
         kernel.update(self.desired).await?;
+        // While the rules were missing, the peers may have learned the private port. A new packet
+        // to each of them restores the shared port.
         if are_rules_new {
             kernel.announce().await?;
         }
@@ -378,12 +389,15 @@ impl BackendUpdate<'_> {
         Ok(())
     }
 
+    /// Updates WireGuard in this process. It is started only once the rules exist, so the peers can
+    /// be updated first. The removal of a peer then does not wait for `nft`.
     async fn apply_to_userspace(&mut self, userspace: &mut UserspaceWireGuard) -> io::Result<()> {
         userspace.update(self.desired);
         let are_rules_new = self.install_wireguard_rules(userspace.port()).await;
         if self.reload {
             self.links.bring_up().await?;
         }
+        // As for the kernel, a new packet makes the peers use the shared port again.
         if are_rules_new {
             userspace.announce();
         }
@@ -395,6 +409,7 @@ impl BackendUpdate<'_> {
         Ok(())
     }
 
+    /// Updates VXLAN, whose rules also drop the packets of all senders that are not peers.
     async fn apply_to_vxlan(&mut self, vxlan: &mut Vxlan) -> io::Result<()> {
         // The rules are the only access control, so the socket must not open without them.
         let members = self

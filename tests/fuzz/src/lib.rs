@@ -214,7 +214,7 @@ impl Node {
                 }
                 Effect::Send { to, bytes, .. } => self.sent.push((to, bytes)),
                 Effect::Reply { reply, .. } => self.replies.push(reply),
-                Effect::Publish { table, .. } => check_routes(&table),
+                Effect::UpdateRoutes { table, .. } => check_routes(&table),
                 _ => {}
             }
         }

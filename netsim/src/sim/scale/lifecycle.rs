@@ -383,8 +383,8 @@ impl Cluster {
                     self.execute(n, operation);
                     Event::Engine(EngineEvent::Done { op, result: Ok(()) })
                 }
-                Effect::Publish { version, .. } => Event::Mesh(MeshEvent::Applied { version }),
-                Effect::AwaitDrained { task, .. } => Event::Mesh(MeshEvent::Drained { task }),
+                Effect::UpdateRoutes { version, .. } => Event::Mesh(MeshEvent::Applied { version }),
+                Effect::AwaitMeshDrained { task, .. } => Event::Mesh(MeshEvent::Drained { task }),
                 Effect::UpdateNetwork { version, .. } => {
                     Event::Network(NetworkEvent::Applied { version })
                 }

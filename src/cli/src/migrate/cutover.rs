@@ -2,11 +2,14 @@
 //!
 //! A published port needs no step of its own. Swarm closes it with the service's last task, and
 //! each agent opens a port as soon as it is free.
+//!
+//! [`crate::migrate`] defines *group*, *journal*, *unmoved*, *unfinished*, *local data* and
+//! *binding*.
 
 use super::Migration;
+use super::cluster_client::{ClusterClient, Deadline, last_error, may_have_container};
 use super::journal::{self, Journal, Phase};
 use super::nodes::is_ready;
-use super::orchestrator::{Deadline, Orchestrator, last_error, may_have_container};
 use super::plan::Group;
 use super::prepare::{check_not_rejected, count_running, create};
 use super::service::{ServicePlan, running_replicas};
@@ -65,7 +68,7 @@ pub async fn cut_over(
 }
 
 /// Fails if the replicas of a service with local data no longer run on the nodes in the plan.
-async fn check_data_nodes(swarm: &Orchestrator, service: &ServicePlan) -> Result<(), CliError> {
+async fn check_data_nodes(swarm: &ClusterClient, service: &ServicePlan) -> Result<(), CliError> {
     if service.journal.data_nodes.is_empty() {
         return Ok(());
     }
@@ -93,7 +96,7 @@ fn stop_and_record(service: &ServicePlan, spec: &mut ServiceSpec) -> Result<(), 
 
 /// Waits until the service has as many running tasks on peer as it had in Swarm.
 async fn wait_until_running(
-    peer: &Orchestrator,
+    peer: &ClusterClient,
     service: &ServicePlan,
     deadline: &Deadline,
 ) -> Result<(), CliError> {
@@ -112,7 +115,7 @@ async fn wait_until_running(
             "only {count} of {wanted} tasks of {name} run on peer{}",
             last_error(&tasks)
         );
-        deadline.tick(message).await?;
+        deadline.sleep_or_fail(message).await?;
     }
 }
 
@@ -138,7 +141,7 @@ pub fn stop_deadline(group: &Group) -> Deadline {
 /// Returns true if no task of the service can still have a running container.
 ///
 /// A node that is down never confirms this. Only a service with local data waits for such a node.
-pub async fn has_stopped(cluster: &Orchestrator, service: &ServicePlan) -> Result<bool, CliError> {
+pub async fn has_stopped(cluster: &ClusterClient, service: &ServicePlan) -> Result<bool, CliError> {
     let mut tasks: Vec<Task> = cluster.tasks(&service.name).await?;
     tasks.retain(may_have_container);
     if tasks.is_empty() {
@@ -214,7 +217,7 @@ async fn start_when_stopped(
             "Swarm did not confirm that the tasks of {} have stopped",
             service.name
         );
-        deadline.tick(message).await?;
+        deadline.sleep_or_fail(message).await?;
     }
 }
 
@@ -246,7 +249,7 @@ fn volumes_to_wait_for<'a>(
 }
 
 /// Fails if a revert on another manager, or a deploy, is starting the service in Swarm again.
-async fn check_still_stopped(swarm: &Orchestrator, service: &ServicePlan) -> Result<(), CliError> {
+async fn check_still_stopped(swarm: &ClusterClient, service: &ServicePlan) -> Result<(), CliError> {
     let current = swarm
         .service(&service.name)
         .await?
@@ -285,7 +288,7 @@ pub async fn wait_for_volumes(
     loop {
         let list: VolumeList = migration.peer.get("/peer/volumes").await?;
         match why_volumes_are_busy(service, &volumes, &data_hosts, &list) {
-            Some(reason) => deadline.tick(reason).await?,
+            Some(reason) => deadline.sleep_or_fail(reason).await?,
             None => return Ok(()),
         }
     }
@@ -360,7 +363,7 @@ async fn wait_for_ports(
             return Ok(());
         };
 
-        if let Err(error) = deadline.tick(message).await {
+        if let Err(error) = deadline.sleep_or_fail(message).await {
             console.warn(error.message());
             return Ok(());
         }

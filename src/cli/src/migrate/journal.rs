@@ -1,9 +1,12 @@
 //! The journal of a migration: one label on each Swarm service that was stopped.
 //!
 //! The label is written in the same update that stops the service, and removed in the same update
-//! that restores its spec. It holds the two fields that the migration changes.
+//! that restores its spec. It holds the two fields that the migration changes: the replica count
+//! and the placement.
+//!
+//! [`crate::migrate`] defines *group*, *local data*, *revert* and *finalize*.
 
-use super::orchestrator::Orchestrator;
+use super::cluster_client::ClusterClient;
 use crate::error::CliError;
 use peer_api_types::{Placement, ServiceSpec};
 use serde::{Deserialize, Serialize};
@@ -75,7 +78,7 @@ impl Journal {
 }
 
 /// Changes the phase of a Swarm service. Does nothing if the service has no journal entry.
-pub async fn set_phase(swarm: &Orchestrator, service: &str, phase: Phase) -> Result<(), CliError> {
+pub async fn set_phase(swarm: &ClusterClient, service: &str, phase: Phase) -> Result<(), CliError> {
     swarm
         .edit_service(service, |spec| {
             if let Some(journal) = Journal::read(spec)? {
@@ -103,7 +106,8 @@ pub fn add_constraint(spec: &mut ServiceSpec, constraint: String) {
         .push(constraint);
 }
 
-/// Changes a spec so that all its tasks stop at once.
+/// Changes a spec so that it allows no task: no replicas, or for a global service a constraint that
+/// no node satisfies.
 pub fn stop(spec: &mut ServiceSpec) {
     if spec.replicas().is_some() {
         set_replicas(spec, Some(0));

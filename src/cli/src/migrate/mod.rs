@@ -7,16 +7,34 @@
 //! - Every step can be repeated. All progress is stored in the two clusters, so a killed command
 //!   resumes on any manager.
 //!
-//! `orchestrator` is the client of either cluster, and `journal` records a service's progress in
+//! `cluster_client` is the client of either cluster, and `journal` records a service's progress in
 //! Swarm. `plan` and `service` decide what moves, with the node mapping from `nodes`. `objects`
 //! copies what services refer to, and `secret_reader` reads the secrets. `prepare` and `cutover`
 //! move one group of stacks, and `revert` moves it back.
+//!
+//! # Terms
+//!
+//! - A *machine* is a host that is a node of both clusters.
+//! - A *group* is a set of stacks that move together, because they share an overlay network or
+//!   storage. A service without a stack counts as a stack of its own.
+//! - A *move* has two parts. The *preparation* interrupts nothing. The *cutover* stops the services
+//!   in Swarm, and starts the remaining ones on peer. A *revert* undoes a move. To *finalize* is to
+//!   remove the stopped services from Swarm.
+//! - The *journal* is a label on each stopped Swarm service. Its *entry* has the service's *phase*,
+//!   and its state before the move: the replica count, the placement and the number of running
+//!   tasks.
+//! - A service is *unmoved* while it has no journal entry, and *unfinished* until its move is
+//!   complete. A group is *interrupted* while Swarm has stopped a service that is not known to run
+//!   on peer.
+//! - A service has *local data* if it uses volumes or writes to host paths that exist only on its
+//!   nodes. Those are its *data nodes*. A *binding* is peer's record of the node that has a volume,
+//!   which keeps the volume's task there.
 
+mod cluster_client;
 mod cutover;
 mod journal;
 mod nodes;
 mod objects;
-mod orchestrator;
 mod plan;
 mod prepare;
 mod revert;
@@ -29,8 +47,8 @@ use crate::client::{Client, parse_socket_path};
 use crate::console::Console;
 use crate::error::CliError;
 use clap::{Args, Subcommand};
+use cluster_client::ClusterClient;
 use journal::Phase;
-use orchestrator::Orchestrator;
 use peer_model::units::Nanos;
 use plan::{Group, Plan, Progress};
 use service::ServicePlan;
@@ -109,10 +127,11 @@ struct Selection {
 
 /// The two clusters, and the plan that was made from their state.
 struct Migration {
-    swarm: Orchestrator,
-    peer: Orchestrator,
+    swarm: ClusterClient,
+    peer: ClusterClient,
     plan: Plan,
     timeout: Duration,
+    /// True if the credentials from `docker login` are sent with each service.
     with_registry_auth: bool,
 }
 
@@ -130,8 +149,8 @@ pub async fn run(
     let socket = parse_socket_path("--swarm", &args.swarm)?;
     let _lock = if args.dry_run { None } else { lock(&socket)? };
 
-    let swarm = Orchestrator::swarm(socket);
-    let peer = Orchestrator::peer(client.clone());
+    let swarm = ClusterClient::swarm(socket);
+    let peer = ClusterClient::peer(client.clone());
     let swarm_inventory = swarm.inventory().await.map_err(|error| {
         error.hint(
             "run this command as root on a manager of the Swarm; -H and PEER_HOST select only the \

@@ -1,4 +1,7 @@
 //! The mapping from Swarm's nodes to the peer nodes on the same machines.
+//!
+//! A *revert* moves services back to Swarm. It briefly pauses nodes there, in order to steer each
+//! replica to its data.
 
 use peer_api_types::{Availability, Node, NodeState};
 
@@ -114,7 +117,8 @@ impl NodeMap {
             .map_or(swarm_id, Node::hostname)
     }
 
-    /// Returns true if a `node.role` constraint would select other machines on peer.
+    /// Returns true if any machine has another role on peer than in Swarm, so that a `node.role`
+    /// constraint would select other machines. peer's API reports a full node as a manager.
     pub fn roles_differ(&self) -> bool {
         self.machines
             .iter()

@@ -1,4 +1,13 @@
 //! Copies node settings, networks, configs and secrets from Swarm to peer.
+//!
+//! Both clusters have managers and workers: peer's API reports a full node as a manager. A machine
+//! can have different roles in the two, and roles are not copied. The plan then *rewrites* a
+//! constraint on `node.role` to one on the label [`ROLE_LABEL`], which holds the machine's role in
+//! Swarm.
+//!
+//! A service's *data* is what it has written to local volumes and host paths. If the plan uses a
+//! constraint to keep the tasks with that data, and the data is on several nodes, those nodes get
+//! the service's *data label*. [`crate::migrate`] defines *machine* and *unmoved*.
 
 use super::nodes::{Machine, ROLE_LABEL};
 use super::plan::{Plan, find_by_name};
@@ -19,7 +28,8 @@ const VXLAN_ID_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 pub async fn copy(migration: &Migration, console: &mut Console) -> Result<(), CliError> {
     let Migration { peer, plan, .. } = migration;
 
-    // This step fails most often, so it comes before any lasting change.
+    // This step fails most often, so it comes before the nodes are changed. The secrets that it has
+    // created by then are harmless, and the next run does not create them again.
     copy_secrets(migration, console).await?;
     copy_nodes(migration).await?;
 
@@ -29,6 +39,8 @@ pub async fn copy(migration: &Migration, console: &mut Console) -> Result<(), Cl
             .await?;
     }
 
+    // Swarm's API returns the content of configs, so the plan has already compared those that exist
+    // in both clusters.
     for config in &plan.swarm.configs {
         if find_by_name(&plan.peer.configs, config).is_none() {
             console.note(&format!("Copying config {}", config.name()));
@@ -57,7 +69,8 @@ fn copy_node_settings(plan: &Plan, machine: &Machine, spec: &mut NodeSpec) {
     let labels = planned_labels(plan, machine);
 
     if plan.has_started {
-        // After the first stack has moved, only add labels, so that changes on peer are kept.
+        // Once any service has been stopped in Swarm, only add labels, so that changes on peer are
+        // kept.
         for (key, value) in labels.clone() {
             spec.labels.entry(key).or_insert(value);
         }
@@ -66,17 +79,28 @@ fn copy_node_settings(plan: &Plan, machine: &Machine, spec: &mut NodeSpec) {
         spec.availability = machine.swarm.spec.availability.clone();
     }
 
-    // An earlier migration may have found the data on this node.
+    remove_outdated_data_labels(plan, &labels, spec);
+}
+
+/// Removes the data labels that a node has in `spec`, but not among its `planned` labels.
+///
+/// An earlier run of the command may have set such a label before the service's replicas moved to
+/// other nodes in Swarm. The label would let a task start on a node without its current data.
+fn remove_outdated_data_labels(plan: &Plan, planned: &StringMap, spec: &mut NodeSpec) {
     for service in plan.unmoved_services() {
         if let Some(label) = &service.data_label
-            && !labels.contains_key(label)
+            && !planned.contains_key(label)
         {
             spec.labels.remove(label);
         }
     }
 }
 
-/// Returns the labels of the machine's Swarm node, and those that rewritten constraints need.
+/// Returns the labels that the machine's peer node needs:
+///
+/// - The labels of its Swarm node.
+/// - [`ROLE_LABEL`], if any machine has another role on peer than in Swarm.
+/// - The data label of each unmoved service that has data on this machine.
 fn planned_labels(plan: &Plan, machine: &Machine) -> StringMap {
     let node = &machine.swarm;
     let mut labels = node.spec.labels.clone();

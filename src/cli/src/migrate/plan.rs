@@ -1,8 +1,12 @@
 //! The plan of a migration. It is computed from the two inventories, without any request.
+//!
+//! An [`Inventory`] is a copy of one cluster's objects. A *problem* prevents the migration, and a
+//! *difference* is only reported. [`crate::migrate`] defines *machine*, *group*, *journal*,
+//! *unmoved* and *binding*.
 
+use super::cluster_client::Inventory;
 use super::journal::Phase;
 use super::nodes::{Machine, NodeMap, ROLE_LABEL, is_ready};
-use super::orchestrator::Inventory;
 use super::secret_reader::{READER, is_readable};
 use super::service::ServicePlan;
 use crate::error::CliError;
@@ -291,7 +295,8 @@ impl Plan {
         })
     }
 
-    /// Returns the groups that do not run on peer yet.
+    /// Returns the groups that do not run on peer yet. This is unrelated to pending tasks or
+    /// writes.
     pub fn pending_groups(&self) -> impl Iterator<Item = &Group> {
         self.groups
             .iter()

@@ -1,9 +1,15 @@
 //! The steps of a move that interrupt nothing: pulling images, starting the services that may run
 //! twice, and binding volumes.
+//!
+//! An *early* service may run twice: it starts on peer while Swarm still runs it. A *late* service
+//! starts only after Swarm has stopped it, so its image is pulled in advance. To *bind* a volume is
+//! to record on peer which node has its data. It is unrelated to bind mounts.
+//!
+//! [`crate::migrate`] defines *group*, *unmoved*, *interrupted* and *journal*.
 
 use super::Migration;
+use super::cluster_client::{ClusterClient, Deadline, POLL_INTERVAL, is_running, last_error};
 use super::journal::add_constraint;
-use super::orchestrator::{Deadline, Orchestrator, POLL_INTERVAL, is_running, last_error};
 use super::plan::Group;
 use super::service::ServicePlan;
 use crate::client::service_path;
@@ -21,7 +27,7 @@ const PULL_PREFIX: &str = "peer-migrate-pull-";
 /// The command of those services. It does not exist, so no program of the image runs.
 const PULL_COMMAND: &str = "/peer-migrate-pull-only";
 const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// How long the leader gets to create a service's tasks.
+/// How long peer's leader, the elected node that assigns tasks, gets to create a service's tasks.
 const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long tasks that start early get to become healthy. They may need services that start later.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -96,7 +102,7 @@ pub async fn create(migration: &Migration, service: &ServicePlan) -> Result<(), 
 }
 
 /// Replaces Swarm's ids of secrets and configs with the ids that they have on peer.
-async fn resolve_references(peer: &Orchestrator, spec: &mut ServiceSpec) -> Result<(), CliError> {
+async fn resolve_references(peer: &ClusterClient, spec: &mut ServiceSpec) -> Result<(), CliError> {
     let container = spec.container_mut();
 
     if let Some(references) = &mut container.secrets {
@@ -116,6 +122,7 @@ async fn resolve_references(peer: &Orchestrator, spec: &mut ServiceSpec) -> Resu
     Ok(())
 }
 
+/// Returns the id of the object with this name. `noun` is its kind, for the error.
 fn id_of(noun: &str, objects: &[Object], name: Option<&str>) -> Result<String, CliError> {
     let name = name.unwrap_or_default();
     let found = objects.iter().find(|object| object.name() == name);
@@ -125,7 +132,7 @@ fn id_of(noun: &str, objects: &[Object], name: Option<&str>) -> Result<String, C
 }
 
 /// Removes the temporary services that pull images.
-pub async fn remove_pull_services(peer: &Orchestrator) -> Result<(), CliError> {
+pub async fn remove_pull_services(peer: &ClusterClient) -> Result<(), CliError> {
     for service in peer.services().await? {
         if service.name().starts_with(PULL_PREFIX) {
             peer.delete(&service_path(&service.id)).await?;
@@ -259,9 +266,10 @@ async fn start_pulls<'a>(
     Ok(pulls)
 }
 
-/// Waits until the tasks of a pull have ended, and returns them.
+/// Waits until the tasks of a pull have ended, and returns them. After `schedule_deadline`, it
+/// ignores the tasks that are still pending.
 async fn wait_for_pull(
-    peer: &Orchestrator,
+    peer: &ClusterClient,
     pull: &Pull<'_>,
     schedule_deadline: &Deadline,
     pull_deadline: &Deadline,
@@ -278,7 +286,7 @@ async fn wait_for_pull(
 
         if tasks.is_empty() {
             schedule_deadline
-                .tick(format!("no peer node can run {service}"))
+                .sleep_or_fail(format!("no peer node can run {service}"))
                 .await?;
         } else if tasks.iter().all(|task| task.status.state.is_terminal()) {
             return Ok(tasks);
@@ -287,7 +295,7 @@ async fn wait_for_pull(
                 "timed out while pulling the image of {service}{}",
                 last_error(&tasks)
             );
-            pull_deadline.tick(message).await?;
+            pull_deadline.sleep_or_fail(message).await?;
         }
     }
 }
@@ -326,7 +334,7 @@ async fn warm_up(migration: &Migration, group: &Group) -> Result<(), CliError> {
 /// Waits until as many of the service's tasks have started on peer as ran in Swarm. While a task
 /// pulls its image, `pull_deadline` applies instead of `start_deadline`.
 async fn wait_for_containers(
-    peer: &Orchestrator,
+    peer: &ClusterClient,
     service: &ServicePlan,
     start_deadline: &Deadline,
     pull_deadline: &Deadline,
@@ -353,7 +361,7 @@ async fn wait_for_containers(
             service.name,
             last_error(&tasks)
         );
-        deadline.tick(message).await?;
+        deadline.sleep_or_fail(message).await?;
     }
 }
 
@@ -375,6 +383,7 @@ pub fn check_not_rejected(service: &ServicePlan, tasks: &[Task]) -> Result<(), C
         .iter()
         .filter(|task| task.status.state == TaskState::Rejected)
         .count();
+    // A global service has no replica count, and is exempt.
     if service.journal.replicas.is_some() && rejected >= MAX_REJECTED_TASKS {
         return Err(CliError::new(format!(
             "peer's nodes reject the tasks of {}{}",

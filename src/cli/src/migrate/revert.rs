@@ -3,11 +3,14 @@
 //! Swarm has no volume bindings. A service with local data is therefore scaled up one replica at a
 //! time, under temporary constraints. Swarm keeps a running task if only the constraints change and
 //! its node satisfies the new ones, so restoring the original spec afterwards restarts nothing.
+//!
+//! A service's *copy* is the service that the migration has created for it on peer.
+//! [`crate::migrate`] defines *group*, *journal*, *local data* and *binding*.
 
+use super::cluster_client::{ClusterClient, Deadline, last_error, may_have_container};
 use super::cutover::{has_stopped, stop_deadline, wait_for_volumes};
 use super::journal::{self, Journal, Phase};
 use super::nodes::{NodeMap, PAUSED_LABEL};
-use super::orchestrator::{Deadline, Orchestrator, last_error, may_have_container};
 use super::plan::Group;
 use super::prepare::{count_running, remove_pull_services};
 use super::service::{SOURCE_LABEL, ServicePlan};
@@ -75,7 +78,7 @@ pub async fn revert(
 
 /// Fails if a service that stays on peer uses a volume or a port of a service that returns.
 async fn check_no_conflicts(
-    peer: &Orchestrator,
+    peer: &ClusterClient,
     services: &[&ServicePlan],
 ) -> Result<(), CliError> {
     let mut others = peer.services().await?;
@@ -127,7 +130,7 @@ async fn read_swarm_state<'a>(
 /// A service of the same name counts if Swarm's service has a journal entry, or if its
 /// [`SOURCE_LABEL`] names Swarm's service. The label alone is not enough: a deploy removes it.
 async fn find_copies<'a>(
-    peer: &Orchestrator,
+    peer: &ClusterClient,
     services: &[&'a ServicePlan],
     state: &SwarmState<'_>,
 ) -> Result<Vec<&'a ServicePlan>, CliError> {
@@ -217,7 +220,7 @@ async fn start_in_swarm(
 }
 
 /// Gives a service its original spec, which also removes its journal entry.
-async fn restore(swarm: &Orchestrator, service: &JournaledService<'_>) -> Result<(), CliError> {
+async fn restore(swarm: &ClusterClient, service: &JournaledService<'_>) -> Result<(), CliError> {
     swarm
         .edit_service(&service.plan.name, |spec| {
             service.entry.restore(spec);
@@ -264,7 +267,7 @@ async fn data_nodes(
 /// Stops services and waits for their tasks. peer does not list the tasks of a removed service, so
 /// this removes only the services that need no confirmation.
 async fn stop_on_peer(
-    peer: &Orchestrator,
+    peer: &ClusterClient,
     group: &Group,
     services: &[&ServicePlan],
 ) -> Result<(), CliError> {
@@ -287,7 +290,7 @@ async fn stop_on_peer(
                 "peer did not confirm that the tasks of {} have stopped",
                 service.name
             );
-            deadline.tick(message).await?;
+            deadline.sleep_or_fail(message).await?;
         }
     }
 
@@ -321,7 +324,7 @@ async fn place_replicas(
     // A move that failed early may have left tasks that are still stopping.
     while replicas == 0 && !has_stopped(swarm, service.plan).await? {
         let message = format!("Swarm did not confirm that the old tasks of {name} have stopped");
-        deadline.tick(message).await?;
+        deadline.sleep_or_fail(message).await?;
     }
 
     let mut allowed = BTreeSet::new();
@@ -403,7 +406,7 @@ async fn wait_until_assigned(
             "Swarm did not assign {name}.{slot} to {host}{}",
             last_error(&tasks)
         );
-        deadline.tick(message).await?;
+        deadline.sleep_or_fail(message).await?;
     }
 }
 
@@ -422,7 +425,7 @@ fn resume(spec: &mut NodeSpec) {
 }
 
 /// Activates the nodes that this revert or a killed one has paused.
-async fn resume_paused_nodes(swarm: &Orchestrator) -> Result<(), CliError> {
+async fn resume_paused_nodes(swarm: &ClusterClient) -> Result<(), CliError> {
     let nodes: Vec<Node> = swarm.get("/nodes").await?;
     for node in nodes {
         if node.spec.labels.contains_key(PAUSED_LABEL) {
@@ -435,7 +438,7 @@ async fn resume_paused_nodes(swarm: &Orchestrator) -> Result<(), CliError> {
 
 /// Waits until the service has as many running tasks in Swarm as before the move.
 async fn wait_until_running(
-    swarm: &Orchestrator,
+    swarm: &ClusterClient,
     service: &JournaledService<'_>,
     deadline: &Deadline,
 ) -> Result<(), CliError> {
@@ -453,6 +456,6 @@ async fn wait_until_running(
             "only {count} of {wanted} tasks of {name} run in Swarm{}",
             last_error(&tasks)
         );
-        deadline.tick(message).await?;
+        deadline.sleep_or_fail(message).await?;
     }
 }

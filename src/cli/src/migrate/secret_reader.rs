@@ -5,7 +5,7 @@
 //! from read-only mounts. A value travels only in the stream of an exec, which the engine does not
 //! log. The archive endpoint cannot replace the exec, because it does not see a task's secrets.
 
-use super::orchestrator::{Deadline, Orchestrator, POLL_INTERVAL, is_running, last_error};
+use super::cluster_client::{ClusterClient, Deadline, POLL_INTERVAL, is_running, last_error};
 use crate::error::CliError;
 use crate::service::FrameDecoder;
 use peer_api_types::{
@@ -66,7 +66,7 @@ pub fn is_readable(secret: &Object) -> bool {
 
 /// Returns the values of `secrets`. `node` is the id of the manager that `swarm` connects to.
 pub async fn read(
-    swarm: &Orchestrator,
+    swarm: &ClusterClient,
     node: &str,
     secrets: &[&Object],
 ) -> Result<Vec<Vec<u8>>, CliError> {
@@ -86,7 +86,7 @@ pub async fn read(
 
 /// Starts the task, and reads each secret from its container.
 async fn read_all(
-    swarm: &Orchestrator,
+    swarm: &ClusterClient,
     node: &str,
     secrets: &[&Object],
 ) -> Result<Vec<Vec<u8>>, CliError> {
@@ -111,7 +111,7 @@ async fn read_all(
 }
 
 /// Removes the temporary service and its image, if they exist.
-pub async fn remove(swarm: &Orchestrator) -> Result<(), CliError> {
+pub async fn remove(swarm: &ClusterClient) -> Result<(), CliError> {
     swarm.remove_service(READER).await?;
 
     // The engine refuses to delete the empty image until the container has stopped.
@@ -126,7 +126,7 @@ pub async fn remove(swarm: &Orchestrator) -> Result<(), CliError> {
 }
 
 /// Returns the id of the task's image, and first imports it from an empty archive if necessary.
-async fn empty_image(swarm: &Orchestrator) -> Result<String, CliError> {
+async fn empty_image(swarm: &ClusterClient) -> Result<String, CliError> {
     let image_path = format!("/images/{READER}/json");
     if swarm.get::<EngineObject>(&image_path).await.is_err() {
         let import = format!("/images/create?fromSrc=-&repo={READER}");
@@ -213,7 +213,7 @@ fn secret_reference(secret: &Object) -> SecretReference {
 }
 
 /// Waits until the task runs, and returns the id of its container.
-async fn wait_for_container(swarm: &Orchestrator) -> Result<String, CliError> {
+async fn wait_for_container(swarm: &ClusterClient) -> Result<String, CliError> {
     let deadline = Deadline::after(TIMEOUT);
     loop {
         let tasks = swarm.tasks(READER).await?;
@@ -230,13 +230,13 @@ async fn wait_for_container(swarm: &Orchestrator) -> Result<String, CliError> {
         if tasks.iter().any(|task| task.status.state.is_terminal()) {
             return Err(CliError::new(message));
         }
-        deadline.tick(message).await?;
+        deadline.sleep_or_fail(message).await?;
     }
 }
 
 /// Returns the value of one secret, by running `cat` in the container.
 async fn read_one(
-    swarm: &Orchestrator,
+    swarm: &ClusterClient,
     container: &str,
     secret: &Object,
 ) -> Result<Vec<u8>, CliError> {
@@ -278,7 +278,7 @@ async fn read_one(
 /// Waits until the `cat` of `secret` has exited. Fails unless it has succeeded, because its output
 /// is otherwise not the whole value.
 async fn check_exit_code(
-    swarm: &Orchestrator,
+    swarm: &ClusterClient,
     exec_id: &str,
     secret: &Object,
 ) -> Result<(), CliError> {
@@ -295,7 +295,7 @@ async fn check_exit_code(
             }
             None => {
                 let message = format!("cat did not exit for {}", secret.name());
-                deadline.tick(message).await?;
+                deadline.sleep_or_fail(message).await?;
             }
         }
     }

@@ -1,8 +1,12 @@
 //! The plan for one service: its spec on peer, where its data is, and what differs afterwards.
+//!
+//! A task *claims* the local volumes that belong to its slot alone, and peer binds those to one
+//! node. For any other local data, the plan adds a constraint. [`crate::migrate`] defines
+//! *machine*, *journal*, *local data*, *data node* and *binding*.
 
+use super::cluster_client::{Inventory, is_running, may_have_container};
 use super::journal::{Journal, Phase, add_constraint};
 use super::nodes::{Machine, NodeMap, is_ready};
-use super::orchestrator::{Inventory, is_running, may_have_container};
 use crate::error::CliError;
 use crate::spec_diff::migrate_networks;
 use peer_api_types::{
@@ -32,11 +36,12 @@ pub struct ServicePlan {
     pub spec: ServiceSpec,
     /// The entry that Swarm has, or that it gets when the service is stopped.
     pub journal: Journal,
-    /// The phase of the entry that Swarm has.
+    /// The phase of the entry that Swarm has. `None` while Swarm still runs the service.
     pub phase: Option<Phase>,
     /// True if the migration has created the service on peer.
     pub is_on_peer: bool,
-    /// True if peer's tasks may run together with Swarm's.
+    /// True if peer's tasks may run together with Swarm's. The service then starts on peer before
+    /// it is stopped in Swarm.
     pub may_run_twice: bool,
     /// True if the tasks have data on their nodes.
     pub has_local_data: bool,
@@ -384,7 +389,8 @@ impl ServicePlan {
         }
     }
 
-    /// Validates the spec as the agent will.
+    /// Parses the spec as the agent will, and adds its warnings to `differences` and its errors to
+    /// `problems`.
     fn parse(&mut self) -> Option<model::ServiceSpec> {
         // The secrets and configs may not exist on peer yet, so they get placeholder ids.
         let mut spec = self.spec.clone();

@@ -1,8 +1,8 @@
 //! Tests of the plan and the journal. The lab test `migrate` runs the steps against a real Swarm.
 
+use super::cluster_client::Inventory;
 use super::journal::{self, Journal, Phase};
 use super::nodes::NodeMap;
-use super::orchestrator::Inventory;
 use super::plan::{Group, Plan, Progress};
 use super::service::ServicePlan;
 use crate::testing::from_json;

@@ -332,7 +332,7 @@ impl Planner {
             is_inherited: Box::new(move |task| self.is_from_earlier_term(task, store)),
             is_binding_committed: Box::new(move |name| self.is_binding_committed(name, store)),
             address_shortage: Box::new(move |spec| self.address_shortage(spec, cluster)),
-            assessment: Box::new(move |service, canary| {
+            assess_canary: Box::new(move |service, canary| {
                 self.assessments
                     .get(&service)
                     .and_then(|assessment| assessment.of(canary))

@@ -58,7 +58,7 @@ pub fn reconcile_input<'a>(
         is_inherited: Box::new(|_| false),
         is_binding_committed: Box::new(|_| false),
         address_shortage: Box::new(|_| None),
-        assessment: Box::new(|_, _| Assessment::default()),
+        assess_canary: Box::new(|_, _| Assessment::default()),
         rebalance_policy: cluster.store.rebalance_policy(),
         rebalance_delay: REBALANCE_DELAY,
     }

@@ -160,7 +160,7 @@ fn to_write(
             .with(nodes::rename(id, name, cluster), Vec::new())
             .with(nodes::change_role(id, role, cluster)?, Vec::new()),
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
-        Request::Leave => nodes::remove_even_if_last(cluster.me(), cluster)?,
+        Request::Leave => nodes::validate_removal(cluster.me(), cluster)?,
 
         // Join tokens.
         Request::CreateToken {

@@ -1,9 +1,15 @@
 //! Validation of the requests that change nodes or the settings of the cluster.
 //!
 //! A *worker* is a node that may only run tasks. All other nodes are *full nodes*. A *demotion*
-//! makes a full node a worker, and a *promotion* does the reverse. The *voters* are the one, three
-//! or five full nodes that elect the leader, and a *quorum* is a majority of them. R8 is a lease
-//! rule in `ARCHITECTURE.md`.
+//! makes a full node a worker, and a *promotion* does the reverse. The *voters* are the full nodes
+//! that elect the leader, and a *quorum* is a majority of them. The leader aims for one, three or
+//! five voters, and passes through an even number because it changes one voter at a time. R8 is a
+//! lease rule in `ARCHITECTURE.md`.
+//!
+//! A *member* is a node that has not been removed. It is *reachable* if the failure detector
+//! considers it alive or suspect. It is *present* unless it is down, so a node whose agent was
+//! stopped gracefully is present but not reachable. A node's *admission* is the record that holds
+//! its role. `probes::hit` only marks a branch for the simulator's tests.
 //!
 //! Invariant: a removal or a demotion is refused if, as far as this node can see, the remaining
 //! nodes could not elect a leader afterwards.
@@ -61,6 +67,7 @@ pub fn change_role(
     let Some(role) = role.filter(|role| *role != cluster.role(id)) else {
         return Ok(Changes::new());
     };
+    // The admission has not been replicated to this node yet. The error makes the client try again.
     let Some(old) = cluster.store.admission(id) else {
         return Err(RequestError::SettingsMissing);
     };
@@ -132,11 +139,14 @@ pub fn remove(
         });
     }
 
-    remove_even_if_last(id, cluster)
+    validate_removal(id, cluster)
 }
 
-/// Validates the removal of a node that may be running and may be the last node, as when it leaves.
-pub fn remove_even_if_last(
+/// Validates the rules that apply both to an operator's removal and to a node that leaves.
+///
+/// The node may be running. It may also be the only node, and the cluster then ends. If other nodes
+/// remain, they must be able to elect a leader.
+pub fn validate_removal(
     id: NodeId,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
@@ -178,6 +188,7 @@ fn leaves_without_successor(id: NodeId, cluster: &ClusterState) -> bool {
     has_other_node && !reaches_full_node(cluster)
 }
 
+/// Returns true if the node is the only voter.
 fn is_sole_voter(id: NodeId, cluster: &ClusterState) -> bool {
     cluster.lease.voter_set().voters.iter().eq([&id])
 }
@@ -198,11 +209,13 @@ fn reaches_full_node(cluster: &ClusterState) -> bool {
 /// A removed node never votes again, so removing a voter without such a majority could leave the
 /// cluster permanently without a leader. This also applies to a voter that is down, because it may
 /// come back while the other failed voters do not. Of three voters with one down, only that one can
-/// be removed. The leader does not drop it by itself (R8).
+/// be removed. The leader does not drop it by itself without a replacement, because it may return,
+/// and fewer than three voters tolerate no failure (R8).
 ///
 /// With two voters, neither can be removed: the leader is about to shrink the voter set to one
-/// voter and could stall during that change. A sole voter can be removed, because another node
-/// inherits its vote.
+/// voter and could stall during that change. A sole voter can be removed, because the full node
+/// with the lowest id that is not down then makes itself the voter. See
+/// [`ClusterState::inherit_voter_set`].
 pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
     let voter_set = cluster.lease.voter_set();
     let voters = voter_set.voters.len();
@@ -241,14 +254,16 @@ pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), Reque
     }
 }
 
-/// Returns the write of a new metrics token.
+/// Returns the write of a new metrics token. The token is encrypted, so this fails if this node
+/// lacks the current cluster key, or if that key is about to be replaced.
 pub fn rotate_metrics_token(cluster: &mut ClusterState) -> Result<ValidatedWrite, RequestError> {
     cluster.check_can_seal()?;
     let token = Value::MetricsToken(cluster.keys.new_metrics_token()?);
     Ok(ValidatedWrite::put(cluster.id, Key::MetricsToken, token))
 }
 
-/// Returns the write that requests a cluster key which is newer than all known ones.
+/// Returns the write that requests a cluster key which is newer than all known ones. The leader
+/// then creates that key.
 pub fn rotate_cluster_key(cluster: &ClusterState) -> ValidatedWrite {
     let latest = cluster
         .store

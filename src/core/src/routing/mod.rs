@@ -329,7 +329,7 @@ impl Routes {
         if routes_changed {
             self.version += 1;
             self.mesh_progress.sent = self.version;
-            outbox.push_now(Effect::Publish {
+            outbox.push_now(Effect::UpdateRoutes {
                 version: self.version,
                 table: self.router.table().clone(),
             });

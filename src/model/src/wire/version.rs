@@ -79,7 +79,8 @@ pub struct Feature {
 }
 
 impl Feature {
-    /// Everything in the first protocol version.
+    /// Everything in the first protocol version. It is no single feature, so its name is a generic
+    /// subject for the error "this change needs protocol version ...".
     pub const BASE: Self = Self {
         name: "this change",
         since: 1,

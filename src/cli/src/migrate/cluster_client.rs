@@ -20,7 +20,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_UPDATE_RETRIES: usize = 5;
 
 /// One of the two clusters.
-pub struct Orchestrator {
+pub struct ClusterClient {
     pub client: Client,
     /// The engine's socket if this is Swarm.
     engine_socket: Option<PathBuf>,
@@ -40,7 +40,7 @@ pub struct Inventory {
     pub secrets: Vec<Object>,
 }
 
-impl Orchestrator {
+impl ClusterClient {
     /// Creates a client of the Swarm manager on this socket.
     pub fn swarm(socket: PathBuf) -> Self {
         Self {
@@ -88,7 +88,9 @@ impl Orchestrator {
             .map_err(|error| self.error(error))
     }
 
-    /// Sends a write. Fails if it is only pending, because later steps depend on it.
+    /// Sends a write. Fails if it is only pending, because later steps depend on it. A write is
+    /// *pending* if peer has accepted it without a quorum, so that it can still be lost. `auth` is
+    /// the registry credentials to send.
     pub async fn write(
         &self,
         path: &str,
@@ -289,7 +291,7 @@ impl Deadline {
     }
 
     /// Waits for the next poll. Fails with `timeout_message` if the deadline has passed.
-    pub async fn tick(&self, timeout_message: String) -> Result<(), CliError> {
+    pub async fn sleep_or_fail(&self, timeout_message: String) -> Result<(), CliError> {
         if self.has_passed() {
             return Err(CliError::new(timeout_message));
         }
