@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import Callable
 
+import docker_sdk
 from nextest import BUILDS, PROGRAMS, SIMULATOR, UNIT, build_and_list
 from needs import NEEDS
 from selection import GATE, NOT_IN_GATE, RULES, matches
@@ -197,6 +198,7 @@ CHECKS = [
     Check("long/fuzz-targets-compile", check_fuzz_targets),
     Check("long/fuzzing", command("scripts/fuzz", "60")),
     Check("long/kernel-wireguard", command("scripts/test-kernel-wireguard"), (UNIT,)),
+    Check("long/docker-sdk-suite", docker_sdk.check_suite, (PROGRAMS,)),
     Check("long/lab-mixed-engines", check_mixed_engines, (PROGRAMS,)),
     Check("long/lab-faults", lab("faults"), (PROGRAMS,)),
     Check("long/lab-chaos", lab("chaos", "--minutes=10", f"--seed={FRESH_SEED}"), (PROGRAMS,)),

@@ -5,10 +5,13 @@ Each context manager yields the words to put before a command that uses the lab.
 
 import contextlib
 import os
+import time
 
-from shell import run, target_dir
+from shell import run, succeeds, target_dir
 
 GREETER = "10.77.0.254:5555/greeter"
+BUSYBOX = "10.77.0.254:5555/busybox:1"
+AGENT_START_TIMEOUT_SECS = 60
 
 
 class LabError(Exception):
@@ -65,3 +68,46 @@ def single_engine():
             f"PEER_TEST_IMAGE_OK={GREETER}:1",
             f"PEER_TEST_IMAGE_BAD={GREETER}:crash",
         ]
+
+
+@contextlib.contextmanager
+def standby_agent(image_names):
+    """One agent that is in no cluster, at DOCKER_HOST. Its engine has busybox under these names."""
+    with running_lab("--nodes", "1", "--no-agents"):
+        # `lab down` kills every process that has this variable, including the agent's children.
+        on_node = lab_command("exec", "1", "--", "env", f"PEERLAB_DIR={lab_dir()}")
+
+        if not run(*on_node, "docker", "pull", "-q", BUSYBOX):
+            raise LabError(f"the engine cannot pull {BUSYBOX}")
+        for name in image_names:
+            if not run(*on_node, "docker", "tag", BUSYBOX, name):
+                raise LabError(f"the engine cannot create the tag {name}")
+
+        # The agent tries to pull an image before it uses the local one. Make that fail at once.
+        if not run(*on_node, "iptables", "-A", "OUTPUT", "-o", "eth0", "-j", "REJECT"):
+            raise LabError("cannot block the node's outgoing traffic")
+
+        socket = start_standby_agent(on_node)
+        yield [*on_node, f"DOCKER_HOST=unix://{socket}"]
+
+
+def start_standby_agent(on_node) -> str:
+    """Starts the agent of node 1 in the background. Returns its socket once it responds."""
+    node_dir = f"{lab_dir()}/1"
+    socket = f"{node_dir}/peer.sock"
+    options = [
+        "--standby",
+        "--log-level=error",
+        f"--data-dir={node_dir}/peer",
+        f"--engine=unix://{node_dir}/docker.sock",
+        f"--socket={socket}",
+    ]
+    run(*on_node, "setsid", "--fork", target_dir() / "debug/peer", "start", *options)
+
+    deadline = time.monotonic() + AGENT_START_TIMEOUT_SECS
+    while not succeeds("curl", "-sf", "-m", "2", "--unix-socket", socket, "http://peer/_ping"):
+        if time.monotonic() > deadline:
+            raise LabError("the agent did not start")
+        time.sleep(0.1)
+
+    return socket

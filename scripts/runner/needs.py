@@ -16,6 +16,8 @@ from selection import matches
 from shell import ROOT, is_root, output, run, succeeds, target_dir
 
 AXE_VERSION = "4.14.1"
+# The name of the archive that tests/docker-sdk/source.txt pins.
+SDK_SOURCE = "docker-7.0.0"
 EXAMPLE_IMAGES = ["nginx", "python", "postgres", "redis", "whoami", "prometheus", "node-exporter"]
 
 
@@ -151,6 +153,25 @@ def install_swarm_clients():
     os.environ["PEER_TEST_VENV"] = str(venv)
 
 
+def fetch_docker_sdk_suite():
+    """Unpacks the source of the Docker SDK for Python, and installs what its tests import."""
+    files = ROOT / "tests/docker-sdk"
+    venv = create_python_environment("docker-sdk-venv", files / "requirements.txt")
+    directory = download_dir("docker-sdk")
+    archive = directory / f"{SDK_SOURCE}.tar.gz"
+
+    # pip saves the archive only if it has the hash in source.txt.
+    if not archive.exists():
+        options = ["--quiet", "--no-deps", "--no-build-isolation", "-r", files / "source.txt"]
+        download = ["timeout", "120", venv / "bin/pip", "download", *options]
+        require(run(*download, cwd=directory), "cannot download the SDK's source with pip")
+
+    require(run("tar", "xzf", archive, cwd=directory), f"cannot unpack {archive}")
+
+    os.environ["PEER_TEST_SDK_VENV"] = str(venv)
+    os.environ["PEER_TEST_SDK_SOURCE"] = str(directory / SDK_SOURCE)
+
+
 def build_example_images(names):
     # The tests would build missing images too, but the downloads would count towards their timeouts.
     check_root()
@@ -272,7 +293,14 @@ NEEDS = [
     Need("Valgrind", tests=["sim/linearity::*"], programs={"valgrind": "valgrind"}),
     Need(
         "real engines",
-        tests=["lab/*", "long/lab-*", "long/*::*", "bench/images::*", "bench/volumes::*"],
+        tests=[
+            "lab/*",
+            "long/docker-sdk-suite",
+            "long/lab-*",
+            "long/*::*",
+            "bench/images::*",
+            "bench/volumes::*",
+        ],
         programs={
             "dockerd": "docker.io",
             "docker-registry": "docker-registry",
@@ -310,6 +338,7 @@ NEEDS = [
         },
         set_up=build_machines,
     ),
+    Need("the Python SDK's tests", tests=["long/docker-sdk-suite"], set_up=fetch_docker_sdk_suite),
     Need("a newer Docker Engine", tests=["long/lab-mixed-engines"], set_up=fetch_newer_engine),
     Need("a virtual machine", tests=["long/kernel-wireguard"], set_up=check_debian_on_x86),
     Need(

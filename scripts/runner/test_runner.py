@@ -7,6 +7,7 @@ import unittest
 from unittest import mock
 
 import checks
+import docker_sdk
 import main
 import needs
 import nextest
@@ -108,6 +109,28 @@ class ResultTest(unittest.TestCase):
         )
         passed = {name: outcome.passed for (_, name), outcome in outcomes.items()}
         self.assertEqual(passed, {"passes": True, "fails": False, "crashes": False})
+
+
+class DockerSdkTest(unittest.TestCase):
+    def problems(self, results, expected_failures):
+        with mock.patch.object(docker_sdk, "EXPECTED_TEST_COUNT", 2):
+            return list(docker_sdk.find_problems(results, expected_failures))
+
+    def test_failure_is_accepted_only_if_listed(self):
+        results = {"a": True, "b": False}
+        self.assertEqual(self.problems(results, ["b"]), [])
+        self.assertEqual(self.problems(results, []), ["b failed"])
+
+    def test_expected_failure_that_passes_is_reported(self):
+        [problem] = self.problems({"a": True, "b": True}, ["b"])
+        self.assertIn("b passed", problem)
+
+    def test_expected_failure_that_did_not_run_is_reported(self):
+        [problem] = self.problems({"a": True, "b": True}, ["c"])
+        self.assertIn("did not run", problem)
+
+    def test_missing_test_is_reported(self):
+        self.assertEqual(self.problems({"a": True}, []), ["only 1 of 2 tests ran"])
 
 
 if __name__ == "__main__":
