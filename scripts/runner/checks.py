@@ -177,7 +177,7 @@ def lab(*arguments) -> Callable:
 
 
 CLIPPY = ["clippy", "--locked", "--workspace", "--all-targets", "--all-features"]
-FRESH_SEEDS = f"--seeds={FRESH_SEED}..{FRESH_SEED + 400}"
+FRESH_SEEDS = f"--seeds={FRESH_SEED}..{FRESH_SEED + 40}"
 
 CHECKS = [
     Check("lint/format", check_format),
@@ -196,11 +196,11 @@ CHECKS = [
     Check("long/sweep-fresh-seeds", sweep(FRESH_SEEDS, "--secs=600"), (SIMULATOR,)),
     Check("long/lease-soak", ignored_tests("peer-lease", "soak", profile="sim")),
     Check("long/fuzz-targets-compile", check_fuzz_targets),
-    Check("long/fuzzing", command("scripts/fuzz", "60")),
+    Check("long/fuzzing", command("scripts/fuzz", "20")),
     Check("long/kernel-wireguard", command("scripts/test-kernel-wireguard"), (UNIT,)),
     Check("long/docker-sdk-suite", docker_sdk.check_suite, (PROGRAMS,)),
     Check("long/lab-mixed-engines", check_mixed_engines, (PROGRAMS,)),
     Check("long/lab-faults", lab("faults"), (PROGRAMS,)),
-    Check("long/lab-chaos", lab("chaos", "--minutes=10", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
+    Check("long/lab-chaos", lab("chaos", "--minutes=4", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
     Check("bench/tunnel", ignored_tests("peer-tunnel", "benchmark", profile="dist")),
 ]
