@@ -339,7 +339,6 @@ impl Store {
             }
 
             if self.is_collected_tombstone(&record) {
-                probes::hit("a collected tombstone was not accepted again");
                 result.collected.push((log, number));
                 continue;
             }

@@ -24,7 +24,6 @@ use super::{Output, Store, disk_record_key};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::lineage::{Lineage, WriteId};
-use peer_model::probes;
 use peer_model::record::{Key, LogId, Record, Stamp};
 use peer_model::time::{MonoTime, Now, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,9 +101,6 @@ impl Store {
 
             let is_on_all_members = is_settled || self.collected_by_peers.contains(&position);
             if is_on_all_members || is_injected(Bug::TombstoneCollectedUnacked) {
-                if number > on_all_members {
-                    probes::hit("a tombstone was collected without all acknowledgements");
-                }
                 collectable.push(record.key.clone());
             }
         }
