@@ -11,7 +11,6 @@ use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
 use peer_executor::Executor;
 use peer_model::ids::TaskId;
-use peer_model::probes;
 use peer_model::time::{MonoTime, Now};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +48,6 @@ impl OrphanTracker {
                 continue;
             }
 
-            probes::hit("a container without a task record was stopped");
             outbox.warn(format!(
                 "stopping the containers of task {task}: it has no task record"
             ));
