@@ -95,8 +95,6 @@ impl BudgetChecker {
             return;
         }
         if self.cancelled.contains(&task.id) && ctx.is_exempt(Exemption::CancelledReplacement) {
-            ctx.coverage
-                .hit("a cancelled replacement had started to serve");
             return;
         }
 
