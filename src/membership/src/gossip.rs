@@ -18,7 +18,6 @@ use super::{Membership, Output, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MEMBERS;
 use peer_model::node::Liveness;
-use peer_model::probes;
 use peer_model::time::{MonoTime, earlier_deadline};
 use peer_model::wire::message::Message;
 use std::time::Duration;
@@ -69,9 +68,6 @@ impl Membership {
         }
 
         if self.table.has_newer_generation(from, header.src.generation) {
-            if probes::ENABLED && self.swim.find(from).is_none() {
-                probes::hit("a sender was outdated according to the member table only");
-            }
             return self.notify_of_newer_generation(from);
         }
 
@@ -167,10 +163,6 @@ impl Membership {
             // this, because it may have forgotten the newer generation that the table has.
             let id = update.id();
             if self.table.has_newer_generation(id.node, id.generation) {
-                let is_down = update.state() == foca::State::Down;
-                if probes::ENABLED && is_down && self.swim.find(id.node).is_none() {
-                    probes::hit("a down report was outdated according to the member table only");
-                }
                 continue;
             }
 

@@ -172,6 +172,41 @@ fn node_with_restored_disk_jumps_above_lost_generations() {
     );
 }
 
+/// foca would accept the old generation, because only the restored table has the newer one.
+#[test]
+fn announcement_of_outdated_generation_does_not_reach_foca() {
+    let now = MonoTime(1_000_000);
+    let mut observer = Membership::new(id(0), addr(0), 1, timing(), 1, now);
+    let mut entries = member_entries(2);
+    entries[1].generation = 3;
+    observer.restore(entries, now);
+
+    let mut restored = Membership::new(id(1), addr(1), 2, timing(), 2, now);
+    restored.restore(member_entries(1), now);
+    restored.announce_to(Identity::new(id(0), addr(0), 1));
+    while let Some(output) = restored.poll_output() {
+        if let Output::Send {
+            message: Message::Gossip(packet),
+            ..
+        } = output
+        {
+            observer.handle_gossip(id(1), &packet, now);
+        }
+    }
+    assert!(observer.swim.find(id(1)).is_none());
+
+    let is_notified = std::iter::from_fn(|| observer.poll_output()).any(|output| match output {
+        Output::Send {
+            message: Message::Members { members, .. },
+            ..
+        } => members
+            .iter()
+            .any(|entry| entry.node == id(1) && entry.generation == 3),
+        _ => false,
+    });
+    assert!(is_notified);
+}
+
 /// Node 1's disk was restored from a snapshot. Node 0 has restarted since, so node 1's newer
 /// generation is in node 0's table but not in node 0's foca instance.
 #[test]
