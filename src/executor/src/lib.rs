@@ -74,9 +74,8 @@ use peer_model::ids::{PublicId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::EngineState;
 use peer_model::object::{ResolvedFile, ResolvedNetwork};
-use peer_model::probes;
 use peer_model::spec::ServiceSpec;
-use peer_model::task::{DesiredState, Task, TaskStatus};
+use peer_model::task::{Task, TaskStatus};
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use state_machine::TaskMachine;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -653,15 +652,11 @@ impl Executor {
             return false;
         }
 
-        let is_volume_in_use = assignment
+        assignment
             .volumes
             .iter()
             .flat_map(|name| self.index.users_of(name))
-            .any(|user| user != task && self.blocks_volume(user, &assignment.task));
-        if is_volume_in_use && assignment.task.desired == DesiredState::Running {
-            probes::hit("the leader started a task whose volume was still in use");
-        }
-        is_volume_in_use
+            .any(|user| user != task && self.blocks_volume(user, &assignment.task))
     }
 
     /// Returns whether `user`, which has one of the volumes of `task`, must end before that starts.

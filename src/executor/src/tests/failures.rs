@@ -530,6 +530,31 @@ fn successor_starts_after_failed_predecessor_stops() {
     assert_eq!(harness.phase(2), Running);
 }
 
+/// The leader saw task 1 fail and started task 2, but the node has restarted task 1 since.
+#[test]
+fn task_waits_for_restarted_task_of_its_service_on_its_volume() {
+    let with_volume = |id| Assignment {
+        volumes: vec!["data".to_owned()],
+        ..assignment(id, DesiredState::Running, spec())
+    };
+    let mut harness = Harness::new();
+    harness.assign(with_volume(1));
+    harness.run(secs(1));
+
+    let first_attempt = harness.container_name(1, 0);
+    harness.engine.exit(&first_attempt, 1, harness.mono);
+    harness.run(secs(30));
+    assert!(harness.engine.is_running(&harness.container_name(1, 1)));
+
+    harness.assign(with_volume(2));
+    harness.run(secs(5));
+    assert_eq!(harness.phase(2), Ready);
+
+    harness.set_desired(1, DesiredState::Shutdown);
+    harness.run(secs(60));
+    assert_eq!(harness.phase(2), Running);
+}
+
 #[test]
 fn task_waits_for_stopping_task_of_other_service_on_its_volume() {
     let mut harness = Harness::running(spec());
