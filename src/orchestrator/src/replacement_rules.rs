@@ -20,7 +20,6 @@ use super::soft_state::SoftState;
 use super::{ServiceReconciler, accepts_new_tasks};
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
-use peer_model::probes;
 use peer_model::spec::{Order, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task};
 use peer_scheduler::{NodeInfo, PlacementRequest, UnsuitableNode};
@@ -91,9 +90,6 @@ impl ServiceReconciler<'_> {
         }
 
         if self.is_failing(task.id) && self.is_reverted_by_paused_rollout(task) {
-            if !task.in_rollout {
-                probes::hit("a paused rollout reverted a task of an earlier rollout");
-            }
             return Some(ReplacementCause::FailingRevision);
         }
 

@@ -420,6 +420,34 @@ fn paused_revision_does_not_spread_when_nodes_fail_or_drain() {
     assert_eq!(harness.rollout_state(), Some(RolloutState::Paused));
 }
 
+/// Regression: such a task failed forever, although the last working revision was known.
+#[test]
+fn paused_rollout_reverts_failing_task_of_earlier_rollout() {
+    let deploy = |tag| Deployment {
+        tag,
+        ..Deployment::default()
+    };
+    let mut harness = Harness::running(3, &deploy("1"));
+    harness.behavior = crashes_unless_tag_1;
+    let good = harness.service.current;
+    let earlier = harness.deploy(&deploy("2"));
+    harness.deploy(&deploy("3"));
+    harness.run_until("the rollout pauses and reverts its own task", |s| {
+        s.rollout_state() == Some(RolloutState::Paused) && s.serving_count(good) == 4
+    });
+
+    // The next leader finds a failing task that an earlier rollout has left.
+    let leftover = harness.serving()[0].id;
+    let task = harness.tasks.get_mut(&leftover).unwrap();
+    task.revision = earlier;
+    task.in_rollout = false;
+    harness.fail_task(leftover);
+    harness.change_leader();
+
+    harness.run_until("the task is reverted", |s| s.serving_count(good) == 4);
+    assert_eq!(harness.rollout_state(), Some(RolloutState::Paused));
+}
+
 /// Regression: scaling retried the bad revision on a serving replica.
 #[test]
 fn scaling_does_not_resume_paused_update() {
