@@ -1,6 +1,9 @@
 //! The service spec: the desired state of a service.
 //!
 //! Durations are in nanoseconds. The container's part is in [`crate::container`].
+//!
+//! `lossless_struct!` gives each struct a further field, `extra`, which keeps unknown JSON keys.
+//! A client can therefore read, modify and write a spec without loss.
 
 use serde_json::Number;
 
@@ -390,7 +393,7 @@ lossless_struct! {
         /// How long each new task is watched for failure, in nanoseconds.
         pub monitor: Option<u64> = "Monitor",
         /// The tolerated share of failed tasks, from 0 to 1. A [`Number`] keeps `0` distinct from
-        /// `0.0`.
+        /// `0.0`, so that the value is written back as it was read.
         pub max_failure_ratio: Option<Number> = "MaxFailureRatio",
         /// Whether the old task stops before the new one starts. The default is `stop-first`.
         pub order: Option<UpdateOrder> = "Order",
@@ -430,7 +433,7 @@ lossless_struct! {
 }
 
 string_enum! {
-    /// How Swarm resolves the name of a service.
+    /// How DNS resolves the name of a service.
     pub enum ResolutionMode {
         /// To one virtual IP address.
         Vip = "vip",

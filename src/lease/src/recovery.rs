@@ -13,21 +13,25 @@
 //! - A majority, including this node, has responded, and no peer has shown within one further grant
 //!   duration that the disk was restored. The node then trusts its disk. Without this fallback, a
 //!   cluster-wide power failure plus the permanent loss of one voter would prevent all further
-//!   elections. Evidence of a restored disk disables the fallback, and restarts a recovery that
-//!   relied on it. A node whose own disk is known to be restored does not count towards the
-//!   majority, because it may have lost the evidence.
+//!   elections.
+//!
+//! Evidence that this node's disk was restored disables the fallback, and restarts a recovery that
+//! relied on it. A peer whose own disk is known to be restored does not count towards the
+//! fallback's majority, because it may have lost that evidence.
 //!
 //! Afterwards the voter promises nothing below the highest reported ballot. If that ballot is above
 //! its own promise, or its disk is known to be restored, it also makes no promise until every grant
 //! that it may have forgotten has expired.
 //!
-//! A set of one or two voters may have been replaced without the other voter's involvement. In that
-//! case the node queries all members.
+//! A change of the voter set needs only a majority of the new set. A sole voter, or one of two that
+//! has removed the other, can therefore have changed the set without any other voter that the disk
+//! lists. With such a *small* set, the node queries all members.
 //!
 //! R10 is a lease rule in `ARCHITECTURE.md`.
 //!
 //! The [crate's documentation](crate#terms) defines *promise*, *ballot*, *grant*, *voter set* and
-//! *generation*.
+//! *generation*. In short, a grant is a voter's time-limited vote for the lease, and a generation
+//! is one run of the agent.
 
 use super::{DurableState, Lease, is_valid_voter_set};
 use peer_model::ids::NodeId;
@@ -43,7 +47,7 @@ use std::time::Duration;
 pub(super) const MAX_BACKOFF_EXPONENT: u32 = 3;
 /// An id that no node has. A grant to it blocks promises to all candidates.
 pub(super) const NO_NODE: NodeId = NodeId::from_u128(0);
-/// A set of at most this many voters may have been replaced without the other voter's involvement.
+/// The size of the largest *small* voter set, which one of its voters can change alone.
 const MAX_SMALL_SET: usize = 2;
 
 /// The state of a recovery in progress.
@@ -190,7 +194,8 @@ fn required_responses(voters: usize) -> usize {
     let majority = |n: usize| n / 2 + 1;
 
     // Find the fewest other current voters that such a majority can contain. A majority of a grown
-    // set may include this voter and the new voter. Neither of them counts.
+    // set may include this voter and the new voter. Neither of them counts. The unchanged set
+    // needs no case, because its majorities are at least as large as those of a shrunk set.
     let others_if_grown = majority(voters + 1).saturating_sub(2);
     let others_if_shrunk = majority(voters.saturating_sub(1)).saturating_sub(1);
     let fewest_others = others_if_grown.min(others_if_shrunk).min(voters);
@@ -206,6 +211,9 @@ impl Lease {
     }
 
     /// Returns the nonce of the recovery in progress, if any.
+    ///
+    /// The model checker uses it to recognize the messages of earlier recoveries, and tests use it
+    /// to build a response.
     pub fn recovery_nonce(&self) -> Option<u64> {
         self.recovery.as_ref().map(|recovery| recovery.nonce)
     }
@@ -213,6 +221,7 @@ impl Lease {
     /// Records that the disk was restored from a snapshot: peers have writes that this node lost.
     ///
     /// If the last recovery ended by trusting the disk, the node steps down and recovers again.
+    /// A recovery that other voters confirmed stays valid, because it did not rely on the disk.
     pub fn on_disk_restored(&mut self, now: MonoTime) {
         if self.disk_unverified {
             self.disk_unverified = false;
@@ -249,6 +258,7 @@ impl Lease {
             peers.extend(self.members.all());
         }
 
+        // Excluded nodes are the removed ones and the workers. Members ignore their lease messages.
         peers.retain(|node| *node != self.me && !self.members.is_excluded(*node));
         peers
     }
@@ -269,6 +279,7 @@ impl Lease {
             return;
         }
 
+        // The interval is zero if this lease runs with its optional delays disabled.
         let interval = self.jitter.optional_delay(self.timing.resend_interval());
         let peers = self.recovery_peers();
         let Some(recovery) = &mut self.recovery else {
@@ -284,7 +295,8 @@ impl Lease {
     /// Responds to a recovery query. The response is queued behind pending writes, so it reports
     /// only durable state.
     pub(super) fn on_recovery_request(&mut self, from: NodeId, nonce: u64) {
-        // A candidate promises its own ballot last, but the sender may have promised it already.
+        // A candidate promises its own ballot only when that completes a majority. The ballot may
+        // thus be missing from the durable state although the sender has promised it.
         let own_ballot = self.role.ballot().unwrap_or(Term::ZERO);
         let promised = self.durable.min_ballot().max(own_ballot);
 
@@ -326,6 +338,7 @@ impl Lease {
             state,
         };
         recovery.responses.insert(from, response);
+        // This node's next campaign must use a higher round.
         self.observe_round(promised.round);
 
         if voter_set.id > self.durable.voter_set.id && is_valid_voter_set(&voter_set) {
@@ -378,6 +391,8 @@ impl Lease {
         let was_restored = self.durable.restored;
 
         // This voter may have promised the highest reported ballot, and then forgotten it.
+        // `min_ballot` is the higher of `promised`, its own last promise, and `promise_floor`, the
+        // result of earlier recoveries.
         let raises_min_ballot = highest_promise > self.durable.min_ballot();
         self.durable.promise_floor = self.durable.promise_floor.max(highest_promise);
         self.durable.restored = false;
@@ -386,7 +401,8 @@ impl Lease {
         }
 
         // It may also have forgotten a grant, to an unknown node. Block all candidates until that
-        // grant has expired.
+        // grant has expired. The comparison uses `promised`, because only that field identifies
+        // the node that may have a grant.
         if highest_promise > self.durable.promised || was_restored {
             let ballot = Term {
                 round: highest_promise.round,

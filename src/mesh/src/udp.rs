@@ -173,6 +173,9 @@ impl FlowTable {
     }
 
     /// Evicts a batch of the flows that got a reply and have been idle longest.
+    ///
+    /// A flow without a reply is kept, because its client may still be waiting for one. It ends
+    /// after [`UNREPLIED_TIMEOUT`].
     fn evict_idle(&mut self) {
         let mut candidates = Vec::new();
         for slot in self.slots.values() {
@@ -364,8 +367,8 @@ impl PortProxy {
         }
     }
 
-    /// Queues `datagram` for its flow, or drops it if a limit on queued data is reached. Returns it
-    /// if it needs a new flow.
+    /// Queues `datagram` for its flow, or drops it if a limit on queued data is reached. Returns
+    /// `None` in both cases. If it has no live flow, returns it so that the caller can start one.
     fn enqueue(&self, key: FlowKey, datagram: &[u8]) -> Option<QueuedDatagram> {
         let queued = self.limits.reserve(datagram, &self.queued_bytes)?;
         let Some(queue) = self.flows.get(&key) else {
@@ -458,6 +461,8 @@ async fn proxy_flow(
         attempts += 1;
         let result = match Upstream::connect(&backend, context).await {
             Ok(upstream) => {
+                // The guard delays the `Applied` event of newer route tables while this flow is
+                // still connecting.
                 drop(connect_guard);
                 tokio::select! {
                     result = flow.relay(&mut queue, &connection, upstream) => result,
@@ -485,6 +490,7 @@ async fn proxy_flow(
         tried.push(backend.task);
     }
 
+    // No replica could serve the client.
     routing.record_client_failure(port);
 }
 
@@ -541,6 +547,7 @@ impl Upstream {
                 Ok(Self::Local(socket))
             }
             BackendAddress::Remote { .. } => {
+                // `true` is `has_data`: the flow has a datagram to write immediately.
                 let connect = context
                     .connector
                     .connect(backend, TunnelKind::Datagrams, true);

@@ -1,6 +1,7 @@
 //! Status types of the data plane, used by `peer mesh ls` and the metrics.
 //!
 //! The [crate's documentation](crate#terms) defines *routable*, *drain*, *range* and *HTTP-aware*.
+//! An HTTP-aware port is proxied in userspace, which balances each request separately.
 
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol};
@@ -8,7 +9,8 @@ use peer_model::spec::{PortOptions, Protocol};
 /// The current state of this node's data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MeshView {
-    /// The data plane in use: `kernel` or `userspace`.
+    /// The data plane in use: `kernel` or `userspace`. The kernel data plane leaves some ports to
+    /// the userspace proxy: see [`PortView::path`].
     pub plane: &'static str,
     /// The published ports.
     pub ports: Vec<PortView>,
@@ -25,12 +27,12 @@ pub struct PortView {
     pub last_port: Option<u16>,
     /// The port's proxy and load-balancing options.
     pub options: PortOptions,
-    /// The component that currently forwards this port's connections: `kernel` or `userspace`. The
-    /// kernel keeps no cumulative counters.
+    /// The component that currently forwards this port's connections: `kernel` or `userspace`.
     pub path: &'static str,
     /// The error, if the port could not be bound on this node.
     pub blocked: Option<String>,
-    /// The traffic counters.
+    /// The traffic counters. The kernel keeps no cumulative counters. Its connections appear only
+    /// in `open` and, while they are unanswered, in `failures`.
     pub totals: PortTotals,
     /// The routable and the draining replicas.
     pub replicas: Vec<ReplicaView>,

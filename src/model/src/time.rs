@@ -3,9 +3,9 @@
 //! The core never reads a clock. Its driver, which is the agent or the simulator, passes the
 //! current time with every event.
 //!
-//! Timeouts and deadlines use [`MonoTime`]. [`WallTime`] is for display and for record stamps,
-//! where the store limits its drift. Wall time never decides when something expires on another
-//! node.
+//! Timeouts and deadlines use [`MonoTime`]. [`WallTime`] is for display and for the timestamps of
+//! replicated records. The store rejects a record whose timestamp is too far ahead of the local
+//! clock. Wall time never decides when something expires on another node.
 
 use serde::{Deserialize, Serialize};
 use std::ops::{Add, Sub};
@@ -87,6 +87,9 @@ impl WallTime {
 impl Now {
     /// Converts the monotonic time `at` to wall time, using the current offset between the two
     /// clocks.
+    ///
+    /// The result is what the wall clock reads at `at`, provided that it does not jump in between.
+    /// Callers use it to report a deadline, to limit record timestamps and to detect clock jumps.
     pub fn wall_at(&self, at: MonoTime) -> WallTime {
         // At most one of these is not zero.
         let ago = self.mono.since(at).as_millis();

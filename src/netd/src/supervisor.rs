@@ -3,6 +3,10 @@
 //! It keeps a replica of the table and all unanswered requests, and sends them again to each new
 //! daemon. Until the agent's first update there is no replica, and the daemon keeps its own table.
 //!
+//! The *router* is a network namespace that connects this node's containers to other nodes. The
+//! *daemon* is the process that configures it. The agent and the daemon both hold the router's
+//! [`Resources`] open, so the router survives a restart of either.
+//!
 //! The *table* is the network table, which is the router's desired state. The agent *adopts* a
 //! daemon that is already running if it has the same executable and settings.
 
@@ -40,7 +44,8 @@ pub async fn start(
     let had_router = data_dir.join(SOCKET_FILE).exists();
     let (settings, greeting) = match adopt_or_spawn(config, private_key, args).await {
         Ok(started) => started,
-        // The cause may be temporary, and the node's tasks depend on the router, so keep it.
+        // The cause may be temporary, and the node's tasks depend on the existing router. Do not
+        // uninstall the router.
         Err(reason @ (Unavailable::InUse | Unavailable::Setup(_))) if had_router => {
             return Err(Unavailable::RestartFailed(Box::new(reason)));
         }
@@ -52,6 +57,7 @@ pub async fn start(
 
     let (commands, queue) = mpsc::unbounded_channel();
     let public_key = peer_tunnel::PrivateKey(settings.private_key).public_key();
+    // The host's own routes at the start. The daemon reports later changes as events.
     let routes = host::routes().unwrap_or_default().into();
     let stop = stop.child_token();
 
@@ -77,6 +83,8 @@ pub async fn start(
 
 /// Connects to the running daemon if it has the same executable and settings. Otherwise starts a
 /// new one, which takes over the router of the old one.
+///
+/// The [`Greeting`] has the connection to the daemon, and the contents of its first message.
 async fn adopt_or_spawn(
     config: RouterConfig,
     private_key: [u8; 32],
@@ -110,13 +118,16 @@ async fn adopt_or_spawn(
     Ok((settings, greeting))
 }
 
-/// What a new daemon must receive.
+/// The agent's copy of what a new daemon must receive: the table and the unanswered requests. It is
+/// unrelated to the replicas of a service.
 #[derive(Default)]
 struct Replica {
     /// The table and its version.
     table: Option<(u64, NetworkTable)>,
+    /// The tasks that are not yet reported as drained, each with its addresses.
     drains: BTreeMap<TaskId, Vec<Ipv4Addr>>,
-    /// The unanswered calls by their id, each with the channel for its reply.
+    /// The unanswered calls by their id, each with the channel for its reply. A [`Call`] connects a
+    /// network, probes the peers or reads the counters.
     calls: BTreeMap<u64, (Call, oneshot::Sender<Reply>)>,
     /// The id of the newest call.
     last_call: u64,
@@ -189,7 +200,9 @@ struct Supervisor {
     resources: Resources,
     events: mpsc::Sender<NetworkEvent>,
     state: Replica,
-    /// The last field, so that it closes after the resources are released.
+    /// This must be the last field, so that it is dropped after `resources`.
+    /// [`RouterHandle::uninstall`] waits for it to close, and relies on the router's lock being
+    /// released by then.
     queue: mpsc::UnboundedReceiver<Command>,
 }
 
@@ -215,6 +228,7 @@ impl Supervisor {
             match Process::spawn(self.args, &self.settings, &self.resources).await {
                 Ok(greeting) => return greeting,
                 Err(error) => {
+                    // The event `Failure(None)` would mean that the router has recovered.
                     let failure = format!("cannot start the network daemon: {error}");
                     let _ = self.events.send(NetworkEvent::Failure(Some(failure))).await;
                 }
@@ -240,6 +254,8 @@ impl Supervisor {
         loop {
             tokio::select! {
                 command = self.queue.recv() => {
+                    // `command` is `None` once all handles are dropped, which ends the supervisor.
+                    // `record` returns `None` for a new address, which needs a new daemon.
                     match self.state.record(command?, &mut self.settings) {
                         Some(request) => send(request),
                         None => return Some("uses this node's old address"),

@@ -4,7 +4,8 @@
 //! of the previous run and starts again.
 //!
 //! A slot is complete when one of its tasks has exited successfully. Each slot runs *at least*
-//! once. It runs again only if its node was lost, drained or restarted while the task was running.
+//! once. It gets a new task if its node was lost, drained or restarted while the task was running,
+//! or if the task must leave its node because of its volumes or because it keeps failing there.
 //! As in Swarm, a slot whose task has exhausted its restarts stays failed until the job is updated.
 //!
 //! There are two differences from Swarm. Tasks on lost nodes are rescheduled immediately instead of
@@ -13,6 +14,9 @@
 //!
 //! The [crate's documentation](crate#terms) defines *slot*, *live*, *lost* and *prepared*. A slot
 //! is *open* if it needs a task, and *busy* if it counts against the limit on concurrent tasks.
+//!
+//! A reconciliation usually *loads* only the slots that have changed. The slot index keeps the
+//! marks of the other slots from earlier reconciliations.
 
 use super::ServiceReconciler;
 use super::slot_index::Mark;
@@ -59,7 +63,8 @@ impl ServiceReconciler<'_> {
         // An update of a job starts a new run instead of a rollout.
         self.rollout = None;
 
-        // Keep the tasks of every slot. They are the only record of which slots have completed.
+        // Mark every slot as desired, so that the task reaper keeps its tasks. They are the only
+        // record of which slots have completed.
         for slot in self.tasks.slots() {
             self.index.set(Mark::Desired, slot, true);
         }
@@ -67,6 +72,7 @@ impl ServiceReconciler<'_> {
         self.end_previous_runs();
         self.stop_tasks_on_lost_nodes(soft_state);
         self.evict_from_drained_nodes();
+        // These are the tasks that may not use their volumes on their node.
         self.stop_tasks_without_data();
         self.evict_repeatedly_failing(spec);
         self.stop_surplus_tasks(soft_state);
@@ -75,10 +81,13 @@ impl ServiceReconciler<'_> {
         for slot in self.slots_to_start(spec) {
             let revision = self.service.current;
             self.index.set(Mark::Desired, slot, true);
+            // The task replaces no other task (`None`). If it must wait for its volumes, it is only
+            // prepared: it gets the desired state `Ready` instead.
             self.create_task(new_id(), slot, revision, None, DesiredState::Running);
         }
 
         self.place_pending_tasks();
+        // Record the node of each volume that has none yet.
         self.bind_volumes();
         self.start_tasks_waiting_for_volumes(soft_state);
     }
@@ -167,6 +176,8 @@ impl ServiceReconciler<'_> {
             if self.phase(id) == TaskPhase::Complete {
                 state.completed = true;
             } else if !self.tasks[id].desired.is_live() {
+                // A task on a lost node counts as stopped at once. Only an at-most-once task also
+                // holds its slot until its run permit has certainly expired.
                 let has_stopped = self.has_stopped(id, soft_state);
                 let may_still_run = self.may_run_until(&self.tasks[id], soft_state).is_some();
                 state.stopping |= !has_stopped || may_still_run;
@@ -196,8 +207,9 @@ impl ServiceReconciler<'_> {
             _ => (0, self.node_slots(spec)),
         };
 
-        // A slot that has never had a task is not loaded, so all slots start as open. They are
-        // numbered from 0, as in Swarm. The docker CLI's progress display depends on this.
+        // A reconciliation of all slots rebuilds the marks. A slot that has never had a task is not
+        // loaded, so all slots start as open, and the loop below corrects the loaded ones. Slots
+        // are numbered from 0, as in Swarm. The docker CLI's progress display depends on this.
         if self.has_all_slots {
             let all_slots = (0..total).map(Slot::Replica).chain(node_slots.clone());
             self.index.replace(Mark::JobOpen, all_slots.collect());

@@ -1,14 +1,25 @@
 //! The status of a rollout: start, failure counting, pause, rollback and completion.
 //!
-//! The rollout record stores no progress. Progress is derived from the revisions that the slots
-//! run. The tasks themselves are replaced in `rolling_update`.
+//! The rollout record does not store which slots are updated. That is derived from the revisions
+//! that the slots run. The record has only the inputs of the failure ratio, `failed` and `total`.
+//! The tasks themselves are replaced in `rolling_update`.
 //!
 //! A rollout leads `from` the last good revision `to` the service's current one. An automatic
 //! rollback keeps both, and changes the rollout's state. A task has `in_rollout` set if a rollout
 //! created it. Its failure counts against the rollout until it has run for the *monitor period*.
 //!
+//! The *target* is `to`, except after an automatic rollback has started, when it is `from`. A
+//! manual rollback changes the service's current revision, so its target is `to`.
+//!
+//! `self.stored_rollout` is the record before this reconciliation, and may belong to an earlier
+//! revision. `self.rollout` is the rollout of the current revision, with the changes so far.
+//!
+//! A canary release is *active* while it is in its steps. It stays *in progress* after that, for as
+//! long as it has slots.
+//!
 //! The [crate's documentation](crate#terms) defines *slot*, *revision*, *target*, *outdated* and
-//! *serving*.
+//! *serving*, and a slot's *current* task and its *successor*. `probes::hit` only records that a
+//! test has reached a rare case.
 
 use super::slot_index::Mark;
 use super::slots::SlotTasks;
@@ -58,6 +69,8 @@ impl ServiceReconciler<'_> {
             return;
         }
 
+        // A revision that only scales the service, for example, continues a paused update or a
+        // canary release instead of starting a new rollout.
         self.rollout = self
             .paused_rollout_after_scaling(spec)
             .or_else(|| self.continued_canary(spec));
@@ -215,8 +228,10 @@ impl ServiceReconciler<'_> {
 
         match stored.state {
             RolloutState::Completed | RolloutState::RollbackCompleted => None,
-            // The operator has rejected the revision that a manual rollback started from.
+            // The operator has rejected the revision that a manual rollback started from. The
+            // record has no flag for a manual rollback, so the message identifies it.
             RolloutState::RollbackStarted if stored.message == MANUAL_ROLLBACK => Some(stored.to),
+            // This includes a paused manual rollback. Its `to` has failed, so it is not good.
             _ => stored.from,
         }
     }
@@ -309,7 +324,8 @@ impl ServiceReconciler<'_> {
             return;
         };
 
-        // The id must come last. See `Rollout::failed_task`.
+        // The id must come last, because `Rollout::failed_task` parses it from the message. The
+        // record has no field for it.
         let reason = format!("due to failure or early termination of task {failed_task}");
         let has_rollback_target = rollout
             .from
@@ -345,6 +361,7 @@ impl ServiceReconciler<'_> {
     /// node with stale state removes the service, and a concurrent update of a service with the
     /// same name wins. An operator must then intervene.
     pub(super) fn pause_if_rollback_target_missing(&mut self, soft_state: &mut SoftState) {
+        // The stable spec is that of `from`, which the other slots run during a canary release.
         let lacks_needed_spec =
             !self.specs.contains_key(&self.target_revision()) || self.is_stable_spec_missing();
         let has_current_spec = self.specs.contains_key(&self.service.current);
@@ -354,6 +371,7 @@ impl ServiceReconciler<'_> {
         }
 
         let since = soft_state.observe_missing_rollback_target(self.service.id, self.now.mono);
+        // Until the grace period ends, this sets a timer for the whole service (no slot).
         if !self.is_overdue(None, Some(since), ROLLBACK_TARGET_GRACE) {
             return;
         }
@@ -362,8 +380,8 @@ impl ServiceReconciler<'_> {
         self.rollout = Some(Rollout {
             from: None,
             state: RolloutState::Paused,
-            // A later start time makes this a new rollout, because one rollout never changes
-            // direction twice.
+            // A checked invariant forbids a rollout to go from a rollback back to an update. The
+            // check identifies a rollout by `to` and `started`, so this must be a new rollout.
             started: self.now.wall.max(WallTime(old.started.0 + 1)),
             message: "update paused: it failed, and the previous revision is no longer available"
                 .to_owned(),
@@ -465,6 +483,7 @@ impl ServiceReconciler<'_> {
         rollout.completed = Some(self.now.wall);
 
         // The rollback of a canary release is over in a moment, so its reason stays in the message.
+        // Only the message of such a rollback has a rejection reason.
         if rollout.rejection_reason().is_none() {
             rollout.message = message.to_owned();
         }
@@ -480,6 +499,10 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns the progress of the active rollout in one slot.
+    ///
+    /// The order of the cases matters. A slot that serves the target is not reported as failed,
+    /// even if it failed earlier. A counted failure ends the wait, even if the slot still has an
+    /// outdated task. The remaining cases judge the slot's newest task, once that is up to date.
     fn slot_progress(
         &mut self,
         spec: &ServiceSpec,
@@ -535,8 +558,8 @@ impl ServiceReconciler<'_> {
             return SlotProgress::NotRunning;
         }
 
-        // If the task's node has just gone down and the task is not replaced, it passes the monitor
-        // period at this time.
+        // A task whose node has just gone down is still reported as running, but is not serving. If
+        // it is not replaced, no event marks the end of its monitor period, so set a timer.
         if let Some(since) = soft_state.running_since(latest.id) {
             self.wake_at(latest.slot, since + config.monitor);
         }

@@ -6,6 +6,9 @@
 //! A *term* is one period of leadership. To *reschedule* a task is to replace it because its node
 //! is lost. The [crate's documentation](crate#terms) defines *slot*, *attempt*, *live*, *lost* and
 //! *run permit*.
+//!
+//! The *rebalancing delay* is how long a node must have been ready before tasks are moved to it
+//! automatically. The other times of automatic rebalancing are derived from it.
 
 use super::fencing::PermitTable;
 use super::{ENGINE_GRACE, ReconcileInput, Records, TaskFilter};
@@ -95,6 +98,7 @@ impl TaskTimers {
         }
 
         let is_live = task.desired.is_live();
+        // The phases from `Complete` on are `Complete`, `Shutdown`, `Failed` and `Rejected`.
         let has_ended = phase >= TaskPhase::Complete;
         let is_created = matches!(phase, TaskPhase::Ready | TaskPhase::Starting);
         let is_starting = is_created && task.desired == DesiredState::Running;
@@ -128,6 +132,7 @@ struct StepTimer {
 /// An automatic rebalancing, and the pause before the next one.
 #[derive(Debug, Clone)]
 struct AutomaticRebalance {
+    /// The tasks that were moved, each with its new node.
     moves: Moves,
     started: MonoTime,
     pause: Duration,
@@ -242,7 +247,8 @@ impl SoftState {
         timers.observe(task, phase, now);
     }
 
-    /// Drops the timers of a deleted task, and returns its service and slot.
+    /// Drops the timers of a deleted task, and returns its service and slot so that the caller can
+    /// reconcile that slot.
     pub(super) fn forget_task(&mut self, task: TaskId) -> Option<(ServiceId, Slot)> {
         self.tasks.remove(&task)?.slot
     }
@@ -307,6 +313,8 @@ impl SoftState {
             .tasks
             .get(&status.task)
             .map_or(0, |timers| timers.initial_attempt);
+        // The phases from `Failed` on are `Failed` and `Rejected`. Each restart of the container
+        // raises `attempt`.
         status.phase >= TaskPhase::Failed || status.attempt > initial_attempt
     }
 

@@ -17,15 +17,16 @@
 //! - A *machine* is a host that is a node of both clusters.
 //! - A *group* is a set of stacks that move together, because they share an overlay network or
 //!   storage. A service without a stack counts as a stack of its own.
-//! - A *move* has two parts. The *preparation* interrupts nothing. The *cutover* stops the services
-//!   in Swarm, and starts the remaining ones on peer. A *revert* undoes a move. To *finalize* is to
-//!   remove the stopped services from Swarm.
+//! - A *move* has two parts. The *preparation* interrupts nothing: it starts on peer only the
+//!   services that may run in both clusters at once. The *cutover* stops the services in Swarm, and
+//!   starts the remaining ones on peer. A *revert* undoes a move. To *finalize* is to remove the
+//!   stopped services from Swarm.
 //! - The *journal* is a label on each stopped Swarm service. Its *entry* has the service's *phase*,
 //!   and its state before the move: the replica count, the placement and the number of running
 //!   tasks.
 //! - A service is *unmoved* while it has no journal entry, and *unfinished* until its move is
 //!   complete. A group is *interrupted* while Swarm has stopped a service that is not known to run
-//!   on peer.
+//!   on peer. This state is unrelated to the *interrupt* error, which means Ctrl-C.
 //! - A service has *local data* if it uses volumes or writes to host paths that exist only on its
 //!   nodes. Those are its *data nodes*. A *binding* is peer's record of the node that has a volume,
 //!   which keeps the volume's task there.
@@ -159,6 +160,7 @@ pub async fn run(
     })?;
     let peer_inventory = peer.inventory().await?;
 
+    // Only peer's API returns `peer_status`.
     if swarm_inventory
         .nodes
         .iter()
@@ -204,6 +206,7 @@ fn lock(socket: &Path) -> Result<Option<File>, CliError> {
             "another peer migrate command is running on this manager",
         )
         .hint("wait until it has ended")),
+        // If the directory cannot be locked at all, the command runs without the lock.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(directory)),
     }
 }
@@ -257,6 +260,8 @@ async fn migrate(
         move_or_revert(migration, group, console).await?;
     }
 
+    // A run that only resumes interrupted groups skips the copy, which an earlier run has made. A
+    // run without any group still copies the objects.
     if interrupted.is_empty() || !fresh.is_empty() {
         copy_objects(migration, console).await?;
     }
@@ -271,8 +276,8 @@ async fn migrate(
     Ok(())
 }
 
-/// Copies the objects that services refer to. After Ctrl-C, removes the task that reads the
-/// secrets, because the cancelled copy cannot do that itself.
+/// Copies secrets, node settings, networks and configs. After Ctrl-C, removes the task that reads
+/// the secrets, because the cancelled copy cannot do that itself.
 async fn copy_objects(migration: &Migration, console: &mut Console) -> Result<(), CliError> {
     let result = or_interrupt(objects::copy(migration, console)).await;
     if result.as_ref().is_err_and(CliError::is_interrupt) {
@@ -312,7 +317,8 @@ async fn move_or_revert(
     };
     console.note(&format!("{name}: {reason}; reverting"));
 
-    // A new service may have joined a group that an earlier command has moved.
+    // A new service may have joined a group that an earlier command has moved. Revert only the
+    // unfinished services, so that the others keep running on peer.
     let services: Vec<&ServicePlan> = group.unfinished().collect();
     let reverted = or_interrupt(revert::revert(migration, group, &services, console)).await;
 

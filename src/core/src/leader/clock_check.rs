@@ -1,8 +1,9 @@
 //! Detector of a wrong clock on the leader (lease rule R9).
 //!
-//! Nodes reject records whose timestamps are more than a day ahead. A leader whose clock is ahead,
-//! or was ahead when it wrote a record, therefore cannot replicate its decisions. A leader whose
-//! clock is behind receives no records. Lease renewals succeed in both cases.
+//! Nodes reject records whose timestamps are more than a day ([`MAX_CLOCK_DRIFT`]) ahead. A leader
+//! whose clock is ahead, or was ahead when it wrote a record, therefore cannot replicate its
+//! decisions. A leader whose clock is behind rejects the records of the other nodes. Lease renewals
+//! succeed in both cases.
 //!
 //! Neither symptom shows whose clock is wrong, so the leader compares its clock with those of the
 //! voters. It sends nothing while there is no symptom.
@@ -68,7 +69,8 @@ impl ClockCheck {
             return;
         }
 
-        // The store's clock stamps the records. It stays ahead after the wall clock is corrected.
+        // The store's hybrid logical clock stamps the records. It never goes back, so it stays
+        // ahead after the wall clock is corrected.
         let offset = if cluster.store.clock().wall().since(wall) > MAX_CLOCK_DRIFT {
             ClockOffset::Ahead
         } else if wall.since(now.wall) > MAX_CLOCK_DRIFT {
@@ -97,6 +99,7 @@ impl ClockCheck {
             return true;
         }
 
+        // `self.own_seq` is from the previous check, so that write has had time to replicate.
         let has_rejected = cluster.store.rejected_count() != self.rejected_count;
         let is_unreplicated = !cluster.is_on_majority(cluster.me(), self.own_seq);
         self.rejected_count = cluster.store.rejected_count();

@@ -58,7 +58,7 @@ pub struct OpenedTask {
 }
 
 impl TaskKeys {
-    /// Returns the tasks that wait for a key.
+    /// Returns the tasks that wait for a key. The caller retries them when keys arrive.
     pub fn waiting(&self) -> impl Iterator<Item = TaskId> {
         self.waiting.iter().copied()
     }
@@ -102,6 +102,7 @@ impl TaskKeys {
             }
         }
 
+        // Without the revision's record, the task gets no registry credentials.
         let revision = store.revision(task.service, task.revision);
         let auth = match revision.and_then(|revision| revision.registry_auth.as_ref()) {
             Some(sealed) => {
@@ -130,6 +131,7 @@ impl TaskKeys {
             return Ok(spec);
         }
 
+        // A missing record is reported like a missing key, because it is no sign of damage.
         let revision = revision.ok_or(SealError::NoKey)?;
         let sealed_env = revision.env.as_ref().ok_or(SealError::Damaged)?;
         let env = self.open(&env_context(revision.service), &sealed_env.0)?;
@@ -143,6 +145,9 @@ impl TaskKeys {
     }
 
     /// Opens a value with its data key, or else with the cluster keys.
+    ///
+    /// `context` identifies the object or service that the value was sealed for. The value opens
+    /// with no other context.
     fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         match self.data_keys.get(&data_key_id(sealed)?) {
             Some(key) => open_with(key, context, sealed),

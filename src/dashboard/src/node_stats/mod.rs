@@ -43,6 +43,7 @@ pub enum StatsRequest {
     /// Requests the reachability of the node's peers.
     Network,
     /// Requests the last hour of usage of a service's tasks on the node, or of the whole machine.
+    /// The id is the service's id as clients see it.
     History(Option<PublicId>),
 }
 
@@ -148,7 +149,8 @@ impl NodeStats {
     }
 
     /// Returns the last hour of usage of the tasks of `service` on `node`, or of that whole
-    /// machine. Fails if the node does not respond in time, or its agent records no history.
+    /// machine. Fails if the node does not respond in time, or its agent is too old for this
+    /// request.
     pub async fn history(
         &self,
         node: NodeId,
@@ -186,7 +188,10 @@ impl NodeStats {
         })?
     }
 
-    /// Serves a stats stream of a full node.
+    /// Responds on a stats stream that another node has opened, or drops the stream if too many are
+    /// open.
+    ///
+    /// The caller must refuse the streams of workers, which are nodes that may only run tasks.
     pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
         let Ok(_permit) = self.remote_requests.try_acquire() else {
             return;
@@ -206,7 +211,8 @@ impl NodeStats {
         }
     }
 
-    /// Returns the number of this node's links to other nodes.
+    /// Returns the number of this node's links, which are authenticated QUIC connections to other
+    /// nodes.
     pub fn link_count(&self) -> usize {
         self.net.link_count()
     }

@@ -2,14 +2,21 @@
 //! the kernel data plane's events.
 //!
 //! It polls conntrack while a report is outstanding. A [`RemovalTracker`] decides from the entries
-//! when to send [`MeshEvent::Applied`] and [`MeshEvent::Drained`].
+//! when to send [`MeshEvent::Applied`] and [`MeshEvent::Drained`]. `Applied` means that a table's
+//! rules are installed, and that no connection attempt to a removed target is pending. `Drained`
+//! means that a task's connections have had no recent traffic. A task is stopped only after both.
+//!
+//! The userspace data plane runs beside the kernel's. It binds each published port except for
+//! ranges, and serves the connections that no rule matches. Both events therefore also wait for it.
 //!
 //! The *adopted* rules are those that the previous agent process has left. The *forward rule* is
 //! the iptables rule that lets the mesh's traffic pass the engine's filter. The *generation* is the
 //! kernel's counter of changes to all nftables rules.
 //!
 //! The [crate's documentation](crate#terms) defines *route table*, *target*, *deregistered*,
-//! *drain*, *range*, *split*, *direct ports* and *blocked*.
+//! *drain*, *range*, *split*, *direct ports* and *blocked*. A blocked *port* cannot be opened on
+//! this node. A blocked *peer* is a node whose direct ports do not accept this node's connections,
+//! for example because of a firewall.
 
 use super::canary::{TrafficCounter, WithdrawnCanaries};
 use super::direct_probe::DirectProbe;
@@ -41,8 +48,8 @@ use tokio_util::sync::CancellationToken;
 /// time waited so far, up to [`SLOW_POLL_INTERVAL`].
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Upper bound of the poll interval, even if polls are slow. The executor stops the replica when
-/// its drain timeout expires, so polls must not be too rare.
+/// Upper bound of the poll interval, even if polls are slow. The executor, which runs this node's
+/// tasks, stops the replica when its drain timeout expires. So polls must not be too rare.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks that the installed rules are unchanged.
 const RULE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,8 +63,9 @@ const FULL_SCAN_TICKS: u32 = 15;
 pub const ADOPTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between reports of the traffic on ports that have a split.
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of deregistered replicas that are remembered per port while they still have
-/// connections.
+/// Maximum number of deregistered replicas that are remembered per port, so that the mesh's status
+/// can show their connections. Reading the status forgets those that have none. Above this limit,
+/// those with the lowest task ids are forgotten.
 const MAX_DEREGISTERED_PER_PORT: usize = 64;
 
 /// Rules left by the previous agent process. They stay installed until the route table is complete
@@ -118,9 +126,13 @@ pub struct Reconciler {
     /// Holds the versions of the route tables for which [`MeshEvent::Applied`] is not sent yet.
     tracker: RemovalTracker<u64>,
     draining: BTreeMap<TaskId, DrainState>,
+    /// Deletes the conntrack entries of removed targets and of nodes that are down. For the latter,
+    /// it remembers the node behind each remote target's address.
     cleaner: StaleEntryCleaner,
     direct_probe: DirectProbe,
     traffic: TrafficCounter,
+    /// Canary replicas that no longer get traffic. Their UDP flows are moved after a short delay,
+    /// in which they can still respond.
     withdrawn_canaries: WithdrawnCanaries,
 }
 
@@ -133,7 +145,12 @@ impl Reconciler {
         events: MeshEventSender,
         existing_rules: Option<Listing>,
     ) -> Self {
-        // The targets of the previous agent process's rules may no longer exist.
+        // The targets of the previous agent process's rules may no longer exist. The tracker
+        // records only that some target was removed, and then requires a dump before `Applied`. The
+        // cleaner records which ones.
+        //
+        // With `DeleteAndWait`, a drain deletes the entries of ended connections, and waits until a
+        // later dump no longer contains them.
         let mut tracker = RemovalTracker::new(EndedEntries::DeleteAndWait);
         tracker.record_removal();
         let mut cleaner = StaleEntryCleaner::default();
@@ -248,6 +265,7 @@ impl Reconciler {
         let previous = std::mem::replace(&mut self.table, table);
         self.version = version;
 
+        // Forget the addresses that belong to no installed or recently removed target.
         let in_use = self.cleaner.ips_in_use(&self.installed);
         self.cleaner.record_remote_nodes(&self.table, &in_use);
         self.netfilter
@@ -258,6 +276,8 @@ impl Reconciler {
         self.install_rules().await;
         self.report_blocked_ports().await;
 
+        // Dead entries lead to containers that have just stopped or nodes that have just gone down.
+        // Stale entries, in contrast, are found by repeated scans.
         self.cleaner
             .delete_dead(&mut self.netfilter, &previous, &self.table);
 
@@ -343,6 +363,7 @@ impl Reconciler {
             open_ports: self.userspace_ports.clone(),
             host_ports: ranges::host_ports(&self.table.ranges),
             blocked_peers: self.direct_probe.blocked_peers(),
+            // The routes give the subnets of the local replicas, which need hairpin NAT.
             routes: std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default(),
         };
         let rules = Rules::from_table(&self.table, &self.writer.config, host);
@@ -574,6 +595,9 @@ impl Reconciler {
 
     /// Passes the pending connection attempts to the tracker, and deletes the overdue ones.
     /// `pending_since` is when the oldest unreported table was installed.
+    ///
+    /// An unanswered SYN to a removed target delays [`MeshEvent::Applied`]. Once its entry is
+    /// deleted, the client's retransmitted SYN goes to another target.
     fn check_attempts(&mut self, pending_since: Instant) {
         let Some(dump) = self.netfilter.dump(EntryFilter::Unreplied) else {
             self.tracker.record_failed_dump(Instant::now());
@@ -693,7 +717,8 @@ impl Reconciler {
     /// Counts the unanswered connection attempts on ports that have a split. Starts probes of the
     /// direct ports that have such attempts or were blocked.
     fn check_unanswered_attempts(&mut self) {
-        // Without a dump, the steps below still forget the attempts and ports of earlier calls.
+        // The steps below must run even without a dump. The empty list makes them forget the
+        // attempts and ports of earlier calls.
         let mut entries = Vec::new();
         let needs_dump = !self.table.direct_peers.is_empty() || self.installed.has_counters();
         if needs_dump && let Some(dump) = self.netfilter.dump(EntryFilter::Unreplied) {
