@@ -1,28 +1,55 @@
-"""The last commit that passed the gate, and the files that have changed since."""
+"""The last commit that passed the gate, and the files that have changed since.
+
+The record holds the commit's id and then its list of files. A clone can therefore be compared with
+a commit that it does not contain, because it is shallow or the commit was rebased.
+"""
+
+from dataclasses import dataclass
+from typing import Optional
 
 from shell import output, target_dir
 
+# `.ci/run` keeps this file when it deletes the builds.
 FILE_NAME = "last-passed-commit"
 
 
-def last_passed_commit():
-    """Returns the commit's id, or None if none has passed or this clone does not contain it."""
+@dataclass(frozen=True)
+class PassedCommit:
+    id: str
+    # The output of `list_tree`.
+    tree: str
+
+
+def list_tree(commit: str) -> Optional[str]:
+    """Returns the mode, hash and path of each file, or None if this clone lacks the commit."""
+    return output("git", "ls-tree", "-r", "-z", commit)
+
+
+def last_passed_commit() -> Optional[PassedCommit]:
+    """Returns the commit, or None if none has passed or its files are unknown."""
     file = target_dir() / FILE_NAME
     if not file.exists():
         return None
 
-    commit = output("git", "rev-parse", "--verify", f"{file.read_text().strip()}^{{commit}}")
-    return commit.strip() if commit else None
+    commit, _, tree = file.read_text().partition("\n")
+    tree = tree or list_tree(commit)
+    return PassedCommit(commit, tree) if tree else None
 
 
-def files_changed_since(commit: str) -> list:
+def files_changed_since(commit: PassedCommit) -> list:
     """Returns the files that differ from `commit`, including uncommitted and new ones."""
-    changed = output("git", "diff", "--name-only", "--no-renames", commit, quiet=False)
-    untracked = output("git", "ls-files", "--others", "--exclude-standard", quiet=False)
-    if changed is None or untracked is None:
+    # Without `-z`, git puts quotes around a path that is not ASCII.
+    tree = list_tree("HEAD")
+    uncommitted = output("git", "diff", "-z", "--name-only", "--no-renames", "HEAD", quiet=False)
+    untracked = output("git", "ls-files", "-z", "--others", "--exclude-standard", quiet=False)
+    if None in (tree, uncommitted, untracked):
         raise SystemExit("error: git cannot list the changed files")
 
-    return changed.splitlines() + untracked.splitlines()
+    files = set((uncommitted + untracked).split("\0")) - {""}
+    for entry in set(tree.split("\0")) ^ set(commit.tree.split("\0")):
+        files.add(entry.partition("\t")[2])
+
+    return sorted(files)
 
 
 def clean_commit():
@@ -35,4 +62,4 @@ def clean_commit():
 
 
 def record_pass(commit: str):
-    (target_dir() / FILE_NAME).write_text(f"{commit}\n")
+    (target_dir() / FILE_NAME).write_text(f"{commit}\n{list_tree(commit) or ''}")

@@ -100,7 +100,7 @@ def find_added_patterns() -> list:
         return []
 
     patterns = patterns_for_changes(history.files_changed_since(commit))
-    print(f"The changes since {commit[:8]} add these tests: {' '.join(patterns) or 'none'}")
+    print(f"The changes since {commit.id[:8]} add these tests: {' '.join(patterns) or 'none'}")
     return patterns
 
 

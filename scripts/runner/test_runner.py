@@ -3,11 +3,15 @@
 import contextlib
 import io
 import os
+import subprocess
+import tempfile
 import unittest
+from pathlib import Path
 from unittest import mock
 
 import checks
 import docker_sdk
+import history
 import main
 import needs
 import nextest
@@ -109,6 +113,69 @@ class ResultTest(unittest.TestCase):
         )
         passed = {name: outcome.passed for (_, name), outcome in outcomes.items()}
         self.assertEqual(passed, {"passes": True, "fails": False, "crashes": False})
+
+
+class RepositoryTest(unittest.TestCase):
+    """A base for tests that run in a new repository, whose only commit has passed."""
+
+    def setUp(self):
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.root = Path(directory.name)
+        self.target = self.root / "target"
+        self.target.mkdir()
+
+        # Variables such as GIT_DIR would lead git to the project's own repository.
+        environment = {"PATH": os.environ["PATH"], "HOME": str(self.root)}
+        self.enter(mock.patch.dict(os.environ, environment, clear=True))
+        self.enter(mock.patch.object(history, "target_dir", return_value=self.target))
+
+        self.addCleanup(os.chdir, os.getcwd())
+        self.git("init", self.root / "clone")
+        os.chdir(self.root / "clone")
+        self.commit_file("first")
+        history.record_pass(history.clean_commit())
+
+    def enter(self, context):
+        context.__enter__()
+        self.addCleanup(context.__exit__, None, None, None)
+
+    def git(self, *arguments):
+        identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
+        subprocess.run(["git", *identity, *arguments], check=True, capture_output=True)
+
+    def commit_file(self, name: str):
+        Path(name).write_text(name)
+        self.git("add", name)
+        self.git("commit", "--message", name)
+
+
+class HistoryTest(RepositoryTest):
+    def changed_files(self) -> list:
+        return history.files_changed_since(history.last_passed_commit())
+
+    def test_shallow_clone_without_passed_commit_finds_changes(self):
+        self.commit_file("second")
+        self.git("clone", "--depth=1", Path.cwd().as_uri(), self.root / "shallow")
+        os.chdir(self.root / "shallow")
+        self.assertEqual(self.changed_files(), ["second"])
+
+    def test_renamed_file_changes_both_paths(self):
+        self.git("mv", "first", "moved")
+        self.assertEqual(self.changed_files(), ["first", "moved"])
+
+        self.git("commit", "--message=move")
+        self.assertEqual(self.changed_files(), ["first", "moved"])
+
+    def test_unusual_paths_are_not_quoted(self):
+        self.commit_file('a"committed')
+        Path('b"new').touch()
+        self.assertEqual(self.changed_files(), ['a"committed', 'b"new'])
+
+    def test_record_with_only_an_id_uses_files_of_that_commit(self):
+        (self.target / history.FILE_NAME).write_text(f"{history.clean_commit()}\n")
+        self.commit_file("second")
+        self.assertEqual(self.changed_files(), ["second"])
 
 
 class DockerSdkTest(unittest.TestCase):
