@@ -62,4 +62,9 @@ def clean_commit():
 
 
 def record_pass(commit: str):
+    """Records that `commit` has passed, unless the files have changed since the run started."""
+    if clean_commit() != commit:
+        print("The files have changed during the run, so the commit is not recorded as passed.")
+        return
+
     (target_dir() / FILE_NAME).write_text(f"{commit}\n{list_tree(commit) or ''}")

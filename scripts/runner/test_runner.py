@@ -172,6 +172,15 @@ class HistoryTest(RepositoryTest):
         Path('b"new').touch()
         self.assertEqual(self.changed_files(), ['a"committed', 'b"new'])
 
+    def test_commit_is_not_recorded_if_files_change_during_run(self):
+        self.commit_file("second")
+        commit = history.clean_commit()
+        Path("second").write_text("edited")
+
+        with contextlib.redirect_stdout(io.StringIO()):
+            history.record_pass(commit)
+        self.assertNotEqual(history.last_passed_commit().id, commit)
+
     def test_record_with_only_an_id_uses_files_of_that_commit(self):
         (self.target / history.FILE_NAME).write_text(f"{history.clean_commit()}\n")
         self.commit_file("second")
