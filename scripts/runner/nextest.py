@@ -9,6 +9,10 @@ from shell import ROOT, output, run
 # `.config/nextest.toml` enables this report.
 JUNIT_REPORT = ROOT / "target/nextest/default/junit.xml"
 
+# The elements that mark a test as failed. A flaky test is one that passed only on a retry, which
+# the variable NEXTEST_RETRIES enables.
+FAILURE_ELEMENTS = ["failure", "error", "flakyFailure", "flakyError"]
+
 
 @dataclass(frozen=True)
 class Build:
@@ -81,11 +85,17 @@ def run_tests(tests, prefix=()) -> dict:
         command.append("--status-level=slow")
 
     JUNIT_REPORT.unlink(missing_ok=True)
-    run(*command)
+    has_succeeded = run(*command)
     if not JUNIT_REPORT.exists():
         return {}
 
     outcomes = parse_junit(JUNIT_REPORT.read_text())
+
+    # A report that does not explain the failure is incomplete, or belongs to another run.
+    if not has_succeeded and all(outcome.passed for outcome in outcomes.values()):
+        print("error: nextest failed, but its report contains no failed test")
+        return {}
+
     return {
         test: outcomes[test.binary, test.name]
         for test in tests
@@ -101,7 +111,7 @@ def parse_junit(text: str) -> dict:
         if case.find("skipped") is not None:
             continue
 
-        passed = case.find("failure") is None and case.find("error") is None
+        passed = all(case.find(element) is None for element in FAILURE_ELEMENTS)
         key = (case.get("classname"), case.get("name"))
         outcomes[key] = Outcome(passed, float(case.get("time", 0)))
 

@@ -93,6 +93,20 @@ class ResultTest(unittest.TestCase):
             [result] = main.run_rust_tests([test])
         self.assertIs(result.status, Status.FAILED)
 
+    def test_failed_nextest_run_without_failed_test_has_no_outcomes(self):
+        test = RustTest(UNIT, "a", "passes", is_ignored=False)
+
+        with mock.patch.object(nextest, "JUNIT_REPORT") as report:
+            report.read_text.return_value = '<testcase classname="a" name="passes"/>'
+            with mock.patch.object(nextest, "run", return_value=True):
+                self.assertTrue(nextest.run_tests([test])[test].passed)
+            with mock.patch.object(nextest, "run", return_value=False):
+                self.assertEqual(nextest.run_tests([test]), {})
+
+    def test_test_that_passes_on_retry_fails(self):
+        outcomes = nextest.parse_junit('<testcase classname="a" name="b"><flakyFailure/></testcase>')
+        self.assertFalse(outcomes["a", "b"].passed)
+
     def test_check_fails_if_its_filter_matches_no_test(self):
         check = checks.ignored_tests("peer-lease", "soak", profile="sim")
 
