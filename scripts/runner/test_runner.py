@@ -3,6 +3,7 @@
 import contextlib
 import io
 import os
+import shutil
 import subprocess
 import tempfile
 import unittest
@@ -19,6 +20,7 @@ import suites
 from nextest import PROGRAMS, UNIT, RustTest
 from report import Report, Status
 from selection import Selection, patterns_for_changes
+from shell import ROOT
 
 
 class SelectionTest(unittest.TestCase):
@@ -199,6 +201,33 @@ class HistoryTest(RepositoryTest):
         (self.target / history.FILE_NAME).write_text(f"{history.clean_commit()}\n")
         self.commit_file("second")
         self.assertEqual(self.changed_files(), ["second"])
+
+
+class CiScriptTest(RepositoryTest):
+    """Tests of `.ci/run`, with a stub for each program that does real work."""
+
+    def setUp(self):
+        super().setUp()
+        Path(".ci").mkdir()
+        shutil.copy(ROOT / ".ci/run", ".ci/run")
+
+        os.environ["PEER_CI_CACHE"] = str(self.root)
+        os.environ["PATH"] = f"{self.root / 'bin'}{os.pathsep}{os.environ['PATH']}"
+        self.write_stub("bin/rsync", "true")
+
+    def write_stub(self, path: str, command: str):
+        file = self.root / path
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"#!/bin/sh\n{command}\n")
+        file.chmod(0o755)
+
+    def test_oversized_cache_keeps_passed_commit(self):
+        self.write_stub("bin/du", "echo 1000")
+        self.write_stub("checkout/scripts/test", "true")
+        (self.target / "debug").mkdir()
+
+        subprocess.run([".ci/run"], check=True, capture_output=True)
+        self.assertEqual(os.listdir(self.target), [history.FILE_NAME])
 
 
 class DockerSdkTest(unittest.TestCase):
