@@ -229,6 +229,12 @@ class CiScriptTest(RepositoryTest):
         subprocess.run([".ci/run"], check=True, capture_output=True)
         self.assertEqual(os.listdir(self.target), [history.FILE_NAME])
 
+    def test_runner_replaces_script_and_holds_lock(self):
+        self.write_stub("checkout/scripts/test", "flock --nonblock ../lock true || echo $$")
+
+        with subprocess.Popen([".ci/run"], stdout=subprocess.PIPE, text=True) as script:
+            self.assertEqual(script.stdout.read(), f"{script.pid}\n")
+
 
 class DockerSdkTest(unittest.TestCase):
     def problems(self, results, expected_failures):
