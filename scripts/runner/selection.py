@@ -109,6 +109,18 @@ RULES = [
         tests=["integration/*"],
     ),
     Rule(
+        paths=["tests/integration/engine_conformance.rs", "tests/conformance/engine.rs"],
+        tests=["lab/engine_conformance::*"],
+    ),
+    Rule(
+        paths=["tests/differences.toml"],
+        tests=["lab/differential::*"],
+    ),
+    Rule(
+        paths=["tests/book/blocks.rs"],
+        tests=["lab/book::*"],
+    ),
+    Rule(
         paths=["src/dashboard"],
         tests=["integration/dashboard::*"],
     ),

@@ -41,6 +41,14 @@ class SelectionTest(unittest.TestCase):
         files = ["netsim/lab/tests/lab/ssh.rs", "netsim/lab/tests/lab/network/names.rs"]
         self.assertEqual(patterns_for_changes(files), ["lab/network::*", "lab/ssh::*"])
 
+    def test_changed_input_of_lab_test_adds_that_test(self):
+        for file, pattern in [
+            ("tests/conformance/engine.rs", "lab/engine_conformance::*"),
+            ("tests/differences.toml", "lab/differential::*"),
+            ("tests/book/blocks.rs", "lab/book::*"),
+        ]:
+            self.assertIn(pattern, patterns_for_changes([file]))
+
     def test_unit_tier_builds_no_other_tier(self):
         selection = main.parse_selection(["unit"])
         self.assertEqual([tier for tier in main.TIERS if selection.touches(tier)], ["unit"])
