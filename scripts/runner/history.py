@@ -1,7 +1,7 @@
 """The last commit that passed the gate, and the files that have changed since.
 
-The record holds the commit's id and then its list of files. A clone can therefore be compared with
-a commit that it does not contain, because it is shallow or the commit was rebased.
+The record holds the commit's id and its list of files. A clone can therefore be compared with a
+commit that it does not contain, because it is shallow or the commit was rebased.
 """
 
 from dataclasses import dataclass
@@ -9,8 +9,10 @@ from typing import Optional
 
 from shell import output, target_dir
 
-# `.ci/run` keeps this file when it deletes the builds.
+# `.ci/run` keeps these files when it deletes the builds. The first holds only the id, because
+# the runners of older commits share the target directory and read it too.
 FILE_NAME = "last-passed-commit"
+TREE_FILE_PREFIX = "last-passed-tree-"
 
 
 @dataclass(frozen=True)
@@ -31,8 +33,9 @@ def last_passed_commit() -> Optional[PassedCommit]:
     if not file.exists():
         return None
 
-    commit, _, tree = file.read_text().partition("\n")
-    tree = tree or list_tree(commit)
+    commit = file.read_text().strip()
+    tree_file = target_dir() / f"{TREE_FILE_PREFIX}{commit}"
+    tree = tree_file.read_text() if tree_file.exists() else list_tree(commit)
     return PassedCommit(commit, tree) if tree else None
 
 
@@ -67,4 +70,8 @@ def record_pass(commit: str):
         print("The files have changed during the run, so the commit is not recorded as passed.")
         return
 
-    (target_dir() / FILE_NAME).write_text(f"{commit}\n{list_tree(commit) or ''}")
+    for old_file in target_dir().glob(f"{TREE_FILE_PREFIX}*"):
+        old_file.unlink()
+
+    (target_dir() / f"{TREE_FILE_PREFIX}{commit}").write_text(list_tree(commit) or "")
+    (target_dir() / FILE_NAME).write_text(f"{commit}\n")

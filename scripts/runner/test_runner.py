@@ -206,7 +206,7 @@ class HistoryTest(RepositoryTest):
         self.assertNotEqual(history.last_passed_commit().id, commit)
 
     def test_record_with_only_an_id_uses_files_of_that_commit(self):
-        (self.target / history.FILE_NAME).write_text(f"{history.clean_commit()}\n")
+        (self.target / f"{history.TREE_FILE_PREFIX}{history.clean_commit()}").unlink()
         self.commit_file("second")
         self.assertEqual(self.changed_files(), ["second"])
 
@@ -232,10 +232,11 @@ class CiScriptTest(RepositoryTest):
     def test_oversized_cache_keeps_passed_commit(self):
         self.write_stub("bin/du", "echo 1000")
         self.write_stub("checkout/scripts/test", "true")
+        record = set(os.listdir(self.target))
         (self.target / "debug").mkdir()
 
         subprocess.run([".ci/run"], check=True, capture_output=True)
-        self.assertEqual(os.listdir(self.target), [history.FILE_NAME])
+        self.assertEqual(set(os.listdir(self.target)), record)
 
     def test_runner_replaces_script_and_holds_lock(self):
         self.write_stub("checkout/scripts/test", "flock --nonblock ../lock true || echo $$")
