@@ -1,4 +1,7 @@
 //! The container's part of a service spec.
+//!
+//! Unknown input survives a round trip. `lossless_struct!` adds the field `extra` for unknown keys,
+//! and `string_enum!` adds the variant `Other` for unlisted values, such as the mount type `npipe`.
 
 use crate::serde_support::{lossless_struct, string_enum};
 use crate::{Driver, StringMap};

@@ -1,6 +1,9 @@
 //! Probes of the cluster network from any node, for `peer network check`.
 //!
 //! Each request uses one QUIC stream between agents, and has one response.
+//!
+//! A node's *router* is the network namespace that connects its containers to other nodes, through
+//! *tunnels*. The agents have their own connections, so these can work while a tunnel is blocked.
 
 use crate::agent_handle::AgentHandle;
 use futures_util::future::{BoxFuture, join_all};
@@ -16,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Maximum number of probes that run on this node at the same time.
+/// Maximum number of concurrent probe runs on this node. One run tests the paths to all nodes.
 const MAX_CONCURRENT_PROBES: usize = 4;
 /// Timeout for a ping, for receiving a request, and for reading the local router's counters.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -119,7 +122,8 @@ impl ProbeService {
         }
     }
 
-    /// Serves a probe stream of a full node.
+    /// Serves a probe stream that another node has opened. The caller must check that the other
+    /// node is a full node, and not a worker.
     pub async fn serve(&self, send: SendStream, recv: RecvStream) {
         let mut server = Server::<ProbeProtocol>::new(send, recv);
         let serving = async {

@@ -5,7 +5,8 @@
 //!
 //! A *former node* is a node of the cluster that was backed up. To *seal* a value is to encrypt it
 //! under the cluster key, which only full nodes have. To *open* it is to decrypt it. The *founder*
-//! is the node that creates the restored cluster.
+//! is the node that creates the restored cluster. A *worker* is a member that is trusted less than
+//! a full node. A node's *admission* is the record that makes it a member.
 //!
 //! # Invariants
 //!
@@ -93,6 +94,7 @@ fn open(value: Value, cluster: &ClusterState) -> Result<Value, RequestError> {
 }
 
 fn capture_object(object: &Object, cluster: &ClusterState) -> Result<BackupObject, RequestError> {
+    // `open` keeps the kind of the value, so this error cannot occur.
     let Value::Object(object) = open(Value::Object(object.clone()), cluster)? else {
         return Err(RequestError::SettingsMissing);
     };
@@ -122,6 +124,7 @@ fn capture_service(
         if revision.id != current && service.is_revision_of_predecessor(revision.id) {
             continue;
         }
+        // This always matches, because `open` keeps the kind of the value.
         if let Value::Revision(opened) = open(Value::Revision(revision.clone()), cluster)? {
             revisions.push(backup_revision(opened));
         }
@@ -138,8 +141,11 @@ fn capture_service(
     // run. The revision that the rollout aimed for stays in the history.
     let mut service = service.clone();
     if current != service.current {
+        // The record's ports are those of the revision that is being replaced here.
         service.ports = cluster.specs.ports_of(&service, current).into_owned();
+        // As after a rollback, the abandoned revision becomes Docker's `PreviousSpec`.
         service.before_last_write = Some(service.current);
+        // The restored service has no rollback target.
         service.previous = None;
         service.current = current;
     }
@@ -159,6 +165,7 @@ fn revision_to_restore(service: &Service, cluster: &ClusterState) -> RevisionId 
         return stable;
     }
 
+    // This differs from `service.current` after an automatic rollback.
     cluster.store.effective_revision(service)
 }
 
@@ -178,8 +185,9 @@ fn backup_revision(revision: Revision) -> BackupRevision {
 
 /// Returns the members, and the removed or former nodes that the cluster still has records of.
 ///
-/// After a restore, a new node inherits the settings of the node with its hostname, unless that
-/// node is marked as *settled*. Of the members with one hostname, only one is left unsettled.
+/// After a restore, a new node inherits the name, labels and availability of the former node with
+/// its hostname. `is_settled` means that nothing can be inherited from a node. It is set for
+/// removed nodes, and for all but one of the members that share a hostname.
 fn capture_nodes(cluster: &ClusterState) -> BTreeMap<NodeId, FormerNode> {
     let store = &cluster.store;
     let mut nodes = BTreeMap::new();
@@ -278,6 +286,8 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         values.push((Key::FormerNode(id), Value::FormerNode(node)));
     }
     for (name, node) in backup.volumes {
+        // A backup has only the volume's node. It does not record whether the data was being copied
+        // (`hold`), or whether the leader wrote the binding by itself (`is_automatic`).
         let binding = VolumeBinding {
             name: name.clone(),
             node,
@@ -335,7 +345,10 @@ fn restore_service(
 
     let BackupService { service, revisions } = backup;
     for saved in revisions {
-        // These fields hold plaintext until the founder seals them.
+        // The revision is in plaintext form until the founder seals it. The environment is still
+        // part of `spec_json`, and `registry_auth` is not encrypted, despite its type.
+        // The public id is the one that clients see. Unlike `service.id`, it differs between
+        // successive services of the same name.
         let revision = Revision {
             service: service.id,
             service_public_id: service.public_id(),

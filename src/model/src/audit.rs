@@ -35,7 +35,8 @@ impl Actor {
 pub struct AuditEntry {
     /// Orders the entries, and names the node that accepted the request.
     pub id: WriteId,
-    /// That node's wall clock. The time in `id` can be ahead, because any member can advance it.
+    /// That node's wall clock. The time in `id` can be ahead: it is from a hybrid logical clock,
+    /// which the writes of any member can advance.
     pub time: WallTime,
     /// The hostname of that node. The entry may outlive the node's records.
     pub hostname: String,
@@ -54,12 +55,13 @@ pub struct AuditEntry {
 }
 
 /// The result of an accepted request. A request with several changes has the highest of their
-/// outcomes.
+/// outcomes, which is the one that is declared last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AuditOutcome {
     /// The change took effect.
     Applied,
-    /// The object has changed too often since then to determine the outcome.
+    /// The object has changed too often since then to determine the outcome. A record lists only
+    /// the latest writes that led to it. See [`crate::lineage`].
     Unknown,
     /// The change was discarded, because another change of the same version took effect.
     Conflict,

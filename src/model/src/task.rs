@@ -202,7 +202,8 @@ pub struct TaskStatus {
     /// The TCP ports on which the current attempt has accepted a connection. `None` if its ports
     /// are not probed, because it has a health check or is not running yet.
     pub open_ports: Option<BTreeSet<u16>>,
-    /// The published TCP ports that were probed and have accepted no connection so far.
+    /// The published TCP ports that were probed and have accepted no connection so far. The numbers
+    /// are those in the container (the targets).
     pub closed_ports: BTreeSet<u16>,
     /// The numbers that the engine chose for the host-mode ports without a published port, in the
     /// order of the spec. Empty until they are known.
@@ -214,10 +215,12 @@ pub struct TaskStatus {
 pub const ERROR_STOPPED_WHILE_OFFLINE: &str =
     "container stopped while the engine or the agent was away";
 /// Error prefix for an at-most-once task that stopped itself because it lost contact with the
-/// leader.
+/// leader. Such a task must never run at the same time as its replacement.
 pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the leader";
 
 /// Returns true unless `error` shows that an attempt ended for a reason outside its container.
+///
+/// This is also true for an empty `error`, so the caller must check the attempt's phase.
 fn is_crash(error: &str) -> bool {
     !error.starts_with(ERROR_STOPPED_WHILE_OFFLINE) && !error.starts_with(ERROR_LOST_LEADER_CONTACT)
 }
@@ -266,6 +269,8 @@ impl TaskStatus {
     /// image or the node. Attempts that ended because the engine or agent was down, or because
     /// contact with the leader was lost, do not count.
     pub fn crash_count(&self) -> usize {
+        // A past attempt was followed by a restart, and counts even if it exited with code 0. The
+        // current attempt counts only if it failed or was rejected.
         let past_crashes = self
             .past_attempts
             .iter()
@@ -276,7 +281,8 @@ impl TaskStatus {
         past_crashes + usize::from(has_crashed)
     }
 
-    /// Returns true if any attempt has failed, even if a later attempt is running.
+    /// Returns true if the current attempt has failed or was rejected, or if the task was ever
+    /// restarted. Every restart counts, even one after a clean exit or a reboot.
     pub fn ever_failed(&self) -> bool {
         self.attempt > 0 || self.phase >= TaskPhase::Failed
     }

@@ -55,7 +55,7 @@ impl Match {
         if matches { Self::Yes } else { Self::No }
     }
 
-    /// Like [`Self::of`], for a condition that can be ruled out but not confirmed.
+    /// Returns `Maybe`, or `No` if `is_ruled_out`. It is for conditions that cannot be confirmed.
     fn unless(is_ruled_out: bool) -> Self {
         if is_ruled_out { Self::No } else { Self::Maybe }
     }
@@ -85,7 +85,9 @@ struct Table(BTreeMap<String, Vec<(Match, Verdict)>>);
 /// What can happen to the packet in a chain. If neither can, the chain drops it.
 #[derive(Default)]
 struct Outcomes {
+    /// The packet may be accepted.
     accepts: bool,
+    /// The packet may leave the chain without a decision. The caller or the policy then decides.
     returns: bool,
 }
 
@@ -135,7 +137,8 @@ impl Table {
                 }
             };
 
-            // After a jump, the packet returns to this chain and not to its caller.
+            // A packet that returns from a jump continues with the next rule of this chain. One
+            // that returns from a goto leaves this chain too, as it does at a `Return` rule.
             let continues = rule.returns && matches!(verdict, Verdict::Jump(_));
             outcomes.accepts |= rule.accepts;
             outcomes.returns |= rule.returns && !continues;
@@ -153,7 +156,8 @@ impl Table {
     }
 }
 
-/// Returns how to open `port`, if the rules in the output of `iptables -S` block it.
+/// Evaluates the output of `iptables -S`. Returns how to open `port` if the rules certainly block
+/// it, and `None` otherwise.
 fn iptables_fix(tool: &str, listing: &str, port: u16) -> Option<String> {
     let mut table = Table::default();
     for line in listing.lines() {
@@ -169,6 +173,7 @@ fn iptables_fix(tool: &str, listing: &str, port: u16) -> Option<String> {
         return None;
     }
 
+    // This matches ufw's chains for both families: `ufw-user-input` and `ufw6-user-input`.
     let is_ufw = policy_drops && listing.contains("-user-input");
     if is_ufw {
         return Some(format!("run `ufw allow {port}/udp`"));
@@ -289,8 +294,8 @@ struct NftRule {
     expr: Vec<BTreeMap<String, Value>>,
 }
 
-/// Returns how to open `port`, if an input chain of `family` or `inet` in the JSON ruleset blocks
-/// it.
+/// Evaluates the input chains of `family` and `inet` in the JSON ruleset. Returns how to open
+/// `port` in the first chain that certainly blocks it, or `None` if there is no such chain.
 fn nftables_fix(family: &str, json: &str, port: u16) -> Option<String> {
     let objects = serde_json::from_str::<NftListing>(json).ok()?.nftables;
 
@@ -394,8 +399,10 @@ fn nft_condition(condition: &Value, port: u16) -> Match {
         ("tcp" | "icmp" | "icmpv6" | "igmp" | "sctp", _) => return Match::No,
         ("udp" | "th", "dport") => any_item(right, |item| has_port(item, port)),
         ("meta", "l4proto") | ("ip", "protocol") => lists_name(right, "udp"),
+        // In a UDP packet, `nexthdr` can also name an IPv6 extension header.
         ("ip6", "nexthdr") => lists_name(right, "udp").min(Match::Maybe),
         ("ct", "state") => lists_name(right, "new"),
+        // The packet is assumed to reach the port directly, without destination NAT.
         ("ct", "status") => Match::unless(right == "dnat"),
         ("meta", "iif" | "iifname") => Match::unless(right == "lo"),
         _ => Match::Maybe,

@@ -1,4 +1,8 @@
 //! Handlers for `/peer/certs` and `/peer/rotate-keys`: the TCP API's clients and its CA.
+//!
+//! The *cluster key* encrypts (*seals*) the confidential values in the replicated records, such as
+//! the CA's private key. A *quorum* is a majority of the voters, which elect the leader. Without a
+//! quorum a write stays pending, and a concurrent write on another node may later win over it.
 
 use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest};
@@ -25,7 +29,7 @@ impl From<CertError> for ApiError {
     }
 }
 
-/// Lists the known clients, sorted by name.
+/// Lists the known clients. The backend returns them sorted by name.
 pub async fn list(api: &Api) -> ApiResult {
     let now = wall_time();
     let clients = api.backend.api_clients(None).await?;
@@ -193,11 +197,14 @@ pub async fn check_rotation_possible(api: &Api) -> Result<(), ApiError> {
 }
 
 /// Replaces the cluster key, the API's CA and the keys of all nodes. Returns the writes' warnings.
+///
+/// These are three separate writes. If one fails, the earlier ones are not undone.
 pub async fn rotate_keys(api: &Api) -> Result<Vec<Warning>, ApiError> {
     // The cluster key comes first, so that it seals the new CA's key.
     let receipt = api.backend.request(CoreRequest::RotateClusterKey).await?;
     let mut warnings = receipt.warnings;
 
+    // The previous CA cross-signs the new one, so clients that trust it accept the new CA too.
     let previous = api.backend.api_ca().await?;
     let ca = certs::new_ca(previous.as_ref(), wall_time())?;
     let replaces = previous.map(|previous| previous.cert_pem);

@@ -2,6 +2,8 @@
 //!
 //! The client sends a [`LogRequest`]. The server sends the items, and then [`LogResponse::End`], so
 //! that a broken stream is never mistaken for the end of the logs.
+//!
+//! The *client* is the node that requests the logs. It passes them on to an *API client*.
 
 use super::{LogItem, LogRequest, LogService, MAX_LINE_BYTES, MAX_TASKS};
 use peer_model::ids::NodeId;
@@ -19,6 +21,7 @@ struct LogProtocol;
 impl Protocol for LogProtocol {
     const KIND: StreamKind = StreamKind::Logs;
     const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        // A task id has 128 bits.
         max_bytes: 1024 + MAX_TASKS * 16,
         timeout: Duration::from_secs(5),
     };
@@ -46,6 +49,7 @@ pub(super) async fn fetch(
     request: LogRequest,
     out: mpsc::Sender<LogItem>,
 ) {
+    // An error item must name a task. A failure of the whole stream is reported for the first one.
     let Some(task) = request.tasks.first().copied() else {
         return;
     };
@@ -58,7 +62,7 @@ pub(super) async fn fetch(
         },
     };
 
-    // The client may have disconnected.
+    // The API client may have disconnected.
     let _ = out.send(LogItem::Error { task, reason }).await;
 }
 
@@ -88,7 +92,8 @@ async fn receive_items(
 
 /// Sends the requested logs until they end or the client is gone.
 pub(super) async fn serve(logs: &LogService, send: SendStream, recv: RecvStream) {
-    // Until this side finishes the stream, this future completes only if the client drops it.
+    // This future completes when the client drops its end of the stream (QUIC's STOP_SENDING), even
+    // while there are no logs to send. It can also complete after this side finishes the stream.
     let client_gone = send.stopped();
     tokio::pin!(client_gone);
 

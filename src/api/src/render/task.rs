@@ -53,6 +53,7 @@ pub fn rows(view: &TaskView) -> Vec<TaskRow<'_>> {
             created,
             attempt: Attempt::Past(attempt),
         });
+        // For a past attempt, `since` is the time when it ended.
         created = attempt.since.max(WallTime(created.0.saturating_add(1)));
     }
 
@@ -85,19 +86,26 @@ impl TaskRow<'_> {
     }
 
     /// Returns Docker's `DesiredState` for this row. Swarm shuts down a task that has ended, unless
-    /// it is the completed task of a job. Here such a task stays live, so that it keeps its slot.
+    /// it is the completed task of a job. In peer's records, an ended task stays live so that it
+    /// keeps its slot. This function returns the state that Swarm would show instead.
     pub fn desired(&self) -> &'static TaskState {
         let TaskView { task, status, .. } = self.view;
+        // This is `None` while the task is running or may still restart.
         let final_phase = status
             .as_ref()
             .filter(|status| task.is_finished(Some(status)))
             .map(|status| status.phase);
 
         match (self.attempt, final_phase) {
+            // A later attempt has replaced this one.
             (Attempt::Past(_), _) => &TaskState::Shutdown,
+            // A job's task has succeeded. This takes precedence over the stored desired state.
             (_, Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
+            // The leader has stopped or removed the task.
             _ if !task.desired.is_live() => task.desired.to_api(),
+            // Swarm gives a job's task the desired state `Complete` from the start.
             (_, None) if is_job_task(self.view) => &TaskState::Complete,
+            // The task has ended for good, although its record is still live.
             (_, Some(_)) => &TaskState::Shutdown,
             (_, None) => task.desired.to_api(),
         }
@@ -163,6 +171,7 @@ pub fn task(
         created_at: row.created.rfc3339(),
         updated_at: since.max(task.updated).rfc3339(),
         spec: templates.get(row.view),
+        // This is the id that clients see. `task.service` is the internal one.
         service_id: row.view.service_id.to_string(),
         slot: match task.slot {
             Slot::Replica(slot) => Some(slot.into()),
@@ -172,9 +181,11 @@ pub fn task(
         status,
         desired_state: row.desired().clone(),
         networks_attachments,
+        // The revision's timestamp, from a hybrid logical clock, serves as the job's iteration.
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
         peer_restarts_exhausted: is_current
             && reported.is_some_and(|status| status.will_not_restart),
+        // True if the task's own node created it while there was no leader.
         peer_provisional: task.is_provisional,
         ..Task::default()
     }
@@ -195,6 +206,8 @@ fn status(row: &TaskRow<'_>) -> (WallTime, TaskStatus) {
 
 /// Returns the last status that the task's node reported.
 fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> TaskStatus {
+    // `status` is the node's report, and the result is Docker's type of the same name. The message
+    // is the node's progress text, the leader's reason in the task's record, or Swarm's default.
     let message = match (&*status.message, &*view.task.message) {
         // The reason for the shutdown is more useful than the generic message.
         ("", reason) if status.phase == TaskPhase::Shutdown && !reason.is_empty() => reason,
@@ -223,6 +236,7 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
     let pid = status.pid.filter(|_| !status.has_ended());
     let container = container_status(status.container_id.as_deref(), pid, status.exit_code);
 
+    // The container's TCP ports that are published, but have not accepted a connection yet.
     let closed_ports = match status.phase {
         TaskPhase::Running => status.closed_ports.iter().copied().collect(),
         _ => Default::default(),

@@ -1,4 +1,15 @@
 //! A root shell on one host, which runs the steps of `host.sh`.
+//!
+//! # Protocol
+//!
+//! 1. The CLI sends the script on the shell's standard input. The script replies once it is ready.
+//! 2. The script runs each further line as a command. `step NAME ARGS` calls one of its functions.
+//!    `receive NAME SIZE` stores the next `SIZE` bytes as a file.
+//! 3. Each command has one reply: its output, [`RESULT_MARKER`], its exit status and a newline.
+//! 4. When the input ends, the script undoes its changes, sends a last reply and exits. To keep the
+//!    changes, the caller *commits* them first, with the step `commit_node` or `commit_upgrade`.
+//!
+//! If the start or an upload fails, the script exits. Their replies' status needs no check.
 
 use super::release::ReleaseFile;
 use crate::console::Console;
@@ -15,7 +26,7 @@ const SCRIPT: &str = include_str!("host.sh");
 const INSTALLER: &str = include_str!("../../../../deploy/install.sh");
 const UNIT: &str = include_str!("../../../../deploy/peer.service");
 
-/// Runs its first argument as root.
+/// Runs the command in `$0` as root. In `sh -c AS_ROOT COMMAND`, `$0` is `COMMAND`.
 const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] || exec sudo -n sh -c "$0"; eval "$0""#;
 /// Precedes the exit status at the end of a step's output.
 const RESULT_MARKER: &[u8] = b"\npeer-step-result ";
@@ -66,7 +77,8 @@ pub struct HostShell {
     pub name: String,
     /// The SSH connection. It is `None` for the local machine.
     pub session: Option<Arc<Session>>,
-    /// Whether the host may have a change that is not committed.
+    /// Whether the host may have a change that is not committed. The caller sets and clears this
+    /// flag. It only affects the messages of [`Self::close`].
     pub is_changing: bool,
     child: Child,
     input: Option<ChildStdin>,
@@ -174,7 +186,10 @@ impl HostShell {
     }
 
     /// Lets the script unlock the agent after each restart. The key stays in the script's memory.
+    ///
+    /// With autolock, an agent needs this key to decrypt its private keys when it starts.
     pub async fn set_unlock_key(&mut self, key: &str) -> Result<(), CliError> {
+        // An assignment has no reply, so a step that does nothing follows it.
         let line = format!("unlock_key={}; step true\n", quote(key));
         self.request(line.as_bytes()).await?;
         Ok(())

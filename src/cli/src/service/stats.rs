@@ -16,7 +16,8 @@ use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// An engine takes one to two seconds for each request, because it compares two samples.
+/// How many tasks are measured at the same time. An engine takes one to two seconds for each
+/// request, because it compares two samples.
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 const HEADER: [&str; 8] = [
@@ -286,6 +287,8 @@ async fn measure(
 }
 
 fn sample_error(task: &RunningTask, error: ApiError) -> CliError {
+    // The agent forwards only an admin's request to the task's node. Other requests go to the local
+    // engine, which does not have the containers of other nodes.
     let hint = if error.is_not_found() {
         "the task has just ended, or this client lacks the admin role"
     } else {

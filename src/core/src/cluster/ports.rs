@@ -3,9 +3,12 @@
 //! [`Service::ports`] belongs to the current revision. An automatic rollback does not rewrite that
 //! record, so every node derives the ports of the restored revision in the same way.
 //!
-//! A service's *effective* revision is the one that it should run: the operator's latest choice, or
-//! the target of an automatic rollback. A *dynamic* port has no published number in its spec, and
-//! gets a free one when the service is written. A port's *target* is the port in the container.
+//! The *current* revision is the operator's latest choice. The *restored* revision is an earlier
+//! one to which the service returns. The *effective* revision is the one that the service should
+//! run: the restored one after an automatic rollback, and otherwise the current one.
+//!
+//! A *dynamic* port has no published number in its spec, and gets a free one when the service is
+//! written. A port's *target* is the port in the container.
 
 use super::{SpecCache, StoreExt};
 use peer_model::record::RevisionId;
@@ -18,8 +21,13 @@ use std::collections::BTreeSet;
 /// A protocol and a published port number.
 type PortNumber = (Protocol, u16);
 
-/// What an update may have done to a dynamic port of the earlier revision. It decides which of the
-/// service's ports has that port's number now.
+/// How a dynamic port may have changed from the restored (older) revision to the current one.
+///
+/// A revision does not store the numbers of its dynamic ports. To find such a number again, a
+/// rollback looks for the port's *successor*: the current port that the update turned it into.
+///
+/// For example, an update changes the target of a dynamic port from 80 to 8080, and the record
+/// has `30000:8080`. That is the successor by `TargetChanged`, so a rollback publishes `30000:80`.
 #[derive(Clone, Copy)]
 enum PortChange {
     /// The port is still dynamic, and has the same target.
@@ -44,7 +52,7 @@ impl SpecCache {
     /// borrowed if they are those of the record.
     ///
     /// A dynamic port has no number in its spec, and takes one of the service's numbers. If none is
-    /// left, the port is omitted, because only a request can assign a free number.
+    /// left, the port is omitted, because only an operator's API request can assign a free number.
     pub fn ports_of<'a>(
         &self,
         service: &'a Service,
@@ -53,6 +61,7 @@ impl SpecCache {
         if revision == service.current {
             return Cow::Borrowed(&service.ports);
         }
+        // Without the revision's spec on this node, only the record's ports are known.
         let Some(restored) = self.get(revision) else {
             return Cow::Borrowed(&service.ports);
         };
@@ -70,8 +79,10 @@ impl SpecCache {
     }
 }
 
-/// Gives the dynamic ports in `ports` the numbers of the `published` ones, best matches first.
-/// `fixed` are the numbers that the current spec sets.
+/// Gives each dynamic port the number of its successor, best matches first. See [`PortChange`].
+///
+/// `ports` belong to the restored revision. `published` are the ports in the service's record,
+/// with their assigned numbers. `fixed` are the numbers that the current spec sets.
 fn reuse_numbers(
     ports: &mut [PublishedPort],
     published: &[PublishedPort],

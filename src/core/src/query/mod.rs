@@ -2,6 +2,10 @@
 //!
 //! A query shows this node's own records, which may lag behind those of the leader. It runs on the
 //! event loop, so it only copies data, and the API renders the response elsewhere.
+//!
+//! The *voters* are the nodes that elect the *leader*, by granting it a *lease* for a few seconds.
+//! A *term* identifies one leadership. The *epoch* of the voter set is a separate counter, which
+//! only `peer cluster recover` increases. [`ClusterView`] documents the other reported values.
 
 mod access;
 mod audit;
@@ -92,8 +96,8 @@ impl Query<'_> {
         settings.map_or(WallTime(0), |settings| settings.created)
     }
 
-    /// Returns when `term` began, according to the leader's first voter set record. Falls back to
-    /// when this node first saw the leader.
+    /// Returns when `term` began. A new leader first rewrites the voter set, so that record has the
+    /// time. If it was overwritten since, falls back to when this node first saw the leader.
     fn leader_since(&self, term: Term) -> Option<StartTime> {
         match self.cluster.store.lease_acquired_at(term) {
             Some(at) => Some(StartTime { at, is_exact: true }),
@@ -102,6 +106,8 @@ impl Query<'_> {
     }
 
     /// Returns the ids and names of all nodes and services, and of this node's tasks.
+    ///
+    /// The agent uses them to show names in its log. For a node, the name is its hostname.
     pub fn names(&self) -> Vec<(String, String)> {
         let store = &self.cluster.store;
         let mut names = Vec::new();
@@ -144,7 +150,8 @@ impl Query<'_> {
         }
     }
 
-    /// Returns Docker's `Version.Index` of a record, or zero if there is none.
+    /// Returns Docker's `Version.Index` of a record, or zero if there is none. It is a timestamp of
+    /// the hybrid logical clock.
     fn index(&self, key: &Key) -> Hlc {
         self.cluster.store.index(key).unwrap_or_default()
     }

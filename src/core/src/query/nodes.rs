@@ -3,6 +3,8 @@
 //! A node's *admission* is the record that makes it a member. Its *description* has the facts that
 //! it reports about itself, and arrives only after it has started. This node's *neighbors* are the
 //! members that it regularly probes and replicates to.
+//!
+//! The *driver* is the code that performs the core's I/O. The failure detector follows SWIM.
 
 use super::view::{HealthView, MemberHealth, NodeView};
 use super::{Query, is_id_prefix};
@@ -87,6 +89,7 @@ impl Query<'_> {
                 description: store.description(id).cloned(),
                 spec: store.node_spec(id),
                 admission: self.admission(id),
+                // The name in the node's Docker spec. It may be empty, and is not the hostname.
                 name: store.node_name(id).to_owned(),
                 index: self.index(&Key::NodeSpec(id)),
                 liveness: members.liveness(id),
@@ -115,6 +118,8 @@ impl Query<'_> {
     }
 
     /// Returns the encoded removal record of each other node that was removed from the cluster.
+    ///
+    /// The agent passes them to the transport at startup, so that it rejects these nodes at once.
     pub fn removal_records(&self) -> BTreeMap<NodeId, Vec<u8>> {
         self.cluster.members.removal_records(&self.cluster.store)
     }
@@ -134,15 +139,18 @@ impl Query<'_> {
 
     /// Returns statistics on failure detection and replication.
     pub fn health(&self) -> HealthView {
-        // Only the nodes that receive this node's pushes acknowledge them.
+        // Only the nodes that receive this node's pushes acknowledge them. A node is present
+        // unless it is down, so this includes one whose agent was stopped gracefully.
         let present = self
             .regular_peers()
             .into_iter()
             .filter(|node| self.cluster.members.is_present(*node));
 
         HealthView {
+            // How often this node has suspected a member, and how often the member was alive.
             suspicions: self.cluster.members.suspicions(),
             refuted: self.cluster.members.refuted(),
+            // From Lifeguard: it lengthens the probe timeouts while this node itself seems slow.
             local_health_multiplier: self.cluster.members.detector.local_health_multiplier(),
             replication_lags: present
                 .map(|node| (node, self.cluster.store.replication_lag(node)))
@@ -174,12 +182,15 @@ impl Query<'_> {
     /// Returns true if this node has neighbors and all of them have stored its latest description.
     /// In a small cluster, all other live members are neighbors. Workers count only if no neighbor
     /// is a full node.
+    ///
+    /// A starting agent polls this to wait until the other nodes have registered it.
     pub fn is_description_replicated(&self) -> bool {
         let key = Key::NodeDescription(self.cluster.me());
         let Some(description) = self.cluster.store.record(&key) else {
             return false;
         };
 
+        // The neighbors that are full nodes, or all neighbors if none is.
         let neighbors = self.cluster.members.detector.preferred_neighbors();
         !neighbors.is_empty()
             && neighbors

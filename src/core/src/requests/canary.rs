@@ -4,6 +4,9 @@
 //! traffic, step by step. An operator's request is stored as a [`CanaryCommand`], which the leader
 //! carries out.
 //!
+//! A client names a release by its *change id*, the text form of the id of the revision that
+//! started it. That is the parameter `change`.
+//!
 //! # Invariants
 //!
 //! - A command stores the number of steps that have ended, not an increment. Two promotions of the
@@ -25,6 +28,8 @@ use std::collections::BTreeSet;
 
 /// Refuses an update with a canary policy if the tasks that it replaces cannot keep running beside
 /// the new ones. The spec parser has checked the new tasks.
+///
+/// For example, the old tasks may run at most once, or write to a volume that is bound to one task.
 pub fn check_running_tasks(
     service: &Service,
     new: &ServiceSpec,
@@ -36,7 +41,7 @@ pub fn check_running_tasks(
     }
 
     // The mode, the endpoint mode and most labels change without replacing the tasks, so the old
-    // tasks run with the new values of those.
+    // tasks run with the new values of those. `running` describes the old tasks after the update.
     let obstacle = replaced_specs(service, new, store, specs).find_map(|old| {
         let running = ServiceSpec {
             task: old.task.clone(),
@@ -87,7 +92,8 @@ pub fn check_stable_ports(
         .map(|port| (port.protocol, port.published, port.target))
         .collect();
     for port in specs.ports_of(service, stable).iter() {
-        // A preview port leads to the canary tasks, so the stable revision does not need it.
+        // During a release, a preview port reaches only the canary tasks, so the stable revision
+        // does not need it.
         let is_kept = kept.contains(&(port.protocol, port.published, port.target));
         if !is_kept && !stable_spec.port_options(port).preview {
             return Err(lost_port_error(port, ports));
@@ -97,6 +103,9 @@ pub fn check_stable_ports(
 }
 
 /// Returns true if an update from `old` to `new`, which has a canary policy, starts a release.
+///
+/// `old` is the spec of the revision that the service should run now. During a rollout, that is the
+/// rollout's target, so live tasks can be older than `old`.
 fn starts_release(
     service: &Service,
     old: &ServiceSpec,
@@ -104,7 +113,8 @@ fn starts_release(
     store: &Store,
     specs: &SpecCache,
 ) -> bool {
-    // A rollout that is already replacing the tasks continues without steps.
+    // If the update needs no other tasks than a rollout in progress is already creating, that
+    // rollout continues without canary steps.
     let is_rolling_out = store
         .rollout(service.id)
         .is_some_and(|rollout| rollout.to == service.current && rollout.state.is_active());
@@ -143,6 +153,7 @@ fn replaced_specs<'a>(
         .filter(|task| task.desired.is_live());
     let revisions: BTreeSet<RevisionId> = live.map(|task| task.revision).collect();
 
+    // Skip the revisions of a removed service that had the same name, and therefore the same id.
     let running = revisions
         .into_iter()
         .filter(|id| !service.is_revision_of_predecessor(*id));
@@ -210,7 +221,8 @@ pub fn abort(
         CanaryPhase::Aborted if change.is_none() => {
             return Err(CanaryError::NotInProgress(name).into());
         }
-        // The recorded reason of the rollback must not change.
+        // The release was already rolled back, possibly after a failure. `abort` stays as it is,
+        // because the recorded reason of the rollback must not change.
         CanaryPhase::Aborted => {}
         CanaryPhase::Starting | CanaryPhase::Running => command.abort = true,
     }
@@ -225,8 +237,8 @@ struct Release<'a> {
 }
 
 impl<'a> Release<'a> {
-    /// Finds the release in the stored rollout. That record determines the routes even if the
-    /// service has changed since, so an abort must still reach it.
+    /// Finds the release in the stored rollout. That record determines how traffic is split between
+    /// the revisions even if the service has changed since, so an abort must still reach it.
     fn find(id: ServiceId, change: Option<&str>, store: &'a Store) -> Result<Self, RequestError> {
         let service = store
             .service(id)
@@ -260,6 +272,8 @@ impl<'a> Release<'a> {
 
 /// Returns the write of a command. An unchanged command is written again, because the stored one
 /// may still be pending, and the reply must report whether it is committed.
+///
+/// A write is pending until the leader has confirmed it and a majority of the voters has stored it.
 fn write_command(service: &Service, command: CanaryCommand) -> ValidatedWrite {
     let key = Key::CanaryCommand(service.id);
     ValidatedWrite::put(service.public_id(), key, Value::CanaryCommand(command))
