@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::fs;
 
 #[test]
-fn benchmark_measures_both_orchestrators_and_writes_reports() {
+fn comparison_measures_both_orchestrators_and_writes_reports() {
     let (slot, peer) = LabSlot::acquire_with_peer();
     let dir = slot.dir.clone();
     let docs = tempfile::tempdir().unwrap();
