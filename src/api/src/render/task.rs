@@ -105,7 +105,7 @@ impl TaskRow<'_> {
             _ if !task.desired.is_live() => task.desired.to_api(),
             // Swarm gives a job's task the desired state `Complete` from the start.
             (_, None) if is_job_task(self.view) => &TaskState::Complete,
-            // The task has ended for good, although its record is still live.
+            // The task has ended permanently, although its record is still live.
             (_, Some(_)) => &TaskState::Shutdown,
             (_, None) => task.desired.to_api(),
         }
