@@ -1,4 +1,8 @@
 //! The connectivity check of `peer network check` and `peer doctor`: every node probes all others.
+//!
+//! A node's *router* carries the containers' traffic to other nodes through a *tunnel*. A path is
+//! `TunnelBlocked` if the other node's agent responds but its router does not, and `Blocked` if
+//! neither responds.
 
 use crate::Api;
 use crate::backend::Snapshot;
@@ -97,7 +101,8 @@ fn summarize(nodes: &[NodeView], reports: &BTreeMap<NodeId, ProbeReport>) -> Net
     check
 }
 
-/// A faulty path between two nodes. Worse problems sort first.
+/// A faulty path between two nodes. Worse problems sort first, because `PathState` declares its
+/// variants in that order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PathProblem {
     state: PathState,
@@ -105,7 +110,8 @@ struct PathProblem {
     mtu: Option<u16>,
 }
 
-/// Adds the probes of both directions of one path to the totals. Returns the worse [`problem`].
+/// Adds the probes of both directions of one path to the totals. Returns the worse [`problem`]. If
+/// only one direction was probed, its result counts for the pair.
 fn count_pair(
     check: &mut NetworkCheck,
     probes: [Option<&PathProbe>; 2],
@@ -134,6 +140,7 @@ fn problem(probe: &PathProbe) -> Option<(PathState, Option<u16>)> {
         PathProbe::Works { mtu: Some(mtu), .. } if *mtu < NETWORK_MTU => {
             Some((PathState::ReducedMtu, Some(*mtu)))
         }
+        // The MTU is not reduced, or it was not measured.
         PathProbe::Works { .. } => None,
     }
 }

@@ -45,7 +45,8 @@ impl Protocol for RelayProtocol {
     type Response = RelayResponse;
 }
 
-/// The first message of a worker. The full node cannot verify its fields.
+/// The first message of a worker. The full node cannot verify the client address and the names that
+/// the worker puts in it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RelayRequest {
     /// Requests [`RelayResponse::Ready`]. The TLS connection of the client at `source` follows.
@@ -93,11 +94,13 @@ impl Relay {
         let uploading = async {
             tokio::io::copy(&mut from_client, &mut to_node).await?;
             to_node.shutdown().await?;
+            // Never completes, so `uploading` ends only with an error.
             std::future::pending::<io::Result<()>>().await
         };
 
-        // The full node ends the connection. Otherwise a silent client could keep it open forever.
-        // The download continues after a failed upload, because it may contain the reason.
+        // The relay ends when the full node closes its side. If it also waited for the client, a
+        // silent client could keep the connection open forever. The download continues after a
+        // failed upload, because it may contain the reason.
         let downloading = tokio::io::copy(&mut from_node, &mut to_client);
         tokio::pin!(downloading);
         tokio::select! {
@@ -160,6 +163,8 @@ impl Relay {
                 let is_up = !node.spec.removed && node.liveness != Liveness::Down;
                 is_up && !node.is_self && query.role(node.id) == Role::Full
             });
+            // Alive nodes sort before suspect and away ones. Among equals, the cluster's elected
+            // leader is first.
             nodes.sort_by_key(|node| (node.liveness, !node.is_leader, node.id));
 
             nodes

@@ -1,5 +1,5 @@
-//! Table layout of the docker CLI. Columns are at least ten characters wide and three spaces apart.
-//! The last column is not padded.
+//! Table layout of the docker CLI. Columns are at least three spaces apart, and at least ten
+//! characters wide including that gap. The last column is not padded.
 
 use std::cmp::Ordering;
 

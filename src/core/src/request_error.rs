@@ -3,7 +3,11 @@
 //! Most modules return these types, so this module imports no other module of the crate.
 //!
 //! The [crate's documentation](crate#terms) defines the terms, such as *full node*, *worker* and
-//! *voter*.
+//! *voter*. In short, a full node has all rights, and a majority of the voters grants the *lease*
+//! that makes one node the leader.
+//!
+//! An *object* is any resource of the API, except in variants with an `ObjectKind`, where it is a
+//! secret or config.
 
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
 use peer_model::ids::{NodeId, PublicId, TokenId};
@@ -136,7 +140,7 @@ pub enum RequestError {
         /// The client's name.
         client: String,
     },
-    /// The spec of an object exceeds its limit.
+    /// The spec of a secret or config, which contains its labels, exceeds its limit.
     #[error("the {}'s labels are too large ({bytes} bytes)", .kind.as_str())]
     LabelsTooLarge {
         /// The kind of the object.
@@ -187,7 +191,8 @@ pub enum RequestError {
     /// The remaining full nodes could not elect a leader after the demotion. The text is Swarm's.
     #[error("can't remove member from the raft: this would result in a loss of quorum")]
     DemotionLosesQuorum,
-    /// Only the sole voter itself can end its lease and pass on all of its writes.
+    /// Another node was requested to demote the only voter. Only that voter itself can end its
+    /// lease and pass on all of its writes to the next leader.
     #[error(
         "node {hostname} is the only voter, so only it can hand over the cluster: run this command \
          on {hostname}"
@@ -318,7 +323,8 @@ pub enum RequestError {
         /// The disk's error message.
         reason: String,
     },
-    /// The driver stopped before it received a reply. The change may have been written.
+    /// The agent's event loop, which runs the core, stopped before the core replied. The change may
+    /// have been written.
     #[error("the agent is stopping")]
     Stopping,
 }
@@ -478,8 +484,8 @@ impl AdmissionError {
 /// The reason why a canary release cannot be promoted or aborted. The strings are service names.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CanaryError {
-    /// The latest rollout has no canary release, or the request names none and the latest has
-    /// ended.
+    /// The latest rollout has no canary release. Also returned if the request has no release id,
+    /// and the latest release has already ended.
     #[error("service {0} has no canary release in progress")]
     NotInProgress(String),
     /// The request names another release than the latest one.

@@ -5,7 +5,7 @@
 //! - **A sign of failure.** An unanswered probe, a late heartbeat or a broken connection triggers a
 //!   direct check and an indirect probe. The member is suspected if both fail.
 //! - **Verification.** A report that a member is down triggers a direct check first if the member
-//!   was seen recently or had no time to refute a suspicion, and always by its neighbors. The two
+//!   was seen recently, had no time to refute a suspicion, or is a neighbor of this node. The two
 //!   sides of a healed partition therefore do not mark live members as down.
 //! - **Confirmation.** Another node suspects the member. If that node requested the check, it
 //!   receives the result.
@@ -14,6 +14,12 @@
 //!
 //! The [crate's documentation](crate#terms) defines *direct message*, *indirect probe*,
 //! *heartbeat*, *suspicion*, *neighbor*, *generation*, *incarnation* and *detector time*.
+//!
+//! foca is the SWIM library. `swim` holds its state, and `table` is this crate's member table. A
+//! member is *live* if it is alive or suspect, *away* if it is expected to return, and
+//! *unresponsive* from a failed check until its next direct message. A *down report* arrives in
+//! foca's gossip, and a *down entry* in another node's member table. Detector time pauses while
+//! this node is stalled.
 
 use super::identity::{self, Member as FocaMember};
 use super::table::MemberInfo;
@@ -110,7 +116,8 @@ impl Checks {
         self.by_member.remove(&node);
     }
 
-    /// Removes and returns the check of `node` if it has lasted for at least `timeout`.
+    /// Removes and returns the check of `node` if it has lasted for at least `timeout`. Load can
+    /// extend the timeout, so a check may outlast its timer.
     fn take_if_over(&mut self, node: NodeId, timeout: Duration, now: MonoTime) -> Option<Check> {
         let check = self.by_member.get(&node)?;
         if now.since(check.started_at) < timeout {
@@ -155,6 +162,8 @@ impl Membership {
     pub(super) fn start_check(&mut self, node: NodeId) -> Option<&mut Check> {
         if !self.checks.contains(node) {
             let member = self.swim.find(node)?.clone();
+            // The timer has the timeout without load. If load has extended the timeout when the
+            // timer fires, `handle_extended_timeouts` ends the check at a later probe.
             let timeout = 2 * self.config.probe_rtt;
             self.timers
                 .schedule(TimerEvent::CheckTimeout(node), timeout, self.now);
@@ -174,6 +183,7 @@ impl Membership {
     /// Ends the direct check of `node` if it has timed out, and sends the result to the requesters.
     pub(super) fn finish_check(&mut self, node: NodeId) {
         let now = self.detector_now();
+        // Unlike `config`, `timing` includes the current extension for load.
         let timeout = 2 * self.timing().probe_rtt;
         let Some(check) = self.checks.take_if_over(node, timeout, now) else {
             return;
@@ -208,6 +218,8 @@ impl Membership {
             return;
         }
 
+        // This node is isolated if it has received no message from any member for a while. A check
+        // that is only a confirmation takes neither branch.
         if check.reported_down && self.table.is_live(node) && !self.is_isolated() {
             self.mark_down(node);
         } else if check.suspect_on_failure {
@@ -217,7 +229,8 @@ impl Membership {
     }
 
     /// Sends this node's entry for `checked` to `requester`. Any state other than alive confirms
-    /// the requester's suspicion.
+    /// the requester's suspicion. The request contains the suspect's entry. If the requester is a
+    /// full node, this node has merged that entry before the check.
     fn send_check_result(&mut self, requester: NodeId, checked: NodeId) {
         if let Some(entry) = self.swim.find(checked).map(identity::to_entry) {
             self.send_entries(requester, vec![entry], Reply::NotRequested);
@@ -269,7 +282,7 @@ impl Membership {
         }
 
         // A crashed member is suspect for a while first. Any other report may be an old one from
-        // the other side of a partition.
+        // the other side of a partition. Half of the suspicion timeout counts as enough time.
         let had_time_to_refute = info.liveness == Liveness::Suspect
             && self.now.since(info.since) >= self.timing().suspect_to_down / 2;
         if !had_time_to_refute {

@@ -228,8 +228,8 @@ pub enum NetEvent {
         /// The bytes that the member passed to [`Net::ban`].
         bytes: Vec<u8>,
     },
-    /// A member has refused this agent as a duplicate. The transport has closed all links and opens
-    /// no new ones.
+    /// A member has refused this agent as a duplicate. Unlike a rejection, a refusal is
+    /// authenticated and final. The transport has closed all links and opens no new ones.
     Refused(Refusal),
 }
 
@@ -267,13 +267,14 @@ pub struct JoinAttempt {
 pub struct JoinApproval {
     /// The new node's role.
     pub role: Role,
-    /// The token's key, which authenticates the cluster to the new node.
+    /// The key that belongs to the join token, and authenticates the cluster to the new node.
     pub server_key: ServerKey,
     /// The member table.
     pub members: Vec<MemberEntry>,
     /// The current signing key of each full node.
     pub full_nodes: BTreeMap<NodeId, PublicKey>,
-    /// The cluster's `node_key_generation`.
+    /// The cluster's `node_key_generation`. Each node replaces its signing key when this number
+    /// increases.
     pub key_generation: u64,
     /// The cluster's unlock key, for a full node if autolock is on.
     pub unlock_key: Option<peer_crypto::UnlockKey>,
@@ -299,7 +300,8 @@ pub enum JoinRejection {
 /// The future that a [`JoinService`] returns.
 pub type JoinFuture = Pin<Box<dyn Future<Output = Result<JoinApproval, JoinRejection>> + Send>>;
 /// Decides whether to admit a node. It must approve only after the admission is committed, because
-/// the transport then endorses the node's key.
+/// the transport then endorses the node's key: it issues the credential with which the node
+/// authenticates as a member.
 pub type JoinService = Arc<dyn Fn(JoinAttempt) -> JoinFuture + Send + Sync>;
 
 /// An error from starting or reconfiguring the transport.
@@ -422,6 +424,9 @@ impl Net {
 
     /// Dials `members`. Returns when one of them has accepted or refused this agent, or when all
     /// dials have failed. Cancel-safe.
+    ///
+    /// The agent calls this at startup, so that an agent with a copied data directory is normally
+    /// refused before it starts a container.
     pub async fn introduce(&self, members: impl IntoIterator<Item = (NodeId, SocketAddr)>) {
         let mut dials = JoinSet::new();
         for (node, addr) in members {
@@ -447,8 +452,9 @@ impl Net {
         self.state.refusal.get().copied()
     }
 
-    /// Reports to the agent at `addr` that this refused agent is still running. `node` may be this
-    /// node's own id.
+    /// Reports to the agent at `addr` that this refused agent is still running, so that the
+    /// recipient lists it in [`Net::duplicates`]. The recipient is another member or the original
+    /// agent. For the original, `node` is this node's own id.
     pub fn report_duplicate(&self, node: NodeId, addr: SocketAddr) {
         self.state
             .runtime
@@ -482,7 +488,8 @@ impl Net {
         self.state.ban(nodes);
     }
 
-    /// Adds or replaces entries of the list of members, and ends the links that they invalidate.
+    /// Adds or replaces entries of the *roster*, which has the key and the role with which each
+    /// member is accepted. Ends the links that the new entries invalidate.
     pub fn update_roster(&self, entries: BTreeMap<NodeId, RosterEntry>) {
         self.state.update_roster(entries);
     }
@@ -666,9 +673,10 @@ fn open_endpoint(
         Arc::new(timers::LowWakeupRuntime),
     )?;
 
-    // quinn turns on receive offload. The kernel would then merge QUIC datagrams with those of the
-    // cluster network's tunnel, which shares the port, and deliver each batch to only one of the
-    // two sockets. The call fails only on kernels without that offload.
+    // quinn turns on receive offload (GRO). The kernel would then merge QUIC datagrams with those
+    // of the cluster network's tunnel, which shares the port, and deliver each batch to only one of
+    // the two sockets. That tunnel carries the containers' packets, and is not one of this crate's
+    // streams. The call fails only on kernels without that offload.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::socket::setsockopt(
         &same_socket,

@@ -1,4 +1,8 @@
 //! Handlers for `/peer/tokens`, and the standing join tokens of Docker's `/swarm`.
+//!
+//! An *issued* token is a stored record with an expiry. A *standing* token is the one that `docker
+//! swarm join-token` prints for a role. It does not expire, and is derived from the *cluster key*,
+//! the secret that the full nodes share.
 
 use crate::Api;
 use crate::backend::SnapshotScope;
@@ -86,6 +90,7 @@ fn render((token, state): &(JoinToken, TokenState)) -> JoinTokenInfo {
         status: state.as_str().to_owned(),
         created_at: token.created.rfc3339(),
         expires_at: token.expires.rfc3339(),
+        // Uses are recorded only for a token with a limit.
         uses: token.max_uses.map(|_| token.used_by.len()),
         max_uses: token.max_uses,
     }
@@ -96,7 +101,8 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
     create(api, TokenOptions::parse(call)?, Vec::new()).await
 }
 
-/// Handles `POST /peer/tokens/rotate`: invalidates all tokens, and issues a new one.
+/// Handles `POST /peer/tokens/rotate`: invalidates all issued and standing tokens, and issues a new
+/// one.
 pub async fn rotate(api: &Api, call: &ParsedRequest) -> ApiResult {
     let options = TokenOptions::parse(call)?;
     let receipt = api.backend.request(CoreRequest::RotateTokens).await?;
@@ -168,7 +174,8 @@ pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
 }
 
 /// Returns the tokens of `GET /swarm`. They are empty if the cluster key stays unavailable, so that
-/// the other fields can still be read without a quorum.
+/// the other fields can still be read. Replacing the key needs a leader, and thus a quorum of
+/// voters.
 pub async fn standing(api: &Api, cluster: ClusterId) -> Result<JoinTokens, RequestError> {
     let deadline = Instant::now() + KEY_TIMEOUT;
     loop {

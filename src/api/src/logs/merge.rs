@@ -76,7 +76,8 @@ impl Source {
         }
     }
 
-    /// Returns whether the merge must wait for this source, whose next item may be the oldest.
+    /// Returns whether the merge must wait for this source, whose next item may be the oldest. The
+    /// caller must first drop the sources that have ended and have no item.
     fn is_awaited(&self) -> bool {
         self.head.is_none() && !self.idle
     }

@@ -6,6 +6,10 @@
 //! An archive is a sequence of [`Message::Data`] and a [`Message::End`] with their checksum, so a
 //! broken connection is never mistaken for its end. A working server sends [`Message::Progress`]
 //! regularly. That is also how it detects that the client is gone.
+//!
+//! The *coordinator* is the node that received the API request. A volume's *binding* is the
+//! replicated record that names the node with its data. A *hold* on the binding keeps the volume's
+//! tasks stopped while the data is copied. The hold's version acts as a fencing token.
 
 use super::VolumeError;
 use axum::body::Bytes;
@@ -47,12 +51,15 @@ pub enum Request {
     /// Requests [`Message::Volumes`] with the named volume, if it exists.
     Find(String),
     /// Requests the archive of a volume. `hold` is the version of the coordinator's hold. If it is
-    /// set, no task or running container may use the volume.
+    /// set, the server first waits until no task or running container uses the volume, and fails if
+    /// one still does. Otherwise the volume may be in use during the read.
     Read { name: String, hold: Option<Hlc> },
     /// Creates a volume from an archive. The response is [`Message::End`].
     Write(WriteRequest),
-    /// Reports that a written volume is now bound to the server's node. The response is an empty
-    /// [`Message::Volumes`].
+    /// Reports that a written volume is now bound to the server's node. The server turns the unused
+    /// copy into an ordinary volume, which only a write with `replace` can overwrite. If this
+    /// request is lost, the server does so when the first task mounts the volume. The response is
+    /// an empty [`Message::Volumes`].
     Commit(String),
 }
 
@@ -63,10 +70,10 @@ pub struct WriteRequest {
     pub settings: VolumeSettings,
     /// The node to read the archive from. If it is `None`, the client sends the archive.
     pub source: Option<Endpoint>,
-    /// Allows overwriting a volume that may hold data.
+    /// Allows overwriting a volume that may contain data.
     pub replace: bool,
     /// The version of the coordinator's hold, if the volume is bound. The server rejects the
-    /// request if it has a later version.
+    /// request if its own copy of the binding has a later version.
     pub hold: Option<Hlc>,
 }
 

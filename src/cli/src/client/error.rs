@@ -83,6 +83,7 @@ fn rejection_error(body: &ErrorBody) -> CliError {
             CliError::new("update conflict: another client changed the object at the same time")
                 .hint("check its current state and try again")
         }
+        // A `Client` is the named holder of API certificates. Its error keeps the agent's text.
         (Some(ErrorCode::NotFound), Some(ResourceRef { kind, name }))
             if *kind != ResourceKind::Client =>
         {

@@ -7,6 +7,8 @@
 //! spec, and the stored spec has a *placeholder* instead of the variables. A worker has no cluster
 //! key, and requests the data keys of its own tasks from a full node.
 //!
+//! The [crate's documentation](crate#terms) defines *leader*, *term* and *provisional replica*.
+//!
 //! # Invariants
 //!
 //! - A sealed value is bound to its *context*, and opens in no other: a secret or config to its id,
@@ -35,7 +37,8 @@ pub const UNLOCK_KEY_CONTEXT: &[u8] = b"unlock key";
 pub const MAX_REQUESTED_TASKS: usize = 256;
 /// A response covers no further task once it has this many keys. The others are requested again.
 const MAX_RESPONSE_KEYS: usize = 4_096;
-/// Makes equal environments of one service equal in sealed form, even if two nodes seal them
+/// Sealing with constant random bytes reveals only that two values in one context are equal. This
+/// makes equal environments of one service equal in sealed form, even if two nodes seal them
 /// concurrently.
 const NO_RANDOMNESS: [u8; 16] = [0; 16];
 
@@ -93,7 +96,8 @@ pub struct RevisionSealer<'a> {
     pub store: &'a Store,
     /// The keys of this node.
     pub keyring: &'a Keyring,
-    /// The result of [`ClusterState::check_can_seal`].
+    /// The result of [`ClusterState::check_can_seal`]: an error if this node lacks the current
+    /// cluster key, or if a former full node has that key.
     pub can_seal: &'a Result<(), RequestError>,
 }
 
@@ -162,10 +166,11 @@ impl RevisionSealer<'_> {
         };
 
         // After concurrent writes, two sealed values can have the same plaintext. The running tasks
-        // have that of the current revision.
+        // use the sealed value of the current revision, so it comes first.
         let current = self.store.revision(service.id, service.current);
 
-        // A removed service of the same name may have sealed the same value before a rotation.
+        // A *predecessor* is a removed service with the same name, and therefore the same id. It
+        // may have sealed the same value under a cluster key that has since been replaced.
         let own = self
             .store
             .revisions(self.service)
@@ -187,7 +192,8 @@ impl RevisionSealer<'_> {
 }
 
 impl ClusterKeys {
-    /// Converts a stored value to its plaintext form, which must never be stored or sent.
+    /// Converts a stored value to its plaintext form, for a backup or an invariant checker. That
+    /// form must never be written to the store or replicated.
     ///
     /// In that form, a revision's spec has its environment, and every other sealed field holds its
     /// plaintext. A value without such fields is returned unchanged.
@@ -202,7 +208,8 @@ impl ClusterKeys {
         Ok(value)
     }
 
-    /// Reverses [`ClusterKeys::open_value`], for the founder of a cluster.
+    /// Reverses [`ClusterKeys::open_value`], for the initial records of a new cluster, such as
+    /// those that are restored from a backup.
     pub fn seal_value(&self, mut value: Value) -> Result<Value, RequestError> {
         if let Value::Revision(revision) = &mut value {
             self.seal_env(revision)?;
@@ -315,13 +322,15 @@ impl ClusterState {
     /// Returns true if a leader has assigned `task` to `node`, and the task should be running. Only
     /// this node's own records decide that.
     fn may_open_values(&self, node: NodeId, task: &Task) -> bool {
-        // A node writes a provisional task by itself, so that proves no assignment.
+        // A write that needs no leader has `Term::ZERO`. A node writes a provisional task by itself
+        // while there is no leader, so such a task proves no assignment.
         let record = self.store.record(&Key::Task(task.id));
         let is_from_leader = record.is_some_and(|record| record.stamp.term != Term::ZERO);
         if !is_from_leader || task.is_provisional {
             return false;
         }
 
+        // Only the simulator injects bugs. `is_injected` is false in production.
         let is_assigned = task.node == Some(node) || is_injected(Bug::SendsAnyDataKey);
         is_assigned && task.desired.is_live()
     }

@@ -1,9 +1,10 @@
 //! This node's description and standalone containers, which it publishes as records. A standalone
-//! container is one that is no task, but is attached to a cluster network.
+//! container is one that is attached to a cluster network but does not belong to a task.
 //!
 //! The *description* has the facts that a node reports about itself, such as its hostname, its
 //! resources and the state of its engine. The record of the standalone containers is called
-//! `Attachments`. A *generation* is one run of the agent.
+//! `Attachments`. A *generation* is one run of the agent. Both records are written with
+//! `Term::ZERO`, which marks a write that needs no leader.
 //!
 //! Invariant: the values in memory are authoritative. A stored record that differs is overwritten.
 
@@ -74,7 +75,8 @@ impl LocalDescription {
         }
     }
 
-    /// Records the engine's state, and logs the start and the end of an outage.
+    /// Records the engine's state, and logs the start and the end of an outage. Like all of the
+    /// core's effects, the log lines leave through `outbox`.
     pub fn set_engine_state(
         &mut self,
         state: EngineState,
@@ -196,6 +198,8 @@ impl LocalDescription {
 /// Returns "port N of service S", or `None` if no service publishes the port.
 fn describe_published(number: u16, store: &Store, specs: &SpecCache) -> Option<String> {
     let service = store.services().find(|service| {
+        // These are the ports of the revision that the service should run, including the
+        // automatically assigned ones.
         let ports = specs.effective_ports(service, store);
         ports.iter().any(|port| port.published == number)
     })?;

@@ -3,6 +3,11 @@
 //! In a *canary release*, a new revision runs beside the *stable* one and gets a growing share of
 //! the traffic, step by step. The id of a release is that of the revision that started it. Its
 //! *report* is the record with the measured traffic, which includes a time series of *samples*.
+//!
+//! While a release is *active*, it is neither promoted nor aborted. Its *phase* is its progress in
+//! the rollout record, and its *outcome* is how it ended. The API's *state* summarizes both. The
+//! *verdict* is the result of comparing the traffic of the two revisions. A *command* is the record
+//! of an operator's requests to promote steps or to abort.
 
 use super::Query;
 use crate::cluster_events::change_id;
@@ -41,6 +46,7 @@ impl Query<'_> {
             None => store.canary_reports(service.id).last()?.canary,
         };
 
+        // Ignore the release of a removed service with the same name, which had the same id.
         (!service.is_revision_of_predecessor(id)).then_some(id)
     }
 
@@ -49,6 +55,7 @@ impl Query<'_> {
     pub(super) fn canary_status(&self, service: &Service, id: RevisionId) -> Option<CanaryStatus> {
         let store = &self.cluster.store;
         let rollout = store.rollout(service.id);
+        // The release's progress. It is `None` unless the current rollout has this release.
         let canary = rollout
             .and_then(|rollout| rollout.canary.as_ref())
             .filter(|canary| canary.id == id);
@@ -59,8 +66,9 @@ impl Query<'_> {
             None => Cow::Owned(CanaryReport::new(service.id, canary?)),
         };
 
-        // Scaling during a long release can push its first revision out of the history. The
-        // revision that is being rolled out has the same steps.
+        // Scaling creates a revision, and the history is bounded. Scaling during a long release can
+        // therefore push its first revision out of the history. The revision that is being rolled
+        // out has the same steps.
         let mut steps = self.canary_steps(id);
         if steps.is_none() && canary.is_some() {
             steps = rollout.and_then(|rollout| self.canary_steps(rollout.to));
@@ -74,6 +82,7 @@ impl Query<'_> {
             Some(canary) => ended_state(canary.outcome),
             None => ended_state(report.outcome),
         };
+        // Without the rollout's record of the release, use the time of the report's last write.
         let since = match canary {
             Some(canary) => canary.since,
             None => {
@@ -89,6 +98,7 @@ impl Query<'_> {
             step: canary.map_or(report.step, |canary| canary.step).into(),
             since: since.rfc3339(),
             percent,
+            // The additional replica slots that run the new revision.
             slots: canary
                 .map(|canary| canary.slots.iter().copied().collect())
                 .unwrap_or_default(),
@@ -106,7 +116,7 @@ impl Query<'_> {
         Some(&policy.steps)
     }
 
-    /// Returns the state and the share of a release that is in its steps.
+    /// Returns the state and the traffic percentage of an active release.
     fn active_state(
         &self,
         service: ServiceId,
@@ -123,6 +133,7 @@ impl Query<'_> {
         let is_manual = steps
             .get(usize::from(canary.step))
             .is_some_and(|step| step.duration.is_none());
+        // An operator has promoted the steps with an index below `promoted_steps`.
         let has_command =
             command.is_some_and(|command| command.abort || command.promoted_steps > canary.step);
         let state = match canary.phase {

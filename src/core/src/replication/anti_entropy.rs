@@ -5,7 +5,8 @@
 //!
 //! A *push* sends new records at once, and may be lost. A *delta* is the response with the records
 //! that a round has found missing. This node's *neighbors* are the members that it regularly
-//! replicates to.
+//! replicates to. An *acknowledgement* reports which records a node has. The [crate's
+//! documentation](crate#terms) defines *voter*, *lease* and *generation*.
 //!
 //! Invariant: a node is never idle while it waits for an acknowledgement.
 
@@ -99,7 +100,8 @@ impl AntiEntropy {
         self.next_round = now + interval.mul_f64(rng.random_range(0.8..1.2));
     }
 
-    /// Returns the average time until the next round.
+    /// Returns the average time until the next round. `awaits_acks` is true if this node waits for
+    /// a voter, or has records that other nodes may lack.
     fn interval(&self, awaits_acks: bool, now: MonoTime) -> Duration {
         if now < self.startup_until {
             return STARTUP_INTERVAL;
@@ -109,7 +111,8 @@ impl AntiEntropy {
         if is_idle { IDLE_INTERVAL } else { INTERVAL }
     }
 
-    /// Starts a round with a node that has just come up, if it is a neighbor.
+    /// Discards the acknowledgements of a node that has just come up, and starts a round with it if
+    /// it is a neighbor.
     pub fn node_up(node: NodeId, store: &mut Store, members: &Members) {
         // The node may have restarted from an older disk, so its earlier acknowledgements are no
         // longer valid.
@@ -134,7 +137,9 @@ fn choose_partner(
         return Some(*voter);
     }
 
-    // A routine round is skipped while a paged transfer is in progress.
+    // The preferred neighbors are the full nodes among them, if there are any. A routine round is
+    // skipped while a delta arrives in several pages, because another delta would contain mostly
+    // the same records.
     let neighbors = members.detector.preferred_neighbors();
     let neighbor = neighbors.into_iter().choose(rng)?;
     (!store.is_receiving_delta(now)).then_some(neighbor)

@@ -6,6 +6,10 @@
 //!
 //! An image that was pushed to the cluster comes from another node. So does an image with a digest
 //! that its registry fails to deliver.
+//!
+//! A *copy* is an image that came from another node. The engine cannot look it up by digest, so it
+//! is stored under a *local tag* that is derived from the digest. To *pin* a reference is to add
+//! the digest to it.
 
 use super::{DockerEngine, lock, status, to_op_error};
 use crate::images::ImageError;
@@ -34,7 +38,8 @@ const MAX_CONCURRENT_FETCHES: usize = 4;
 const CACHE_TTL: Duration = Duration::from_secs(10);
 const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 
-/// The time at which each image was last resolved. A pull holds the image's lock while it runs.
+/// The time at which each image was last pulled or found locally. A pull holds the image's lock
+/// while it runs.
 pub(super) struct PullCache {
     /// The key is the image and the credentials.
     images: StdMutex<BTreeMap<(String, Option<String>), ResolvedAt>>,
@@ -113,7 +118,11 @@ fn is_fresh(at: Instant) -> bool {
 impl DockerEngine {
     /// Ensures that the image is present. `auth` is the client's `X-Registry-Auth` header.
     pub(super) async fn pull(&self, spec_image: &str, auth: Option<String>) -> Result<(), OpError> {
+        // `image` is `spec_image`, except that the name of a pushed image is pinned to its latest
+        // push.
         let image = &*self.resolve_image(spec_image).await;
+        // The cleanup of unused images depends on this, and on `begin_download` and
+        // `finish_download` below.
         self.mark_image_used(image).await;
         let reference = ImageRef::parse(image);
 
@@ -134,7 +143,10 @@ impl DockerEngine {
             return Ok(());
         }
 
-        // Copies are not cached, so that a task is not rejected if a user has just deleted one.
+        // Only an image with a SHA-256 digest has a local tag and can be copied. If the engine
+        // already has the copy, it needs at most that tag. The paths for copies do not set
+        // `resolved_at`, so each pull checks again, and a task is not rejected if a user has just
+        // deleted the copy.
         let can_copy = reference.local_tag().is_some();
         if can_copy && self.tag_if_present(image).await? {
             return Ok(());
@@ -142,6 +154,7 @@ impl DockerEngine {
 
         // Cannot fail, because the semaphore is never closed.
         let _permit = self.inner.pulls.fetches.acquire().await;
+        // `pin_pushed` returns a reference only for an image that was pushed to the cluster.
         if can_copy && self.pin_pushed(image).await.is_some() {
             return self
                 .fetch_from_peers(spec_image, image)
@@ -165,7 +178,8 @@ impl DockerEngine {
             }
             Err(error) if can_copy => {
                 tracing::warn!(image, %error, "pull failed; looking for the image on other nodes");
-                // The fetch logs its own failures. The registry's error is the one to fix.
+                // The transfer from other nodes logs its own failures. Return the registry's error,
+                // which is the one to fix.
                 return self
                     .fetch_from_peers(spec_image, image)
                     .await
@@ -212,7 +226,8 @@ impl DockerEngine {
         loop {
             let Ok(line) = timeout(current_timeout, progress.next()).await else {
                 // The engine may have queued this pull behind others that are making progress. The
-                // short wait for a first response is not extended.
+                // short wait for a first response is not extended. It is the only timeout below
+                // `timeouts.progress`.
                 let last_progress = *self.inner.pulls.last_progress();
                 let has_any_progress =
                     last_progress.is_some_and(|at| at.elapsed() < current_timeout);
