@@ -13,6 +13,7 @@ from shell import output, target_dir
 # the runners of older commits share the target directory and read it too.
 FILE_NAME = "last-passed-commit"
 TREE_FILE_PREFIX = "last-passed-tree-"
+POSTPONED_FILE_NAME = "last-passed-postponed"
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,12 @@ def last_passed_commit() -> Optional[PassedCommit]:
     tree_file = target_dir() / f"{TREE_FILE_PREFIX}{commit}"
     tree = tree_file.read_text() if tree_file.exists() else list_tree(commit)
     return PassedCommit(commit, tree) if tree else None
+
+
+def postponed_tests() -> list:
+    """Returns the ids of the added tests for which the last run that passed had no time."""
+    file = target_dir() / POSTPONED_FILE_NAME
+    return file.read_text().splitlines() if file.exists() else []
 
 
 def files_changed_since(commit: PassedCommit) -> list:
@@ -64,8 +71,11 @@ def clean_commit():
     return commit.strip() if commit else None
 
 
-def record_pass(commit: str):
-    """Records that `commit` has passed, unless the files have changed since the run started."""
+def record_pass(commit: str, postponed=()):
+    """Records that `commit` has passed, except for the tests with the ids in `postponed`.
+
+    Records nothing if the files have changed since the run started.
+    """
     if clean_commit() != commit:
         print("The files have changed during the run, so the commit is not recorded as passed.")
         return
@@ -73,5 +83,6 @@ def record_pass(commit: str):
     for old_file in target_dir().glob(f"{TREE_FILE_PREFIX}*"):
         old_file.unlink()
 
+    (target_dir() / POSTPONED_FILE_NAME).write_text("\n".join(postponed))
     (target_dir() / f"{TREE_FILE_PREFIX}{commit}").write_text(list_tree(commit) or "")
     (target_dir() / FILE_NAME).write_text(f"{commit}\n")

@@ -89,7 +89,14 @@ def parse_selection(arguments) -> Selection:
             raise SystemExit(2)
 
     has_gate = "gate" in arguments or not arguments
-    return Selection(requested, has_gate, added=find_added_patterns() if has_gate else [])
+    if not has_gate:
+        return Selection(requested, has_gate, added=[])
+
+    postponed = history.postponed_tests()
+    if postponed:
+        print(f"The last run had no time for {len(postponed)} tests, which this run adds.")
+
+    return Selection(requested, has_gate, added=find_added_patterns() + postponed)
 
 
 def find_added_patterns() -> list:
@@ -199,9 +206,14 @@ def run_required(tests, report: Report) -> float:
     return seconds
 
 
-def run_added(tests, report: Report):
-    """Runs the tests that changed files have added, until the deadline."""
-    reason = "out of time; the next run of the gate adds them again"
+def run_added(tests, report: Report) -> list:
+    """Runs the added tests until the deadline. Returns the ids of those that it had no time for."""
+    reason = "out of time; the next run of the gate starts with them"
+    postponed = []
+
+    # Otherwise, a series of large changes would never reach the tests at the end of the order.
+    overdue = set(history.postponed_tests())
+    tests = sorted(tests, key=lambda test: test.id not in overdue)
 
     for title, step_tests in group_into_steps(tests).items():
         if report.elapsed() < ADDED_TESTS_DEADLINE_SECS:
@@ -210,6 +222,9 @@ def run_added(tests, report: Report):
 
         for test in step_tests:
             report.add(Result(test.id, Status.SKIPPED, reason=reason))
+            postponed.append(test.id)
+
+    return postponed
 
 
 def print_summary(report: Report, commit, gate_seconds: float):
@@ -258,16 +273,17 @@ def main(arguments) -> int:
 
     tests = set_up(tests, report)
     seconds = run_required([test for test in tests if selection.requires(test.id)], report)
-    run_added([test for test in tests if not selection.requires(test.id)], report)
+    postponed = run_added([test for test in tests if not selection.requires(test.id)], report)
 
     is_only_gate = selection.has_gate and set(selection.requested) <= {"lint/*"}
     print_summary(report, commit, gate_seconds=seconds if is_only_gate else 0)
 
-    # A commit with skipped tests is not recorded, so that the next run adds these tests again.
+    # A commit with other skipped tests is not recorded, so that the next run adds them again.
     covers_gate = selection.has_gate or "*" in selection.requested
-    all_passed = all(result.status is Status.PASSED for result in report.results)
+    results = [result for result in report.results if result.test_id not in postponed]
+    all_passed = all(result.status is Status.PASSED for result in results)
     if commit and covers_gate and all_passed:
-        history.record_pass(commit)
+        history.record_pass(commit, postponed)
 
     return 1 if report.with_status(Status.FAILED) else 0
 

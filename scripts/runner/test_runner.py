@@ -92,8 +92,15 @@ class ResultTest(unittest.TestCase):
 
     def test_added_test_after_deadline_is_skipped(self):
         self.report.started_at -= main.ADDED_TESTS_DEADLINE_SECS
-        main.run_added([self.test], self.report)
+        self.assertEqual(main.run_added([self.test], self.report), [self.test.id])
         self.assertEqual(self.report.totals(), "0 passed, 0 failed, 1 skipped")
+
+    def test_postponed_test_runs_before_other_added_tests(self):
+        overdue = main.Test("lab/overdue", check=checks.Check("lab/overdue", lambda: True))
+
+        with mock.patch.object(history, "postponed_tests", return_value=[overdue.id]):
+            main.run_added([self.test, overdue], self.report)
+        self.assertEqual(self.report.results[0].test_id, overdue.id)
 
     def test_test_without_outcome_fails(self):
         rust_test = RustTest(UNIT, "peer-core", "lost", is_ignored=False)
@@ -204,6 +211,14 @@ class HistoryTest(RepositoryTest):
         with contextlib.redirect_stdout(io.StringIO()):
             history.record_pass(commit)
         self.assertNotEqual(history.last_passed_commit().id, commit)
+
+    def test_postponed_test_is_added_until_a_run_passes_without_postponing_it(self):
+        with contextlib.redirect_stdout(io.StringIO()):
+            history.record_pass(history.clean_commit(), postponed=["lab/ssh::late"])
+            self.assertTrue(main.parse_selection(["gate"]).includes("lab/ssh::late"))
+
+            history.record_pass(history.clean_commit())
+            self.assertFalse(main.parse_selection(["gate"]).includes("lab/ssh::late"))
 
     def test_record_with_only_an_id_uses_files_of_that_commit(self):
         (self.target / f"{history.TREE_FILE_PREFIX}{history.clean_commit()}").unlink()
