@@ -289,8 +289,12 @@ def main(arguments) -> int:
 
 
 if __name__ == "__main__":
-    # Turn SIGTERM into an exception, so that a running lab is torn down.
-    signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+    # Turn these signals into an exception, so that a running lab is torn down. Under `nohup`,
+    # SIGHUP stays ignored.
+    for stop_signal in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(stop_signal) is not signal.SIG_IGN:
+            signal.signal(stop_signal, lambda number, _frame: sys.exit(128 + number))
+
     try:
         sys.exit(main(sys.argv[1:]))
     except KeyboardInterrupt:
