@@ -265,6 +265,7 @@ NEEDS = [
         programs={"docker": "docker.io"},
     ),
     Need("curl", tests=["integration/*"], programs={"curl": "curl"}),
+    Need("setsid", tests=["integration/interrupt::*"], programs={"setsid": "util-linux"}),
     Need(
         "tmux",
         tests=["lab/exec::*"],
