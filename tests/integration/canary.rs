@@ -370,7 +370,14 @@ async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
         })
         .await;
 
-    cli.run(0, "service promote web").await;
+    let promotion = cli.try_run(0, "service promote web").await;
+    assert!(
+        !promotion.stderr.contains("verdict"),
+        "{}",
+        promotion.stderr
+    );
+    promotion.expect_success();
+
     cluster.wait_for_split(cluster.port, 20).await;
     assert_eq!(cli.running_images("web", 2).await, ["demo/greeter:2"; 2]);
     assert!(waiting.child.wait().await.unwrap().success());

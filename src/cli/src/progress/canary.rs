@@ -121,7 +121,10 @@ impl CanaryProgress {
 
         let release = format!("the canary release of {service}");
         let verdict = canary::verdict(status);
+        let receives_traffic = status.steps.iter().any(|step| step.percent > 0);
         match (self.is_promoted(), status.verdict.as_str()) {
+            // A blue-green release has no traffic to analyze, so a missing verdict is expected.
+            _ if !receives_traffic => {}
             (true, "acceptable") => console.note(&format!("{release} passed: {verdict}")),
             (true, "inconclusive") => console.warn(&format!(
                 "{release} was promoted without a verdict: {verdict}"
