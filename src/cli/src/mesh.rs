@@ -18,7 +18,8 @@ pub enum MeshCommand {
     /// List this node's published ports and their replicas
     ///
     /// HTTP ports count requests and other ports count connections, since the port was opened on
-    /// this node. Ports in the kernel data plane report only their open connections.
+    /// this node. Ports in the kernel data plane report only their open connections, and FAILED
+    /// counts those that have had no reply yet.
     Ls(LsArgs),
 }
 
