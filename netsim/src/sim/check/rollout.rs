@@ -242,18 +242,125 @@ fn reports_outcome(status: &TaskStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_model::ids::NodeId;
-    use peer_model::time::WallTime;
+    use crate::sim::clock::SECOND;
+    use crate::sim::plan::Plan;
+    use crate::sim::world::World;
 
-    /// The leader stops the next slot on this report, even if the container is about to exit.
+    /// One node that runs one replica of a start-first service without a health check.
+    const PLAN: &str = r#"
+        seed = 1
+        profile = "one"
+        nodes = 1
+        secs = 60
+
+        [conditions]
+        min_latency_us = 200
+        jitter_us = 200
+        loss_permille = 0
+        duplicate_permille = 0
+        disk_latency_us = 300
+        engine_latency_us = 10000
+        drift_ppm = 0
+        wall_offset_ms = 0
+        client_interval_ms = 0
+        keep_nodes_down = false
+
+        [[ops]]
+        at_ms = 12000
+        node = 0
+        op = "create"
+        service = "s0"
+
+        [ops.spec]
+        image = "app:1"
+        replicas = 1
+        port = 0
+        health_check = false
+        start_first = true
+        parallelism = 1
+        on_failure = "pause"
+        monitor_ms = 1000
+        restart_delay_ms = 5000
+    "#;
+
+    /// Runs the simulation until the node has a task that meets `condition`, and returns that task.
+    fn run_until_task(world: &mut World, condition: impl Fn(&Core, &Task) -> bool) -> Task {
+        while world.advance(60 * SECOND) {
+            assert_eq!(world.ctx.violation, None);
+
+            let Some(core) = &world.cluster.nodes[0].core else {
+                continue;
+            };
+            let mut tasks = core.inspect().store().tasks();
+            if let Some(task) = tasks.find(|task| condition(core, task)) {
+                return task.clone();
+            }
+        }
+
+        panic!("no task met the condition");
+    }
+
+    /// Returns a simulation whose only task has just been assigned and is not running yet.
+    fn world_with_assigned_task() -> (World, Task) {
+        let mut world = World::new(&Plan::parse(PLAN).unwrap());
+        let task = run_until_task(&mut world, |_, task| task.node.is_some());
+
+        (world, task)
+    }
+
+    /// Returns the invariant that the node violates if it stops `task` while that task is serving.
+    fn violation_of_stop(
+        checker: &mut BudgetChecker,
+        nodes: &Nodes,
+        task: &Task,
+    ) -> Option<&'static str> {
+        // A new context is not fault-free yet, which must not excuse the stop.
+        let mut ctx = Context::default();
+        ctx.without_exemption = Some(Exemption::BudgetDuringFault);
+
+        let core = nodes[0].core.as_ref().unwrap();
+        checker.check_budget(&mut ctx, nodes, core, task);
+
+        ctx.violation.map(|violation| violation.invariant)
+    }
+
+    /// The leader stops the next slot on this report, even if the container has already exited.
     #[test]
     fn disruption_ends_when_replacement_reports_running() {
-        let mut status = TaskStatus::new(TaskId::from_u128(1), NodeId::from_u128(1), WallTime(0));
+        let (mut world, task) = world_with_assigned_task();
+        let is_over = |world: &World| {
+            is_disruption_over(&world.cluster.nodes, world.ctx.now, task.service, task.slot)
+        };
+        assert!(!is_over(&world));
 
-        status.phase = TaskPhase::Starting;
-        assert!(!reports_outcome(&status));
+        run_until_task(&mut world, |core, task| is_reported_running(core, task.id));
 
-        status.phase = TaskPhase::Running;
-        assert!(reports_outcome(&status));
+        // No container serves the slot, but the agent has not noticed that yet.
+        world.cluster.nodes[0].engine.containers.clear();
+        assert!(is_over(&world));
+    }
+
+    /// The replacement can start serving while the leader's decision is in transit. It is then the
+    /// last serving task of its slot, which the leader could not foresee.
+    #[test]
+    fn replacement_cancelled_before_slot_is_served_may_be_stopped() {
+        let (world, old) = world_with_assigned_task();
+        let nodes = &world.cluster.nodes;
+        let replacement = Task {
+            id: TaskId::from_u128(1),
+            replaces: Some(old.id),
+            desired: DesiredState::Shutdown,
+            ..old
+        };
+
+        let mut unaware = BudgetChecker::default();
+        assert_eq!(
+            violation_of_stop(&mut unaware, nodes, &replacement),
+            Some("U2")
+        );
+
+        let mut checker = BudgetChecker::default();
+        checker.record_cancelled_replacement(nodes, 0, &replacement);
+        assert_eq!(violation_of_stop(&mut checker, nodes, &replacement), None);
     }
 }
