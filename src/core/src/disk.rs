@@ -95,13 +95,11 @@ mod tests {
 
     #[test]
     fn store_loads_golden_entries() {
-        let (log, number) = (
-            LogId {
-                author: NODE,
-                generation: 70_000,
-            },
-            600u32,
-        );
+        let log = LogId {
+            author: NODE,
+            generation: 70_000,
+        };
+        let number = 600u32;
         let record = Record {
             key: Key::NodeName(NODE),
             value: Some(Value::NodeName("alias".into())),
@@ -114,7 +112,8 @@ mod tests {
             seq: log.seq(number),
             lineage: Lineage::default(),
         };
-        let (record_key, log_key) = (disk_record_key(&record.key), disk_log_key(log));
+        let record_key = disk_record_key(&record.key);
+        let log_key = disk_log_key(log);
         peer_golden::check("store.txt", |golden| {
             golden.bytes("record-key", &record_key);
             golden.value("record", &record);

@@ -76,7 +76,8 @@ mod tests {
     use std::sync::Arc;
 
     fn plan(files: Vec<ResolvedFile>) -> ContainerPlan {
-        let (service, task) = (ServiceId::from_u128(1), TaskId::from_u128(2));
+        let service = ServiceId::from_u128(1);
+        let task = TaskId::from_u128(2);
         let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}}}"#;
         ContainerPlan {
             name: "web.3.x".to_owned(),
@@ -112,7 +113,8 @@ mod tests {
         content: FileContent,
         is_template: bool,
     ) -> ResolvedFile {
-        let (id, target) = (PublicId::from_u128(id), target.to_owned());
+        let id = PublicId::from_u128(id);
+        let target = target.to_owned();
         let file = FileRef {
             kind,
             id,

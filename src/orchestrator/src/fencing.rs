@@ -273,7 +273,8 @@ mod tests {
 
     #[test]
     fn task_may_run_until_fencing_timeout_expires() {
-        let (spec, node) = (spec(), NodeId::from_u128(7));
+        let spec = spec();
+        let node = NodeId::from_u128(7);
         let mut permits = PermitTable::new(at(0));
         let first_task = task(1, 7, DesiredState::Running);
         let until =

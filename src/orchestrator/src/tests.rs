@@ -149,7 +149,9 @@ impl Deployment {
 
 /// Records a failed attempt in the status and starts the next one.
 fn record_failed_attempt(status: &mut TaskStatus) {
-    let (attempt, since, error) = (status.attempt, status.since, status.error.clone());
+    let attempt = status.attempt;
+    let since = status.since;
+    let error = status.error.clone();
     let phase = TaskPhase::Failed;
     status.past_attempts.push(PastAttempt {
         attempt,

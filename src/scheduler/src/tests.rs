@@ -163,7 +163,8 @@ fn generic_resources_are_limited_to_what_nodes_advertise() {
             json!([]),
         )
     };
-    let (one_gpu, two_gpus) = (reserving_gpus(1), reserving_gpus(2));
+    let one_gpu = reserving_gpus(1);
+    let two_gpus = reserving_gpus(2);
     let mut scheduler = Scheduler::new(&nodes);
     let counts = place_tasks(&mut scheduler, &placement_request(service(1), &one_gpu), 3);
     assert_eq!(
@@ -363,7 +364,9 @@ fn replacement_reuses_resources_only_with_stop_first() {
 fn replaced_task_releases_only_its_own_reservation() {
     let nodes = cluster(1, |_, _| {});
     let mut scheduler = Scheduler::new(&nodes);
-    let (one_gib, three_gib, six_gib) = (reserving(1), reserving(3), reserving(6));
+    let one_gib = reserving(1);
+    let three_gib = reserving(3);
+    let six_gib = reserving(6);
     scheduler.reserve(id(1), service(1), &six_gib);
     let fits = |spec: &ServiceSpec| {
         scheduler
@@ -389,7 +392,8 @@ fn replaced_task_releases_only_its_own_reservation() {
             ))
             .is_ok()
     );
-    let (mut second_scheduler, big) = (Scheduler::new(&nodes), reserving(4));
+    let mut second_scheduler = Scheduler::new(&nodes);
+    let big = reserving(4);
     second_scheduler.reserve(id(1), service(1), &reserving(4));
     second_scheduler.reserve(id(1), service(1), &three_gib);
     assert!(
@@ -846,10 +850,8 @@ fn benchmark_five_thousand_constrained_tasks_on_a_thousand_nodes() {
 #[test]
 #[ignore = "large: for timing"]
 fn benchmark_five_thousand_rejections_on_a_thousand_nodes() {
-    let (nodes, spec) = (
-        thousand_nodes(),
-        with_placement(json!({"Constraints": ["node.labels.zone==nowhere"]})),
-    );
+    let nodes = thousand_nodes();
+    let spec = with_placement(json!({"Constraints": ["node.labels.zone==nowhere"]}));
     let scheduler = Scheduler::new(&nodes);
     for _ in 0..5_000 {
         assert!(
@@ -865,7 +867,8 @@ fn benchmark_five_thousand_rejections_on_a_thousand_nodes() {
 #[test]
 fn deferred_reservation_evicts_no_running_task() {
     let nodes = cluster(1, |_, n| n.description.memory_bytes = 4 * GIB);
-    let (big, small) = (reserving(3), reserving(1));
+    let big = reserving(3);
+    let small = reserving(1);
     let mut scheduler = Scheduler::new(&nodes);
     scheduler.reserve(id(1), service(1), &big);
     scheduler.reserve(id(1), service(2), &small);

@@ -145,8 +145,9 @@ mod tests {
 
     #[test]
     fn long_step_is_sampled_more_rarely_and_keeps_its_totals() {
-        let (mut sampler, mut samples, mut times) =
-            (Sampler::new(MonoTime(0)), Vec::new(), Vec::new());
+        let mut sampler = Sampler::new(MonoTime(0));
+        let mut samples = Vec::new();
+        let mut times = Vec::new();
         let stable = TrafficCounts {
             requests: 9,
             errors: 1,

@@ -82,10 +82,8 @@ fn limited_token_counts_each_node_once() {
 #[test]
 fn revoked_and_rotated_tokens_admit_no_node() {
     let mut node = SingleNode::new_leader();
-    let (revoked, rotated) = (
-        issue(&mut node, 1, Role::Full, None),
-        issue(&mut node, 2, Role::Full, None),
-    );
+    let revoked = issue(&mut node, 1, Role::Full, None);
+    let rotated = issue(&mut node, 2, Role::Full, None);
     let standing = node.core.query().standing_token(Role::Worker).unwrap();
     node.request(Request::RevokeToken {
         id: revoked.id(node.core.cluster.id),
@@ -115,10 +113,8 @@ fn expired_token_is_refused_and_later_collected() {
 #[test]
 fn admission_cannot_replace_another_node() {
     let mut node = SingleNode::new_leader();
-    let (full, worker) = (
-        issue(&mut node, 1, Role::Full, None),
-        issue(&mut node, 2, Role::Worker, None),
-    );
+    let full = issue(&mut node, 1, Role::Full, None);
+    let worker = issue(&mut node, 2, Role::Worker, None);
     assert_eq!(join(&mut node, full, 2), Ok(Role::Full));
     for number in [1, 2] {
         assert_eq!(

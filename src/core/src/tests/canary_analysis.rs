@@ -176,8 +176,10 @@ impl Release {
 
     /// Sends the leader a message of the worker. The times are in seconds.
     fn send(&mut self, generation: u64, [started, sent]: [u64; 2], counts: SplitCounts) {
-        let (service, canary) = (self.service, self.report().canary);
-        let (started_us, sent_us) = (started * 1_000_000, sent * 1_000_000);
+        let service = self.service;
+        let canary = self.report().canary;
+        let started_us = started * 1_000_000;
+        let sent_us = sent * 1_000_000;
         let report = TrafficReport {
             service,
             canary,
@@ -287,7 +289,8 @@ fn release_without_traffic_sends_and_writes_nothing() {
             .filter(|r| !matches!(r.key, Key::CanaryReport(..)));
         records.map(|record| record.stamp).collect::<Vec<_>>()
     };
-    let (before, samples) = (others(&release), release.report().samples.len());
+    let before = others(&release);
+    let samples = release.report().samples.len();
     release.load(WORKER, 10, 0);
     assert_eq!(others(&release), before);
     assert!(
@@ -380,7 +383,8 @@ fn new_leader_acts_on_a_stored_verdict_and_completes_the_report() {
         summary: "too slow".into(),
         ..release.report().clone()
     };
-    let (leader, now) = (release.cluster.leader().unwrap(), release.cluster.now());
+    let leader = release.cluster.leader().unwrap();
+    let now = release.cluster.now();
     let ClusterState { store, lease, .. } = &mut release.cluster.cores[leader].cluster;
     let write = (
         Key::CanaryReport(report.service, report.canary),

@@ -30,7 +30,8 @@ fn admission(node: NodeId, role: Role) -> (Key, Value) {
         signing: PublicKey([0; 32]),
         encryption: encryption_public_key(&secrets(node).encryption_key),
     };
-    let (hostname, admitted) = (node.to_string(), WallTime(0));
+    let hostname = node.to_string();
+    let admitted = WallTime(0);
     let admission = Admission {
         node,
         role,
@@ -53,7 +54,8 @@ impl Cluster {
             mono: MonoTime(1_000_000),
         };
         for number in 1..=3 {
-            let (node, addr) = (id(number), format!("10.0.0.{number}:7373").parse().unwrap());
+            let node = id(number);
+            let addr = format!("10.0.0.{number}:7373").parse().unwrap();
             let mut boot = Boot {
                 node,
                 addr,
@@ -227,7 +229,8 @@ fn demoted_node_drops_its_keys_and_gets_all_keys_when_promoted() {
     let mut cluster = Cluster::new();
     let old = cluster.seal(3);
     let set_role = |cluster: &mut Cluster, role| {
-        let ((key, value), now) = (admission(id(3), role), cluster.now());
+        let (key, value) = admission(id(3), role);
+        let now = cluster.now();
         cluster
             .core(1)
             .cluster

@@ -12,7 +12,9 @@ fn pinned(digit: char) -> String {
 }
 
 fn push(node: &mut SingleNode, digit: char) -> Reply {
-    let (os, arch, nodes) = ("linux".to_owned(), "amd64".to_owned(), [ME].into());
+    let os = "linux".to_owned();
+    let arch = "amd64".to_owned();
+    let nodes = [ME].into();
     let version = ImageVersion {
         id: id(digit),
         size: 1,

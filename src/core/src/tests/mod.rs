@@ -72,7 +72,9 @@ impl SingleNode {
     /// Creates a one-node cluster and waits until the node is the leader.
     fn new_leader() -> Self {
         let (core, mono) = Self::first_boot();
-        let (writes, replies, warnings) = (Vec::new(), Vec::new(), Vec::new());
+        let writes = Vec::new();
+        let replies = Vec::new();
+        let warnings = Vec::new();
         let mut node = Self {
             core,
             mono,
@@ -240,9 +242,13 @@ impl SingleNode {
         to: RevisionId,
         state: RolloutState,
     ) {
-        let (started, total, failed) = (self.now().wall, 1, BTreeSet::new());
-        let (completed, message) = ((!state.is_paused()).then_some(started), String::new());
-        let (from, canary) = (Some(from), None);
+        let started = self.now().wall;
+        let total = 1;
+        let failed = BTreeSet::new();
+        let completed = (!state.is_paused()).then_some(started);
+        let message = String::new();
+        let from = Some(from);
+        let canary = None;
         let rollout = Rollout {
             service,
             from,
@@ -255,10 +261,8 @@ impl SingleNode {
             failed,
             canary,
         };
-        let (now, term) = (
-            self.now(),
-            self.core.cluster.lease.held_term(self.mono).unwrap(),
-        );
+        let now = self.now();
+        let term = self.core.cluster.lease.held_term(self.mono).unwrap();
         self.core.cluster.store.write(
             vec![(Key::Rollout(service), Some(Value::Rollout(rollout)))],
             term,

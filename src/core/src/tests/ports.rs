@@ -304,10 +304,8 @@ fn cluster_refuses_more_separate_ports_than_its_limit() {
         "{error}"
     );
     node.publish("c", "80/tcp/host").unwrap();
-    let (id, spec_json) = (
-        ServiceId::from_name(node.core.cluster.id, "a"),
-        spec_with_ports("a", 10_002..=11_025, 1),
-    );
+    let id = ServiceId::from_name(node.core.cluster.id, "a");
+    let spec_json = spec_with_ports("a", 10_002..=11_025, 1);
     node.request(Request::UpdateService {
         id,
         version: None,
@@ -321,7 +319,8 @@ fn cluster_refuses_more_separate_ports_than_its_limit() {
 fn blocked_paths_are_reported_once_with_node_and_port() {
     use peer_model::wire::message::{MemberEntry, MemberState};
     let mut node = SingleNode::new_leader();
-    let (other, addr) = (NodeId::from_u128(2), "10.0.0.2:7474".parse().unwrap());
+    let other = NodeId::from_u128(2);
+    let addr = "10.0.0.2:7474".parse().unwrap();
     let entry = MemberEntry {
         node: other,
         addr,
@@ -379,7 +378,8 @@ fn split_follows_rollout_and_abort_command() {
     let id = node.core.cluster.store.service(service).unwrap().current;
     node.write_rollout(service, id, id, RolloutState::Completed);
     let rollout = node.core.cluster.store.rollout(service).unwrap().clone();
-    let (phase, since) = (CanaryPhase::Running, WallTime(0));
+    let phase = CanaryPhase::Running;
+    let since = WallTime(0);
     let canary = Canary {
         id,
         step: 0,

@@ -256,7 +256,8 @@ fn self_removed_node_exits_only_after_ack_or_timeout() {
 #[test]
 fn removed_node_stays_banned_after_its_records_are_collected() {
     let mut node = SingleNode::new_leader();
-    let (now, spec) = (node.now(), Value::NodeSpec(NodeSpec::new(OTHER)));
+    let now = node.now();
+    let spec = Value::NodeSpec(NodeSpec::new(OTHER));
     node.core
         .cluster
         .store

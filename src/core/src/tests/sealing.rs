@@ -19,7 +19,8 @@ fn spec_with(env: &[&str], container: serde_json::Value) -> String {
 fn deploy(node: &mut SingleNode) -> (ServiceId, String) {
     node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
     node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
-    let (kind, spec_json) = (ObjectKind::Secret, r#"{"Name":"token"}"#.to_owned());
+    let kind = ObjectKind::Secret;
+    let spec_json = r#"{"Name":"token"}"#.to_owned();
     let secret = node
         .request(Request::CreateObject {
             kind,
@@ -185,10 +186,8 @@ fn rotations_keep_one_key_record_and_the_metrics_token() {
 fn data_keys_are_only_for_live_tasks_that_a_leader_assigned_to_the_sender() {
     let mut node = SingleNode::new_leader();
     deploy(&mut node);
-    let (now, term) = (
-        node.now(),
-        node.core.cluster.lease.held_term(node.mono).unwrap(),
-    );
+    let now = node.now();
+    let term = node.core.cluster.lease.held_term(node.mono).unwrap();
     let cluster = &mut node.core.cluster;
     let task = cluster.store.tasks().next().unwrap().clone();
     assert_eq!(cluster.data_keys_for(ME, &[task.id]).len(), 3);

@@ -103,7 +103,8 @@ fn revision_of_concurrent_creation_is_kept_for_an_hour() {
 #[test]
 fn removed_object_is_not_counted_as_record() {
     let mut node = SingleNode::new_leader();
-    let (kind, before) = (ObjectKind::Config, node.core.query().cluster().records);
+    let kind = ObjectKind::Config;
+    let before = node.core.query().cluster().records;
     let create = Request::CreateObject {
         kind,
         spec_json: r#"{"Name": "a"}"#.into(),
@@ -350,10 +351,8 @@ fn revision_keeps_its_number_when_older_ones_are_deleted() {
 
     // Once the leader has replaced those tasks, it deletes the first revision too.
     node.advance(Duration::from_secs(120));
-    let (store, revisions) = (
-        &node.core.cluster.store,
-        node.core.query().revisions(service),
-    );
+    let store = &node.core.cluster.store;
+    let revisions = node.core.query().revisions(service);
     assert!(store.tasks_of(service).next().is_some());
     assert!(
         store
@@ -547,7 +546,8 @@ fn new_credentials_alone_create_no_revision() {
 #[test]
 fn service_with_too_many_bytes_of_configs_is_refused() {
     let mut node = SingleNode::new_leader();
-    let (spec_json, data) = (r#"{"Name": "big"}"#.to_owned(), vec![0; 1_000_000]);
+    let spec_json = r#"{"Name": "big"}"#.to_owned();
+    let data = vec![0; 1_000_000];
     let id = node
         .request(Request::CreateObject {
             kind: ObjectKind::Config,
@@ -584,7 +584,8 @@ fn scaling_service_with_bound_volume_to_two_replicas_warns() {
         .id
         .parse()
         .unwrap();
-    let (name, me) = ("data".to_owned(), node.core.cluster.members.me());
+    let name = "data".to_owned();
+    let me = node.core.cluster.members.me();
     let binding = peer_model::volume::VolumeBinding {
         name: name.clone(),
         node: me,
@@ -645,10 +646,8 @@ fn changed_tasks_are_listed_until_another_record_changes() {
     node.create(1);
     node.advance(Duration::from_secs(1));
     assert_eq!(node.core.query().tasks_changed_since(start), None);
-    let (before, task) = (
-        node.core.change_count(),
-        node.core.query().tasks()[0].task.id,
-    );
+    let before = node.core.change_count();
+    let task = node.core.query().tasks()[0].task.id;
     node.core.changes.record_changed(&Key::TaskStatus(task));
     assert_eq!(
         node.core.query().tasks_changed_since(before),

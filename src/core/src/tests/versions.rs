@@ -85,10 +85,8 @@ fn older_agent_can_neither_start_nor_join_after_a_feature_was_used() {
 #[test]
 fn running_agent_stops_when_the_minimum_exceeds_its_version() {
     let mut node = SingleNode::new_leader();
-    let (record, now) = (
-        (Key::MinProtocol(NEXT.max), Some(Value::MinProtocol(()))),
-        node.now(),
-    );
+    let record = (Key::MinProtocol(NEXT.max), Some(Value::MinProtocol(())));
+    let now = node.now();
     node.core.cluster.store.write(vec![record], Term::ZERO, now);
     (0..2).for_each(|_| node.advance(Duration::from_secs(1)));
     assert!(node.stopped && node.ops.is_empty());

@@ -124,7 +124,8 @@ impl Cluster {
 
     /// Handles an event and all events that follow from it.
     pub(super) fn handle(&mut self, i: usize, event: Event) {
-        let (now, mut queue) = (self.now(), VecDeque::from([(i, event)]));
+        let now = self.now();
+        let mut queue = VecDeque::from([(i, event)]);
         while let Some((i, event)) = queue.pop_front() {
             self.cores[i].handle(event, now);
             while let Some(effect) = self.cores[i].poll_effect() {
@@ -248,7 +249,8 @@ impl Cluster {
 
     fn has_converged(&self) -> bool {
         self.running().windows(2).all(|pair| {
-            let (a, b) = (self.store(pair[0]), self.store(pair[1]));
+            let a = self.store(pair[0]);
+            let b = self.store(pair[1]);
             a.records().eq(b.records()) && a.version_vector() == b.version_vector()
         })
     }
@@ -462,7 +464,8 @@ fn forged_records_of_worker_change_no_store() {
             WallTime(0),
         )))
     };
-    let (unknown, store) = (TaskId::from_u128(5), cluster.store(0));
+    let unknown = TaskId::from_u128(5);
+    let store = cluster.store(0);
     let description = store.get(&Key::NodeDescription(id(2))).cloned();
     let promotion = Admission {
         role: Full,
@@ -540,7 +543,9 @@ fn forged_records_of_worker_change_no_store() {
                 },
             );
         }
-        let (base, records, versions) = (base.clone(), records.clone(), up_to.clone());
+        let base = base.clone();
+        let records = records.clone();
+        let versions = up_to.clone();
         cluster.send(
             2,
             to,
@@ -619,13 +624,11 @@ fn removal_by_operator_wins_over_later_removal_by_worker() {
 #[test]
 fn lease_messages_of_worker_are_dropped() {
     let mut cluster = Cluster::new(&[Full, Worker]);
-    let (term, ballot) = (
-        cluster.cores[0].cluster.lease.promised(),
-        Term {
-            round: 99,
-            node: id(1),
-        },
-    );
+    let term = cluster.cores[0].cluster.lease.promised();
+    let ballot = Term {
+        round: 99,
+        node: id(1),
+    };
     let voter_set = VoterSet {
         id: peer_model::voter_set::VoterSetId {
             epoch: 9,

@@ -306,10 +306,8 @@ fn rejected_request_changes_nothing() {
         panic!("{:?}", node.replies)
     };
     assert!(error.to_string().contains("web"), "{error}");
-    let (changes, service) = (
-        node.core.change_count(),
-        node.core.query().services()[0].service.id,
-    );
+    let changes = node.core.change_count();
+    let service = node.core.query().services()[0].service.id;
     let bad = Request::UpdateService {
         id: service,
         version: None,

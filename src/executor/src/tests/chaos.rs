@@ -183,7 +183,8 @@ fn run_scenario(seed: u64) {
     // Run longer than the longest timeout, which is that of a pull with a lost response.
     harness.run(secs(4_000));
     check_outcome(&harness, seed);
-    let (op_count, status_count) = (harness.ops.len(), harness.statuses.len());
+    let op_count = harness.ops.len();
+    let status_count = harness.statuses.len();
     harness.run(secs(4_000));
     assert_eq!(
         (harness.ops.len(), harness.statuses.len()),

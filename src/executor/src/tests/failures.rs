@@ -174,7 +174,8 @@ fn lost_responses_are_resolved_by_listing() {
         harness.run(secs(30));
         harness.engine.behaviour.drop_responses = false;
         harness.run(secs(150));
-        let (attempt, phase) = (harness.status(1).attempt, harness.phase(1));
+        let attempt = harness.status(1).attempt;
+        let phase = harness.phase(1);
         // A pull has a longer timeout, so it is still pending.
         let pulling = elapsed_ms == 10;
         assert_eq!(
@@ -236,7 +237,8 @@ fn late_response_is_ignored() {
 #[test]
 fn restarted_agent_adopts_container_without_new_status() {
     let mut harness = Harness::running(publishing(80));
-    let (status_count, op_count) = (harness.statuses.len(), harness.ops.len());
+    let status_count = harness.statuses.len();
+    let op_count = harness.ops.len();
     harness.restart_agent();
     harness.run(secs(100));
     assert_eq!(
@@ -440,7 +442,8 @@ fn one_stale_listing_does_not_fail_new_container() {
 #[test]
 fn repeated_listings_change_nothing() {
     let mut harness = Harness::running(publishing(80));
-    let (status_count, op_count) = (harness.statuses.len(), harness.ops.len());
+    let status_count = harness.statuses.len();
+    let op_count = harness.ops.len();
     for _ in 0..10 {
         harness.engine.send_listing(harness.mono);
         harness.run(secs(1));

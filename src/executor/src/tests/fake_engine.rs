@@ -270,7 +270,8 @@ impl FakeEngine {
     }
 
     fn start(&mut self, name: &str, _: MonoTime) -> Result<(), OpError> {
-        let (health, exit_code) = (self.behaviour.health, self.behaviour.exit_code);
+        let health = self.behaviour.health;
+        let exit_code = self.behaviour.exit_code;
         let container = self
             .containers
             .get_mut(name)

@@ -275,10 +275,8 @@ impl Harness {
     fn handle_engine(&mut self, event: EngineEvent) {
         let is_later_listing =
             matches!(event, EngineEvent::Observed(_)) && self.executor.containers_listed;
-        let (watchers, before) = (
-            self.executor.index.listing_watchers().clone(),
-            self.executor.containers.clone(),
-        );
+        let watchers = self.executor.index.listing_watchers().clone();
+        let before = self.executor.containers.clone();
         let event = match event {
             EngineEvent::Observed(containers)
                 if is_later_listing && self.executor.listing_count.is_multiple_of(2) =>

@@ -81,7 +81,8 @@ fn task_with_only_closed_ports_runs_after_the_wait_and_never_fails() {
     assert_eq!(harness.phase(1), Starting);
     harness.run(secs(2));
     assert_eq!(state(&harness), (Running, vec![], vec![4000, 5000]));
-    let (statuses, ops) = (harness.statuses.len(), harness.ops.len());
+    let statuses = harness.statuses.len();
+    let ops = harness.ops.len();
     harness.run(secs(600));
     assert_eq!(
         harness.statuses.len(),

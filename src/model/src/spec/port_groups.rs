@@ -90,7 +90,8 @@ mod tests {
     use super::*;
 
     fn port(number: u16) -> PublishedPort {
-        let (name, mode) = (String::new(), PublishMode::Ingress);
+        let name = String::new();
+        let mode = PublishMode::Ingress;
         PublishedPort {
             name,
             protocol: Protocol::Udp,

@@ -435,13 +435,11 @@ mod tests {
     #[test]
     fn traffic_category_matches_variant_tag() {
         let author = NodeId::from_u128(1);
-        let (service, canary) = (
-            ServiceId::from_u128(1),
-            RevisionId {
-                hlc: crate::record::Hlc(1),
-                author,
-            },
-        );
+        let service = ServiceId::from_u128(1);
+        let canary = RevisionId {
+            hlc: crate::record::Hlc(1),
+            author,
+        };
         let traffic = TrafficReport {
             service,
             canary,

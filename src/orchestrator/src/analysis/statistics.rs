@@ -216,7 +216,8 @@ mod tests {
 
     #[test]
     fn median_test_without_overlap_has_the_maximum_u() {
-        let (mut stable, mut canary) = (LatencyHistogram::default(), LatencyHistogram::default());
+        let mut stable = LatencyHistogram::default();
+        let mut canary = LatencyHistogram::default();
         (stable.0[10], canary.0[13]) = (30, 20);
         // U = 600, with a mean of 300 and a variance of 600 * 51 / 12.
         assert_eq!(

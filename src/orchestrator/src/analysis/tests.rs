@@ -68,11 +68,15 @@ fn release(
     random: &mut Random,
     behaviour: impl Fn(u32) -> [Behaviour; 2],
 ) -> Option<(u32, Finding)> {
-    let (mut second, mut credit, mut previous) = (0, 0, TrafficCounts::default());
+    let mut second = 0;
+    let mut credit = 0;
+    let mut previous = TrafficCounts::default();
     for (percent, seconds) in steps {
-        let (mut analysis, mut total) = (StepAnalysis::default(), SplitCounts::default());
+        let mut analysis = StepAnalysis::default();
+        let mut total = SplitCounts::default();
         for _ in 0..*seconds {
-            let ([stable, canary], mut counts) = (behaviour(second), SplitCounts::default());
+            let [stable, canary] = behaviour(second);
+            let mut counts = SplitCounts::default();
             for _ in 0..rate {
                 credit += percent;
                 if credit >= 100 {
@@ -146,7 +150,8 @@ fn fewer_than_one_in_a_hundred_good_releases_is_rejected() {
         let cold_seconds = random.pick(&[0, 1, 3]);
         let [outage, pause, burst] = [(); 3].map(|()| (random.uniform() * 240.0) as u32);
         let behaviour = |second: u32| {
-            let (mut stable, mut canary) = (stable, canary);
+            let mut stable = stable;
+            let mut canary = canary;
             if second < cold_seconds || (pause..pause + 2).contains(&second) {
                 canary.median_ms *= 20.0;
             }
@@ -422,7 +427,8 @@ fn extreme_counts_give_a_verdict_without_a_panic() {
 
 #[test]
 fn slow_release_is_not_acceptable_while_latency_cannot_be_compared() {
-    let (mut counts, mut random) = (SplitCounts::default(), Random(1));
+    let mut counts = SplitCounts::default();
+    let mut random = Random(1);
     for _ in 0..MIN_LATENCY_REQUESTS - 1 {
         HEALTHY.serve(&mut counts.stable, &mut random);
         Behaviour {

@@ -62,7 +62,8 @@ fn task_on_lost_node_is_replaced_after_fencing_timeout() {
     let [task] = harness.serving()[..] else {
         panic!("expected exactly one serving task")
     };
-    let (first, original_node) = (task.id, task.node.unwrap());
+    let first = task.id;
+    let original_node = task.node.unwrap();
     let lost_at = harness.mono;
     harness.nodes.get_mut(&original_node).unwrap().liveness = Liveness::Down;
     harness.run_with_permit_requests(460);

@@ -158,7 +158,8 @@ impl Harness {
 
     /// Returns how long the current step continues.
     fn rest_of_step(&mut self) -> Duration {
-        let (start, step) = (self.mono, self.canary().step);
+        let start = self.mono;
+        let step = self.canary().step;
         self.run_until("the step ends", |h| {
             h.canary().step != step || !h.canary().phase.is_active()
         });
@@ -366,9 +367,8 @@ fn closed_canary_port_rolls_back_only_if_stable_tasks_serve_it() {
     ];
     for (stable_open, canary_open, is_rejected) in cases {
         let mut harness = in_first_step("0:manual");
-        let (task, ports) = (harness.canary_task().id, |ports: &[u16]| {
-            ports.iter().copied().collect()
-        });
+        let task = harness.canary_task().id;
+        let ports = |ports: &[u16]| ports.iter().copied().collect();
         harness
             .status
             .values_mut()
@@ -450,10 +450,8 @@ fn lost_or_drained_slots_keep_their_revision_and_the_share() {
     ];
     for fault in faults {
         let mut harness = in_first_step(MANUAL);
-        let (before, node) = (
-            harness.canary().clone(),
-            harness.canary_task().node.unwrap(),
-        );
+        let before = harness.canary().clone();
+        let node = harness.canary_task().node.unwrap();
         assert!(
             harness
                 .serving()
@@ -622,7 +620,8 @@ fn second_update_without_steps_supersedes_the_release() {
 #[test]
 fn new_labels_keep_the_release_but_new_steps_restart_it() {
     let mut harness = in_first_step(MANUAL);
-    let (before, tasks) = (harness.canary().clone(), harness.serving_ids());
+    let before = harness.canary().clone();
+    let tasks = harness.serving_ids();
     let mut labeled = release("2", MANUAL).spec();
     labeled.labels.insert("team".into(), "web".into());
     harness.update(labeled);

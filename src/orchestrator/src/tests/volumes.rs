@@ -191,7 +191,8 @@ fn slots_with_own_volumes_are_spread_and_scaled_down_from_highest() {
 fn replicas_with_shared_volume_name_prefer_their_nodes() {
     let mut harness = Harness::with_spec(4, spec_with(2, with_volume("cache", "1"), json!({})));
     harness.run_ticks(20);
-    let (before, node) = (harness.distribution(), harness.serving()[0].node.unwrap());
+    let before = harness.distribution();
+    let node = harness.serving()[0].node.unwrap();
     make_unattractive(&mut harness, node);
     let revision = harness.deploy_spec(spec_with(2, with_volume("cache", "2"), reserving()));
     harness.run_until("the update", |h| h.serving_count(revision) == 2);
