@@ -425,7 +425,8 @@ fn replacement_trace(order: &str, old_tasks: &[Task]) -> TraceBuilder {
 fn replacement_trace_with_reason(reason: &str, order: &str, old_tasks: &[Task]) -> TraceBuilder {
     let mut builder = TraceBuilder::new();
     builder.service(order);
-    let (a, b) = (task(1, 1), task(2, 2));
+    let a = task(1, 1);
+    let b = task(2, 2);
     builder
         .task(&a, 10)
         .task(&b, 10)
@@ -497,13 +498,11 @@ fn start_first_stopping_last_serving_task_violates_u2() {
     assert_eq!(replacement_trace("", &[task(1, 1)]).violations(), [""; 0]);
     let mut builder = TraceBuilder::new();
     builder.service("start-first");
-    let (old, new) = (
-        task(1, 1),
-        Task {
-            replaces: Some(id(1)),
-            ..task(11, 1)
-        },
-    );
+    let old = task(1, 1);
+    let new = Task {
+        replaces: Some(id(1)),
+        ..task(11, 1)
+    };
     builder
         .task(&old, 10)
         .running(&old, 10)
@@ -522,13 +521,11 @@ fn scaled_down_slot_may_stop_all_its_tasks() {
     let stop_replacement_first = |message: &str| {
         let mut builder = TraceBuilder::new();
         builder.service("start-first");
-        let (old, new) = (
-            task(1, 1),
-            Task {
-                replaces: Some(id(1)),
-                ..task(11, 1)
-            },
-        );
+        let old = task(1, 1);
+        let new = Task {
+            replaces: Some(id(1)),
+            ..task(11, 1)
+        };
         builder
             .task(&old, 10)
             .running(&old, 10)

@@ -237,7 +237,8 @@ mod tests {
                 lineage: Default::default(),
             }
         };
-        let (first, second) = (intern_record(record(1)), intern_record(record(1)));
+        let first = intern_record(record(1));
+        let second = intern_record(record(1));
         assert!(Arc::ptr_eq(&first, &second));
         // After a disk rollback, a different record can have the same sequence number.
         assert_eq!(*intern_record(record(2)), record(2));

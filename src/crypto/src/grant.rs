@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn grant_opens_only_for_its_recipient_and_key() {
-        let (key, mut rng) = (ClusterSecret::new([9; 32]), ChaCha20Rng::from_seed([0; 32]));
+        let key = ClusterSecret::new([9; 32]);
+        let mut rng = ChaCha20Rng::from_seed([0; 32]);
         let grant = key
             .grant(&encryption_public_key(&[1; 32]), &mut rng)
             .unwrap();

@@ -303,7 +303,8 @@ mod tests {
 
     #[test]
     fn successor_opens_old_values_and_old_key_opens_no_new_value() {
-        let (old, mut new) = (keyring(1), keyring(2));
+        let old = keyring(1);
+        let mut new = keyring(2);
         new.import(&old.export(&ClusterSecret::new([2; 32])))
             .unwrap();
         assert_eq!(

@@ -74,10 +74,8 @@ mod tests {
 
     #[test]
     fn signature_is_bound_to_key_purpose_and_message() {
-        let (key, other) = (
-            SigningKey::from_seed([1; 32]),
-            SigningKey::from_seed([2; 32]),
-        );
+        let key = SigningKey::from_seed([1; 32]);
+        let other = SigningKey::from_seed([2; 32]);
         let signature = key.sign("a", b"message");
         assert!(signature.is_valid(&key.public_key(), "a", b"message"));
         assert!(!signature.is_valid(&other.public_key(), "a", b"message"));

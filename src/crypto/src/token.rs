@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn server_proof_needs_more_than_the_token() {
-        let (server, client) = (SECRET.server_key(CLUSTER), SECRET.client_key(CLUSTER));
+        let server = SECRET.server_key(CLUSTER);
+        let client = SECRET.client_key(CLUSTER);
         assert!(
             server
                 .prove(b"binding")

@@ -246,10 +246,8 @@ mod tests {
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
             .build()
             .unwrap();
-        let (chain, now) = (
-            der(&server.chain_pem),
-            UnixTime::since_unix_epoch(Duration::from_millis(NOW.0)),
-        );
+        let chain = der(&server.chain_pem);
+        let now = UnixTime::since_unix_epoch(Duration::from_millis(NOW.0));
         verifier
             .verify_server_cert(
                 &chain[0],

@@ -711,10 +711,8 @@ mod tests {
     #[test]
     fn keys_follow_the_unlock_key() {
         let (_root, dir, identity) = fresh();
-        let (path, [first, second]) = (
-            dir.path().to_owned(),
-            [1, 2].map(|byte| UnlockKey::from_bytes([byte; 32])),
-        );
+        let path = dir.path().to_owned();
+        let [first, second] = [1, 2].map(|byte| UnlockKey::from_bytes([byte; 32]));
         let mut plain_file = File::open(path.join(NODE_KEYS)).unwrap();
         dir.set_unlock_key(Some(first.clone())).unwrap();
         let mut remains = Vec::new();

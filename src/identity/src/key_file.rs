@@ -66,10 +66,8 @@ mod tests {
 
     #[test]
     fn key_file_matches_golden_bytes() {
-        let (founder, signing) = (
-            SigningKey::from_seed([1; 32]),
-            SigningKey::from_seed([2; 32]),
-        );
+        let founder = SigningKey::from_seed([1; 32]);
+        let signing = SigningKey::from_seed([2; 32]);
         let [founder_id, node] = [0x0102, 0x0304].map(NodeId::from_u128);
         let credential = Credential::of_founder(
             ClusterId::from_u128(0x0506),

@@ -306,7 +306,8 @@ mod tests {
 
     #[test]
     fn endorsement_with_wrong_signature_is_refused() {
-        let (first, attacker) = (founder(), founder());
+        let first = founder();
+        let attacker = founder();
         let entry = attacker.roster_entry();
         let forged = first.credential().endorse(
             attacker.signing_key(),
@@ -323,7 +324,8 @@ mod tests {
     #[test]
     fn joining_node_accepts_no_endorsement_before_it_has_records() {
         let first = founder();
-        let (joining, maybe_removed) = (admit(&first, Role::Full), admit(&first, Role::Full));
+        let joining = admit(&first, Role::Full);
+        let maybe_removed = admit(&first, Role::Full);
         assert_eq!(Roster::new(&joining).authorize(first.credential()), Ok(()));
         assert_eq!(
             Roster::new(&joining).authorize(maybe_removed.credential()),

@@ -255,7 +255,8 @@ mod tests {
 
     #[test]
     fn same_secret_matches_only_equal_secrets() {
-        let (a, b) = (random::secret().unwrap(), random::secret().unwrap());
+        let a = random::secret().unwrap();
+        let b = random::secret().unwrap();
         assert!(same_secret(&a, &a.clone()));
         assert!(!same_secret(&a, &b));
         assert!(!same_secret(&a, &a[1..]));

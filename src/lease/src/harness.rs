@@ -271,8 +271,11 @@ impl World {
 
     /// Starts the node from its disk, unless it is already running.
     pub fn start(&mut self, index: usize) {
-        let (seed, offset) = (self.rng.random(), self.rng.random_range(0..1_000 * SECOND));
-        let (now, timing, reconfig_timeouts) = (self.now, self.timing, self.reconfig_timeouts);
+        let seed = self.rng.random();
+        let offset = self.rng.random_range(0..1_000 * SECOND);
+        let now = self.now;
+        let timing = self.timing;
+        let reconfig_timeouts = self.reconfig_timeouts;
         let node = &mut self.nodes[index];
         if node.lease.is_some() {
             return;
@@ -460,7 +463,8 @@ impl World {
             match node.pending_outputs.front() {
                 Some(Output::Persist(_)) if !node.writing => {
                     node.writing = true;
-                    let (generation, slow) = (node.generation, self.conditions.slow_disk_percent);
+                    let generation = node.generation;
+                    let slow = self.conditions.slow_disk_percent;
                     let max_latency = if self.chance(slow) { SECOND } else { 8 * MS };
                     let latency = self.rng.random_range(MS..max_latency);
                     self.schedule(

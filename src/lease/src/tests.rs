@@ -284,7 +284,8 @@ fn soak_with_random_faults() {
 
 fn check_fault_seeds(seeds: std::ops::Range<u64>) {
     let runs = seeds.end - seeds.start;
-    let (mut terms, mut longest) = (0, 0);
+    let mut terms = 0;
+    let mut longest = 0;
     for seed in seeds {
         let stats = run_with_faults(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         terms += u64::from(stats.terms);

@@ -497,7 +497,8 @@ mod tests {
         };
         peer_golden::check("gossip.txt", |golden| {
             for (name, message) in messages {
-                let (header, mut bytes) = (header(message), Vec::new());
+                let header = header(message);
+                let mut bytes = Vec::new();
                 PacketCodec.encode_header(&header, &mut bytes).unwrap();
                 golden.bytes(&format!("Header::{name}"), &bytes);
                 assert_eq!(peek(&bytes).unwrap().header, header);

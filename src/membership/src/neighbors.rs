@@ -389,7 +389,8 @@ mod tests {
                     &(0..count).map(id).filter(|n| *n != me).collect::<Vec<_>>(),
                 )
             };
-            let (mut reached, mut hops) = (BTreeSet::from([id(0)]), 0);
+            let mut reached = BTreeSet::from([id(0)]);
+            let mut hops = 0;
             while reached.len() < count {
                 reached.extend(reached.clone().into_iter().flat_map(neighbors_of));
                 hops += 1;
@@ -482,7 +483,8 @@ mod tests {
     #[test]
     fn answer_that_predates_its_probe_is_not_slow() {
         let mut sim = Sim::joined(3, 1);
-        let (now, membership) = (sim.now, &mut sim.nodes[0].membership);
+        let now = sim.now;
+        let membership = &mut sim.nodes[0].membership;
         membership.record_message(id(1), now);
         let [high, low] = membership.timestamp().wrapping_add(15).to_be_bytes();
         (1..3).for_each(|n| membership.handle_gossip(id(n), &[ACK, high, low], now));

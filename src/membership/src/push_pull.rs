@@ -441,7 +441,8 @@ mod tests {
         other.reverse();
         assert_eq!(bucket_hashes(&table, 63), bucket_hashes(&other, 63));
         other[3].incarnation = 1;
-        let (a, b) = (bucket_hashes(&table, 63), bucket_hashes(&other, 63));
+        let a = bucket_hashes(&table, 63);
+        let b = bucket_hashes(&other, 63);
         assert_eq!(a.iter().zip(&b).filter(|(a, b)| a != b).count(), 1);
         assert!(
             table

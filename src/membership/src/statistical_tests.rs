@@ -67,11 +67,9 @@ fn crash_detection_meets_p50_and_p99_targets() {
     for &(count, crashes) in sizes {
         for loss in [0.0, 0.05] {
             let latencies = detection_times(count, crashes, loss);
-            let (p50, p99, max) = (
-                percentile(&latencies, 0.5),
-                percentile(&latencies, 0.99),
-                percentile(&latencies, 1.0),
-            );
+            let p50 = percentile(&latencies, 0.5);
+            let p99 = percentile(&latencies, 0.99);
+            let max = percentile(&latencies, 1.0);
             println!("{count} nodes, loss {loss}: p50 {p50:?}, p99 {p99:?}, most {max:?}");
             assert!(p50 <= 2_500 * MS && p99 <= 5 * SEC);
         }
@@ -109,7 +107,8 @@ fn count_false_positives(
 
 #[test]
 fn partition_marks_no_node_down_on_same_side() {
-    let (mut runs, mut failures) = (0, Vec::new());
+    let mut runs = 0;
+    let mut failures = Vec::new();
     for (count, minority) in [(3, 1), (5, 1), (5, 2), (9, 1), (9, 3), (20, 1), (20, 4)] {
         let seeds = if sample_scale() == 1 && count > 9 {
             1
@@ -144,7 +143,9 @@ fn partition_marks_no_node_down_on_same_side() {
 
 #[test]
 fn five_percent_loss_for_hours_marks_no_node_down() {
-    let (mut suspicions, mut downs, mut hours) = (0, 0, 0.0);
+    let mut suspicions = 0;
+    let mut downs = 0;
+    let mut hours = 0.0;
     for seed in 0..sample_scale() {
         let count = [20, 50, 100][seed as usize % 3];
         let mut sim = Sim::joined(count, 900 + seed);

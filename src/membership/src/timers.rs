@@ -174,7 +174,8 @@ mod tests {
         for n in 0..5 {
             timers.schedule(check(n), 100 * MS, at(0));
         }
-        let (mut fired, mut now) = (0, at(0));
+        let mut fired = 0;
+        let mut now = at(0);
         for _ in 0..20 {
             let Some(deadline) = timers.deadline() else {
                 break;

@@ -96,7 +96,8 @@ fn lies_of_worker_change_no_member() {
 fn worker_cannot_keep_failed_member_alive() {
     let mut sim = cluster(5, 2, 2);
     sim.crash(3);
-    let (origin, generation) = (identity_of(&sim, 3), sim.nodes[3].generation);
+    let origin = identity_of(&sim, 3);
+    let generation = sim.nodes[3].generation;
     for round in 1..=60 {
         for to in [0, 1, 2] {
             let answer = foca::Message::ForwardedAck {

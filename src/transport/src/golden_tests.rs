@@ -46,11 +46,9 @@ fn hellos_match_golden_bytes() {
 
 #[test]
 fn join_messages_match_golden_bytes() {
-    let (cluster, secret, signer) = (
-        ClusterId::from_u128(0x0304),
-        TokenSecret([9; 16]),
-        SigningKey::from_seed([8; 32]),
-    );
+    let cluster = ClusterId::from_u128(0x0304);
+    let secret = TokenSecret([9; 16]);
+    let signer = SigningKey::from_seed([8; 32]);
     let keys = NodeKeys {
         signing: PublicKey([1; 32]),
         encryption: PublicKey([2; 32]),

@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn crash_is_detected_by_all_nodes_within_seconds() {
     for (count, seeds) in [(3, 9), (10, 9), (30, 3)] {
-        let (mut first, mut last) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut last = Vec::new();
         for seed in 0..seeds {
             let mut sim = Sim::joined(count, seed);
             sim.run(Duration::from_millis(137 * seed));
@@ -30,7 +31,8 @@ fn crash_is_detected_by_all_nodes_within_seconds() {
             last.push(sim.now.since(start));
         }
         let worst = last.iter().max().copied().unwrap();
-        let (first, last) = (median(first), median(last));
+        let first = median(first);
+        let last = median(last);
         println!(
             "{count} nodes: crash seen first after {first:?} (p50), by all {last:?} (p50), {worst:?} (worst)"
         );
@@ -51,7 +53,8 @@ fn heartbeats_reduce_probes_without_slowing_detection() {
         let heartbeats = if hub.is_some() { 2 * 4 * 80 } else { 0 };
         (sim.packets - before).saturating_sub(heartbeats)
     };
-    let (without_hub, with_hub) = (cost(None), cost(Some(2)));
+    let without_hub = cost(None);
+    let with_hub = cost(Some(2));
     println!(
         "{without_hub} messages per minute without a hub, {with_hub} plus heartbeats with one"
     );
@@ -194,7 +197,8 @@ fn confirmations_shorten_suspicion_timeout() {
         }
         sim.now.since(start)
     };
-    let (unconfirmed, confirmed) = (time_to_down(true), time_to_down(false));
+    let unconfirmed = time_to_down(true);
+    let confirmed = time_to_down(false);
     assert!(
         confirmed < timing().suspect_to_down + 200 * MS,
         "{confirmed:?}"
