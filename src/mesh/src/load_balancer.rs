@@ -216,7 +216,8 @@ mod tests {
                 .task
                 .as_u128()
             };
-            let (before, after) = (task_for(&ten, 0), task_for(&nine, 7));
+            let before = task_for(&ten, 0);
+            let after = task_for(&nine, 7);
             assert_eq!(
                 before,
                 task_for(&ten, 5),
@@ -251,7 +252,8 @@ mod tests {
 
     /// Selects a task for each of `count` different clients.
     fn selections(split: &Split, options: PortOptions, count: u32, tried: &[u128]) -> Vec<u128> {
-        let (mut balancer, all) = (LoadBalancer::default(), split.stable.union(&split.canary));
+        let mut balancer = LoadBalancer::default();
+        let all = split.stable.union(&split.canary);
         let tried: Vec<TaskId> = tried.iter().copied().map(TaskId::from_u128).collect();
         let select = |n| balancer.select((&all, Some(split)), &options, client(n), &tried);
         (0..count)

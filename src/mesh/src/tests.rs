@@ -179,7 +179,9 @@ async fn round_trip(port: u16, payload: &str) -> String {
 
 #[tokio::test]
 async fn connections_are_balanced_retried_and_forward_half_close() {
-    let (a, b, closed_port) = (replica("a").await, replica("b").await, free_port().await);
+    let a = replica("a").await;
+    let b = replica("b").await;
+    let closed_port = free_port().await;
     let port = free_port().await;
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, table(port, &[a, closed_port, b]));
@@ -199,11 +201,9 @@ async fn connections_are_balanced_retried_and_forward_half_close() {
 
 #[tokio::test]
 async fn refused_canary_connections_are_counted_and_retried_on_stable_replica() {
-    let (stable, closed_port, port) = (
-        replica("stable").await,
-        free_port().await,
-        free_port().await,
-    );
+    let stable = replica("stable").await;
+    let closed_port = free_port().await;
+    let port = free_port().await;
     let mut mesh = Mesh::start();
     mesh.activate(1, with_split(table(port, &[stable, closed_port]), 1, 25))
         .await;
@@ -222,7 +222,8 @@ async fn refused_canary_connections_are_counted_and_retried_on_stable_replica() 
 /// timed out. The replica's agent had only been starting.
 #[tokio::test]
 async fn only_replica_is_retried_while_client_waits() {
-    let (port, target) = (free_port().await, free_port().await);
+    let port = free_port().await;
+    let target = free_port().await;
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, table(port, &[target]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -252,7 +253,8 @@ async fn only_replica_is_retried_while_client_waits() {
 async fn occupied_port_is_reported_and_bound_once_free() {
     let a = replica("a").await;
     let occupied = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let (port, other) = (occupied.local_addr().unwrap().port(), free_port().await);
+    let port = occupied.local_addr().unwrap().port();
+    let other = free_port().await;
     let mut routes = (*table(port, &[a])).clone();
     routes.ports.extend(table(other, &[a]).ports.clone());
     let mut mesh = Mesh::start();
@@ -302,7 +304,8 @@ async fn proxy_protocol_sends_client_address_to_replica() {
 #[tokio::test]
 async fn reset_is_forwarded_in_both_directions() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let (port, target) = (free_port().await, listener.local_addr().unwrap().port());
+    let port = free_port().await;
+    let target = listener.local_addr().unwrap().port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, table(port, &[target]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -349,7 +352,8 @@ async fn reset_is_forwarded_in_both_directions() {
 #[tokio::test]
 async fn view_lists_draining_replica_until_its_connections_close() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let (port, target) = (free_port().await, listener.local_addr().unwrap().port());
+    let port = free_port().await;
+    let target = listener.local_addr().unwrap().port();
     let mut mesh = Mesh::start();
     mesh.plane
         .apply(1, table(port, &[target, free_port().await]));
@@ -463,7 +467,8 @@ fn udp_table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
 
 #[tokio::test]
 async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
-    let (a, b) = (udp_replica("a").await, udp_replica("b").await);
+    let a = udp_replica("a").await;
+    let b = udp_replica("b").await;
     let port = UdpSocket::bind((LOCALHOST, 0))
         .await
         .unwrap()
@@ -473,10 +478,8 @@ async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
     let mut mesh = Mesh::start_on(Ipv4Addr::UNSPECIFIED.into());
     mesh.plane.apply(1, udp_table(port, &[a, b]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    let (one, two) = (
-        udp_client("127.0.0.1", port).await,
-        udp_client("127.0.0.9", port).await,
-    );
+    let one = udp_client("127.0.0.1", port).await;
+    let two = udp_client("127.0.0.9", port).await;
     for payload in ["hello", "", "again"] {
         assert_eq!(udp_round_trip(&one, payload).await, format!("a:{payload}"));
         assert_eq!(udp_round_trip(&two, payload).await, format!("b:{payload}"));
@@ -504,10 +507,8 @@ async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
     );
     // A deregistered replica keeps its flow until the flow is idle.
     let table = |routed: &[u16], stopped_task: Option<u128>| {
-        let (mut table, all) = (
-            (*udp_table(port, &[a, b])).clone(),
-            udp_table(port, &[a, b]),
-        );
+        let mut table = (*udp_table(port, &[a, b])).clone();
+        let all = udp_table(port, &[a, b]);
         let routed = all.ports[&(Protocol::Udp, port)]
             .iter()
             .filter(|backend| routed.contains(&backend.target));
@@ -542,7 +543,8 @@ async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
 
 #[tokio::test]
 async fn refused_datagram_is_retried_on_another_replica() {
-    let (closed_port, b) = (free_port().await, udp_replica("b").await);
+    let closed_port = free_port().await;
+    let b = udp_replica("b").await;
     let port = UdpSocket::bind((LOCALHOST, 0))
         .await
         .unwrap()

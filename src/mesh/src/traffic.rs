@@ -354,7 +354,8 @@ mod tests {
                 .unwrap()
                 .record_connection(Some(&kind.into()));
         }
-        let (mut reporter, now) = (Reporter::default(), Instant::now());
+        let mut reporter = Reporter::default();
+        let now = Instant::now();
         let report = reporter.collect(&routing, now);
         assert_eq!(requests_and_errors(&report), [(1, 1)]);
         assert_eq!(
@@ -367,8 +368,9 @@ mod tests {
     #[test]
     fn unanswered_remote_request_counts_only_if_its_task_stays_routable() {
         for (stays_routable, expected) in [(true, vec![(1, 1)]), (false, vec![])] {
-            let (routing, mut reporter, now) =
-                (remote_routing(), Reporter::default(), Instant::now());
+            let routing = remote_routing();
+            let mut reporter = Reporter::default();
+            let now = Instant::now();
             drop(start_attempt(&routing));
             assert_eq!(reporter.collect(&routing, now), []);
             if !stays_routable {
@@ -384,7 +386,8 @@ mod tests {
 
     #[test]
     fn counters_outlive_the_split_only_until_their_requests_are_reported() {
-        let (routing, mut reporter) = (remote_routing(), Reporter::default());
+        let routing = remote_routing();
+        let mut reporter = Reporter::default();
         let mut in_flight = start_attempt(&routing);
         drop(routing.replace_table(table(PORT.1, &[80])));
         assert!(

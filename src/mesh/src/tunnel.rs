@@ -297,11 +297,9 @@ mod tests {
     #[tokio::test]
     async fn serve_returns_stream_for_reset_when_agent_stops() {
         let published = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-        let (routing, task, stop) = (
-            RoutingState::new(),
-            TaskId::from_u128(7),
-            CancellationToken::new(),
-        );
+        let routing = RoutingState::new();
+        let task = TaskId::from_u128(7);
+        let stop = CancellationToken::new();
         let local =
             BTreeMap::from([((task, (Protocol::Tcp, 80)), published.local_addr().unwrap())]);
         drop(routing.replace_table(Arc::new(RouteTable {

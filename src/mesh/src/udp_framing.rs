@@ -178,7 +178,9 @@ mod tests {
                 }
                 let full_len = bytes.len();
                 bytes.truncate(full_len.saturating_sub(truncate_by));
-                let (mut reader, mut datagram, mut received) = (&bytes[..], Vec::new(), Vec::new());
+                let mut reader = &bytes[..];
+                let mut datagram = Vec::new();
+                let mut received = Vec::new();
                 let result = loop {
                     match read_frame(&mut reader, &mut datagram).await {
                         Ok(true) => received.push(datagram.clone()),

@@ -116,10 +116,8 @@ fn set_task(
     host: u8,
     replica: Option<&Replica>,
 ) {
-    let (service, task_id) = (
-        ServiceId::from_u128(service),
-        TaskId::from_u128(host.into()),
-    );
+    let service = ServiceId::from_u128(service);
+    let task_id = TaskId::from_u128(host.into());
     let Some(replica) = replica else {
         return builder.update_task(service, task_id, None);
     };
@@ -491,7 +489,8 @@ fn stopping_one_task_changes_no_whole_list() {
         ..ready(20)
     };
     set_task(&mut builder, 1, FRONT, "web", 20, Some(&stopping));
-    let (name, address) = (|text| Name::new(id(FRONT), text), ip(FRONT, 20));
+    let name = |text| Name::new(id(FRONT), text);
+    let address = ip(FRONT, 20);
     let expected = [
         Change::Backend {
             virtual_ip: ip(FRONT, VIRTUAL_IP),
@@ -527,10 +526,8 @@ fn any_replica() -> impl Strategy<Value = Replica> {
 /// Computes the backends of the virtual IP and the addresses of `tasks.NAME` from scratch.
 fn expected_lists(replicas: &[Replica]) -> (Vec<u8>, Vec<u8>) {
     let ready = || replicas.iter().filter(|replica| replica.is_routable);
-    let (best, oldest) = (
-        ready().map(|r| r.liveness).min(),
-        ready().map(|r| r.created).min(),
-    );
+    let best = ready().map(|r| r.liveness).min();
+    let oldest = ready().map(|r| r.created).min();
     let are_all_suspect = ready().all(|r| r.liveness == Liveness::Suspect);
     let is_listed = |r: &&Replica| match r.is_routable {
         true => r.liveness != Liveness::Suspect || are_all_suspect,
@@ -551,7 +548,9 @@ proptest! {
     fn task_updates_give_the_same_table_as_a_fresh_builder(
         batches in prop::collection::vec(prop::collection::vec((any_replica(), prop::bool::weighted(0.8)), 1..4), 1..12),
     ) {
-        let (mut incremental, mut replicas, mut copy) = (builder(), BTreeMap::new(), NetworkTable::default());
+        let mut incremental = builder();
+        let mut replicas = BTreeMap::new();
+        let mut copy = NetworkTable::default();
         set_service(&mut incremental, 1, FRONT, &["web"], true, &[]);
         for batch in batches {
             for (replica, is_present) in batch {
@@ -560,7 +559,8 @@ proptest! {
                 set_task(&mut incremental, 1, FRONT, "web", replica.host, replicas.get(&replica.host));
             }
             incremental.take_changes().into_iter().for_each(|change| drop(copy.apply(change)));
-            let (mut fresh, all) = (builder(), replicas.values().copied().collect::<Vec<_>>());
+            let mut fresh = builder();
+            let all = replicas.values().copied().collect::<Vec<_>>();
             set_service(&mut fresh, 1, FRONT, &["web"], true, &all);
             prop_assert_eq!(&copy, fresh.table());
             prop_assert_eq!((backends(&incremental), resolve(&incremental, "tasks.web")), expected_lists(&all));
@@ -571,11 +571,14 @@ proptest! {
     fn changes_of_canary_share_give_the_same_table_as_a_fresh_builder(
         steps in prop::collection::vec((any_replica(), prop::sample::select(vec![0, 10, 50, 100])), 1..12),
     ) {
-        let (mut incremental, mut replicas, mut copy) = (builder(), BTreeMap::new(), NetworkTable::default());
+        let mut incremental = builder();
+        let mut replicas = BTreeMap::new();
+        let mut copy = NetworkTable::default();
         for (replica, percent) in steps {
             replicas.insert(replica.host, replica);
             let with_share = |r: &Replica| Replica { canary_percent: (r.host > 12).then_some(percent), ..*r };
-            let (mut fresh, all) = (builder(), replicas.values().map(with_share).collect::<Vec<_>>());
+            let mut fresh = builder();
+            let all = replicas.values().map(with_share).collect::<Vec<_>>();
             set_service(&mut incremental, 1, FRONT, &["web"], true, &all);
             incremental.take_changes().into_iter().for_each(|change| drop(copy.apply(change)));
             set_service(&mut fresh, 1, FRONT, &["web"], true, &all);

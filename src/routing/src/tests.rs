@@ -99,10 +99,12 @@ proptest! {
         steps in prop::collection::vec((any_endpoint(), prop::bool::weighted(0.8)), 1..40),
     ) {
         let ports = [port(80, 8080), port(81, 8080), port(82, 8081)];
-        let (mut router, mut endpoints) = (Router::new(ME), BTreeMap::new());
+        let mut router = Router::new(ME);
+        let mut endpoints = BTreeMap::new();
         router.update(WEB, &service_ports(&ports), std::iter::empty());
         for (endpoint, is_present) in steps {
-            let (task, before) = (endpoint.task, router.table().clone());
+            let task = endpoint.task;
+            let before = router.table().clone();
             endpoints.remove(&task);
             endpoints.extend(is_present.then_some((task, endpoint)));
             let changed = router.update_task(WEB, task, endpoints.get(&task).cloned());
@@ -173,7 +175,8 @@ fn deregistered_local_replica_accepts_tunnels_but_no_new_connections() {
 /// old routes.
 #[test]
 fn ingress_address_forwards_to_local_replica_and_is_used_for_remote_backends() {
-    let (local_ip, remote_ip) = (Ipv4Addr::new(10, 192, 0, 7), Ipv4Addr::new(10, 192, 0, 8));
+    let local_ip = Ipv4Addr::new(10, 192, 0, 7);
+    let remote_ip = Ipv4Addr::new(10, 192, 0, 8);
     let local_endpoint = Endpoint {
         routable: false,
         ingress_ip: Some(local_ip),
@@ -186,10 +189,8 @@ fn ingress_address_forwards_to_local_replica_and_is_used_for_remote_backends() {
             ..endpoint(2, 2)
         },
     ]);
-    let (from, to) = (
-        SocketAddrV4::new(local_ip, 8080),
-        SocketAddr::from(([172, 17, 0, 1], 8080)),
-    );
+    let from = SocketAddrV4::new(local_ip, 8080);
+    let to = SocketAddr::from(([172, 17, 0, 1], 8080));
     assert_eq!(table.ingress_targets, map([((Protocol::Tcp, from), to)]));
     let backends: Vec<_> = table.ports[&(Protocol::Tcp, 80)].iter().collect();
     let agent = SocketAddr::from(([10, 0, 0, 2], 2377));
@@ -255,7 +256,8 @@ fn liveness_preference_applies_per_port() {
 /// than leaving one of them unreachable.
 #[test]
 fn port_conflict_is_won_by_oldest_service_on_every_node() {
-    let (both, shared) = ([port(80, 8080), port(81, 8081)], [port(80, 8080)]);
+    let both = [port(80, 8080), port(81, 8081)];
+    let shared = [port(80, 8080)];
     let sticky = PortOptions {
         sticky_source: true,
         ..PortOptions::default()
@@ -371,7 +373,9 @@ fn shared_ingress_address_has_only_the_range_of_its_routed_task() {
 
 #[test]
 fn overlap_with_range_is_won_by_oldest_service_in_any_order() {
-    let (low, high, single) = (range(1_000, 2_000), range(2_000, 3_000), [port(1_500, 80)]);
+    let low = range(1_000, 2_000);
+    let high = range(2_000, 3_000);
+    let single = [port(1_500, 80)];
     let cases: [(&[_], &[_]); 4] = [
         (&low, &high),
         (&high, &low),
@@ -781,9 +785,11 @@ proptest! {
     fn release_updates_give_the_same_table_as_a_fresh_router(
         steps in prop::collection::vec((any_endpoint(), any::<bool>(), prop::option::of((0..3u8, any::<bool>()))), 1..30),
     ) {
-        let (mut router, mut endpoints) = (Router::new(ME), BTreeMap::new());
+        let mut router = Router::new(ME);
+        let mut endpoints = BTreeMap::new();
         for (endpoint, is_canary, traffic) in steps {
-            let (task, before) = (endpoint.task, router.table().clone());
+            let task = endpoint.task;
+            let before = router.table().clone();
             endpoints.insert(task, Endpoint { is_canary, ..endpoint });
             let all: Vec<Endpoint> = endpoints.values().cloned().collect();
             let traffic = traffic.map(|(half, is_aborted)| CanaryTraffic { percent: half * 50, is_aborted });

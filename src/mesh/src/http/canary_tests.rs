@@ -74,7 +74,8 @@ async fn keep_alive_client_follows_each_weight_exactly() {
         replica("stable").await,
         replica("canary").await,
     ];
-    let (port, mut mesh) = (free_port().await, Mesh::start());
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
     mesh.activate(1, http_table(port, &targets[..2])).await;
     let mut client = Client::connect(port).await;
     for (version, percent) in (2..).zip([0, 10, 50, 100, 0]) {
@@ -92,7 +93,8 @@ async fn keep_alive_client_follows_each_weight_exactly() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn switching_between_groups_under_load_fails_no_request() {
     let targets = [replica("blue").await, replica("green").await];
-    let (port, mut mesh) = (free_port().await, Mesh::start());
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
     let table = |percent| with_split(http_table(port, &targets), 1, percent);
     mesh.activate(1, table(0)).await;
     let (latest, mut responses) = watch::channel(String::new());
@@ -136,11 +138,9 @@ async fn server_errors_are_counted_from_http_status_and_grpc_status() {
         (&[GRPC, ("trailer-status", "13")], 1),
     ];
     // Each case goes to its own replica, in round robin.
-    let (targets, port, mut mesh) = (
-        [replica("canary").await; 7],
-        free_port().await,
-        Mesh::start(),
-    );
+    let targets = [replica("canary").await; 7];
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
     mesh.activate(
         1,
         with_split(
@@ -181,10 +181,12 @@ async fn retried_request_counts_against_the_canary_but_succeeds() {
         start_closing_server().await.0,
         free_port().await,
     ];
-    let (port, mut mesh) = (free_port().await, Mesh::start());
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
     mesh.activate(1, with_split(http_table(port, &targets), 2, 50))
         .await;
-    let (mut client, mut responses) = (Client::connect(port).await, BTreeSet::new());
+    let mut client = Client::connect(port).await;
+    let mut responses = BTreeSet::new();
     for _ in 0..8 {
         responses.insert(client.get("/").await);
     }
@@ -198,7 +200,8 @@ async fn retried_request_counts_against_the_canary_but_succeeds() {
 #[tokio::test]
 async fn request_counts_as_error_when_its_client_gives_up() {
     let hanging = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let (port, mut mesh) = (free_port().await, Mesh::start());
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
     mesh.activate(
         1,
         with_split(
@@ -225,7 +228,8 @@ async fn request_counts_as_error_when_its_client_gives_up() {
 async fn measure_throughput(connections: &mut [TcpStream], duration: Duration) -> f64 {
     let started = Instant::now();
     let exchanges = connections.iter_mut().map(|connection| async move {
-        let (mut buffer, mut requests) = ([0; 512], 0.0);
+        let mut buffer = [0; 512];
+        let mut requests = 0.0;
         while started.elapsed() < duration {
             connection
                 .write_all(b"GET / HTTP/1.1\r\nhost: shop\r\n\r\n")
@@ -289,10 +293,8 @@ fn benchmark_throughput_with_and_without_counting() {
         .build()
         .unwrap();
     let pairs = load.block_on(async {
-        let (port, targets) = (
-            free_port().await,
-            [minimal_replica().await, minimal_replica().await],
-        );
+        let port = free_port().await;
+        let targets = [minimal_replica().await, minimal_replica().await];
         let tables = [
             http_table(port, &targets),
             with_split(http_table(port, &targets), 1, 50),
@@ -314,7 +316,8 @@ fn benchmark_throughput_with_and_without_counting() {
         values.sort_by(f64::total_cmp);
         [1, 2, 3].map(|quarter| values[PAIRS * quarter / 4])
     };
-    let ([_, plain, _], [_, counted, _]) = (quartiles(|pair| pair[0]), quartiles(|pair| pair[1]));
+    let [_, plain, _] = quartiles(|pair| pair[0]);
+    let [_, counted, _] = quartiles(|pair| pair[1]);
     let [low, median, high] = quartiles(|[plain, counted]| 100.0 * (1.0 - counted / plain));
     println!(
         "without a split: {plain:.0} requests/s; with a split and counting: {counted:.0} requests/s"

@@ -112,7 +112,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hanging_request_counts_as_error_while_its_client_waits() {
-        let (routing, (sender, mut events)) = (RoutingState::new(), tokio::sync::mpsc::channel(1));
+        let routing = RoutingState::new();
+        let (sender, mut events) = tokio::sync::mpsc::channel(1);
         drop(routing.replace_table(with_split(table(80, &[80]), 1, 100)));
         tokio::spawn(crate::traffic::report(routing.clone(), sender));
         let mut attempt = Attempt::start(

@@ -44,20 +44,21 @@ async fn server(name: &'static str) -> Server {
     let port = listener.local_addr().unwrap().port();
     let (counter, open) = watch::channel(0);
     let (set_blocked, is_blocked) = watch::channel(false);
-    let (release, alive) = (CancellationToken::new(), CancellationToken::new());
-    let (released, stopped) = (release.clone(), alive.clone());
+    let release = CancellationToken::new();
+    let alive = CancellationToken::new();
+    let released = release.clone();
+    let stopped = alive.clone();
     let serve = async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (counter, set_blocked, released, stopped) = (
-                counter.clone(),
-                set_blocked.clone(),
-                released.clone(),
-                stopped.clone(),
-            );
+            let counter = counter.clone();
+            let set_blocked = set_blocked.clone();
+            let released = released.clone();
+            let stopped = stopped.clone();
             tokio::spawn(async move {
                 counter.send_modify(|open| *open += 1);
                 let service = service_fn(|request: Request<Incoming>| {
-                    let (set_blocked, released) = (set_blocked.clone(), released.clone());
+                    let set_blocked = set_blocked.clone();
+                    let released = released.clone();
                     async move {
                         if request.uri().path() == "/held" {
                             set_blocked.send_replace(true);
@@ -204,7 +205,8 @@ fn replica_name(text: &str) -> &str {
 
 #[tokio::test]
 async fn requests_are_balanced_and_client_connection_survives_deregistration() {
-    let (a, b) = (server("a").await, server("b").await);
+    let a = server("a").await;
+    let b = server("b").await;
     let port = free_port().await;
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[a.port, b.port]));
@@ -260,7 +262,8 @@ async fn requests_are_balanced_and_client_connection_survives_deregistration() {
 
 #[tokio::test]
 async fn replica_crash_fails_no_request() {
-    let (a, b) = (server("a").await, server("b").await);
+    let a = server("a").await;
+    let b = server("b").await;
     let port = free_port().await;
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[a.port, b.port]));
@@ -287,11 +290,9 @@ async fn replica_crash_fails_no_request() {
 
 #[tokio::test]
 async fn request_without_response_is_retried_only_when_safe() {
-    let ((faulty, attempts), good, closed_port) = (
-        start_closing_server().await,
-        server("good").await,
-        free_port().await,
-    );
+    let (faulty, attempts) = start_closing_server().await;
+    let good = server("good").await;
+    let closed_port = free_port().await;
     let port = free_port().await;
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[faulty, good.port]));
@@ -362,7 +363,8 @@ async fn request_without_response_is_retried_only_when_safe() {
 
 #[tokio::test]
 async fn open_request_delays_drain_until_response() {
-    let (mut a, b) = (server("a").await, server("b").await);
+    let mut a = server("a").await;
+    let b = server("b").await;
     let port = free_port().await;
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[a.port]));
@@ -453,7 +455,8 @@ async fn upgraded_connection_forwards_raw_bytes() {
 #[tokio::test]
 async fn h2c_works_on_both_sides_and_preserves_trailers() {
     let a = server("a").await;
-    let (http_port, grpc_port) = (free_port().await, free_port().await);
+    let http_port = free_port().await;
+    let grpc_port = free_port().await;
     let mut routes = (*http_table(http_port, &[a.port])).clone();
     let other = table_with_protocol(AppProtocol::H2c, grpc_port, &[a.port]);
     routes.ports.extend(other.ports.clone());

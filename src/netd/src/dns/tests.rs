@@ -16,7 +16,8 @@ const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(127, 9, 0, 5);
 const DEADLINE: Duration = Duration::from_secs(20);
 
 fn table() -> Arc<RwLock<NetworkTable>> {
-    let (network, prefix) = (ObjectId::from_u128(1), "127.9.0.0/16".parse().unwrap());
+    let network = ObjectId::from_u128(1);
+    let prefix = "127.9.0.0/16".parse().unwrap();
     let mut table = NetworkTable::default();
     let subnet = Subnet {
         network,
@@ -259,10 +260,8 @@ async fn large_answer_is_truncated_over_udp_and_complete_over_tcp() {
         (true, 74, true)
     );
 
-    let (first, second) = (
-        fixture.tcp("tasks.app_web.").await,
-        fixture.tcp("tasks.app_web.").await,
-    );
+    let first = fixture.tcp("tasks.app_web.").await;
+    let second = fixture.tcp("tasks.app_web.").await;
     assert_eq!(
         (first.truncation, BTreeSet::from_iter(records(&first)).len()),
         (false, 200)
@@ -397,7 +396,8 @@ fn resolv_conf_gives_three_servers_or_the_fallback() {
 
 #[test]
 fn recent_answers_forget_expired_addresses() {
-    let (mut recent, start) = (RecentAnswers::default(), Instant::now());
+    let mut recent = RecentAnswers::default();
+    let start = Instant::now();
     let at = |second: u32| start + Duration::from_secs(second.into());
     (0..100).for_each(|second| recent.record(&[Ipv4Addr::from_bits(second)], at(second)));
     assert!(recent.expiries.len() <= 4);

@@ -15,7 +15,8 @@ fn sh(namespace: &Namespace, script: &str) -> io::Result<()> {
 
 /// Returns two namespaces, with the addresses 10.0.0.1 and 10.0.0.2 on their interfaces `eth0`.
 fn connected_namespaces() -> io::Result<(Namespace, Namespace)> {
-    let (local, remote) = (Namespace::create()?, Namespace::create()?);
+    let local = Namespace::create()?;
+    let remote = Namespace::create()?;
     let path = format!(
         "/proc/{}/fd/{}",
         std::process::id(),

@@ -128,7 +128,8 @@ pub struct Node {
 impl Node {
     /// Creates node number `number` and starts its agent.
     pub fn new(number: u8) -> Self {
-        let (namespace, root) = (Namespace::create().unwrap(), tempfile::tempdir().unwrap());
+        let namespace = Namespace::create().unwrap();
+        let root = tempfile::tempdir().unwrap();
         sh(&namespace, "ip link set lo up");
         // This path is too long for a socket address.
         let data_dir = root.path().join("d".repeat(120));
@@ -292,7 +293,8 @@ impl Node {
     }
 
     pub fn create_bridge(&self, network: u8) {
-        let (name, gateway) = (bridge_name(network_id(network)), ip(network, 1));
+        let name = bridge_name(network_id(network));
+        let gateway = ip(network, 1);
         let script =
             format!("ip link add {name} up type bridge; ip address add {gateway}/16 dev {name}");
         sh(&self.namespace, &script);
@@ -308,11 +310,10 @@ impl Node {
 
     /// Starts a container without a server, and adds it to this node's table.
     pub fn add_container(&mut self, ip: Ipv4Addr) -> Container {
-        let (namespace, [_, network, _, host]) = (Namespace::create().unwrap(), ip.octets());
-        let (port, bridge) = (
-            format!("c{network}-{host}"),
-            bridge_name(network_id(network)),
-        );
+        let namespace = Namespace::create().unwrap();
+        let [_, network, _, host] = ip.octets();
+        let port = format!("c{network}-{host}");
+        let bridge = bridge_name(network_id(network));
         let peer = format!("eth0 mtu 1400 netns {}", path_of(&namespace));
         sh(
             &self.namespace,
@@ -442,7 +443,8 @@ impl Container {
             hickory_proto::rr::Name::from_ascii(name).unwrap(),
             RecordType::A,
         ));
-        let (socket, mut response) = (self.udp(self.ip, 0, DEADLINE), [0; 512]);
+        let socket = self.udp(self.ip, 0, DEADLINE);
+        let mut response = [0; 512];
         socket.connect((ip(self.ip.octets()[1], 2), 53)).unwrap();
         socket.send(&query.to_vec().unwrap()).unwrap();
         let length = socket.recv(&mut response).expect("no DNS response");

@@ -59,10 +59,8 @@ fn name(text: &str, addresses: &[Ipv4Addr]) -> Change {
 fn traffic_between_nodes_keeps_its_source_on_both_transports() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::WireGuard);
-    let (one, two) = (
-        add_server(&mut a, &mut b, ip(1, 10)),
-        add_server(&mut b, &mut a, ip(1, 20)),
-    );
+    let one = add_server(&mut a, &mut b, ip(1, 10));
+    let two = add_server(&mut b, &mut a, ip(1, 20));
     for (transport, kind) in [
         (Transport::WireGuard, "wireguard"),
         (Transport::Vxlan, "vxlan"),
@@ -102,11 +100,10 @@ fn traffic_between_nodes_keeps_its_source_on_both_transports() {
 fn peer_that_is_added_late_is_reachable_before_the_handshake_is_retried() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::WireGuard);
-    let (client, server) = (
-        add_server(&mut a, &mut b, ip(1, 10)),
-        add_server(&mut b, &mut a, ip(1, 20)),
-    );
-    let (peer_a, peer_b) = (b.table.peers[&a.id], a.table.peers[&b.id]);
+    let client = add_server(&mut a, &mut b, ip(1, 10));
+    let server = add_server(&mut b, &mut a, ip(1, 20));
+    let peer_a = b.table.peers[&a.id];
+    let peer_b = a.table.peers[&b.id];
     a.apply([Change::Peer(b.id, None)]);
     b.apply([Change::Peer(a.id, None)]);
     a.apply([Change::Peer(b.id, Some(peer_b))]);
@@ -121,11 +118,10 @@ fn peer_that_is_added_late_is_reachable_before_the_handshake_is_retried() {
 #[test]
 fn connection_to_unreachable_node_is_reset() {
     require_router_support();
-    let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
-    let (client, local) = (
-        add_server(&mut a, &mut b, ip(1, 10)),
-        add_server(&mut a, &mut b, ip(1, 11)),
-    );
+    let [mut a, mut b] = Node::pair(Transport::Vxlan);
+    let service = ip(1, 100);
+    let client = add_server(&mut a, &mut b, ip(1, 10));
+    let local = add_server(&mut a, &mut b, ip(1, 11));
     let remote = add_server(&mut b, &mut a, ip(1, 20));
     a.apply([address(service, Target::Virtual(vec![remote.ip]))]);
     let mut connection = client.connect(service, DEADLINE).unwrap();
@@ -144,10 +140,8 @@ fn connection_to_unreachable_node_is_reset() {
 fn address_that_moves_to_another_node_is_announced() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::Vxlan);
-    let (client, old) = (
-        add_server(&mut a, &mut b, ip(1, 10)),
-        add_server(&mut a, &mut b, ip(1, 11)),
-    );
+    let client = add_server(&mut a, &mut b, ip(1, 10));
+    let old = add_server(&mut a, &mut b, ip(1, 11));
     client.get(old.ip);
     sh(&old.namespace, "ip link delete eth0");
     let new = add_server(&mut b, &mut a, old.ip);
@@ -158,11 +152,10 @@ fn address_that_moves_to_another_node_is_announced() {
 #[test]
 fn virtual_ip_balances_over_its_current_backends() {
     require_router_support();
-    let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
-    let (client, local) = (
-        add_server(&mut a, &mut b, ip(1, 10)),
-        add_server(&mut a, &mut b, ip(1, 11)),
-    );
+    let [mut a, mut b] = Node::pair(Transport::Vxlan);
+    let service = ip(1, 100);
+    let client = add_server(&mut a, &mut b, ip(1, 10));
+    let local = add_server(&mut a, &mut b, ip(1, 11));
     let remote = add_server(&mut b, &mut a, ip(1, 20));
     let responses = || {
         Vec::from_iter(
@@ -210,7 +203,8 @@ fn virtual_ip_balances_over_its_current_backends() {
 #[test]
 fn split_virtual_ip_gives_exact_shares_and_keeps_connections() {
     require_router_support();
-    let (mut node, service) = (Node::new(1), ip(1, 100));
+    let mut node = Node::new(1);
+    let service = ip(1, 100);
     node.add_network(1);
     let client = node.add_container(ip(1, 10));
     // The canary's address is between the stable ones.
@@ -266,7 +260,9 @@ fn split_virtual_ip_gives_exact_shares_and_keeps_connections() {
 #[test]
 fn pending_connection_to_backend_that_has_returned_is_not_rerouted() {
     require_router_support();
-    let (namespace, returned, removed) = (Namespace::create().unwrap(), ip(1, 11), ip(1, 12));
+    let namespace = Namespace::create().unwrap();
+    let returned = ip(1, 11);
+    let removed = ip(1, 12);
     let mark = format!(
         "table ip t {{ chain c {{ type filter hook output priority 0; ct mark set {MARK}; }}; }}"
     );
@@ -298,14 +294,12 @@ fn pending_connection_to_backend_that_has_returned_is_not_rerouted() {
                 tokio::sync::watch::channel(Default::default()).1,
             )
             .unwrap();
-            let (backends, not_before) = (
-                [
-                    (returned, BackendChange::Removed),
-                    (removed, BackendChange::Removed),
-                ]
-                .into(),
-                tokio::time::Instant::now(),
-            );
+            let backends = [
+                (returned, BackendChange::Removed),
+                (removed, BackendChange::Removed),
+            ]
+            .into();
+            let not_before = tokio::time::Instant::now();
             assert!(
                 jobs.send(Job::Confirm {
                     version: 1,
@@ -329,9 +323,11 @@ fn pending_connection_to_backend_that_has_returned_is_not_rerouted() {
 #[test]
 fn new_backend_that_is_not_listening_refuses_no_connection() {
     require_router_support();
-    let (mut node, service) = (Node::new(1), ip(1, 100));
+    let mut node = Node::new(1);
+    let service = ip(1, 100);
     node.add_network(1);
-    let (client, starting) = (node.add_container(ip(1, 10)), node.add_container(ip(1, 20)));
+    let client = node.add_container(ip(1, 10));
+    let starting = node.add_container(ip(1, 20));
     let ready: Vec<Ipv4Addr> = (11..14)
         .map(|host| node.add_container(ip(1, host)).serve().ip)
         .collect();
@@ -358,14 +354,10 @@ fn new_backend_that_is_not_listening_refuses_no_connection() {
 fn networks_are_isolated_even_from_forged_sources() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::Vxlan);
-    let (member, intruder) = (
-        add_server(&mut a, &mut b, ip(1, 10)),
-        add_server(&mut a, &mut b, ip(2, 10)),
-    );
-    let (local, remote) = (
-        add_server(&mut a, &mut b, ip(1, 11)),
-        add_server(&mut b, &mut a, ip(1, 20)),
-    );
+    let member = add_server(&mut a, &mut b, ip(1, 10));
+    let intruder = add_server(&mut a, &mut b, ip(2, 10));
+    let local = add_server(&mut a, &mut b, ip(1, 11));
+    let remote = add_server(&mut b, &mut a, ip(1, 20));
     a.apply([address(ip(1, 100), Target::Virtual(vec![remote.ip]))]);
     sh(&intruder.namespace, "ip route add default via 10.2.0.2");
     let hosts = [&a, &b].map(|node| Container {
@@ -415,11 +407,10 @@ fn networks_are_isolated_even_from_forged_sources() {
 #[test]
 fn drain_waits_for_dns_answers_and_active_connections() {
     require_router_support();
-    let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
-    let (client, server) = (
-        add_server(&mut a, &mut b, ip(1, 10)),
-        add_server(&mut b, &mut a, ip(1, 20)),
-    );
+    let [mut a, mut b] = Node::pair(Transport::Vxlan);
+    let service = ip(1, 100);
+    let client = add_server(&mut a, &mut b, ip(1, 10));
+    let server = add_server(&mut b, &mut a, ip(1, 20));
     a.apply([
         address(service, Target::Virtual(vec![server.ip])),
         name("tasks.web", &[server.ip]),
@@ -449,18 +440,18 @@ fn drain_waits_for_dns_answers_and_active_connections() {
 #[test]
 fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
     require_router_support();
-    let ([mut a, mut b], service) = (Node::pair(Transport::WireGuard), ip(1, 100));
-    let (client, server) = (
-        add_server(&mut a, &mut b, ip(1, 10)),
-        add_server(&mut b, &mut a, ip(1, 20)),
-    );
+    let [mut a, mut b] = Node::pair(Transport::WireGuard);
+    let service = ip(1, 100);
+    let client = add_server(&mut a, &mut b, ip(1, 10));
+    let server = add_server(&mut b, &mut a, ip(1, 20));
     a.apply([
         address(service, Target::Virtual(vec![server.ip])),
         name("web", &[service]),
         name("old", &[service]),
     ]);
     let connection = client.connect(service, DEADLINE).unwrap();
-    let (is_done, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let is_done = AtomicBool::new(false);
+    let rounds = AtomicUsize::new(0);
     let expect_progress = || {
         let start = rounds.load(Ordering::Relaxed);
         wait_until("the client makes progress", || {
@@ -468,7 +459,8 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
         });
     };
     let mut restart = || {
-        let (key, daemon) = (a.router().public_key(), a.daemon());
+        let key = a.router().public_key();
+        let daemon = a.daemon();
         a.stop_agent();
         expect_progress();
         a.start_agent();
@@ -492,7 +484,8 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
         }
 
         // The data directory's path is a setting, so this agent replaces the daemon.
-        let (daemon, moved) = (a.daemon(), a.data_dir.with_file_name("moved"));
+        let daemon = a.daemon();
+        let moved = a.data_dir.with_file_name("moved");
         a.stop_agent();
         std::fs::rename(&a.data_dir, &moved).unwrap();
         std::os::unix::fs::symlink(&moved, std::mem::replace(&mut a.data_dir, moved.clone()))

@@ -39,14 +39,13 @@ impl Records {
     /// Creates a network and attaches the service to it. `fields` are added to its spec.
     fn add_network(&mut self, name: &str, fields: &str) -> ObjectId {
         let number = self.networks.len() as u64 + 2;
-        let (id, created) = (ObjectId::from_u128(number.into()), WallTime(number));
+        let id = ObjectId::from_u128(number.into());
+        let created = WallTime(number);
         let spec_json = format!(r#"{{"Name": "{name}"{fields}}}"#);
-        let (kind, name, labels, data) = (
-            ObjectKind::Network,
-            name.to_owned(),
-            BTreeMap::new(),
-            Vec::new(),
-        );
+        let kind = ObjectKind::Network;
+        let name = name.to_owned();
+        let labels = BTreeMap::new();
+        let data = Vec::new();
         self.networks.push(Object {
             id,
             kind,
@@ -78,8 +77,9 @@ impl Records {
     /// changed, or `None` if the allocator needs all tasks.
     fn run(&mut self, allocator: &mut Allocator, only: Option<usize>) -> Option<bool> {
         let range = only.map_or(0..self.tasks.len(), |index| index..index + 1);
-        let (mut subnets, mut blocks, mut virtual_ips) =
-            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut subnets = BTreeMap::new();
+        let mut blocks = BTreeMap::new();
+        let mut virtual_ips = BTreeMap::new();
         for value in self.values.values() {
             match value {
                 Value::Subnet(record) => _ = subnets.insert(record.network, record),
@@ -100,7 +100,8 @@ impl Records {
             .iter()
             .map(|(id, network)| (*id, node(network)))
             .collect();
-        let (settings, networks) = (self.settings.clone(), self.networks.iter().collect());
+        let settings = self.settings.clone();
+        let networks = self.networks.iter().collect();
         let input = AllocatorInput {
             ingress: INGRESS,
             ingress_subnet: None,
@@ -213,10 +214,8 @@ fn subnet_field(prefix: &str) -> String {
 #[test]
 fn task_stays_pending_until_full_subnet_has_a_free_address() {
     let mut records = Records::with_nodes(1);
-    let (roomy, small) = (
-        records.add_network("roomy", ""),
-        records.add_network("small", &subnet_field("10.9.0.0/29")),
-    );
+    let roomy = records.add_network("roomy", "");
+    let small = records.add_network("small", &subnet_field("10.9.0.0/29"));
     records.add_tasks(4);
     records.settle(0);
     let reason =
@@ -271,7 +270,8 @@ fn newer_task_is_replaced_when_two_leaders_allocated_one_address() {
     records.settle(0);
     records.tasks[1].0.addresses = records.tasks[0].0.addresses.clone();
     records.settle(1);
-    let (older, newer) = (&records.tasks[0].0, &records.tasks[1].0);
+    let older = &records.tasks[0].0;
+    let newer = &records.tasks[1].0;
     assert_eq!(
         (older.desired, newer.desired),
         (DesiredState::Running, DesiredState::Shutdown)
@@ -385,7 +385,8 @@ proptest! {
             records.settle(seed);
         }
         for network in [network, INGRESS] {
-            let (subnet, addresses) = (records.subnet(network).unwrap(), records.addresses(network));
+            let subnet = records.subnet(network).unwrap();
+            let addresses = records.addresses(network);
             prop_assert_eq!(addresses.iter().collect::<BTreeSet<_>>().len(), addresses.len());
             for address in addresses {
                 prop_assert!(is_host_address(subnet.prefix, address) && address != subnet.gateway && address != subnet.router);

@@ -48,7 +48,8 @@ impl Drop for Process {
 fn start_wireguard_go(node: &Node, peer: &Node) -> Process {
     let name = format!("wg{}-{}", std::process::id(), node.endpoint.port());
     let process = Process::spawn(&node.host, "wireguard-go", &["-f", &name]);
-    let (path, start) = (format!("/var/run/wireguard/{name}.sock"), Instant::now());
+    let path = format!("/var/run/wireguard/{name}.sock");
+    let start = Instant::now();
     let mut control = loop {
         match UnixStream::connect(&path) {
             Ok(control) => break control,
@@ -57,11 +58,9 @@ fn start_wireguard_go(node: &Node, peer: &Node) -> Process {
         std::thread::sleep(Duration::from_millis(20));
     };
     let hex = |key: [u8; 32]| key.map(|byte| format!("{byte:02x}")).concat();
-    let (private, public, port) = (
-        hex(node.key().0),
-        hex(peer.key().public_key()),
-        node.endpoint.port(),
-    );
+    let private = hex(node.key().0);
+    let public = hex(peer.key().public_key());
+    let port = node.endpoint.port();
     let peer_settings = format!(
         "public_key={public}\nendpoint={}\nallowed_ip={}",
         peer.endpoint,
@@ -121,7 +120,8 @@ fn measure([client, server]: [(&Namespace, Ipv4Addr); 2], pids: &[u32]) -> [f64;
         .read_line(&mut String::new())
         .unwrap();
     let used = || pids.iter().copied().map(cpu_seconds).sum::<f64>();
-    let (start, used_before) = (Instant::now(), used());
+    let start = Instant::now();
+    let used_before = used();
     let arguments = [
         "--client",
         &server.1.to_string(),

@@ -151,7 +151,8 @@ fn payload_is_visible_only_with_vxlan(lan: &Lan, kinds: [Kind; 2]) {
 
 fn agent_port_still_works(lan: &Lan, kinds: [Kind; 2]) {
     let [a, b] = lan.add_cluster(kinds);
-    let (agent_a, agent_b) = (bind(&a.host, a.endpoint), bind(&b.host, b.endpoint));
+    let agent_a = bind(&a.host, a.endpoint);
+    let agent_b = bind(&b.host, b.endpoint);
     a.exchange_with(&b);
     // QUIC's short and long headers.
     for first_byte in [0x41, 0x48, 0xc0] {
@@ -188,7 +189,8 @@ fn removed_peer_loses_access(lan: &Lan, [first, second]: [Kind; 2]) {
         peers: [(removed.id(), None)].into(),
         ..TunnelChanges::default()
     });
-    let (target, attackers) = (a.socket(), [removed.socket(), non_member.socket()]);
+    let target = a.socket();
+    let attackers = [removed.socket(), non_member.socket()];
     assert_dropped(&member.socket(), &target, || {
         for attacker in &attackers {
             send(attacker, &target);
@@ -209,7 +211,8 @@ fn private_port_is_unreachable(lan: &Lan, kinds: [Kind; 2]) {
     let private_port = a.private_port();
     a.endpoint.set_port(private_port);
     direct.open(adding([&a]));
-    let (target, attacker) = (a.socket(), direct.socket());
+    let target = a.socket();
+    let attacker = direct.socket();
     assert_dropped(&member.socket(), &target, || send(&attacker, &target));
 }
 
@@ -232,7 +235,8 @@ fn reopening_adopts_device_and_prunes_routes(lan: &Lan, [first, second]: [Kind; 
         sh(&a.router, "ip route | cut -d' ' -f1"),
         "10.9.2.0/24\n10.9.200.1\n"
     );
-    let (target, attacker) = (a.socket(), gone.socket());
+    let target = a.socket();
+    let attacker = gone.socket();
     assert_dropped(&b.socket(), &target, || send(&attacker, &target));
 
     a.uninstall();
@@ -373,7 +377,9 @@ fn large_table_is_adopted(lan: &Lan, kinds: [Kind; 2]) {
 
 fn container_cannot_inject_vxlan(lan: &Lan, kinds: [Kind; 2]) {
     let [a, b] = lan.add_cluster(kinds);
-    let (honest, target, container) = (b.socket(), a.socket(), Namespace::create().unwrap());
+    let honest = b.socket();
+    let target = a.socket();
+    let container = Namespace::create().unwrap();
     a.exchange_with(&b);
     let frames = lan.capture(|| drop(deliver(&honest, &target, b"replayed")));
     let start = frames
@@ -411,7 +417,8 @@ fn container_cannot_inject_vxlan(lan: &Lan, kinds: [Kind; 2]) {
             &container,
             &format!("ip link set eth0 up; {addresses}; ip route add default via 172.17.0.1"),
         );
-        let (attacker, agent) = (bind(&container, (source, 0)), bind(&a.host, a.endpoint));
+        let attacker = bind(&container, (source, 0));
+        let agent = bind(&a.host, a.endpoint);
         deliver(&attacker, &agent, b"other datagrams pass");
         assert_dropped(&honest, &target, || {
             assert!(attacker.send_to(&packet, a.endpoint).is_ok())

@@ -67,7 +67,8 @@ pub fn receive(socket: &UdpSocket) -> Option<Vec<u8>> {
 
 /// Sends `payload` until `to` receives it. Returns the other datagrams that arrived before.
 pub fn deliver(from: &UdpSocket, to: &UdpSocket, payload: &[u8]) -> Vec<Vec<u8>> {
-    let (start, mut others) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut others = Vec::new();
     while start.elapsed() < DEADLINE {
         from.send_to(payload, to.local_addr().unwrap()).unwrap();
         while let Some(datagram) = receive(to) {
@@ -96,7 +97,8 @@ impl Lan {
 
     /// Adds a node without a tunnel. Its firewall admits only the agent's port and replies.
     pub fn add_node(&self, number: u8, kind: Kind) -> Node {
-        let (host, router) = (Namespace::create().unwrap(), Namespace::create().unwrap());
+        let host = Namespace::create().unwrap();
+        let router = Namespace::create().unwrap();
         let endpoint = SocketAddr::from(([192, 0, 2, number], 7_000 + u16::from(number)));
         sh(
             &self.0,
@@ -113,7 +115,9 @@ impl Lan {
             router,
             tunnel: None,
         };
-        let (ip, ipv6, port) = (endpoint.ip(), node.ipv6(), endpoint.port());
+        let ip = endpoint.ip();
+        let ipv6 = node.ipv6();
+        let port = endpoint.port();
         let script = format!(
             "ip link set lo up; ip link set eth0 up; ip addr add {ip}/24 dev eth0
              ip addr add {ipv6}/64 dev eth0 nodad
@@ -156,7 +160,8 @@ impl Lan {
             .unwrap();
         socket.set_nonblocking(true).unwrap();
         work();
-        let (mut frames, mut buffer) = (Vec::new(), vec![0; 65_536]);
+        let mut frames = Vec::new();
+        let mut buffer = vec![0; 65_536];
         while let Ok(length) = socket.read(&mut buffer) {
             frames.extend(&buffer[..length]);
         }
@@ -296,7 +301,8 @@ impl Node {
 
     /// Waits until datagrams pass in both directions between the routers.
     pub fn exchange_with(&self, other: &Self) {
-        let (here, there) = (self.socket(), other.socket());
+        let here = self.socket();
+        let there = other.socket();
         deliver(&here, &there, b"request");
         deliver(&there, &here, b"response");
     }

@@ -128,10 +128,8 @@ mod tests {
 
     #[test]
     fn handshake_flood_needs_a_cookie_and_is_limited_per_address() {
-        let (key, now) = (
-            PublicKey::from(&StaticSecret::from([1; 32])),
-            Instant::now(),
-        );
+        let key = PublicKey::from(&StaticSecret::from([1; 32]));
+        let now = Instant::now();
         let mut limiter = HandshakeLimiter::new(&key, now);
         let mut sender = Tunn::new(
             [2; 32].into(),

@@ -172,7 +172,8 @@ fn attempts_and_failures_are_counted_once_across_replacement_and_restart() {
         three.replica("three", 80),
         other.replica("other", 80),
     ];
-    let (mut agent, mut totals) = (node.run(Node::start), Totals::default());
+    let mut agent = node.run(Node::start);
+    let mut totals = Totals::default();
     agent.apply_table(1, split_table(WEB, 80, 10, &[ONE], &[OTHER]).into());
     share_of("other", &client, WEB.1);
     // The new table restarts the counters, probably before their last increments were reported.
@@ -192,7 +193,8 @@ fn attempts_and_failures_are_counted_once_across_replacement_and_restart() {
         client.run(|| TcpStream::connect_timeout(&(NODE, WEB.1).into(), Duration::from_millis(100)))
     };
     // Nothing listens in the second container.
-    let (mut agent, mut totals) = (node.run(Node::start), Totals::default());
+    let mut agent = node.run(Node::start);
+    let mut totals = Totals::default();
     agent.apply_table(1, split_table(WEB, 80, 25, &[ONE], &[TWO]).into());
     let errors: Vec<ErrorKind> = (0..4)
         .filter_map(|_| Some(connect().err()?.kind()))

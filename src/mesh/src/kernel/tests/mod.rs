@@ -100,7 +100,8 @@ impl Namespace {
 
     /// Connects `bridge` in this namespace to `eth0` in `other` with a veth pair.
     fn attach(&self, bridge: &str, other: &Namespace, address: Ipv4Addr, gateway: Ipv4Addr) {
-        let (veth, pid) = (format!("v{}", other.pid()), other.pid());
+        let veth = format!("v{}", other.pid());
+        let pid = other.pid();
         self.sh(&format!(
             "ip link add {veth} type veth peer name eth0 netns {pid}; ip link set {veth} master {bridge} up"
         ));

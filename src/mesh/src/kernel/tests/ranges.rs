@@ -12,10 +12,8 @@ fn range_table(replicas: &[Ipv4Addr]) -> RouteTable {
         ..RouteTable::default()
     };
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let (port, ingress) = (
-            (protocol, FIRST),
-            (protocol, SocketAddrV4::new(ONE_INGRESS, FIRST)),
-        );
+        let port = (protocol, FIRST);
+        let ingress = (protocol, SocketAddrV4::new(ONE_INGRESS, FIRST));
         routes.ports.insert(
             port,
             replicas.iter().map(|ip| backend(*ip, FIRST)).collect(),
