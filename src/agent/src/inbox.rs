@@ -103,16 +103,12 @@ mod tests {
 
     #[tokio::test]
     async fn gossip_and_lease_messages_overtake_records() {
-        let (first, second) = (
-            Message::CompareHash { hash: 1 },
-            Message::Push {
-                records: Vec::new(),
-            },
-        );
-        let (gossip, lease) = (
-            Message::Gossip(vec![1]),
-            Message::Lease(LeaseMessage::Renewed { round: 1, seq: 1 }),
-        );
+        let first = Message::CompareHash { hash: 1 };
+        let second = Message::Push {
+            records: Vec::new(),
+        };
+        let gossip = Message::Gossip(vec![1]);
+        let lease = Message::Lease(LeaseMessage::Renewed { round: 1, seq: 1 });
         let mut inbox = inbox_with(&[&first, &gossip, &second, &lease]);
         for expected in [Some(gossip), Some(lease), None] {
             assert_eq!(decode(inbox.try_recv_urgent()), expected);
@@ -124,12 +120,10 @@ mod tests {
 
     #[tokio::test]
     async fn full_backlog_leaves_events_in_transport_queue() {
-        let (push, gossip) = (
-            Message::Push {
-                records: Vec::new(),
-            },
-            Message::Gossip(vec![1]),
-        );
+        let push = Message::Push {
+            records: Vec::new(),
+        };
+        let gossip = Message::Gossip(vec![1]);
         let mut messages = vec![&push; MAX_BACKLOG_MESSAGES];
         messages.push(&gossip);
         let mut inbox = inbox_with(&messages);

@@ -95,8 +95,10 @@ async fn lease_is_renewed_while_queries_are_always_waiting() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_rejects_join_flag_only_for_another_cluster() {
-    let (local_dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (local, other) = (config(local_dir.path()), config(other_dir.path()));
+    let local_dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
+    let local = config(local_dir.path());
+    let other = config(other_dir.path());
     let agent = start(&local).await.unwrap();
     let own_cluster = JoinTarget {
         host: "127.0.0.1:1".into(),

@@ -292,11 +292,9 @@ mod tests {
     async fn listeners_receive_new_and_retained_events() {
         let events = EventLog::default();
         events.add([cluster_event(1), cluster_event(2)]);
-        let (mut from_now, mut since, mut last) = (
-            events.listen(),
-            events.listen_since(2_000_000),
-            events.listen_from_last(1),
-        );
+        let mut from_now = events.listen();
+        let mut since = events.listen_since(2_000_000);
+        let mut last = events.listen_from_last(1);
         assert_eq!(ids(&since.next().await), ["2"]);
         assert_eq!(ids(&last.take()), ["2"]);
         assert!(from_now.take().events.is_empty());

@@ -15,8 +15,10 @@ use peer_model::time::WallTime;
 const SPEC: &str = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"nginx","Env":["A=1"]}},"EndpointSpec":{"Ports":[{"TargetPort":80,"PublishedPort":8080}]}}"#;
 
 fn sample(secret: Vec<u8>) -> Backup {
-    let (cluster, node) = (ClusterId::from_u128(7), NodeId::from_u128(9));
-    let (created, updated) = (WallTime(1_000), WallTime(2_000));
+    let cluster = ClusterId::from_u128(7);
+    let node = NodeId::from_u128(9);
+    let created = WallTime(1_000);
+    let updated = WallTime(2_000);
     let object = |kind, name: &str, data| {
         let spec_json = format!(r#"{{"Name":"{name}"}}"#);
         BackupObject {
@@ -102,8 +104,8 @@ fn plaintext_matches_golden_text() {
 
 #[test]
 fn each_recipient_decrypts_and_other_key_does_not() {
-    let (backup, [first, second, other]) =
-        (sample(vec![1]), [(); 3].map(|()| DecryptionKey::generate()));
+    let backup = sample(vec![1]);
+    let [first, second, other] = [(); 3].map(|()| DecryptionKey::generate());
     let file = encrypt(&backup, &[first.1, second.1]).unwrap();
     assert_eq!(needs_passphrase(&file), Ok(false));
     assert_eq!(decrypt(&file, &first.0), Ok(backup.clone()));
@@ -116,7 +118,8 @@ fn each_recipient_decrypts_and_other_key_does_not() {
 fn truncated_or_changed_file_is_rejected() {
     /// The size of a chunk of age with its tag.
     const CHUNK_BYTES: usize = 64 * 1024 + 16;
-    let (backup, (key, recipient)) = (sample(vec![7; 60_000]), DecryptionKey::generate());
+    let backup = sample(vec![7; 60_000]);
+    let (key, recipient) = DecryptionKey::generate();
     let file = encrypt(&backup, &[recipient]).unwrap();
     let end_of_header = file.len() - encode(&backup).unwrap().len() - 2 * 16;
     for length in [

@@ -207,7 +207,8 @@ mod tests {
                 |spec| spec.map(|spec| spec.host).unwrap_or_default(),
             )
         };
-        let (flag, variable) = (Some("ssh://flag"), Some("ssh://variable"));
+        let flag = Some("ssh://flag");
+        let variable = Some("ssh://variable");
         assert_eq!(
             resolve(Some("--host"), flag, None),
             "--host and --context cannot be used together"

@@ -498,7 +498,8 @@ mod tests {
             }
         });
         let (mut console, out, err) = console(false);
-        let (client, args) = (agent.client(), args(false));
+        let client = agent.client();
+        let args = args(false);
         // Simulate the agent exiting after the removal.
         let agent_exit = async {
             while !agent

@@ -266,8 +266,8 @@ mod tests {
     fn table(tasks: Value, no_trunc: bool, now: &str) -> String {
         let rich = json!({ "ID": "phi04jbeyuf5ltw9k0im2l1zm", "Spec": { "Name": "rich" } });
         let services = [from_json(fixtures::service_greeters()), from_json(rich)];
-        let (tasks, nodes): (Vec<Task>, Vec<Node>) =
-            (from_json(tasks), from_json(fixtures::nodes()));
+        let tasks: Vec<Task> = from_json(tasks);
+        let nodes: Vec<Node> = from_json(fixtures::nodes());
         let rows = rows(&tasks, &services, &nodes, no_trunc, now.parse().unwrap());
         crate::table::format_table(
             &HEADER,

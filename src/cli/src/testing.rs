@@ -41,7 +41,8 @@ impl FakeAgent {
             let log = log.clone();
             async move {
                 while let Ok((stream, _)) = listener.accept().await {
-                    let (handler, log) = (handler.clone(), log.clone());
+                    let handler = handler.clone();
+                    let log = log.clone();
                     let service =
                         service_fn(move |request| respond(request, handler.clone(), log.clone()));
                     tokio::spawn(
@@ -180,7 +181,8 @@ impl Buffer {
 
 /// Returns a console and the buffers that capture its stdout and stderr.
 pub fn console(terminal: bool) -> (Console, Buffer, Buffer) {
-    let (out, err) = (Buffer::default(), Buffer::default());
+    let out = Buffer::default();
+    let err = Buffer::default();
     (
         Console::with_buffers(out.clone(), err.clone(), terminal),
         out,

@@ -501,7 +501,8 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
 "#,
     )]);
     let stack = files.load(&["compose.yml"]).unwrap();
-    let (cam, model) = (spec(&stack, "cam"), spec(&stack, "model"));
+    let cam = spec(&stack, "cam");
+    let model = spec(&stack, "model");
     assert_eq!(
         cam["Labels"]["peer.devices"],
         "/dev/video0:/dev/video0:rwm,/dev/a:/dev/b:r"

@@ -429,7 +429,8 @@ mod tests {
             ("t/4", json!(4)),
         ]);
         assert_eq!(newer.diff(&older), expected);
-        let (mut updated, mut update) = (older.clone(), expected.clone());
+        let mut updated = older.clone();
+        let mut update = expected.clone();
         update
             .0
             .extend(snapshot(&[("t/1", json!("same")), ("t/5", Value::Null)]).0);

@@ -401,7 +401,8 @@ mod tests {
     #[test]
     fn archive_is_reproducible() {
         let bundle = SelfBundle::for_test();
-        let (first, second) = (archive(&bundle).unwrap(), archive(&bundle).unwrap());
+        let first = archive(&bundle).unwrap();
+        let second = archive(&bundle).unwrap();
         assert_eq!(first.images, second.images);
         assert_eq!(first.bytes, second.bytes);
         let names: Vec<&str> = first.images.iter().map(|(name, _)| name.as_str()).collect();

@@ -346,7 +346,8 @@ async fn stale_list_is_not_delivered() {
     harness.expect_up().await;
     *harness.engine.list_latency.lock().unwrap() = Duration::from_millis(50);
     let mut done: BTreeSet<String> = BTreeSet::new();
-    let (mut delivered, mut listed) = (0, std::collections::BTreeMap::new());
+    let mut delivered = 0;
+    let mut listed = std::collections::BTreeMap::new();
     for n in 0..200u64 {
         harness.engine.notify_change();
         harness.handle.submit(OpId(n), start(&n.to_string()));

@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn ids_are_named_until_two_refreshes_omit_them() {
-        let (id, unknown) = (NodeId::from_u128(1), NodeId::from_u128(2));
+        let id = NodeId::from_u128(1);
+        let unknown = NodeId::from_u128(2);
         insert(id, "web\"\n1");
         assert_eq!(
             annotate_text(&format!("é node={id}, {unknown}\n")),

@@ -343,7 +343,8 @@ mod tests {
     /// Returns `HOST=EXPECTED_ID` for each source. A report is a host, an id and an architecture.
     fn select(reports: &[(&str, &str, &str)], pushed_id: Option<&str>) -> Vec<String> {
         let report = |(host, id, arch): &(&str, &str, &str)| {
-            let (node, addr) = (NodeId::from_u128(1), "192.0.2.1:7001".parse().unwrap());
+            let node = NodeId::from_u128(1);
+            let addr = "192.0.2.1:7001".parse().unwrap();
             (
                 Peer {
                     node,

@@ -232,7 +232,8 @@ mod tests {
                 tokio::time::sleep(RECEIVE_TIMEOUT / 7).await;
             }
         });
-        let (started, size) = (Instant::now(), 100_000_000);
+        let started = Instant::now();
+        let size = 100_000_000;
         let mut archive = receive_archive(reader, size);
         while archive.next().await.unwrap().is_ok() {}
         assert_eq!(

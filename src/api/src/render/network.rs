@@ -337,7 +337,8 @@ mod tests {
         );
         let attachments = json!(index.attachments(&addresses, &[]));
         assert_eq!(attachments[0]["Network"]["Spec"]["Ingress"], true);
-        let (time, default) = (views::NOW.rfc3339(), json!({ "Name": "default" }));
+        let time = views::NOW.rfc3339();
+        let default = json!({ "Name": "default" });
         let network = json!({
             "ID": front.public(views::NOW).to_string(), "Version": { "Index": networks[0].index.0 }, "CreatedAt": time, "UpdatedAt": time,
             "Spec": { "Name": "front", "Labels": {}, "DriverConfiguration": { "Name": "overlay" }, "Attachable": true,

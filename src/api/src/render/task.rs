@@ -336,7 +336,8 @@ mod tests {
     use serde_json::{Value, json};
 
     fn rendered(view: &TaskView) -> Vec<Value> {
-        let (mut templates, networks) = (TemplateCache::default(), [views::ingress()]);
+        let mut templates = TemplateCache::default();
+        let networks = [views::ingress()];
         rows(view)
             .iter()
             .map(|row| json!(task(row, &mut templates, &mut NetworkIndex::new(&networks))))

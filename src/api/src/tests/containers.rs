@@ -53,7 +53,8 @@ fn connect_to_node2(dir: &Path) -> EngineConnection {
 async fn node2_engine(request: Request) -> Response {
     let segments = crate::request::segments(request.uri());
     let container = |node: u8| {
-        let (cluster, node) = (views::CLUSTER.to_string(), views::node_id(node).to_string());
+        let cluster = views::CLUSTER.to_string();
+        let node = views::node_id(node).to_string();
         json!({ "Config": { "Labels": { "peer.cluster": cluster, "peer.node": node, "peer.task": "x" } } })
     };
     let body = match segments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
@@ -80,8 +81,10 @@ async fn start(local_engine: Option<PathBuf>) -> Server {
     {
         let mut state = server.agent.state.lock().unwrap();
         let status = state.tasks[1].status.as_mut().unwrap();
-        let (error, container_id) = (String::new(), Some(PAST.to_owned()));
-        let (phase, since) = (TaskPhase::Failed, views::NOW);
+        let error = String::new();
+        let container_id = Some(PAST.to_owned());
+        let phase = TaskPhase::Failed;
+        let since = views::NOW;
         status.past_attempts.push(PastAttempt {
             attempt: 0,
             phase,
@@ -111,7 +114,8 @@ async fn resolve(server: &Server, reference: &str) -> Option<String> {
 async fn references_select_the_container_of_a_task() {
     let server = start(None).await;
     let task = views::snapshot().tasks[1].task.id.to_string();
-    let (name, short_name) = (format!("web.2.{task}"), format!("web.2.{}", &task[..12]));
+    let name = format!("web.2.{task}");
+    let short_name = format!("web.2.{}", &task[..12]);
     for reference in [
         "web.2",
         CURRENT,
@@ -359,10 +363,8 @@ async fn read_only_client_reaches_no_other_node() {
         ("logs", 403),
         ("archive", 403),
     ] {
-        let (actor, role) = (
-            peer_model::audit::Actor::agent(),
-            peer_model::access::ClientRole::Read,
-        );
+        let actor = peer_model::audit::Actor::agent();
+        let role = peer_model::access::ClientRole::Read;
         let mut request = empty_request(Method::GET, &format!("/containers/web.2/{action}"));
         request
             .extensions_mut()

@@ -31,10 +31,8 @@ impl Server {
     /// Runs a command that must succeed and returns its stdout.
     async fn run(&self, args: &str) -> String {
         let output = self.docker(args).await;
-        let (stdout, stderr) = (
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr),
-        );
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         println!("$ docker {args}\n{stdout}{stderr}");
         assert!(output.status.success(), "docker {args}: {stdout}{stderr}");
         stdout.into_owned()
@@ -556,10 +554,8 @@ async fn stack_commands_work() {
 async fn service_logs_reports_unreachable_node() {
     let server = start().await;
     let output = server.docker("service logs --timestamps web").await;
-    let (stdout, stderr) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
         "an unreachable node must not fail the command: {stderr}"

@@ -195,7 +195,8 @@ impl FakeAgent {
                 accept(String::new(), Hlc(0))
             }
             Request::AddClientCertificate { name, certificate } => {
-                let (created, updated) = (views::NOW, views::NOW);
+                let created = views::NOW;
+                let updated = views::NOW;
                 self.clients.lock().unwrap().push(ApiClient {
                     name,
                     certificates: vec![certificate],

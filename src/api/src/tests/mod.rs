@@ -156,7 +156,8 @@ impl Server {
     async fn start(engine: Option<PathBuf>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let agent = Arc::new(FakeAgent::new(views::snapshot()));
-        let (stop, events) = (CancellationToken::new(), EventLog::default());
+        let stop = CancellationToken::new();
+        let events = EventLog::default();
         let owner = ContainerOwner {
             cluster: views::CLUSTER,
             node: NodeId::from_u128(1),

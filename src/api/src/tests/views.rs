@@ -286,7 +286,8 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
 
 /// Returns a cluster with three nodes, two services and three tasks.
 pub fn snapshot() -> Snapshot {
-    let (web, db) = (service("web", 2), service("db", 1));
+    let web = service("web", 2);
+    let db = service("db", 1);
     let tasks = vec![
         task(&web, 1, 10, node_id(1)),
         task(&web, 2, 20, node_id(2)),

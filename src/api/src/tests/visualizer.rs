@@ -46,11 +46,9 @@ async fn responses_have_all_fields_visualizer_reads() {
             .unwrap_or_else(|| panic!("{path} is not a list"))
             .clone()
     };
-    let (nodes, services, tasks) = (
-        list("/nodes").await,
-        list("/services").await,
-        list("/tasks").await,
-    );
+    let nodes = list("/nodes").await;
+    let services = list("/services").await;
+    let tasks = list("/tasks").await;
     assert!(!nodes.is_empty() && !services.is_empty() && tasks.len() > 1);
     for node in &nodes {
         for pointer in [

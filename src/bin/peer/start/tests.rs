@@ -186,11 +186,9 @@ fn token_is_read_from_file_or_environment() {
 #[test]
 fn member_restarts_without_token_and_warns_about_join() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, missing_file, truncated_file) = (
-        dir.path().join("data"),
-        dir.path().join("none"),
-        dir.path().join("cut"),
-    );
+    let data = dir.path().join("data");
+    let missing_file = dir.path().join("none");
+    let truncated_file = dir.path().join("cut");
     std::fs::create_dir(&data).unwrap();
     std::fs::write(&truncated_file, &TOKEN[..40]).unwrap();
     let line = |flags: &str| format!("--join host {flags} --data-dir {}", data.display());

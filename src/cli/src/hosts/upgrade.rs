@@ -337,10 +337,8 @@ mod tests {
 
     #[test]
     fn destination_comes_from_connection_label_or_address() {
-        let (local, remote) = (
-            Client::new(SYSTEM_SOCKET),
-            Client::over_ssh(SshAgent::new("--host", "ann@gate").unwrap()),
-        );
+        let local = Client::new(SYSTEM_SOCKET);
+        let remote = Client::over_ssh(SshAgent::new("--host", "ann@gate").unwrap());
         let find = |is_self: bool, labels: serde_json::Value, user, client| {
             let node = json!({ "Spec": { "Labels": labels }, "Status": { "Addr": "10.0.0.2" }, "PeerStatus": { "Self": is_self } });
             destination(&from_json(node), user, client)

@@ -216,7 +216,8 @@ fn only_stateless_services_start_early_and_data_keeps_its_nodes() {
 
 #[test]
 fn plan_lists_each_problem_and_skips_jobs() {
-    let (mut swarm, mut peer) = (swarm(), peer());
+    let mut swarm = swarm();
+    let mut peer = peer();
     add(&mut swarm, "a", &["s1"], mount("volume", "data"));
     add(&mut swarm, "b", &["s2"], mount("volume", "data"));
     add(
@@ -275,7 +276,8 @@ fn journal_restores_the_spec_and_locates_the_data_of_a_stopped_service() {
             swarm
         };
         let before = plan(inventory());
-        let (before, mut killed) = (service(&before, "shop_db"), inventory());
+        let before = service(&before, "shop_db");
+        let mut killed = inventory();
         killed.tasks.remove(0);
         let spec = &mut killed.services[0].spec;
         journal::stop(spec);

@@ -346,7 +346,8 @@ mod tests {
     #[tokio::test]
     async fn output_frames_are_separated_and_truncation_is_an_error() {
         let frames = b"\x01\0\0\0\0\0\0\x03h\xffi\x02\0\0\0\0\0\0\x02no";
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
         copy_output(
             BufReader::with_capacity(1, &frames[..]),
             false,

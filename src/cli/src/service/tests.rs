@@ -667,7 +667,8 @@ async fn create_spec_with_references(args: &[&str]) -> Result<Value, CliError> {
     else {
         panic!()
     };
-    let (mut spec, agent) = (create.to_spec()?, agent_with_objects());
+    let mut spec = create.to_spec()?;
+    let agent = agent_with_objects();
     create.references.apply(&mut spec, &agent.client()).await?;
     Ok(json!(spec))
 }

@@ -314,7 +314,8 @@ mod tests {
         explicit["TaskTemplate"]["RestartPolicy"]["Delay"] = json!(0);
         explicit["Labels"] = json!({ "marked": "" });
         explicit["TaskTemplate"]["LogDriver"] = json!({ "Options": { "tag": "" } });
-        let (implicit, explicit) = (from_json(implicit), from_json(explicit));
+        let implicit = from_json(implicit);
+        let explicit = from_json(explicit);
         assert_eq!(
             changes(&implicit, &explicit, &no_networks),
             [

@@ -160,7 +160,8 @@ mod tests {
         };
         // The timestamps have different lengths, so they must be compared as times rather than as
         // strings.
-        let (first, latest) = ("2026-11-26T20:00:00.12Z", "2026-11-26T20:00:00.5Z");
+        let first = "2026-11-26T20:00:00.12Z";
+        let latest = "2026-11-26T20:00:00.5Z";
         let case = |current: Option<&str>,
                     previous: Option<&str>,
                     state: &str,

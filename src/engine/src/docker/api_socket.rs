@@ -416,7 +416,8 @@ mod tests {
         fs::write(path("engine.sock"), "").unwrap();
         fs::write(path("other.sock"), "").unwrap();
         std::os::unix::fs::symlink(".", path("link")).unwrap();
-        let (configured, missing) = (path("link/engine.sock"), path("missing/docker.sock"));
+        let configured = path("link/engine.sock");
+        let missing = path("missing/docker.sock");
         for (source, expected) in [
             ("engine.sock", true),
             ("link//link/engine.sock", true),
@@ -447,11 +448,10 @@ mod tests {
     #[tokio::test]
     async fn reopened_socket_with_a_long_path_keeps_its_mode_and_relays() {
         let root = tempfile::tempdir().unwrap();
-        let (dir, agent_socket) = (
-            root.path().join("d".repeat(200)),
-            root.path().join("peer.sock"),
-        );
-        let (path, short_path) = (dir.join(FILE_NAME), root.path().join("short"));
+        let dir = root.path().join("d".repeat(200));
+        let agent_socket = root.path().join("peer.sock");
+        let path = dir.join(FILE_NAME);
+        let short_path = root.path().join("short");
         fs::create_dir(&dir).unwrap();
         std::os::unix::fs::symlink(&path, &short_path).unwrap();
         let agent = UnixListener::bind(&agent_socket).unwrap();

@@ -504,12 +504,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn request_outlasts_its_guard_briefly() {
-        let (engine, network) = (DockerEngine::new("/nonexistent"), ObjectId::from_u128(9));
+        let engine = DockerEngine::new("/nonexistent");
+        let network = ObjectId::from_u128(9);
         let [first, _second] = [(); 2].map(|()| NetworkRequest::new(engine.clone(), network));
-        let (mut requests, dropped_at) = (
-            engine.inner.requests.subscribe(),
-            tokio::time::Instant::now(),
-        );
+        let mut requests = engine.inner.requests.subscribe();
+        let dropped_at = tokio::time::Instant::now();
         drop(first);
         requests.changed().await.unwrap();
         assert!(dropped_at.elapsed() >= REQUEST_LINGER);

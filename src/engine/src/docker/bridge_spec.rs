@@ -250,9 +250,8 @@ pub mod tests {
 
     /// Returns the network `10.0.NUMBER.0/24`, on which a task has the address that ends in 5.
     pub fn overlay(name: &str, number: u8, internal: bool) -> ResolvedNetwork {
-        let (id, host) = (ObjectId::from_u128(number.into()), |last| {
-            Ipv4Addr::new(10, 0, number, last)
-        });
+        let id = ObjectId::from_u128(number.into());
+        let host = |last| Ipv4Addr::new(10, 0, number, last);
         let prefix = Ipv4Net::new_assert(host(0), 24);
         let subnet = Subnet {
             network: id,

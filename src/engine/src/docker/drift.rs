@@ -310,7 +310,8 @@ mod tests {
 
     #[test]
     fn renamed_container_is_tracked_by_its_original_name() {
-        let (tracker, now) = (DriftTracker::default(), Instant::now());
+        let tracker = DriftTracker::default();
+        let now = Instant::now();
         assert_eq!(tracker.detect(&list(json!({})), now), Drift::default());
         let renamed = tracker
             .detect(&list(json!({"Names": ["/mine"]})), now)
@@ -321,7 +322,8 @@ mod tests {
 
     #[test]
     fn files_are_kept_when_the_name_is_reused() {
-        let (tracker, now) = (DriftTracker::default(), Instant::now());
+        let tracker = DriftTracker::default();
+        let now = Instant::now();
         tracker.detect(&list(json!({})), now);
         assert_eq!(
             tracker.detect(&list(json!({"Id": "2"})), now),
@@ -333,7 +335,8 @@ mod tests {
 
     #[test]
     fn only_a_long_pause_is_ended() {
-        let (tracker, start) = (DriftTracker::default(), Instant::now());
+        let tracker = DriftTracker::default();
+        let start = Instant::now();
         let resumes = |state: &str, seconds| {
             !tracker
                 .detect(

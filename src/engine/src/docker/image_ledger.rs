@@ -389,10 +389,8 @@ mod tests {
     #[tokio::test]
     async fn ledger_survives_a_restart_and_a_corrupt_file_claims_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let (engine, path) = (
-            DockerEngine::new(dir.path().join("s")),
-            dir.path().join("images.json"),
-        );
+        let engine = DockerEngine::new(dir.path().join("s"));
+        let path = dir.path().join("images.json");
         let mut ledger = ImageLedger {
             path: Some(path.clone()),
             ..ImageLedger::default()

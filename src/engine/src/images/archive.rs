@@ -390,7 +390,8 @@ mod tests {
         result.unwrap();
         let mut files = Vec::new();
         for entry in tar::Archive::new(output.as_slice()).entries().unwrap() {
-            let (mut entry, mut content) = (entry.unwrap(), String::new());
+            let mut entry = entry.unwrap();
+            let mut content = String::new();
             entry.read_to_string(&mut content).unwrap();
             files.push(format!("{} {content}", entry.path().unwrap().display()));
         }
