@@ -2,9 +2,9 @@
 //!
 //! A link is one node's side of its connection to another node. It is dialed on first use, which
 //! takes a handshake. It carries unreliable datagrams, and reliable messages that are retransmitted
-//! until they arrive. It closes after an idle timeout, so it can be half-open for a while after the
-//! peer has stopped. A link that is unused and not kept closes without an event. A handshake
-//! succeeds only if each side accepts the other's credential.
+//! until they arrive or time out. It closes after an idle timeout, so it can be half-open for a
+//! while after the peer has stopped. A link that is unused and not kept closes without an event. A
+//! handshake succeeds only if each side accepts the other's credential.
 
 use super::clock::{MS, SECOND};
 use super::context::Context;
@@ -15,7 +15,7 @@ use super::plan::{Conditions, Plan};
 use super::trace::TimelineEvent;
 use crate::rng::Rng;
 use peer_core::io::Event;
-use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::limits::{MAX_MESSAGE_BYTES, MAX_MESSAGE_DELAY};
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message};
 use std::ops::Range;
@@ -553,6 +553,15 @@ impl Net {
             }
         } else {
             delay += self.reliable_transfer_time(bytes.len());
+        }
+
+        // The agent's transport resets the stream of a message that takes this long.
+        if u128::from(queued) > MAX_MESSAGE_DELAY.as_micros() {
+            ctx.log(Some(from), || {
+                let size = bytes.len();
+                format!("abandons a message to n{to}: {size} bytes need {queued} us")
+            });
+            return;
         }
 
         if ctx.trace.enabled

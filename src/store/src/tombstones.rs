@@ -23,15 +23,12 @@
 use super::{Output, Store, disk_record_key};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::limits::MAX_MESSAGE_DELAY;
 use peer_model::lineage::{Lineage, WriteId};
 use peer_model::record::{Key, LogId, Record, Stamp};
 use peer_model::time::{MonoTime, Now, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-/// Upper bound on the delivery time of a message. A connection that is silent for a fraction of
-/// this time is closed, and its messages are dropped.
-pub(super) const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(30);
 
 impl Store {
     /// Deletes the tombstones that are settled, or that are older than `retention` and that another

@@ -78,7 +78,7 @@ use peer_crypto::ServerKey;
 use peer_identity::random::{self, RandomError};
 use peer_identity::{Identity, Roster};
 use peer_model::ids::NodeId;
-use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::limits::{MAX_MESSAGE_BYTES, MAX_MESSAGE_DELAY};
 use peer_model::node::Availability;
 use peer_model::trust::{NodeKeys, PublicKey, Role, RosterEntry};
 use peer_model::wire::message::MemberEntry;
@@ -171,7 +171,7 @@ impl Default for Timing {
             keep_alive: Duration::from_secs(5),
             idle: Duration::from_secs(15),
             handshake: Duration::from_secs(3),
-            message: Duration::from_secs(30),
+            message: MAX_MESSAGE_DELAY,
             linger: Duration::from_secs(5),
             unused: Duration::from_secs(20),
         }

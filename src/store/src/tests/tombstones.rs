@@ -1,7 +1,7 @@
 //! Tests of tombstone collection, and of its effect on nodes that still have the tombstone.
 
 use super::*;
-use crate::tombstones::MAX_MESSAGE_DELAY;
+use peer_model::limits::MAX_MESSAGE_DELAY;
 
 #[test]
 fn tombstone_is_collected_only_when_expired_and_acked_by_all() {
