@@ -17,7 +17,7 @@ use super::{Position, Store};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_DELTA_PAGES;
 use peer_model::probes;
-use peer_model::record::{LogId, Record};
+use peer_model::record::{Key, LogId, Record};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::BTreeSet;
@@ -69,6 +69,13 @@ impl PartialDelta {
     /// Returns true if `node` is the sender of this delta.
     pub fn is_from(&self, node: NodeId) -> bool {
         self.from == node
+    }
+
+    /// Returns true if a buffered page has a version of one of `keys`.
+    pub fn contains_any(&self, keys: &[Key]) -> bool {
+        let keys: BTreeSet<&Key> = keys.iter().collect();
+        let mut records = self.combined.records.iter();
+        records.any(|record| keys.contains(&record.key))
     }
 
     /// Returns true while the next page is not overdue.

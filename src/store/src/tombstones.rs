@@ -127,6 +127,14 @@ impl Store {
             return;
         }
 
+        // A buffered page can be older than any message in flight. Without the tombstone, merging
+        // it would bring the deleted value back. Anti-entropy requests the delta again.
+        if let Some(partial) = &self.partial_delta
+            && partial.contains_any(keys)
+        {
+            self.partial_delta = None;
+        }
+
         let mut writes = Vec::with_capacity(keys.len());
         for key in keys {
             if let Some(old) = self.records.remove(key) {

@@ -189,3 +189,34 @@ fn delayed_push_after_collection_does_not_restore_record() {
     cluster.deliver_all();
     assert_eq!(cluster.stores[&node(2)].record(&Key::Cluster), None);
 }
+
+#[test]
+fn buffered_page_does_not_restore_record_whose_tombstone_was_collected() {
+    let mut store = Store::load(node(2), 1, Arc::new, []).unwrap();
+    let now = time_at(0);
+    let record = node_spec_record(1, 1, now);
+    let (log, _) = record.position();
+    let page = |base, records, has_more| Delta {
+        nonce: 0,
+        scope: Scope::All,
+        base: VersionVector::from([(log, base)]),
+        records,
+        up_to: VersionVector::from([(log, 1)]),
+        has_more,
+    };
+    store.handle_delta(node(1), page(0, vec![record.clone()], true), now);
+
+    let tombstone = Record {
+        value: None,
+        ..node_spec_record(1, 2, now)
+    };
+    store.handle_push(node(1), vec![record.clone(), tombstone], now);
+    let later = time_at(limits::TOMBSTONE_RETENTION.as_millis() as u64 + 1_000);
+    assert_eq!(
+        collect_after_message_delay(&mut store, &[node(2)], later),
+        1
+    );
+
+    store.handle_delta(node(1), page(1, Vec::new(), false), later);
+    assert_eq!(store.record(&record.key), None);
+}
