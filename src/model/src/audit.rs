@@ -1,13 +1,12 @@
 //! Entries of the audit log, which attributes each change to an API client.
 //!
-//! The node that accepts a request writes the entry atomically with the change. It rewrites the
-//! entry once, to store the outcome. An entry holds names, but never the contents of an object.
+//! The leader commits the entry of a change together with that change, so the log has exactly the
+//! requests that took effect. An *access*, such as a backup or a command in a container, changes
+//! nothing and must work without a quorum. The node that serves it writes its entry.
 //!
-//! A request's *proposals* are its writes that the leader must still confirm. See
-//! [`crate::record`].
+//! An entry holds names, but never the contents of an object.
 
-use crate::lineage::WriteId;
-use crate::record::Key;
+use crate::record::WriteId;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
@@ -30,15 +29,15 @@ impl Actor {
     }
 }
 
-/// One accepted request.
+/// One change that took effect, or one access.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEntry {
     /// Orders the entries, and names the node that accepted the request.
     pub id: WriteId,
-    /// That node's wall clock. The time in `id` can be ahead: it is from a hybrid logical clock,
-    /// which the writes of any member can advance.
+    /// The wall clock of the node that wrote the entry. The time in `id` can be ahead, because it
+    /// is from a hybrid logical clock.
     pub time: WallTime,
-    /// The hostname of that node. The entry may outlive the node's records.
+    /// The hostname of the node that accepted the request. The entry may outlive its records.
     pub hostname: String,
     /// The client.
     pub actor: Actor,
@@ -48,35 +47,4 @@ pub struct AuditEntry {
     pub object: String,
     /// The number of the revision that a service was set to.
     pub revision: Option<u16>,
-    /// Whether the change took effect.
-    pub outcome: AuditOutcome,
-    /// The request's proposals. The list is emptied when the outcome is stored.
-    pub proposals: Vec<(Key, WriteId)>,
-}
-
-/// The result of an accepted request. A request with several changes has the highest of their
-/// outcomes, which is the one that is declared last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum AuditOutcome {
-    /// The change took effect.
-    Applied,
-    /// The object has changed too often since then to determine the outcome. A record lists only
-    /// the latest writes that led to it. See [`crate::lineage`].
-    Unknown,
-    /// The change was discarded, because another change of the same version took effect.
-    Conflict,
-    /// No leader has decided the change yet.
-    Pending,
-}
-
-impl AuditOutcome {
-    /// Returns the name that the CLI and the API use.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Applied => "applied",
-            Self::Unknown => "unknown",
-            Self::Conflict => "conflict",
-            Self::Pending => "pending",
-        }
-    }
 }

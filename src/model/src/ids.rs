@@ -163,8 +163,7 @@ id!(
     ClusterId
 );
 id!(
-    /// Identifies a service. It is derived from the name (see [`ServiceId::from_name`]), so two
-    /// network partitions that create the same name write the same record.
+    /// Identifies a service. It is derived from the name (see [`ServiceId::from_name`]).
     ///
     /// Parsing the text of a service's [`PublicId`] also gives this id.
     ServiceId,
@@ -177,6 +176,11 @@ id!(
 id!(
     /// Identifies a task. A task never moves to another node: its replacement has a new id.
     TaskId
+);
+id!(
+    /// Identifies a command, so that it takes effect at most once however often it is sent. It is
+    /// random.
+    CommandId
 );
 
 id!(

@@ -54,13 +54,29 @@ bugs! {
     /// One voter replaces another in a single step, so a majority of the new voter set may not
     /// overlap a majority of the old one.
     SingleStepVoterSwap = "single-step-voter-swap",
+    // Bugs in the command log. The model checker finds them too.
+    /// A voter stores entries of a leader whose term is below its promise.
+    AppendIgnoresTerm = "append-ignores-term",
+    /// A voter promises a candidate whose log is behind its own.
+    PrepareIgnoresLog = "prepare-ignores-log",
+    /// A leader commits an entry of an earlier term because a majority has copies of it.
+    CommitsEarlierTerm = "commits-earlier-term",
+    /// A leader changes the voter set before it has committed an entry under the current set.
+    VoterChangeBeforeCommit = "voter-change-before-commit",
+    /// A node applies an entry before it is committed.
+    AppliesBeforeCommit = "applies-before-commit",
+    /// The leader decides a repeated command again.
+    NoReplyTable = "no-reply-table",
+    /// The leader responds to a read barrier without confirming its term with a majority.
+    UnconfirmedBarrier = "unconfirmed-barrier",
+    // Bugs that the simulator finds.
     /// Promises and acknowledgements are sent before they are on disk.
     AckBeforeFsync = "ack-before-fsync",
     /// A pushed record advances the version vector although earlier records are missing.
     VersionVectorSkipsGap = "version-vector-skips-gap",
     /// A new generation continues the previous generation's log from the last number on disk.
     ReusesLogAfterRestart = "reuses-log-after-restart",
-    /// An operator's write replaces every earlier version, even one that it is not based on.
+    /// The leader applies an update although it is based on an outdated version.
     LastWriterWins = "last-writer-wins",
     /// A restarted voter skips recovery and trusts its disk, which may lack its latest promises.
     NoPromiseRecovery = "no-promise-recovery",

@@ -10,7 +10,7 @@
 //! - Which nodes are members, and with which rights: [`trust`].
 //! - Which clients may use the TCP API: [`access`].
 //! - Encrypted values and the cluster key: [`sealed`].
-//! - How it is stored and sent: [`record`] and [`wire`].
+//! - How it is stored and sent: [`record`], [`command_log`] and [`wire`].
 //! - Records of the past: [`audit`] and [`backup`].
 //! - The interface to the container engine: [`engine`].
 //! - Basic types: [`ids`], [`time`], [`units`] and [`limits`].
@@ -19,8 +19,7 @@
 //! # Terms
 //!
 //! - A **record** is one replicated key and value. A **tombstone** marks its key as deleted.
-//!   [`record`] describes how versions are ordered, and defines **proposal**, **lineage** and
-//!   **log**.
+//!   [`record`] describes how versions are ordered, and defines **ordered key** and **log**.
 //! - The **agent** is the process on each node. Its **executor** runs the node's tasks on the
 //!   **engine**, which is Docker. A **generation** is one run of an agent, unless a key or a token
 //!   is named.
@@ -29,8 +28,9 @@
 //! - A **full node** has all rights. A **worker** may only run tasks. A node's **admission** is the
 //!   record that makes it a member.
 //! - The **leader** is the full node that holds the **lease**, which a majority of the **voters**
-//!   grants. It assigns tasks and confirms the writes of operators. Its **term** is the ballot that
-//!   elected it. A write is **committed** once it is confirmed and a majority of the voters has it.
+//!   grants. It assigns tasks and decides the requests of operators. Its **term** is the ballot that
+//!   elected it. A decision is **committed** once a majority of the voters has it in the **command
+//!   log**.
 //! - A **revision** is one immutable version of a service's spec. A **rollout** replaces the tasks
 //!   with those of another revision.
 //! - A **canary release** is the first part of a rollout, in which the new revision runs in
@@ -55,6 +55,7 @@ pub mod access;
 pub mod audit;
 pub mod backup;
 pub mod canary;
+pub mod command_log;
 pub mod disk;
 pub mod engine;
 pub mod generic_resources;
@@ -63,7 +64,6 @@ pub mod image;
 pub mod injected_bugs;
 pub mod invariants;
 pub mod limits;
-pub mod lineage;
 pub mod network;
 pub mod node;
 pub mod object;

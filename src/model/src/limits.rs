@@ -6,7 +6,7 @@
 //! A *delta* is the set of records that one node lacks and another sends to it, in *pages* of one
 //! message each.
 //!
-//! The [crate's documentation](crate#terms) defines *log*, *lineage*, *tombstone*, *revision*,
+//! The [crate's documentation](crate#terms) defines *log*, *tombstone*, *revision*,
 //! *slot*, *executor*, *deregister* and *at-most-once*.
 
 use std::collections::VecDeque;
@@ -20,7 +20,7 @@ pub const MAX_GOSSIP_PACKET_BYTES: usize = 1_100;
 /// Maximum encoded size of a record's key.
 pub const MAX_KEY_BYTES: usize = 1_024;
 /// Maximum encoded size of a record's value, both when it is written and when it is received. It is
-/// far below [`MAX_MESSAGE_BYTES`], so every stored record can be confirmed, sent and loaded.
+/// far below [`MAX_MESSAGE_BYTES`], so every stored record can be sent and loaded.
 pub const MAX_RECORD_BYTES: usize = 1_200_000;
 /// Maximum bytes of records in one page of a delta. A single larger record is sent alone.
 pub const MAX_DELTA_BYTES: usize = 512 * 1024;
@@ -125,11 +125,18 @@ pub fn shrink_if_empty<T>(queue: &mut VecDeque<T>) {
 
 /// A record is rejected if its timestamp is more than this far ahead of the local clock.
 pub const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(60 * 60 * 24);
-/// How long a write waits for a responsive majority of the voters to commit it, before it is
-/// reported as "pending". It covers the election of a new leader.
+/// How long a request waits for a leader that a majority of the voters confirms, and then again for
+/// that leader's decision. It covers the election of a new leader.
 pub const COMMIT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Maximum number of writes in a record's lineage.
-pub const MAX_LINEAGE: usize = 16;
+/// How long a read waits for the latest committed changes before it is served as stale.
+pub const READ_BARRIER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum size of one encoded command, and of the changes in one entry of the command log.
+pub const MAX_ENTRY_BYTES: usize = 3 * 1024 * 1024;
+/// Maximum size of the encoded reply to a command.
+pub const MAX_REPLY_BYTES: usize = 16 * 1024;
+/// Number of entries of the command log for which the replies are kept, so that a repeated command
+/// gets its first reply.
+pub const REPLY_WINDOW: u64 = 4_096;
 /// How long a write waits for the local disk. An fsync can take seconds while the engine is writing
 /// a large image.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -191,3 +198,5 @@ const _: () = assert!(
 const _: () = assert!(MAX_API_BODY_BYTES > MAX_CONFIG_BYTES / 3 * 4 + 64 * 1024);
 const _: () = assert!(MAX_MESSAGE_BYTES > MAX_RECORD_BYTES + MAX_KEY_BYTES + MAX_DELTA_BYTES);
 const _: () = assert!(MAX_API_BODY_BYTES > MAX_SPEC_BYTES);
+const _: () = assert!(MAX_ENTRY_BYTES > 2 * MAX_RECORD_BYTES);
+const _: () = assert!(MAX_MESSAGE_BYTES > MAX_ENTRY_BYTES + MAX_REPLY_BYTES + MAX_DELTA_BYTES);

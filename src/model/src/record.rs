@@ -1,40 +1,29 @@
 //! Replicated records.
 //!
-//! A record has a key, a value or a tombstone, a stamp that orders the versions of the key, and a
-//! sequence number that replication uses. A *tombstone* marks its key as deleted. Every node keeps
-//! the version with the highest stamp.
+//! A record has a key, a value and a stamp. Each kind of key has one [`Writer`], which selects how
+//! its records are replicated.
 //!
-//! # Writers
+//! # Ordered keys
 //!
-//! Each kind of key has one [`Writer`], which selects how its versions are ordered:
+//! An *ordered* key changes only through the [command log](crate::command_log). Everything that
+//! operators define is of this kind. Every node applies the same changes in the same order, so
+//! there are no competing versions, and a deletion leaves nothing behind.
+//!
+//! # Other keys
+//!
+//! All other records are merged: every node keeps the version with the highest stamp, and a
+//! *tombstone* marks a key as deleted.
 //!
 //! - A key of a *node* gets its values only from that node, with the current time and no term.
 //! - A key of the *leader* is written under its term, so a later leader's version wins.
-//! - An *ordered* key is written by operators through any node, as described below. The leader and
-//!   the founder write some of these keys too, in the role of an operator.
 //! - The remaining keys are unique and their records are immutable, so any node may write them.
-//!
-//! # The life of an ordered key
-//!
-//! - **Proposal.** The node that accepts an operator's write stamps it directly above the version
-//!   that it is based on: with the same term and time, and the counter increased by one. The
-//!   write's real time is in its *lineage*, the list of the latest writes that led to this version.
-//! - **Confirmation.** The leader writes the proposal again, with its own term, the current time
-//!   and a counter of zero. That stamp is above all proposals that are based on older versions, so
-//!   an outdated write loses on every node.
-//! - **Deletion.** A tombstone is proposed and confirmed in the same way.
-//! - **Release.** Nodes collect old tombstones at different times. A node that has done so stamps a
-//!   new object of the same name from zero, which would lose on a node that still has the
-//!   tombstone. The leader therefore first replaces the tombstone with a *release*: another
-//!   tombstone, which loses to such a proposal. It releases the key for reuse, and is unrelated to
-//!   a canary release or a release of the software.
 //!
 //! # Other terms
 //!
-//! In this module, the *generation* of a log is one run of an agent. Cluster keys and join tokens
-//! have generations too, which count their rotations. The [crate's documentation](crate#terms)
-//! defines *leader*, *founder*, *full node*, *provisional task*, *binding*, *admission* and
-//! *cluster key*.
+//! In this module, a *log* is the sequence of merged records that one run of an agent, or
+//! *generation*, has written. Cluster keys and join tokens have generations too, which count their
+//! rotations. The [crate's documentation](crate#terms) defines *leader*, *founder*, *full node*,
+//! *provisional task*, *binding*, *admission* and *cluster key*.
 
 use crate::access::{ApiCa, ApiClient};
 use crate::audit::AuditEntry;
@@ -42,7 +31,6 @@ use crate::backup::FormerNode;
 use crate::canary::{CanaryCommand, CanaryReport};
 use crate::disk::DiskSpace;
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId, TokenId};
-use crate::lineage::{Lineage, WriteId};
 use crate::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use crate::object::{Object, ObjectKind};
 use crate::pushed_image::PushedImage;
@@ -61,9 +49,7 @@ use std::collections::BTreeSet;
 /// The upper 48 bits are wall-clock milliseconds. The lower 16 bits are a counter within one
 /// millisecond. The API reports it as Docker's `Version.Index` for objects that operators write.
 ///
-/// Two uses give the counter another meaning. In a [`RevisionId`] it is the revision's number. In
-/// the stamp of an ordered key it is zero for a confirmed version, and counts the proposals that
-/// were made on top of that version.
+/// In a [`RevisionId`] the counter is the revision's number.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -110,13 +96,20 @@ impl Term {
 /// Orders the versions of one key: by term, then by timestamp, then by author.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp {
-    /// The term of the leader that wrote the version, or [`Term::ZERO`]. A proposal and a release
-    /// have the term of the version that they are based on.
+    /// The term of the leader that wrote the version, or [`Term::ZERO`].
     pub term: Term,
-    /// When the version was written. A proposal and a release have the time of the version that
-    /// they are based on. See [`Record::latest_timestamp`].
+    /// When the version was written.
     pub hlc: Hlc,
     /// The node that wrote the version.
+    pub author: NodeId,
+}
+
+/// Permanently identifies a record that has no name, such as an entry of the audit log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct WriteId {
+    /// When the record was written.
+    pub hlc: Hlc,
+    /// The node on whose behalf it was written.
     pub author: NodeId,
 }
 
@@ -125,15 +118,13 @@ pub struct Stamp {
 pub struct RevisionId {
     /// When the revision was accepted. The counter part holds the revision number.
     pub hlc: Hlc,
-    /// The node that accepted the revision.
+    /// The leader that accepted the revision.
     pub author: NodeId,
 }
 
 impl RevisionId {
     /// Returns the revision's number within its service. Numbers start at 1 and do not change when
     /// other revisions are removed.
-    ///
-    /// Two revisions that different nodes accepted concurrently can have the same number.
     pub fn number(self) -> u16 {
         self.hlc.counter()
     }
@@ -164,8 +155,10 @@ pub enum Key {
     Task(TaskId),
     /// The status of a task. Written by the node that the task is assigned to.
     TaskStatus(TaskId),
-    /// An entry of the audit log. Written by the node that accepted the request.
+    /// The audit entry of a change. Written by the leader, together with that change.
     Audit(WriteId),
+    /// The audit entry of an access that changes nothing. Written by the node that served it.
+    AccessAudit(WriteId),
     /// A node of the cluster from whose backup this one was restored. Written by the founder and by
     /// the leader.
     FormerNode(NodeId),
@@ -210,8 +203,7 @@ pub enum Key {
     /// What has replaced the built-in ingress network. Written by operators.
     IngressNetwork,
     /// An immutable list of removed nodes, which outlives their other records. Written by the
-    /// leader. Each list has a new key, so there are no competing versions that a term would have
-    /// to order.
+    /// leader.
     RemovedNodes(WriteId),
     /// A node's entry in the list of members. The leader creates it, and operators change its role.
     Admission(NodeId),
@@ -224,8 +216,7 @@ pub enum Key {
     /// One cluster key. The record is immutable. Written by the founder and by the leader.
     ClusterKey(KeyId),
     /// A cluster key for a node that became a full node after the key was created. Written by the
-    /// leader. If the leader is the node that lacks the key, another full node writes it on
-    /// request.
+    /// leader.
     KeyGrant(KeyId, NodeId),
     /// The pushed image with this name and tag. Written by operators.
     PushedImage(String),
@@ -264,6 +255,8 @@ pub enum Value {
     TaskStatus(TaskStatus),
     /// Value of [`Key::Audit`].
     Audit(AuditEntry),
+    /// Value of [`Key::AccessAudit`].
+    AccessAudit(AuditEntry),
     /// Value of [`Key::FormerNode`].
     FormerNode(FormerNode),
     /// Value of [`Key::Object`].
@@ -341,10 +334,9 @@ pub struct Record {
     pub stamp: Stamp,
     /// Sequence number assigned by `stamp.author`. The upper 32 bits are the author's generation.
     /// The lower 32 bits count the writes of that generation, from 1 and without gaps.
+    ///
+    /// For an ordered key, it is the index of the entry in the command log.
     pub seq: u64,
-    /// The operators' writes that led to this version. If it is not empty, the record is a
-    /// proposal, a confirmed version or a release.
-    pub lineage: Lineage,
 }
 
 /// Identifies a log: the sequence of writes that one node made in one generation (one run of its
@@ -384,64 +376,12 @@ impl Record {
         LogId::from_seq(self.stamp.author, self.seq)
     }
 
-    /// Returns the write that produced this value. It stays the same when the leader confirms it.
-    pub fn write_id(&self) -> WriteId {
-        self.lineage.head().unwrap_or(WriteId {
-            hlc: self.stamp.hlc,
-            author: self.stamp.author,
-        })
-    }
-
     /// Returns the encoded size of the value, including the fields that this build cannot read.
     pub fn value_len(&self) -> usize {
         let known = self.value.as_ref().map_or(0, Value::encoded_len);
         let unknown = self.extension.as_ref().map_or(0, |raw| raw.bytes.len());
 
         known + unknown
-    }
-
-    /// Returns when this version was really written, for advancing the local clock and for the age
-    /// of a tombstone. That is the stamp's time, except for a proposal or a release, whose lineage
-    /// has it.
-    pub fn latest_timestamp(&self) -> Hlc {
-        self.stamp.hlc.max(self.write_id().hlc)
-    }
-
-    /// Returns true if this is an operator's write that a leader has confirmed. The leader stamps
-    /// it with its term and with a timestamp whose counter is zero.
-    pub fn is_confirmed(&self) -> bool {
-        let is_operator_write = !self.lineage.is_empty();
-        let has_leader_stamp = self.stamp.term != Term::ZERO && self.stamp.hlc.counter() == 0;
-
-        is_operator_write && has_leader_stamp && !self.is_release()
-    }
-
-    /// Returns true if this is a release: the tombstone with which the leader replaces a confirmed
-    /// tombstone that every member has, so that the key can be created again. See [the module's
-    /// documentation](crate::record#the-life-of-an-ordered-key) for the reason.
-    ///
-    /// A marker at the head of the lineage identifies it. It has the old tombstone's term and
-    /// timestamp, and the store has two rules for it: a release wins that tie, and it loses to a
-    /// [proposal without a base](Record::is_initial_proposal) that creates the key again.
-    pub fn is_release(&self) -> bool {
-        self.lineage.head().is_some_and(WriteId::is_release)
-    }
-
-    /// Returns true if this is a proposal that is based on no confirmed version.
-    pub fn is_initial_proposal(&self) -> bool {
-        self.is_proposal() && self.stamp.term == Term::ZERO
-    }
-
-    /// Returns true if this record is part of the removal of a node. See [`Key::is_final`].
-    pub fn is_final(&self) -> bool {
-        self.key.is_final(self.value.as_ref())
-    }
-
-    /// Returns true if this is an operator's write that no leader has confirmed. Its stamp has the
-    /// term and the timestamp of the version that it is based on, with the counter increased by
-    /// one. It therefore replaces its base, but loses to every version that is confirmed later.
-    pub fn is_proposal(&self) -> bool {
-        !self.lineage.is_empty() && !self.is_confirmed() && !self.is_release()
     }
 
     /// Returns true if this is a provisional task as its own node wrote it. Such a record has no
@@ -455,20 +395,6 @@ impl Record {
         task.is_provisional && is_from_own_node && self.stamp.term == Term::ZERO
     }
 
-    /// Returns true if the leader made this version of an ordered key without an operator's
-    /// request.
-    ///
-    /// No client waits for such a write. It is therefore not listed as a pending change, and not
-    /// reported as a conflict if it loses.
-    pub fn is_automatic(&self) -> bool {
-        match &self.value {
-            Some(Value::Volume(binding)) => binding.is_automatic,
-            Some(Value::Rebalance(rebalance)) => rebalance.is_automatic,
-            Some(_) => false,
-            // Only the leader's garbage collection deletes a rebalancing.
-            None => matches!(self.key, Key::Rebalance(_)),
-        }
-    }
 }
 
 impl Key {
@@ -489,7 +415,8 @@ impl Key {
             (Key::Rollout(id), Value::Rollout(rollout)) => rollout.service == *id,
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
-            (Key::Audit(id), Value::Audit(entry)) => entry.id == *id,
+            (Key::Audit(id), Value::Audit(entry))
+            | (Key::AccessAudit(id), Value::AccessAudit(entry)) => entry.id == *id,
             (Key::Object(kind, id), Value::Object(object)) => {
                 object.kind == *kind && object.id == *id
             }
@@ -536,22 +463,9 @@ impl Key {
         }
     }
 
-    /// Returns true if operators write this key and the leader orders their writes. A revision
-    /// needs no order, because each has its own key.
+    /// Returns true if this key changes only through the command log.
     pub fn is_ordered(&self) -> bool {
-        self.writer() == Writer::Operator
-    }
-
-    /// Returns true if `value` removes a node, or deletes an ordered record of a removed node. Such
-    /// a write needs no order, because it wins over every other version.
-    pub fn is_final(&self, value: Option<&Value>) -> bool {
-        match value {
-            Some(value) => matches!(value, Value::NodeSpec(spec) if spec.removed),
-            None => matches!(
-                self,
-                Key::NodeSpec(_) | Key::NodeName(_) | Key::Admission(_)
-            ),
-        }
+        self.writer() == Writer::CommandLog
     }
 
     /// Returns true if only the leader writes this key, under its term.

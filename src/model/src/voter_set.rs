@@ -21,11 +21,29 @@ pub struct VoterSet {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct VoterSetId {
     /// Increased only by `peer cluster recover`.
-    pub epoch: u32,
+    pub epoch: Epoch,
     /// Term of the leader that wrote this version.
     pub term: Term,
     /// Counter within the term.
     pub version: u32,
+}
+
+/// The period between two forced recoveries. Epochs are ordered by number and then by node, so two
+/// recoveries on different sides of a partition have the same winner on every node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Epoch {
+    /// The number of forced recoveries so far.
+    pub number: u32,
+    /// The node on which the operator forced the latest one.
+    pub node: NodeId,
+}
+
+impl Epoch {
+    /// The epoch of a new cluster.
+    pub const FIRST: Self = Self {
+        number: 0,
+        node: NodeId::from_u128(0),
+    };
 }
 
 impl VoterSet {
@@ -33,7 +51,7 @@ impl VoterSet {
     pub fn initial(node: NodeId) -> Self {
         Self {
             id: VoterSetId {
-                epoch: 0,
+                epoch: Epoch::FIRST,
                 term: Term::ZERO,
                 version: 0,
             },

@@ -15,14 +15,12 @@
 //!
 //! Invariant: encoding a decoded record yields the bytes that its author encoded.
 //!
-//! [`crate::record`] defines *stamp*, *lineage* and *tombstone*, and describes how the leader
-//! *orders* the writes of operators.
+//! [`crate::record`] defines *stamp*, *tombstone* and *ordered key*.
 
 use super::codec;
 use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
-use crate::lineage::Lineage;
 use crate::record::{Key, Record, Stamp, Value};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
@@ -49,8 +47,8 @@ pub struct RawValue {
 /// The writer of a kind of record, which determines how its versions are validated and ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writer {
-    /// Kinds 0 to 99. Operators write the record, and the leader orders their writes.
-    Operator,
+    /// Kinds 0 to 99. The record changes only through the command log.
+    CommandLog,
     /// Kinds 100 to 149. The leader writes the record under its term.
     Leader,
     /// Kinds 150 to 199. The record belongs to one node. The key of a new kind starts with that
@@ -203,31 +201,32 @@ record_kinds! {
     30 => FormerNode(node), version 1, Feature::BASE;
     35 => PushedImage(name), version 1, Feature::BASE;
     36 => CanaryCommand(service), version 1, Feature::BASE;
-    100 => VoterSet, version 1, Feature::BASE;
+    40 => VoterSet, version 1, Feature::BASE;
+    41 => Revision(service, revision), version 1, Feature::BASE;
+    42 => RemovedNodes(id), version 1, Feature::BASE;
+    43 => CurrentKey, version 1, Feature::BASE;
+    44 => ClusterKey(id), version 1, Feature::BASE;
+    45 => KeyGrant(id, node), version 1, Feature::BASE;
+    46 => Audit(id), version 1, Feature::BASE;
+    47 => MinProtocol(version), version 1, Feature::BASE;
     101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;
     104 => VirtualIps(service), version 1, Feature::BASE;
     105 => NodeBlocks(node), version 1, Feature::BASE;
-    106 => CurrentKey, version 1, Feature::BASE;
     107 => CanaryReport(service, canary), version 1, Feature::BASE;
     150 => NodeDescription(node), version 1, Feature::BASE;
     151 => TaskStatus(task), version 1, Feature::BASE;
     152 => Attachments(node), version 1, Feature::BASE;
     153 => DiskPressure(node), version 1, Feature::BASE;
-    200 => Revision(service, revision), version 1, Feature::BASE;
-    201 => RemovedNodes(id), version 1, Feature::BASE;
-    202 => ClusterKey(id), version 1, Feature::BASE;
-    203 => KeyGrant(id, node), version 1, Feature::BASE;
-    206 => Audit(id), version 1, Feature::BASE;
-    210 => MinProtocol(version), version 1, Feature::BASE;
+    200 => AccessAudit(id), version 1, Feature::BASE;
 }
 
 impl Key {
     /// Returns the writer of this key's kind.
     pub fn writer(&self) -> Writer {
         match self.kind() {
-            0..100 => Writer::Operator,
+            0..100 => Writer::CommandLog,
             100..150 => Writer::Leader,
             150..200 => Writer::Node,
             200.. => Writer::Any,
@@ -295,14 +294,13 @@ impl<'de> Deserialize<'de> for Key {
     }
 }
 
-/// An encoded record. `L` is a [`Lineage`], or a reference to one while encoding.
+/// An encoded record.
 #[derive(Serialize, Deserialize)]
-struct Envelope<L> {
+struct Envelope {
     key: RawKey,
     value: Option<RawValue>,
     stamp: Stamp,
     seq: u64,
-    lineage: L,
 }
 
 impl Record {
@@ -327,7 +325,6 @@ impl Serialize for Record {
             value: self.raw_value(),
             stamp: self.stamp,
             seq: self.seq,
-            lineage: &self.lineage,
         };
         envelope.serialize(serializer)
     }
@@ -335,7 +332,7 @@ impl Serialize for Record {
 
 impl<'de> Deserialize<'de> for Record {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let envelope = Envelope::<Lineage>::deserialize(deserializer)?;
+        let envelope = Envelope::deserialize(deserializer)?;
 
         let key = Key::from_raw(envelope.key);
         let (value, extension) = match envelope.value {
@@ -352,7 +349,6 @@ impl<'de> Deserialize<'de> for Record {
             extension,
             stamp: envelope.stamp,
             seq: envelope.seq,
-            lineage: envelope.lineage,
         })
     }
 }
@@ -379,7 +375,6 @@ mod tests {
                 author: NodeId::from_u128(1),
             },
             seq: 1,
-            lineage: Lineage::default(),
         })
     }
 

@@ -13,14 +13,15 @@
 //! - `peer-lease`: a candidate collects *promises* for its *ballot*, and then *proposes* itself. A
 //!   voter that accepts issues a time-limited *grant*. After a restart, a voter *recovers* its
 //!   promises from the others.
+//! - `peer-log`: the *command log* has the leader's decisions of operators' requests.
 //!
-//! The [crate's documentation](crate#terms) defines *log*, *proposal*, *lineage*, *committed*,
-//! *at-most-once*, *run permit*, *data key* and *canary release*.
+//! The [crate's documentation](crate#terms) defines *log*, *committed*, *at-most-once*, *run
+//! permit*, *data key* and *canary release*.
 
 use super::codec;
+use crate::command_log::LogMessage;
 use crate::ids::{NodeId, ServiceId, TaskId};
-use crate::lineage::Lineage;
-use crate::record::{Key, LogId, Record, RevisionId, Stamp, Term};
+use crate::record::{LogId, Record, RevisionId, Term};
 use crate::sealed::DataKey;
 use crate::time::WallTime;
 use crate::traffic::SplitCounts;
@@ -99,6 +100,8 @@ pub enum Message {
     CompareHash {
         /// Hash of the sender's durable version vector.
         hash: u64,
+        /// Hash of the position of the last entry that the sender has applied from the command log.
+        log_hash: u32,
     },
     /// Response to `CompareHash`: both nodes have the same version vector.
     HashMatch {
@@ -202,16 +205,8 @@ pub enum Message {
         tasks: Vec<TaskId>,
     },
 
-    /// Requests a `Committed` response from the leader, as soon as a version of `key` with a stamp
-    /// above `after` is committed.
-    CommitRequest {
-        /// The key of an operator's write.
-        key: Key,
-        /// The stamp of the sender's proposal, or of a committed version that it is based on.
-        after: Stamp,
-    },
-    /// The leader's response to `CommitRequest`.
-    Committed(CommittedVersion),
+    /// A message of the command log.
+    Log(LogMessage),
 
     /// Sent by a leader to the voters if its own clock may be wrong.
     ClockRequest,
@@ -232,9 +227,6 @@ pub enum Message {
         /// The keys of the tasks' secrets, configs, environments and registry credentials.
         keys: Vec<DataKey>,
     },
-    /// Sent by a leader that lacks a cluster key. The receiver writes a grant for it.
-    KeyGrantRequest,
-
     /// Sent to the leader every second by a node that has carried traffic of a canary release.
     CanaryTraffic(TrafficReport),
 }
@@ -256,20 +248,6 @@ pub struct TrafficReport {
     pub counts: BTreeMap<u8, SplitCounts>,
 }
 
-/// A confirmed version that a majority of the voters stored while its leader held the lease. Every
-/// version that a leader confirms afterwards is based on it, so the statement never becomes stale.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommittedVersion {
-    /// The record's key.
-    pub key: Key,
-    /// The record's stamp.
-    pub stamp: Stamp,
-    /// The record's lineage.
-    pub lineage: Lineage,
-    /// True if the record is a tombstone.
-    pub is_deleted: bool,
-}
-
 /// Request for a permit to run one task. The task is an at-most-once task, or a running task whose
 /// record the node does not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -287,9 +265,10 @@ pub fn traffic_category(bytes: &[u8]) -> &'static str {
     // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
     match bytes.get(2) {
         Some(0..=2 | 13 | 14) => "membership",
-        Some(3 | 7..=12 | 15 | 16 | 19 | 20 | 23..=25) => "records",
-        Some(4 | 5 | 26) => "routing",
-        Some(6 | 17 | 18 | 21 | 22) => "lease",
+        Some(3 | 7..=12 | 15 | 16 | 22 | 23) => "records",
+        Some(4 | 5 | 24) => "routing",
+        Some(6 | 17 | 18 | 20 | 21) => "lease",
+        Some(19) => "commands",
         _ => "other",
     }
 }
@@ -463,7 +442,7 @@ mod tests {
                 },
                 "records",
             ),
-            (Message::CompareHash { hash: 1 }, "records"),
+            (Message::CompareHash { hash: 1, log_hash: 1 }, "records"),
             (
                 Message::HashMismatch {
                     buckets: Vec::new(),
@@ -510,7 +489,6 @@ mod tests {
             ),
             (Message::ClockRequest, "lease"),
             (Message::DataKeyRequest { tasks: Vec::new() }, "records"),
-            (Message::KeyGrantRequest, "records"),
             (Message::CanaryTraffic(traffic), "routing"),
             (
                 Message::Lease(LeaseMessage::Release {
