@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// One accepted request. The endpoint returns a list, oldest first.
+/// One change that took effect, or one access. The endpoint returns a list, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AuditEntry {
@@ -27,6 +27,4 @@ pub struct AuditEntry {
     /// The number of the revision that a service was set to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<u16>,
-    /// `applied`, `pending`, `conflict` or `unknown`.
-    pub outcome: String,
 }

@@ -2,7 +2,8 @@
 //!
 //! The texts are for people and for Docker's clients. Programs match on the codes.
 
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::serde_support::{null_as_default, string_enum};
 
@@ -35,6 +36,14 @@ string_enum! {
         Standby = "standby",
         /// The node is locked: its agent waits for the unlock key.
         Locked = "locked",
+        /// No majority of the voters is reachable. The request changed nothing, and never will.
+        NoQuorum = "no_quorum",
+        /// The request may or may not take effect. Sending it again with
+        /// [`ErrorBody::request_id`] is safe, and returns its result.
+        OutcomeUnknown = "outcome_unknown",
+        /// There is no quorum, and the node has stored the request to send it later.
+        /// [`ErrorBody::request_id`] identifies it in the queue.
+        Queued = "queued",
         /// The server cannot handle the request now.
         Unavailable = "unavailable",
         /// The server failed unexpectedly.
@@ -112,6 +121,10 @@ pub struct ErrorBody {
     /// absent if `message` has no such prefix.
     #[serde(rename = "PeerDetail", skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
+    /// For [`ErrorCode::OutcomeUnknown`], the value of [`crate::REQUEST_ID_HEADER`] for a retry.
+    /// For [`ErrorCode::Queued`], the ID of the queued request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<String>,
 }
 
 impl ErrorBody {
@@ -162,8 +175,6 @@ impl ErrorBody {
 string_enum! {
     /// The subject of a warning.
     pub enum WarningCode {
-        /// The node accepted the write, but a majority of the voters has not stored it yet.
-        Pending = "pending",
         /// A field or option of the request is ignored, or has a different effect than in Swarm.
         NoEffect = "no_effect",
         /// Some nodes do not take part in the cluster network, so their networks are local.
@@ -172,13 +183,15 @@ string_enum! {
         PortConflict = "port_conflict",
         /// A job keeps the old version of a renewed secret or config.
         JobNotUpdated = "job_not_updated",
+        /// `peer cluster recover` changed nothing, because the cluster has a quorum.
+        NothingToRecover = "nothing_to_recover",
         /// No more specific code applies.
         General = "general",
     }
 }
 
 /// One warning about a request that succeeded.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Warning {
     /// The subject of the warning.
@@ -186,8 +199,23 @@ pub struct Warning {
     /// The same text as in Docker's `Warnings`.
     pub message: String,
     /// The JSON path of the field. If it is set, `message` has the form `<field>: <reason>`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
+}
+
+/// JSON omits an absent `Field`. Nodes also exchange warnings in a binary format, which has no
+/// field names and so cannot omit anything.
+impl Serialize for Warning {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let has_field = self.field.is_some() || !serializer.is_human_readable();
+
+        let mut warning = serializer.serialize_struct("Warning", 2 + usize::from(has_field))?;
+        warning.serialize_field("Code", &self.code)?;
+        warning.serialize_field("Message", &self.message)?;
+        if has_field {
+            warning.serialize_field("Field", &self.field)?;
+        }
+        warning.end()
+    }
 }
 
 impl Warning {
@@ -265,13 +293,6 @@ impl Warnings {
             .flatten()
             .map(|message| Warning::new(WarningCode::General, message))
             .collect()
-    }
-
-    /// Returns whether the write still waits for a majority of the voters.
-    pub fn is_pending(&self) -> bool {
-        self.coded
-            .iter()
-            .any(|warning| warning.code == WarningCode::Pending)
     }
 }
 

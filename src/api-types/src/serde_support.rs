@@ -69,7 +69,13 @@ macro_rules! string_enum {
             where
                 D: serde::Deserializer<'de>,
             {
-                let text: String = $crate::serde_support::null_as_default(deserializer)?;
+                // Only JSON has `null`. A binary format must read exactly what was written.
+                let text: String = if deserializer.is_human_readable() {
+                    $crate::serde_support::null_as_default(deserializer)?
+                } else {
+                    serde::Deserialize::deserialize(deserializer)?
+                };
+
                 Ok(Self::from(text.as_str()))
             }
         }

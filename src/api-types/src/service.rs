@@ -43,12 +43,6 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     /// paused updates and updates that changed nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_rollback_spec: Option<S>,
-    /// A message that is present until a majority of the voters has stored the last write.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub peer_pending: Option<String>,
-    /// `peer_pending` without its `pending: ` prefix.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub peer_pending_detail: Option<String>,
     /// One message for each published port that routes to another service.
     #[serde(
         deserialize_with = "null_as_default",
@@ -86,13 +80,6 @@ impl Service {
     /// Returns the state of the latest update or rollback.
     pub fn update_state(&self) -> Option<&UpdateState> {
         self.update_status.as_ref().map(|status| &status.state)
-    }
-
-    /// Returns why the last write is pending, or `None` if it is not pending.
-    pub fn pending_reason(&self) -> Option<&str> {
-        self.peer_pending_detail
-            .as_deref()
-            .or(self.peer_pending.as_deref())
     }
 }
 

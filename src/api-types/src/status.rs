@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::serde_support::null_as_default;
-use crate::{Liveness, NetworkStatus, NodeState};
+use crate::{AuditEntry, Liveness, NetworkStatus, NodeState};
 
 /// The response of `GET /peer/status`: the cluster from the perspective of one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -50,9 +50,8 @@ pub struct ClusterStatus {
     pub tasks_ended: usize,
     /// The number of tasks on nodes that are down, excluding tasks known to have ended.
     pub tasks_on_down_nodes: usize,
-    /// The writes that a majority of the voters has not stored yet.
-    #[serde(deserialize_with = "null_as_default")]
-    pub pending: Vec<PendingWrite>,
+    /// This node's copy of the command log.
+    pub log: LogStatus,
     /// The number of records in this node's store.
     pub records: usize,
     /// The number of replicated records that this node rejected.
@@ -108,21 +107,20 @@ pub struct NodeCounts {
     pub down: usize,
 }
 
-/// A write that a majority of the voters has not stored yet.
+/// One node's copy of the command log, which orders all changes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct PendingWrite {
-    /// The name of the service, if the write changes a service.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub service: Option<String>,
-    /// A description of any other write, such as `secret key`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub change: Option<String>,
-    /// A message that reports how many nodes have stored the write.
-    pub reason: String,
-    /// `reason` without its `pending: ` prefix.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub detail: String,
+pub struct LogStatus {
+    /// The index of the latest entry that this node has applied.
+    pub applied_index: u64,
+    /// The index of the latest entry that this node has stored, which may not be committed yet.
+    pub last_index: u64,
+    /// The number of forced recoveries in the history of this log.
+    pub epoch: u32,
+    /// The changes that this node had applied, and that a forced recovery on another node
+    /// discarded. Oldest first.
+    #[serde(deserialize_with = "null_as_default")]
+    pub discarded: Vec<AuditEntry>,
 }
 
 /// The response of `GET /peer/dashboard`.

@@ -160,18 +160,37 @@ fn warnings_serialize_as_texts_and_codes() {
     );
 
     let body = render(Warnings::new(vec![Warning::new(
-        WarningCode::Pending,
+        WarningCode::General,
         "text",
     )]));
     assert_eq!(
         body,
-        json!({ "Warnings": ["text"], "PeerWarnings": [{ "Code": "pending", "Message": "text" }] })
+        json!({ "Warnings": ["text"], "PeerWarnings": [{ "Code": "general", "Message": "text" }] })
     );
-    assert!(
+    assert_eq!(
         round_trip::<UpdateResponse>(&body.to_string())
             .warnings
-            .is_pending()
+            .coded,
+        [Warning::new(WarningCode::General, "text")]
     );
+}
+
+#[test]
+fn warnings_and_resources_round_trip_through_bincode() {
+    let warnings = vec![
+        Warning::new(WarningCode::General, "text"),
+        Warning::for_field(WarningCode::NoEffect, "Name", "ignored"),
+    ];
+    let resource = ResourceRef {
+        kind: ResourceKind::Secret,
+        name: "key".to_owned(),
+    };
+    let value = (warnings, resource);
+
+    let config = bincode::config::standard();
+    let bytes = bincode::serde::encode_to_vec(&value, config).unwrap();
+    let decoded = bincode::serde::decode_from_slice(&bytes, config).unwrap();
+    assert_eq!(decoded, (value, bytes.len()));
 }
 
 #[test]

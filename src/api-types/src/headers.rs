@@ -1,0 +1,16 @@
+//! The HTTP headers that peer adds to the Docker Engine API.
+
+/// Request header that makes a change safe to retry: it takes effect at most once for each ID.
+///
+/// The first attempt sends a random ID, in the format of a task's ID. A retry sends the
+/// [`crate::ErrorBody::request_id`] of the error, which is `<id>-<log index>`. A client that
+/// received no response sends `<id>-0`.
+pub const REQUEST_ID_HEADER: &str = "peer-request-id";
+
+/// Request header, with any value. Without a quorum, the node stores the request and responds with
+/// [`crate::ErrorCode::Queued`].
+pub const QUEUE_HEADER: &str = "peer-queue";
+
+/// Response header, with the value `true`. The node could not confirm that its state is current, so
+/// the response may lack recent changes.
+pub const STALE_HEADER: &str = "peer-stale";
