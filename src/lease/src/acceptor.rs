@@ -13,6 +13,7 @@
 //! *release* and *generation*.
 
 use super::{DurableState, Lease, MAX_ROUND, Timing, is_valid_voter_set};
+use peer_model::command_log::LogPosition;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::Term;
@@ -98,21 +99,23 @@ impl Acceptor {
 }
 
 impl Lease {
-    /// Promises `ballot` unless the ballot is too low, the candidate's voter set is outdated, or
-    /// another node has an unexpired grant (R1).
+    /// Promises `ballot` unless the ballot is too low, the candidate's voter set is outdated,
+    /// another node has an unexpired grant, or the candidate's log is behind (R1).
     pub(super) fn on_prepare(
         &mut self,
         from: NodeId,
         ballot: Term,
-        voter_set: &VoterSet,
+        voter_set: VoterSet,
+        last: LogPosition,
         now: MonoTime,
     ) {
-        if !is_valid_ballot(from, ballot) || !is_valid_voter_set(voter_set) {
+        if !is_valid_ballot(from, ballot) || !is_valid_voter_set(&voter_set) {
             return;
         }
         self.observe_round(ballot.round);
+        self.join_newer_epoch(&voter_set, now);
 
-        if self.is_stale(voter_set) {
+        if self.is_stale(&voter_set) {
             self.reject_stale_voter_set(from);
             return;
         }
@@ -131,6 +134,16 @@ impl Lease {
             return;
         }
 
+        let required = self.required_log();
+        if last < required && !is_injected(Bug::PrepareIgnoresLog) {
+            self.send(from, LeaseMessage::LogBehind { ballot, required });
+
+            // This node is the better candidate. Only the candidate's set may list it as a voter.
+            self.learn_voter_set(voter_set, now);
+            self.advance_campaign(now);
+            return;
+        }
+
         // The write is queued first, so the promise is durable before the candidate receives it.
         if ballot != self.durable.promised {
             self.durable.promised = ballot;
@@ -145,10 +158,30 @@ impl Lease {
 
     /// Handles `Renew`, the compact form of `Propose`, which carries only the id of the voter set.
     ///
-    /// Ignores the message if this node has a different voter set. The leader then gets no response
-    /// and resends the full proposal.
-    pub(super) fn on_renew(&mut self, from: NodeId, seq: u64, id: VoterSetId, now: MonoTime) {
-        if self.durable.voter_set.id != id {
+    /// Ignores the message if this node has a different voter set of the same epoch. The leader then
+    /// gets no response and resends the full proposal.
+    pub(super) fn on_renew(
+        &mut self,
+        term: Term,
+        seq: u64,
+        epoch_number: u32,
+        version: u32,
+        now: MonoTime,
+    ) {
+        let from = term.node;
+        let epoch = self.durable.voter_set.id.epoch;
+        if epoch_number < epoch.number {
+            self.reject_stale_voter_set(from);
+            return;
+        }
+
+        // A ballot is used in only one epoch, so the epoch's node need not be compared.
+        let id = VoterSetId {
+            epoch,
+            term,
+            version,
+        };
+        if epoch_number != epoch.number || self.durable.voter_set.id != id {
             return;
         }
 
@@ -186,8 +219,11 @@ impl Lease {
             return;
         }
         self.observe_round(ballot.round);
+        self.join_newer_epoch(&voter_set, now);
 
-        if ballot < self.durable.min_ballot() {
+        // A leader of an older epoch must learn of the new one, and not just raise its ballot.
+        let is_older_epoch = voter_set.id.epoch < self.durable.voter_set.id.epoch;
+        if ballot < self.durable.min_ballot() && !is_older_epoch {
             self.reject(from, now);
             return;
         }
@@ -238,6 +274,14 @@ impl Lease {
 
         if from != self.me {
             self.on_lease_released(from, now);
+        }
+    }
+
+    /// Adopts the sender's voter set if it is from a later epoch, even if the request is then
+    /// refused. That ends a leadership in the older epoch, whatever its ballot is (R7).
+    fn join_newer_epoch(&mut self, voter_set: &VoterSet, now: MonoTime) {
+        if voter_set.id.epoch > self.durable.voter_set.id.epoch {
+            self.learn_voter_set(voter_set.clone(), now);
         }
     }
 

@@ -19,7 +19,7 @@ use super::proposer::{
     CampaignSchedule, Leading, MAX_PREPARE_BACKOFF_EXPONENT, PendingChange, Preparing, Proposal,
     Role,
 };
-use super::reconfiguration::ChangeGate;
+use super::reconfiguration::{ChangeGate, Retirement};
 use super::recovery::{MAX_BACKOFF_EXPONENT, Recovery, RecoveryResponse};
 use super::{DurableState, Lease};
 use peer_model::time::MonoTime;
@@ -64,6 +64,7 @@ impl Lease {
             reconfig_timeouts: _,
             durable,
             members,
+            log,
             acceptor: Acceptor { grant, released },
             recovery,
             disk_unverified,
@@ -76,6 +77,8 @@ impl Lease {
                     is_disabled: is_shutting_down,
                     // Only delays campaigns, and the model has no resignations.
                     resigned_until: _,
+                    // Only causes an optional delay.
+                    awaits_successor: _,
                 },
             highest_round,
             change_gate:
@@ -92,7 +95,7 @@ impl Lease {
         let clock = StepClock::new(now, step);
 
         fingerprint_durable(durable, hasher);
-        disk_unverified.hash(hasher);
+        (disk_unverified, log).hash(hasher);
         if let Some(recovery) = recovery {
             fingerprint_recovery(recovery, clock, hasher);
         }
@@ -117,7 +120,6 @@ impl Lease {
     fn fingerprint_members(&self, members: &Members, clock: StepClock, hasher: &mut impl Hasher) {
         let Members {
             states,
-            departed,
             removed,
             // The model has no workers.
             workers: _,
@@ -135,7 +137,7 @@ impl Lease {
             (node, *liveness as u8, age).hash(hasher);
         }
 
-        (departed, removed).hash(hasher);
+        removed.hash(hasher);
     }
 
     fn fingerprint_leading(&self, leading: &Leading, clock: StepClock, hasher: &mut impl Hasher) {
@@ -146,6 +148,8 @@ impl Lease {
             proposals,
             lease_end,
             committed,
+            log_at_commit,
+            retirement,
             change,
             no_change_before,
             last_accepted,
@@ -156,6 +160,14 @@ impl Lease {
         let lease_duration = self.timing.lease_duration;
 
         (2u8, ballot, seq, committed, promised_higher).hash(hasher);
+        log_at_commit.hash(hasher);
+        if let Some(Retirement {
+            node,
+            wait_for_spare_until,
+        }) = retirement
+        {
+            (node, clock.until(*wait_for_spare_until)).hash(hasher);
+        }
         lease_end.map(|at| clock.until(at)).hash(hasher);
         clock.until(*renew_at).hash(hasher);
         resend_at.map(|at| clock.until(at)).hash(hasher);
@@ -200,11 +212,12 @@ fn fingerprint_durable(durable: &DurableState, hasher: &mut impl Hasher) {
         voter_set,
         round_used,
         promise_floor,
+        log_floor,
         restored,
     } = durable;
 
     (promised, voter_set.id, &voter_set.voters).hash(hasher);
-    (round_used, promise_floor, restored).hash(hasher);
+    (round_used, promise_floor, log_floor, restored).hash(hasher);
 }
 
 fn fingerprint_preparing(preparing: &Preparing, clock: StepClock, hasher: &mut impl Hasher) {
@@ -246,7 +259,15 @@ fn fingerprint_recovery(recovery: &Recovery, clock: StepClock, hasher: &mut impl
     // The backoff stops growing at this limit.
     (*attempts).min(MAX_BACKOFF_EXPONENT).hash(hasher);
 
-    for (node, RecoveryResponse { promised, state }) in responses {
-        (node, promised, state).hash(hasher);
+    for (
+        node,
+        RecoveryResponse {
+            promised,
+            state,
+            log,
+        },
+    ) in responses
+    {
+        (node, promised, state, log).hash(hasher);
     }
 }

@@ -1,16 +1,20 @@
 //! Leader election with a lease that a small set of voters grants.
 //!
-//! The protocol is PaxosLease with four changes: promises are durable, a voter makes no promise
-//! while it has an unexpired grant to another node, renewals reuse one ballot, and the leader
-//! changes the voter set one voter at a time. ARCHITECTURE.md lists its rules, R1 to R10.
+//! The protocol is PaxosLease with five changes: promises are durable, a voter makes no promise
+//! while it has an unexpired grant to another node, it refuses a candidate whose command log is
+//! behind its own, renewals reuse one ballot, and the leader changes the voter set one voter at a
+//! time. ARCHITECTURE.md lists its rules, R1 to R10.
 //!
 //! Invariants: at any instant [`Lease::held_term`] returns `Some` on at most one node, and the
-//! terms of successive leaders increase.
+//! terms of successive leaders increase. Both depend on bounded clock drift. The command log relies
+//! only on what holds with any clocks: a term has one leader, whose log has every entry that was
+//! committed in an earlier term.
 //!
-//! [`Lease`] is a sans-IO state machine. Its inputs are messages, the time and the members'
-//! liveness. Its outputs are an ordered queue of writes and sends. The caller must hold back each
-//! send until all earlier writes are durable, because the safety of promises and acceptances
-//! depends on it. The lease is independent of records, transport and tasks.
+//! [`Lease`] is a sans-IO state machine. Its inputs are messages, the time, the members' liveness
+//! and the positions of the command log. Its outputs are an ordered queue of writes and sends. The
+//! caller must hold back each send until all earlier writes are durable, because the safety of
+//! promises and acceptances depends on it. The lease is independent of records, transport and
+//! tasks.
 //!
 //! Each role keeps its state in its own module. The message handlers are methods of [`Lease`],
 //! because one message can affect several roles: a promise also ends this node's own campaign.
@@ -19,6 +23,7 @@
 //! - `proposer`: the candidate's and the leader's role.
 //! - `reconfiguration`: adding, replacing and removing voters.
 //! - `recovery`: restoring a voter's promises after a restart.
+//! - `log_view`: the positions of the command log, which decide who can be elected.
 //! - `members`: the liveness and roles of the cluster's members.
 //! - `jitter`: the random and optional delays.
 //! - `fingerprint`: the state hash for the model checker.
@@ -31,7 +36,7 @@
 //! - A **ballot** is a **round** number and a node's id. The leader's ballot is its **term**.
 //! - A **campaign** is a candidate's attempt to become the leader. It first collects **promises**:
 //!   a voter that promises a ballot accepts no lower one.
-//! - A **proposal** then requests the lease. It is unrelated to the proposals of the record store.
+//! - A **proposal** then requests the lease.
 //!   A voter that accepts one starts a **grant**, during which it promises nothing to other nodes.
 //!   The **lease** lasts slightly less than the grants of a majority. A **renewal** is a further
 //!   proposal with the same ballot.
@@ -43,6 +48,7 @@
 //!   set.
 //! - A **spare** is a live node that could become a voter. It must first accept a **trial**
 //!   proposal.
+//! - To **retire** a node is to move it out of the voter set before it is removed or demoted.
 //! - A **worker** is a node whose role lets it only run tasks, so it never votes.
 
 mod acceptor;
@@ -50,6 +56,7 @@ mod fingerprint;
 #[cfg(test)]
 mod harness;
 mod jitter;
+mod log_view;
 mod members;
 mod proposer;
 mod reconfiguration;
@@ -57,27 +64,29 @@ mod recovery;
 #[cfg(test)]
 mod tests;
 
+pub use log_view::LogState;
+
 use acceptor::{Acceptor, Grant};
 use jitter::Jitter;
+use log_view::LogView;
 use members::Members;
+use peer_model::command_log::{LeaderTerm, LogPosition};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
-use peer_model::voter_set::{VoterSet, VoterSetId};
+use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
 use peer_model::wire::message::LeaseMessage;
 use proposer::{CampaignSchedule, Role};
 use reconfiguration::ChangeGate;
-use recovery::Recovery;
+use recovery::{Recovery, RecoveryResponse};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The maximum size of a voter set. A larger set is ignored, because no correct leader creates one.
 pub const MAX_VOTERS: usize = 16;
-/// The maximum number of voters after a forced recovery. More would only slow it down.
-const MAX_FORCED_VOTERS: usize = 5;
 /// The highest valid round. The limit leaves headroom for later rounds.
 const MAX_ROUND: u64 = u64::MAX / 2;
 /// How many rounds a forced recovery skips, to exceed those that the lost voters may have used.
@@ -143,6 +152,12 @@ impl Timing {
         self.lease_duration / 10
     }
 
+    /// Returns how long a candidate whose log is behind lets the other voters campaign. It covers
+    /// the stagger of five voters and one election.
+    fn behind_candidate_delay(self) -> Duration {
+        self.lease_duration / 4
+    }
+
     /// Returns how long a change of the voter set may stay uncommitted before it is reverted (R6).
     fn commit_timeout(self) -> Duration {
         self.lease_duration / 3
@@ -190,6 +205,9 @@ pub struct DurableState {
     ///
     /// It is separate from `promised`, which also identifies the node that may have a grant.
     pub promise_floor: Term,
+    /// The log position that other nodes reported during recovery. This voter promises no candidate
+    /// whose log is behind it.
+    pub log_floor: LogPosition,
     /// True if the disk is known to be restored from a snapshot and recovery has not completed yet.
     pub restored: bool,
 }
@@ -202,6 +220,7 @@ impl DurableState {
             voter_set,
             round_used: 0,
             promise_floor: Term::ZERO,
+            log_floor: LogPosition::START,
             restored: false,
         }
     }
@@ -236,7 +255,7 @@ pub enum Output {
     /// This node is no longer the leader. Any later election produces a higher term.
     Lost(Term),
     /// A majority of this voter set has accepted it. Emitted at the start of a term and after each
-    /// change. The leader writes the set to the replicated store.
+    /// change. The leader records the set in the command log.
     VoterSetCommitted(VoterSet),
 }
 
@@ -255,6 +274,7 @@ pub struct Lease {
     reconfig_timeouts: ReconfigTimeouts,
     durable: DurableState,
     members: Members,
+    log: LogView,
 
     // The voter's role.
     acceptor: Acceptor,
@@ -306,6 +326,7 @@ impl Lease {
             highest_round: durable.highest_round(),
             durable,
             members: Members::default(),
+            log: LogView::default(),
             acceptor,
             recovery: None,
             disk_unverified: false,
@@ -429,6 +450,49 @@ impl Lease {
         }
     }
 
+    /// Returns this node's term from [`Output::Acquired`] until [`Output::Lost`].
+    ///
+    /// It reads no clock, so a later term may already have a leader. That is enough for the command
+    /// log, whose voters reject the entries of earlier terms.
+    pub fn elected_term(&self) -> Option<LeaderTerm> {
+        match &self.role {
+            Role::Leading(leading) if leading.has_acquired_lease() => {
+                Some(self.in_own_epoch(leading.ballot))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the lowest term whose log entries this node may store.
+    pub fn fence(&self) -> LeaderTerm {
+        // A candidate's log must stay as its `Prepare` describes it, even before its own promise.
+        let own_ballot = self.role.ballot().unwrap_or(Term::ZERO);
+        self.in_own_epoch(self.durable.min_ballot().max(own_ballot))
+    }
+
+    /// Returns false on a worker and during recovery, when this node's vote must not count.
+    pub fn may_vote(&self) -> bool {
+        !self.is_worker() && !self.is_recovering()
+    }
+
+    /// Returns the voter set if this node is the leader and has no uncommitted change.
+    pub fn committed_voter_set(&self) -> Option<&VoterSet> {
+        let Role::Leading(leading) = &self.role else {
+            return None;
+        };
+
+        let voter_set = &self.durable.voter_set;
+        (leading.committed == Some(voter_set.id)).then_some(voter_set)
+    }
+
+    /// Returns the last position of the leader's log at the time when it committed its voter set.
+    pub fn log_at_voter_set_commit(&self) -> Option<LogPosition> {
+        match &self.role {
+            Role::Leading(leading) => leading.committed.map(|_| leading.log_at_commit),
+            _ => None,
+        }
+    }
+
     /// Returns the latest voter set that this node has seen. It may not be committed yet.
     pub fn voter_set(&self) -> &VoterSet {
         &self.durable.voter_set
@@ -479,9 +543,11 @@ impl Lease {
         }
 
         match message {
-            LeaseMessage::Prepare { ballot, voter_set } => {
-                self.on_prepare(from, ballot, &voter_set, now)
-            }
+            LeaseMessage::Prepare {
+                ballot,
+                voter_set,
+                last,
+            } => self.on_prepare(from, ballot, voter_set, last, now),
             LeaseMessage::Propose {
                 ballot,
                 seq,
@@ -494,12 +560,7 @@ impl Lease {
                 version,
             } => {
                 let term = Term { round, node: from };
-                let id = VoterSetId {
-                    epoch,
-                    term,
-                    version,
-                };
-                self.on_renew(from, seq, id, now);
+                self.on_renew(term, seq, epoch, version, now);
             }
             LeaseMessage::Renewed { round, seq } => {
                 let ballot = self.own_ballot(round);
@@ -517,14 +578,24 @@ impl Lease {
                 self.on_rejected(from, promised, holder, remaining, now);
             }
             LeaseMessage::StaleVoterSet { voter_set } => self.learn_voter_set(voter_set, now),
+            LeaseMessage::LogBehind { ballot, required } => {
+                self.on_log_behind(from, ballot, required, now)
+            }
             LeaseMessage::RecoveryRequest { nonce } => self.on_recovery_request(from, nonce),
             LeaseMessage::RecoveryResponse {
                 nonce,
                 promised,
                 voter_set,
                 state,
+                applied,
+                last,
             } => {
-                self.on_recovery_response(from, nonce, promised, voter_set, state, now);
+                let response = RecoveryResponse {
+                    promised,
+                    state,
+                    log: LogState { last, applied },
+                };
+                self.on_recovery_response(from, nonce, response, voter_set, now);
             }
         }
     }
@@ -548,7 +619,7 @@ impl Lease {
         }
     }
 
-    /// Adopts a voter set from the store or from a refusal, if it is newer than the local one.
+    /// Adopts a voter set from the command log or from a message, if it is newer than the local one.
     ///
     /// Adopting it ends this node's campaign or leadership (R7).
     pub fn learn_voter_set(&mut self, voter_set: VoterSet, now: MonoTime) {
@@ -614,9 +685,9 @@ impl Lease {
     /// Sets whether `node`, which may be this node, is a worker. After a promotion, the caller must
     /// report the node's liveness again.
     ///
-    /// A worker neither votes nor campaigns, and a leader that becomes one releases the lease. The
-    /// leader drops a worker from the voter set as it drops a removed node. The caller must discard
-    /// the lease messages of workers.
+    /// A worker neither votes nor campaigns, and a leader that becomes one releases the lease. That
+    /// happens only with an outdated voter set, because a voter is retired before it is demoted.
+    /// The caller must discard the lease messages of workers.
     pub fn set_worker(&mut self, node: NodeId, is_worker: bool, now: MonoTime) {
         if is_worker && !is_injected(Bug::WorkerVotes) {
             self.members.demote(node);
@@ -638,13 +709,14 @@ impl Lease {
 
     /// Makes every further change of the voter set wait for [`Lease::allow_changes`].
     ///
-    /// The caller uses this to replicate the writes that the old voters acknowledged to the new
-    /// voters before the next change.
+    /// The caller uses this to commit a log entry under the current set before the next change.
+    /// The permission ends with every change and with every new term.
     pub fn forbid_changes(&mut self) {
         self.change_gate.close();
     }
 
-    /// Allows one change of the voter set. Returns true if a change was proposed immediately.
+    /// Allows one change of the voter set. Returns true if the leader immediately proposed one, or
+    /// handed over because it is retiring.
     pub fn allow_changes(&mut self, now: MonoTime) -> bool {
         self.change_gate.open();
         self.reconfigure(now)
@@ -684,21 +756,22 @@ impl Lease {
         self.step_down(now);
     }
 
-    /// Forces a new voter set, on an operator's command, after a majority of the voters is
-    /// permanently lost.
+    /// Makes this node the sole voter, on an operator's command, after a majority of the voters is
+    /// permanently lost. The new set's higher epoch supersedes any set that the lost voters still
+    /// have. R8 then adds voters.
     ///
-    /// The set consists of this node and up to four of `voters`. Its higher epoch supersedes any
-    /// set that the lost voters still have.
-    ///
-    /// Forced recoveries on two nodes produce different ids, because each id contains its node's
-    /// own ballot. The higher id wins when the two sides communicate. If the old majority is still
-    /// running behind a partition, there are two leaders until it heals. The operator accepts that
-    /// risk.
-    pub fn force_recover(&mut self, voters: BTreeSet<NodeId>, now: MonoTime) {
+    /// Forced recoveries on two nodes produce different epochs, and the higher one wins when the two
+    /// sides communicate. If the old majority is still running behind a partition, there are two
+    /// leaders until it heals. The operator accepts that risk.
+    pub fn force_recover(&mut self, now: MonoTime) {
         self.step_down(now);
         self.recovery = None;
+        self.disk_unverified = false;
         self.durable.restored = false;
-        self.campaign.is_disabled = false;
+
+        // The operator accepts the loss of the entries that this node does not have.
+        self.durable.log_floor = LogPosition::START;
+        self.log.forget_reports();
 
         let round = self
             .highest_round
@@ -707,43 +780,22 @@ impl Lease {
         self.highest_round = round;
         self.durable.round_used = round;
 
+        let latest_epoch = self.durable.voter_set.id.epoch.max(self.log.term.epoch);
+        let epoch = Epoch {
+            number: latest_epoch.number.saturating_add(1),
+            node: self.me,
+        };
         let id = VoterSetId {
-            epoch: self.durable.voter_set.id.epoch.saturating_add(1),
+            epoch,
             term: self.own_ballot(round),
             version: 0,
         };
-        let others = voters
-            .into_iter()
-            .filter(|node| *node != self.me)
-            .take(MAX_FORCED_VOTERS - 1);
-        let voters = others.chain([self.me]).collect();
+        let voters = BTreeSet::from([self.me]);
         self.durable.voter_set = VoterSet { id, voters };
         self.save();
 
-        self.campaign.failures = 0;
+        self.campaign = CampaignSchedule::default();
         self.schedule_campaign(now);
-    }
-
-    /// Makes this node the sole voter after all voters were permanently removed or demoted.
-    ///
-    /// A removed leader may not have learned of its removal and may have just renewed its lease.
-    /// This node therefore makes no promise for one grant duration. A removed sole voter behind a
-    /// partition keeps renewing until it learns of the removal. The operator who removes it accepts
-    /// that risk, as with [`Lease::force_recover`].
-    pub fn replace_removed_voters(&mut self, now: MonoTime) {
-        let removed_voter = self.other_voters().first().copied();
-        self.force_recover(BTreeSet::from([self.me]), now);
-
-        // A grant to any removed voter blocks the promises to all remaining nodes.
-        if let Some(node) = removed_voter {
-            let ballot = Term {
-                round: self.durable.promised.round,
-                node,
-            };
-            self.acceptor
-                .grant_to(ballot, now + self.timing.grant_duration);
-            self.schedule_campaign(now);
-        }
     }
 
     // Helpers for the submodules.
@@ -773,6 +825,14 @@ impl Lease {
         Term {
             round,
             node: self.me,
+        }
+    }
+
+    /// Returns the term of `ballot` in the epoch of this node's voter set.
+    fn in_own_epoch(&self, ballot: Term) -> LeaderTerm {
+        LeaderTerm {
+            epoch: self.durable.voter_set.id.epoch,
+            ballot,
         }
     }
 

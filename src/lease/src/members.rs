@@ -1,7 +1,7 @@
 //! The lease's view of the cluster's members.
 //!
-//! A node has *departed* if it is no longer among the members that the caller reports. It is
-//! *removed* only if an operator's removal is known. To *demote* a node is to make it a worker.
+//! A node is *removed* if an operator's removal is known. To *demote* a node is to make it a worker.
+//! A voter is retired before either happens, so only an outdated voter set lists such a node.
 //!
 //! The [crate's documentation](crate#terms) defines *voter*, *worker* and *generation*.
 
@@ -16,9 +16,6 @@ use std::time::Duration;
 pub(super) struct Members {
     /// The members that can vote, including this node.
     pub states: BTreeMap<NodeId, MemberState>,
-    /// Nodes that were members earlier in this generation but no longer are. Excludes voters that
-    /// this node has not learned about yet.
-    pub departed: BTreeSet<NodeId>,
     /// The nodes that operators are known to have removed from the cluster. Removal is permanent.
     pub removed: BTreeSet<NodeId>,
     /// The workers, which may include this node. They are not in `states`.
@@ -37,13 +34,13 @@ impl Members {
     pub fn update(&mut self, node: NodeId, liveness: Option<Liveness>, now: MonoTime) {
         match liveness {
             Some(liveness) if !self.is_worker(node) => self.set_liveness(node, liveness, now),
-            _ => self.depart(node),
+            _ => {
+                self.states.remove(&node);
+            }
         }
     }
 
     fn set_liveness(&mut self, node: NodeId, liveness: Liveness, now: MonoTime) {
-        self.departed.remove(&node);
-
         if self.liveness(node) != Some(liveness) {
             let state = MemberState {
                 liveness,
@@ -53,25 +50,15 @@ impl Members {
         }
     }
 
-    fn depart(&mut self, node: NodeId) {
-        if self.states.remove(&node).is_some() {
-            self.departed.insert(node);
-        }
-    }
-
     /// Records that `node` is a worker. For the lease, it is then no longer a member.
     pub fn demote(&mut self, node: NodeId) {
         self.workers.insert(node);
-        self.depart(node);
+        self.states.remove(&node);
     }
 
     /// Records that `node` is not a worker. Returns true if it was one.
     pub fn promote(&mut self, node: NodeId) -> bool {
-        let was_worker = self.workers.remove(&node);
-        if was_worker {
-            self.departed.remove(&node);
-        }
-        was_worker
+        self.workers.remove(&node)
     }
 
     /// Returns the ids of all members, regardless of liveness.

@@ -13,7 +13,9 @@
 //! The [crate's documentation](crate#terms) defines *ballot*, *term*, *campaign*, *promise*,
 //! *proposal*, *grant*, *renewal*, *committed* and *spare*.
 
+use super::reconfiguration::Retirement;
 use super::{LeaderHint, Lease, MAX_ROUND, Output, Timing};
+use peer_model::command_log::LogPosition;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::Term;
@@ -44,6 +46,8 @@ pub(super) struct CampaignSchedule {
     pub is_disabled: bool,
     /// Until this time the node campaigns late, because it resigned.
     pub resigned_until: MonoTime,
+    /// True from a retiring leader's handover until the next election. The node campaigns late.
+    pub awaits_successor: bool,
 }
 
 impl CampaignSchedule {
@@ -110,6 +114,10 @@ pub(super) struct Leading {
     pub lease_end: Option<MonoTime>,
     /// The id of the last voter set that a majority of that set accepted in this term.
     pub committed: Option<VoterSetId>,
+    /// The last position of this node's log when `committed` last changed.
+    pub log_at_commit: LogPosition,
+    /// The node that is to leave the voter set, or to stay out of it.
+    pub retirement: Option<Retirement>,
     /// The change of the voter set that is not committed yet.
     pub change: Option<PendingChange>,
     /// The earliest time for the next change. Set after a change is reverted.
@@ -178,6 +186,8 @@ impl Leading {
             proposals: BTreeMap::new(),
             lease_end: None,
             committed: None,
+            log_at_commit: LogPosition::START,
+            retirement: None,
             change: None,
             no_change_before: now,
             last_accepted: BTreeMap::new(),
@@ -188,7 +198,7 @@ impl Leading {
     }
 
     /// Returns true if a proposal has succeeded in this term, even if the lease has ended since.
-    fn has_acquired_lease(&self) -> bool {
+    pub fn has_acquired_lease(&self) -> bool {
         self.lease_end.is_some()
     }
 
@@ -299,30 +309,71 @@ impl Lease {
             at = at + self.timing.grant_duration * 2;
         }
 
+        if self.campaign.awaits_successor {
+            at = at + self.jitter.optional_delay(self.timing.grant_duration);
+        }
+        if self.log.is_behind() {
+            at = at
+                + self
+                    .jitter
+                    .optional_delay(self.timing.behind_candidate_delay());
+        }
+
         self.campaign.next_at = Some(at);
     }
 
+    /// Like [`Self::schedule_campaign`], but keeps a follower's campaign that is due earlier.
+    pub(super) fn advance_campaign(&mut self, now: MonoTime) {
+        if !matches!(self.role, Role::Follower) {
+            return;
+        }
+
+        let scheduled = self.campaign.next_at;
+        self.schedule_campaign(now);
+        if let Some(scheduled) = scheduled
+            && let Some(at) = &mut self.campaign.next_at
+        {
+            *at = scheduled.min(*at);
+        }
+    }
+
     fn may_campaign(&self) -> bool {
+        // The log can learn of a forced recovery before the lease does.
+        if self.log.term.epoch > self.durable.voter_set.id.epoch {
+            return false;
+        }
+
         self.is_voter() && !self.campaign.is_disabled
     }
 
     /// Returns how long this candidate waits before it campaigns.
     ///
-    /// Voters campaign in order of id, skipping those that are down. The jitter grows with each
-    /// failed campaign. A sole voter does not wait.
+    /// Voters campaign in order of id, skipping those that are down and a leader that has just
+    /// released its lease. The jitter grows with each failed campaign. A sole voter does not wait,
+    /// and neither does the first candidate after a release.
     fn candidate_delay(&mut self) -> Duration {
         let voters = &self.durable.voter_set.voters;
         if voters.len() == 1 {
             return Duration::ZERO;
         }
 
+        let released = self.acceptor.released;
+        let former_leader = released
+            .filter(|ballot| *ballot == self.durable.promised)
+            .map(|ballot| ballot.node);
         let earlier_candidates = voters
             .iter()
+            .filter(|voter| Some(**voter) != former_leader)
             .filter(|voter| **voter < self.me && self.members.may_be_up(**voter))
             .count();
         let rank = u32::try_from(earlier_candidates)
             .unwrap_or(u32::MAX)
             .min(MAX_CANDIDATE_RANK);
+
+        let follows_release = former_leader.is_some_and(|node| node != self.me);
+        if follows_release && rank == 0 && self.campaign.failures == 0 {
+            return Duration::ZERO;
+        }
 
         let stagger = self.timing.candidate_stagger();
         let max_jitter = stagger * (1 << self.campaign.failures.min(MAX_JITTER_EXPONENT));
@@ -363,7 +414,10 @@ impl Lease {
         if is_injected(Bug::NoStepDown) {
             return;
         }
-        if self.role.ballot().is_some_and(|own| own > ballot) {
+
+        // A candidate whose log is behind gives up a higher ballot too.
+        let has_higher_ballot = self.role.ballot().is_some_and(|own| own > ballot);
+        if has_higher_ballot && !self.log.is_behind() {
             return;
         }
 
@@ -381,6 +435,8 @@ impl Lease {
         }
 
         self.campaign.failures = 0;
+        self.campaign.awaits_successor = false;
+        self.log.required = None;
         self.leader_hint = Some(LeaderHint {
             term: ballot,
             expires: now + self.timing.grant_duration,
@@ -463,7 +519,12 @@ impl Lease {
 
     fn send_prepare(&mut self, to: NodeId, ballot: Term) {
         let voter_set = self.durable.voter_set.clone();
-        self.send(to, LeaseMessage::Prepare { ballot, voter_set });
+        let prepare = LeaseMessage::Prepare {
+            ballot,
+            voter_set,
+            last: self.log.own.last,
+        };
+        self.send(to, prepare);
     }
 
     pub(super) fn on_promise(&mut self, from: NodeId, ballot: Term, now: MonoTime) {
@@ -511,6 +572,9 @@ impl Lease {
         }
         self.save();
 
+        self.change_gate.record_change();
+        self.campaign.awaits_successor = false;
+        self.log.required = None;
         self.role = Role::Leading(Box::new(Leading::new(ballot, now)));
         self.propose(now);
     }
@@ -680,7 +744,7 @@ impl Lease {
             let renewal = LeaseMessage::Renew {
                 round: id.term.round,
                 seq,
-                epoch: id.epoch,
+                epoch: id.epoch.number,
                 version: id.version,
             };
             self.send(to, renewal);
@@ -758,6 +822,7 @@ impl Lease {
         let voter_set = &self.durable.voter_set;
         if leading.committed != Some(voter_set.id) {
             leading.committed = Some(voter_set.id);
+            leading.log_at_commit = self.log.own.last;
             leading.change = None;
             self.outputs
                 .push_back(Output::VoterSetCommitted(voter_set.clone()));
@@ -804,6 +869,7 @@ impl Lease {
         let voter_set = &mut self.durable.voter_set;
         voter_set.id.version = voter_set.id.version.saturating_add(1);
         voter_set.voters = voters;
+        self.change_gate.record_change();
         self.save();
     }
 }

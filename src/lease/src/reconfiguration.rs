@@ -2,12 +2,16 @@
 //!
 //! The leader grows the set with the cluster, replaces failed voters, and shrinks the set when no
 //! replacement is available. Nodes can therefore fail one after another without loss of the quorum,
-//! until two remain. Three voters become fewer only when an operator removes one of them from the
-//! cluster. A *spare* is a live non-voter that could become a voter.
+//! until two remain. Three voters become fewer only when one of them is retired. A *spare* is a
+//! live non-voter that could become a voter.
 //!
 //! A failed voter is removed only after its replacement has become a voter (three voters, then
 //! four, then three). Until then the failed voter may return and vote, which matters if another
 //! voter has failed undetected. It is removed first only if there is no replacement.
+//!
+//! A node is *retired* before it is removed from the cluster or demoted: it leaves the voter set,
+//! after its replacement has joined if there is one. The leader never removes itself. It hands over
+//! instead, and its successor retires it.
 //!
 //! Each step adds or removes one voter. A step must be committed (accepted by a majority of the new
 //! set) before the next one starts. A step that is not committed soon, or before the lease ends, is
@@ -41,6 +45,18 @@ use std::time::Duration;
 const SPARES_PER_ROUND: usize = 4;
 /// The smallest number of voters that tolerates the failure of one.
 const MIN_FAULT_TOLERANT_VOTERS: usize = 3;
+/// How long a node must have been alive before it can replace a retiring voter, for which an
+/// operator is waiting. It is not zero, so that a new node's trial has a deadline in the future.
+const SUCCESSOR_ADMIT_AFTER: Duration = Duration::from_millis(1);
+
+/// The request to move one node out of the voter set. See [`Lease::retire`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Retirement {
+    /// The retiring node, which may be the leader.
+    pub node: NodeId,
+    /// Until this time, the leader waits for a spare to accept its trial.
+    pub wait_for_spare_until: MonoTime,
+}
 
 /// Lets the caller delay changes of the voter set. See [`Lease::forbid_changes`].
 #[derive(Debug, Clone)]
@@ -71,7 +87,8 @@ impl ChangeGate {
         self.is_open = true;
     }
 
-    fn record_change(&mut self) {
+    /// Records that the voter set has a new id, so that an earlier permission no longer applies.
+    pub fn record_change(&mut self) {
         if self.closes_after_change {
             self.is_open = false;
         }
@@ -152,19 +169,46 @@ impl ReconfigPlanner<'_> {
         voters.filter(move |node| *node != me)
     }
 
-    /// Returns true if `node` was removed from the cluster or demoted, or is presumed to be.
+    /// Returns true if `node` was removed from the cluster or demoted.
     fn is_removed(&self, node: NodeId) -> bool {
-        if self.members.is_excluded(node) || self.members.departed.contains(&node) {
-            return true;
-        }
+        self.members.is_excluded(node)
+    }
 
-        // The last three voters need proof of their removal.
-        if self.is_minimal() {
+    fn is_retiring(&self, node: NodeId) -> bool {
+        let retirement = self.leading.retirement;
+        retirement.is_some_and(|retirement| retirement.node == node)
+    }
+
+    /// Returns the retirement of a node that is still a voter.
+    fn pending_retirement(&self) -> Option<Retirement> {
+        let retirement = self.leading.retirement;
+        retirement.filter(|retirement| self.is_voter(retirement.node))
+    }
+
+    /// Returns true if a retiring voter should be replaced before it leaves the set. A retiring
+    /// leader needs only a successor, which then decides that.
+    fn retirement_needs_spare(&self) -> bool {
+        match self.pending_retirement() {
+            None => false,
+            Some(retirement) if retirement.node == self.me => self.voter_count() == 1,
+            Some(_) => self.voter_count() <= self.target(),
+        }
+    }
+
+    /// Returns true if the leader is retiring, and the responsive voters can elect another one.
+    fn can_hand_over(&self) -> bool {
+        if !self.is_retiring(self.me) {
             return false;
         }
 
-        // Otherwise, a node that is not a known member and stays silent is presumed removed.
-        !self.members.contains(node) && self.silence(node) >= self.timeouts.replace_after
+        let successors: Vec<NodeId> = self
+            .other_voters()
+            .filter(|node| self.is_responsive(*node) && self.members.may_be_up(*node))
+            .collect();
+        !successors.is_empty()
+            && self
+                .voter_set
+                .is_majority(successors.iter().chain([&self.me]))
     }
 
     /// Returns true if the set tolerates the failure of one voter.
@@ -196,14 +240,16 @@ impl ReconfigPlanner<'_> {
     }
 
     /// Returns the cluster size that determines the number of voters. It includes nodes that are
-    /// suspect, briefly stopped or only recently down, and voters that are not known members yet.
+    /// suspect, briefly stopped or only recently down, and voters that are not known members yet. It
+    /// excludes a retiring node.
     fn stable_cluster_size(&self) -> usize {
         let members = self.members.all().filter(|node| !self.is_dead(*node));
         let unknown_voters = self
             .other_voters()
             .filter(|node| !self.members.contains(*node) && !self.is_removed(*node));
 
-        members.count() + unknown_voters.count()
+        let nodes = members.chain(unknown_voters);
+        nodes.filter(|node| !self.is_retiring(*node)).count()
     }
 
     /// Returns the desired number of voters. Failures never reduce it below three, because a single
@@ -220,7 +266,9 @@ impl ReconfigPlanner<'_> {
 
     /// Returns how long a node must have been alive before it is tried as a voter.
     fn admit_after(&self) -> Duration {
-        if self.is_fault_tolerant() {
+        if self.retirement_needs_spare() {
+            SUCCESSOR_ADMIT_AFTER.min(self.timeouts.bootstrap_admit_after)
+        } else if self.is_fault_tolerant() {
             self.timeouts.admit_after
         } else {
             self.timeouts.bootstrap_admit_after
@@ -238,11 +286,33 @@ impl ReconfigPlanner<'_> {
             .min()
     }
 
+    /// Returns when a new spare becomes eligible or the wait for a spare ends. Applies only while a
+    /// voter is retiring or there are fewer than three voters.
+    fn next_urgent_time(&self) -> Option<MonoTime> {
+        if !self.needs_spares() {
+            return None;
+        }
+
+        let retirement = self.pending_retirement();
+        if retirement.is_none() && self.is_fault_tolerant() {
+            return None;
+        }
+
+        let end_of_wait = retirement
+            .map(|retirement| retirement.wait_for_spare_until)
+            .filter(|at| *at > self.now);
+        end_of_wait
+            .into_iter()
+            .chain(self.next_admission_time())
+            .min()
+    }
+
     /// Returns the non-voters that have been alive for long enough to be tried as voters.
     fn spares(&self) -> impl Iterator<Item = NodeId> {
         let min_age = self.admit_after();
         self.members.all().filter(move |node| {
             !self.is_voter(*node)
+                && !self.is_retiring(*node)
                 && self
                     .members
                     .has_been(*node, Liveness::Alive, min_age, self.now)
@@ -258,6 +328,7 @@ impl ReconfigPlanner<'_> {
     /// Returns true if spares should be tried.
     fn needs_spares(&self) -> bool {
         self.voter_count() < self.target()
+            || self.retirement_needs_spare()
             || self
                 .other_voters()
                 .any(|voter| self.may_need_replacement(voter))
@@ -302,15 +373,48 @@ impl ReconfigPlanner<'_> {
             return None;
         }
 
-        let step = self
-            .drop_removed_voter()
-            .or_else(|| self.grow_to_odd_size())
-            .or_else(|| self.replace_failed_voter())
-            .or_else(|| self.resize())?;
-        self.keeps_quorum(step).then_some(step)
+        let step = match self.pending_retirement() {
+            Some(retirement) => self.retire_voter(retirement),
+            None => self
+                .drop_removed_voter()
+                .or_else(|| self.grow_to_odd_size())
+                .or_else(|| self.replace_failed_voter())
+                .or_else(|| self.resize()),
+        };
+        step.filter(|step| self.keeps_quorum(*step))
     }
 
-    /// A removed node can never vote again, so there is no reason to wait for its replacement.
+    /// Returns the next step towards a set without the retiring voter.
+    fn retire_voter(&self, retirement: Retirement) -> Option<Step> {
+        if self.retirement_needs_spare() {
+            if let Some(step) = self.add_verified_spare() {
+                return Some(step);
+            }
+
+            let has_untried_spare = self.spares().next().is_some();
+            if has_untried_spare && self.now < retirement.wait_for_spare_until {
+                return None;
+            }
+        }
+
+        // The leader hands over instead.
+        if retirement.node == self.me {
+            return None;
+        }
+
+        let removal = Step::Remove(retirement.node);
+        if self.keeps_quorum(removal) {
+            return Some(removal);
+        }
+
+        // The majority depends on the retiring voter, so a failed voter has to leave first.
+        self.other_voters()
+            .find(|voter| self.may_need_replacement(*voter))
+            .map(Step::Remove)
+    }
+
+    /// A set from a restored disk may list a removed node. That node can never vote again, so there
+    /// is no reason to wait for its replacement.
     fn drop_removed_voter(&self) -> Option<Step> {
         let removed = self.other_voters().find(|node| self.is_removed(*node))?;
         Some(Step::Remove(removed))
@@ -383,6 +487,52 @@ impl ReconfigPlanner<'_> {
 }
 
 impl Lease {
+    /// Moves `node` out of the voter set and keeps it out, so that it can be removed or demoted.
+    /// `None` ends that. Only the leader retires nodes, and it forgets the request when it steps
+    /// down. Repeating a request has no effect.
+    ///
+    /// If `node` is the leader, it hands over to another voter, which must then retire it.
+    pub fn retire(&mut self, node: Option<NodeId>, now: MonoTime) {
+        let trial_time = self.jitter.optional_delay(self.timing.resend_interval());
+        let Some(leading) = self.leading() else {
+            return;
+        };
+        if leading.retirement.map(|retirement| retirement.node) == node {
+            return;
+        }
+
+        leading.retirement = node.map(|node| Retirement {
+            node,
+            wait_for_spare_until: now + trial_time,
+        });
+        if self.reconfigure(now) {
+            return;
+        }
+
+        // Try the spares now, and not only with the next renewal.
+        let planner = self.reconfig_planner(now);
+        if planner.is_some_and(|planner| planner.retirement_needs_spare()) {
+            self.propose(now);
+        }
+    }
+
+    /// Returns true if this node is the leader, and `node` is not in its committed voter set. No
+    /// later leader is then elected by a set with `node`, unless a leader adds it again.
+    pub fn is_retired(&self, node: NodeId) -> bool {
+        self.committed_voter_set()
+            .is_some_and(|voter_set| !voter_set.voters.contains(&node))
+    }
+
+    /// Returns true if this node is the leader, and is to hand over.
+    pub(super) fn is_retiring(&self) -> bool {
+        let Role::Leading(leading) = &self.role else {
+            return false;
+        };
+
+        let retirement = leading.retirement;
+        retirement.is_some_and(|retirement| retirement.node == self.me)
+    }
+
     /// Returns the planner if this node is proposing.
     fn reconfig_planner(&self, now: MonoTime) -> Option<ReconfigPlanner<'_>> {
         let Role::Leading(leading) = &self.role else {
@@ -412,7 +562,7 @@ impl Lease {
     }
 
     /// Starts the next reconfiguration step, or reverts one that was not committed in time. Returns
-    /// true if it sent a proposal.
+    /// true if it sent a proposal or handed over.
     pub(super) fn reconfigure(&mut self, now: MonoTime) -> bool {
         let Role::Leading(leading) = &self.role else {
             return false;
@@ -437,24 +587,39 @@ impl Lease {
             return false;
         }
 
+        if self.hand_over_if_retiring(now) {
+            return true;
+        }
+
         let has_proposed = self.start_next_step(now);
         if !has_proposed {
-            self.schedule_early_trial(now);
+            self.schedule_early_renewal(now);
         }
         has_proposed
     }
 
-    /// Moves the next renewal forward to the moment at which a new spare becomes eligible. Applies
-    /// only while there are fewer than three voters.
-    fn schedule_early_trial(&mut self, now: MonoTime) {
-        let Some(planner) = self.reconfig_planner(now) else {
-            return;
-        };
-        if planner.is_fault_tolerant() || !planner.needs_spares() {
-            return;
+    /// Releases the lease of a retiring leader once another voter can be elected. Returns true if it
+    /// did.
+    fn hand_over_if_retiring(&mut self, now: MonoTime) -> bool {
+        let planner = self.reconfig_planner(now);
+        if !planner.is_some_and(|planner| planner.can_hand_over()) {
+            return false;
         }
 
-        if let Some(at) = planner.next_admission_time()
+        // With an entry that only it has, this node would refuse every successor.
+        if self.log.own.last != self.log.own.applied {
+            return false;
+        }
+
+        self.campaign.awaits_successor = true;
+        self.hand_over(now);
+        true
+    }
+
+    /// Moves the next renewal forward if the next step is urgent and waits only for time to pass.
+    fn schedule_early_renewal(&mut self, now: MonoTime) {
+        let planner = self.reconfig_planner(now);
+        if let Some(at) = planner.and_then(|planner| planner.next_urgent_time())
             && let Some(leading) = self.leading()
         {
             leading.renew_at = leading.renew_at.min(at);
@@ -488,7 +653,6 @@ impl Lease {
             since: now,
             previous: Some(previous),
         };
-        self.change_gate.record_change();
         self.change_voter_set(voters, change, now);
         true
     }

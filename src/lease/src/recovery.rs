@@ -23,6 +23,13 @@
 //! its own promise, or its disk is known to be restored, it also makes no promise until every grant
 //! that it may have forgotten has expired.
 //!
+//! A restored disk may also lack log entries that this voter acknowledged. The voter therefore keeps
+//! a *log floor*, and promises no candidate whose log is behind it, including itself. The floor is
+//! the highest reported applied position. That entry is committed, so every majority has a voter
+//! that reaches the floor, and an ordinary restart cannot prevent an election. If the disk is known
+//! to be restored, the floor also covers the other voters' uncommitted entries, because they may
+//! have been committed with this voter's lost copy.
+//!
 //! A change of the voter set needs only a majority of the new set. A sole voter, or one of two that
 //! has removed the other, can therefore have changed the set without any other voter that the disk
 //! lists. With such a *small* set, the node queries all members.
@@ -33,7 +40,8 @@
 //! *generation*. In short, a grant is a voter's time-limited vote for the lease, and a generation
 //! is one run of the agent.
 
-use super::{DurableState, Lease, is_valid_voter_set};
+use super::{DurableState, Lease, LogState, is_valid_voter_set};
+use peer_model::command_log::LogPosition;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::Term;
@@ -74,6 +82,8 @@ pub(super) struct RecoveryResponse {
     pub promised: Term,
     /// The progress of the node's own recovery.
     pub state: RecoveryState,
+    /// The positions of the node's log.
+    pub log: LogState,
 }
 
 impl Recovery {
@@ -95,6 +105,25 @@ impl Recovery {
             .map(|response| response.promised)
             .max()
             .unwrap_or(Term::ZERO)
+    }
+
+    /// Returns the highest reported applied position, and the node that reported it.
+    fn highest_applied(&self) -> Option<(LogPosition, NodeId)> {
+        let responses = self.responses.iter();
+        responses
+            .map(|(node, response)| (response.log.applied, *node))
+            .max()
+    }
+
+    /// Returns the highest last position that a voter has reported. A non-voter's uncommitted
+    /// entries do not count: it cannot be elected, and no other node can fetch them.
+    fn highest_last(&self, voter_set: &VoterSet) -> LogPosition {
+        self.responses
+            .iter()
+            .filter(|(node, _)| voter_set.voters.contains(node))
+            .map(|(_, response)| response.log.last)
+            .max()
+            .unwrap_or(LogPosition::START)
     }
 
     /// Returns the time of the next query or, if earlier and allowed, of the disk fallback.
@@ -221,7 +250,7 @@ impl Lease {
     /// Records that the disk was restored from a snapshot: peers have writes that this node lost.
     ///
     /// If the last recovery ended by trusting the disk, the node steps down and recovers again.
-    /// A recovery that other voters confirmed stays valid, because it did not rely on the disk.
+    /// A recovery that other voters confirmed stays valid, but the log floor rises.
     pub fn on_disk_restored(&mut self, now: MonoTime) {
         if self.disk_unverified {
             self.disk_unverified = false;
@@ -234,6 +263,22 @@ impl Lease {
             self.durable.restored = true;
             self.save();
         }
+
+        if !self.is_recovering() && self.raise_log_floor(self.log.floor_if_restored) {
+            self.save();
+            self.step_down(now);
+        }
+    }
+
+    /// Raises the log floor to `position`, unless this node's own log already requires as much of a
+    /// candidate. Returns true if it did. The caller must then call [`Self::save`].
+    fn raise_log_floor(&mut self, position: LogPosition) -> bool {
+        if position <= self.required_log() {
+            return false;
+        }
+
+        self.durable.log_floor = position;
+        true
     }
 
     pub(super) fn start_recovery(&mut self, now: MonoTime) {
@@ -313,6 +358,8 @@ impl Lease {
             promised,
             voter_set: self.durable.voter_set.clone(),
             state,
+            applied: self.log.own.applied,
+            last: self.log.own.last,
         };
         self.send(from, response);
     }
@@ -321,9 +368,8 @@ impl Lease {
         &mut self,
         from: NodeId,
         nonce: u64,
-        promised: Term,
+        mut response: RecoveryResponse,
         voter_set: VoterSet,
-        state: RecoveryState,
         now: MonoTime,
     ) {
         let Some(recovery) = &mut self.recovery else {
@@ -333,13 +379,15 @@ impl Lease {
             return;
         }
 
-        let response = RecoveryResponse {
-            promised: promised.max(voter_set.id.term),
-            state,
-        };
+        // A forced recovery has given up the entries that only the older epoch has.
+        if voter_set.id.epoch < self.durable.voter_set.id.epoch {
+            response.log = LogState::EMPTY;
+        }
+
+        response.promised = response.promised.max(voter_set.id.term);
         recovery.responses.insert(from, response);
         // This node's next campaign must use a higher round.
-        self.observe_round(promised.round);
+        self.observe_round(response.promised.round);
 
         if voter_set.id > self.durable.voter_set.id && is_valid_voter_set(&voter_set) {
             self.adopt(voter_set);
@@ -396,7 +444,18 @@ impl Lease {
         let raises_min_ballot = highest_promise > self.durable.min_ballot();
         self.durable.promise_floor = self.durable.promise_floor.max(highest_promise);
         self.durable.restored = false;
-        if raises_min_ballot || was_restored {
+
+        // It may have lost entries that it acknowledged.
+        let highest_applied = recovery.highest_applied();
+        let mut log_floor = highest_applied.map_or(LogPosition::START, |(position, _)| position);
+        self.log.floor_source = highest_applied.map(|(_, node)| node);
+        self.log.floor_if_restored = log_floor.max(recovery.highest_last(&self.durable.voter_set));
+        if was_restored {
+            log_floor = self.log.floor_if_restored;
+        }
+        let raises_log_floor = self.raise_log_floor(log_floor);
+
+        if raises_min_ballot || raises_log_floor || was_restored {
             self.save();
         }
 

@@ -19,7 +19,7 @@
 //! permit*, *data key* and *canary release*.
 
 use super::codec;
-use crate::command_log::LogMessage;
+use crate::command_log::{LogMessage, LogPosition};
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::record::{LogId, Record, RevisionId, Term};
 use crate::sealed::DataKey;
@@ -316,6 +316,8 @@ pub enum LeaseMessage {
         ballot: Term,
         /// The candidate's voter set.
         voter_set: VoterSet,
+        /// The position of the last entry in the candidate's command log.
+        last: LogPosition,
     },
     /// Phase 1 response: the voter will not accept a lower ballot.
     Promise {
@@ -372,6 +374,10 @@ pub enum LeaseMessage {
         voter_set: VoterSet,
         /// The progress of the sender's own recovery.
         state: RecoveryState,
+        /// The position of the last entry that the sender has applied from the command log.
+        applied: LogPosition,
+        /// The position of the last entry in the sender's command log.
+        last: LogPosition,
     },
     /// Compact form of `Propose`, for a voter that already has the voter set. The ballot and the
     /// voter set's term both consist of `round` and the sender's id. A voter with a different voter
@@ -381,7 +387,7 @@ pub enum LeaseMessage {
         round: u64,
         /// Proposal number, which the response repeats.
         seq: u64,
-        /// Epoch of the voter set.
+        /// Number of the voter set's epoch.
         epoch: u32,
         /// Version of the voter set within the term.
         version: u32,
@@ -392,6 +398,13 @@ pub enum LeaseMessage {
         round: u64,
         /// Number of the accepted proposal.
         seq: u64,
+    },
+    /// Rejection: the candidate's command log may lack a committed entry.
+    LogBehind {
+        /// The refused ballot.
+        ballot: Term,
+        /// The position that the candidate's log must reach.
+        required: LogPosition,
     },
 }
 
