@@ -1,0 +1,84 @@
+//! The link between the lease, which elects the leader, and the command log.
+//!
+//! Together they form Raft, with the lease as its election. The voter set is not part of the log's
+//! protocol: the lease versions it, as in MongoDB's reconfiguration (Schultz, Zhou, Dardik and
+//! Tripakis, "Design and Analysis of a Logless Dynamic Reconfiguration Protocol", 2021).
+//!
+//! Invariants, which hold with any clocks:
+//!
+//! - A voter stores no entry of a term below its promise, and promises no candidate whose log is
+//!   behind its own.
+//! - The voter set changes only after a majority of the current set has stored an entry of the
+//!   leader's term, and with it all committed entries.
+//!
+//! The core and the model checker both use these functions.
+
+use peer_lease::{Lease, LogState};
+use peer_log::{Election, Leadership, Log};
+use peer_model::ids::NodeId;
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::time::MonoTime;
+use peer_model::voter_set::VoterSet;
+
+/// Exchanges state between the lease and the log. Call it before and after passing a message or a
+/// deadline to either of them. `leader` is the best guess of the current leader.
+pub fn synchronize(lease: &mut Lease, log: &mut Log, leader: Option<NodeId>, now: MonoTime) {
+    // The lease goes first, because the log's state can end its leadership.
+    let state = LogState {
+        last: log.last(),
+        applied: log.applied(),
+    };
+    lease.observe_log_term(log.term(), now);
+    lease.set_log(state, now);
+
+    let leadership = lease.elected_term().map(|term| Leadership {
+        term,
+        voter_set: lease.voter_set().clone(),
+    });
+    let election = Election {
+        fence: lease.fence(),
+        may_vote: lease.may_vote(),
+        leadership,
+        leader,
+    };
+    log.set_election(election, now);
+
+    // Without this, a candidate that is behind would have to wait for anti-entropy.
+    if let Some(node) = lease.take_log_source() {
+        log.synchronize_with(node, now);
+    }
+}
+
+/// Returns the voter set that the leader must record in an entry now, before it appends any other.
+/// The first entry of every term is such an entry.
+pub fn unrecorded_voter_set<'a>(lease: &'a Lease, log: &Log) -> Option<&'a VoterSet> {
+    if !log.can_append() {
+        return None;
+    }
+
+    let voter_set = lease.committed_voter_set()?;
+    (!is_recorded(voter_set, lease, log)).then_some(voter_set)
+}
+
+/// Returns true if the log permits the next change of the voter set (R6). The caller then calls
+/// [`Lease::allow_changes`].
+pub fn may_change_voters(lease: &Lease, log: &Log) -> bool {
+    let Some(voter_set) = lease.committed_voter_set() else {
+        return false;
+    };
+
+    is_recorded(voter_set, lease, log) || is_injected(Bug::VoterChangeBeforeCommit)
+}
+
+/// Returns true if a majority of the leader's `voter_set` has stored the entry that records it.
+fn is_recorded(voter_set: &VoterSet, lease: &Lease, log: &Log) -> bool {
+    if log.committed_under() != Some(voter_set.id) {
+        return false;
+    }
+
+    // An entry from before the lease committed the set does not record it, even if that set has
+    // committed the entry.
+    lease
+        .log_at_voter_set_commit()
+        .is_some_and(|position| log.applied() > position)
+}
