@@ -6,14 +6,14 @@
 //! The harness guarantees only what the real caller does: a send waits for all earlier writes. A
 //! run is fully determined by its seed.
 
-use super::{DurableState, Lease, Output, ReconfigTimeouts, Timing};
+use super::{DurableState, Lease, LogState, Output, ReconfigTimeouts, Timing};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::invariants::majorities_intersect;
 use peer_model::node::Liveness;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
-use peer_model::voter_set::{VoterSet, VoterSetId};
+use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
 use peer_model::wire::message::LeaseMessage;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
@@ -68,6 +68,8 @@ pub struct Node {
     pub lease: Option<Lease>,
     /// The state that is durable on disk.
     pub disk: DurableState,
+    /// The positions of the command log. Only the test changes them.
+    log: LogState,
     /// Earlier contents of the disk, oldest first.
     snapshots: Vec<DurableState>,
     /// True if the node was removed from the cluster.
@@ -210,7 +212,7 @@ impl World {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let initial_voters = VoterSet {
             id: VoterSetId {
-                epoch: 0,
+                epoch: Epoch::FIRST,
                 term: Term::ZERO,
                 version: 0,
             },
@@ -220,6 +222,7 @@ impl World {
             id: node_id(index),
             lease: None,
             disk: DurableState::new(initial_voters.clone()),
+            log: LogState::EMPTY,
             snapshots: Vec::new(),
             removed: false,
             generation: 0,
@@ -283,7 +286,7 @@ impl World {
         let is_first_start = node.generation == 0;
         node.generation += 1;
         (node.booted_at, node.booted_local) = (now, offset);
-        let lease = Lease::new(
+        let mut lease = Lease::new(
             node.id,
             timing,
             node.disk.clone(),
@@ -291,6 +294,7 @@ impl World {
             seed,
             MonoTime(offset),
         );
+        lease.set_log(node.log, MonoTime(offset));
         node.lease = Some(lease.with_reconfig_timeouts(reconfig_timeouts));
         self.update_membership(index);
         self.schedule_membership_updates();
@@ -348,6 +352,16 @@ impl World {
     pub fn remove(&mut self, index: usize) {
         self.crash(index);
         self.nodes[index].removed = true;
+
+        for other in 0..self.nodes.len() {
+            self.call(other, |lease, now| lease.forget_voter(node_id(index), now));
+        }
+    }
+
+    /// Sets the positions of the node's command log, which survive a restart.
+    pub fn set_log(&mut self, index: usize, log: LogState) {
+        self.nodes[index].log = log;
+        self.call(index, |lease, now| lease.set_log(log, now));
     }
 
     /// Partitions the nodes in `side` from all others.

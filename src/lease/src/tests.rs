@@ -1,6 +1,10 @@
 //! Tests of the lease protocol: random faults, injected bugs and fixed scenarios.
 //!
 //! Most of them run on the discrete-event harness, which checks the invariants after every event.
+
+mod log_rules;
+mod retirement;
+
 use super::harness::{Conditions, MS, SECOND, World, node_id, timing};
 use super::*;
 use peer_model::injected_bugs::inject_in_thread;
@@ -24,7 +28,7 @@ fn world_with_fast_reconfig(seed: u64, size: usize, voters: usize) -> World {
 fn inject_fault(world: &mut World) {
     let size = world.nodes.len();
     let victim = world.rng.random_range(0..size);
-    match world.rng.random_range(0..15) {
+    match world.rng.random_range(0..17) {
         0..=1 => world.crash(victim),
         2..=4 => {
             // The restart is so quick that the other nodes may not detect it.
@@ -45,6 +49,16 @@ fn inject_fault(world: &mut World) {
         12 => {
             let duration = world.rng.random_range(SECOND..6 * SECOND);
             world.pause(victim, duration);
+        }
+        13..=14 => {
+            if let Some(leader) = world.leader() {
+                world.call(leader, |lease, now| {
+                    lease.retire(Some(node_id(victim)), now)
+                });
+                let duration = world.rng.random_range(MS..SECOND);
+                world.run(duration);
+                world.call(leader, |lease, now| lease.retire(None, now));
+            }
         }
         _ => {
             world.call(victim, Lease::release);
@@ -236,6 +250,8 @@ fn recovery_of_restored_voter_does_not_wait_for_removed_voter() {
         promised: Term::ZERO,
         voter_set,
         state: RecoveryState::Recovered,
+        applied: LogPosition::START,
+        last: LogPosition::START,
     };
     lease.handle(other, response, now);
     assert!(lease.is_recovering(), "the third voter has not responded");
@@ -411,7 +427,7 @@ fn reusing_voter_set_id_commits_voter_set_twice() {
 fn candidate_keeps_preempted_ballot() -> bool {
     let [me, other, third] = [1, 2, 3].map(NodeId::from_u128);
     let id = VoterSetId {
-        epoch: 0,
+        epoch: Epoch::FIRST,
         term: Term::ZERO,
         version: 0,
     };
@@ -440,6 +456,7 @@ fn candidate_keeps_preempted_ballot() -> bool {
         LeaseMessage::Prepare {
             ballot,
             voter_set: first.clone(),
+            last: LogPosition::START,
         },
         now,
     );
@@ -676,7 +693,7 @@ fn every_node_reports_current_leader() {
     let expected = Some((node_id(leader), term));
     let latest = world.checker.committed.last().unwrap().clone();
     for index in 0..6 {
-        // A non-voter learns the leader from the replicated voter set.
+        // A non-voter learns the leader from the recorded voter set.
         world.call(index, |lease, now| {
             lease.learn_voter_set(latest.clone(), now)
         });
@@ -925,11 +942,9 @@ fn forced_recovery_elects_leader_after_quorum_loss() {
         None,
         "automatic recovery without a quorum would be unsafe"
     );
-    world.call(3, |lease, now| {
-        lease.force_recover([node_id(3), node_id(4)].into(), now)
-    });
-    let leader = expect_leader(&mut world, 5 * SECOND);
-    assert!([3, 4].contains(&leader));
+    world.call(3, Lease::force_recover);
+    let leader = expect_leader(&mut world, 100 * MS);
+    assert_eq!(leader, 3);
     // The old majority returns and adopts the voter set with the higher epoch.
     for node in [0, 1, 2] {
         world.start(node);
@@ -938,47 +953,61 @@ fn forced_recovery_elects_leader_after_quorum_loss() {
     let epochs: BTreeSet<u32> = world
         .nodes
         .iter()
-        .map(|n| n.disk.voter_set.id.epoch)
+        .map(|n| n.disk.voter_set.id.epoch.number)
         .collect();
     assert_eq!(epochs, [1].into());
     assert_eq!(world.leader(), Some(leader));
 }
 
-/// Regression test for a violation of L1 (simulator profile `one`, seed 30516, 600 s). The sole
-/// voter was removed while it held the lease, and its successor acquired the lease before the old
-/// leader learned of the removal.
 #[test]
-fn successor_of_removed_sole_voter_waits_for_lease_expiry() {
-    let [me, removed] = [1, 2].map(NodeId::from_u128);
-    let mut lease = Lease::new(
-        me,
-        timing(),
-        DurableState::new(VoterSet::initial(removed)),
-        true,
-        1,
-        MonoTime(0),
-    );
-    let started_at = MonoTime(SECOND);
-    lease.replace_removed_voters(started_at);
-    let mut now = started_at;
-    while lease.held_term(now).is_none() {
-        while let Some(output) = lease.poll_output() {
-            if let Output::Send { to, message } = output {
-                assert_eq!(to, me);
-                lease.handle(me, message, now);
-            }
-        }
-        if lease.held_term(now).is_none() {
-            now = lease.deadline().unwrap();
-            lease.handle_deadline(now);
-        }
+fn leader_of_older_epoch_steps_down_when_it_meets_new_epoch() {
+    for seed in 0..10 {
+        let mut world = World::all_up(seed, 3, 3);
+        let old = expect_leader(&mut world, 2 * SECOND);
+        let recovered = (old + 1) % 3;
+        world.partition(&[recovered]);
+        world.run(5 * SECOND);
+
+        // The recovered node must not campaign, because the harness does not allow two leaders.
+        world.call(recovered, |lease, now| {
+            lease.force_recover(now);
+            lease.release(now);
+        });
+        world.heal();
+
+        // The next renewal, or a resend of the last one, reaches the recovered node.
+        assert!(world.run_until(1_400 * MS, |w| w.leader().is_none()));
+        world.call(old, |lease, _| {
+            assert_eq!(lease.voter_set().id.epoch.node, node_id(recovered));
+        });
     }
-    assert!(now.since(started_at) >= timing().grant_duration, "{now:?}");
-    assert!(
-        now.since(started_at) < 2 * timing().grant_duration,
-        "{now:?}"
-    );
-    assert_eq!(lease.voter_set().voters, BTreeSet::from([me]));
+}
+
+#[test]
+fn leader_with_higher_ballot_steps_down_for_proposal_of_new_epoch() {
+    let mut world = World::new(1, 2, 1);
+    world.start(0);
+    expect_leader(&mut world, SECOND);
+
+    let other = node_id(1);
+    let ballot = Term {
+        round: 0,
+        node: other,
+    };
+    let mut voter_set = VoterSet::initial(other);
+    voter_set.id.epoch = Epoch {
+        number: 1,
+        node: other,
+    };
+    let proposal = LeaseMessage::Propose {
+        ballot,
+        seq: 1,
+        voter_set,
+    };
+    world.call(0, |lease, now| lease.handle(other, proposal, now));
+
+    assert_eq!(world.leader(), None);
+    assert!(!world.run_until(10 * SECOND, |w| w.leader().is_some()));
 }
 
 #[test]
@@ -1003,6 +1032,7 @@ fn foreign_ballots_and_invalid_messages_are_ignored() {
         LeaseMessage::Prepare {
             ballot,
             voter_set: voter_set.clone(),
+            last: LogPosition::START,
         },
         MonoTime(1),
     );
@@ -1021,12 +1051,19 @@ fn foreign_ballots_and_invalid_messages_are_ignored() {
     };
     lease.handle(
         other,
-        LeaseMessage::Prepare { ballot, voter_set },
+        LeaseMessage::Prepare {
+            ballot,
+            voter_set,
+            last: LogPosition::START,
+        },
         MonoTime(1),
     );
     let empty_set = VoterSet {
         id: VoterSetId {
-            epoch: 7,
+            epoch: Epoch {
+                number: 7,
+                node: other,
+            },
             term: ballot,
             version: 0,
         },
