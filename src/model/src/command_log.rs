@@ -76,4 +76,160 @@ pub struct Decision {
 
 /// A message of the command log's protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum LogMessage {}
+pub enum LogMessage {
+    /// Sent by the leader to the voters, which store the entries.
+    Append(Append),
+    /// Response to `Append`: the sender's disk has the leader's log up to `position`.
+    Appended {
+        /// The leader's term.
+        term: LeaderTerm,
+        /// The last entry of the `Append`.
+        position: LogPosition,
+    },
+
+    /// Sent to the leader, which decides the command unless it was decided before.
+    Submit {
+        /// The command's id.
+        id: CommandId,
+        /// No entry up to this index decides the command.
+        since: u64,
+        /// The encoded command.
+        #[serde(with = "serde_bytes")]
+        command: Vec<u8>,
+    },
+    /// Requests the position of the last committed entry from the leader.
+    BarrierRequest(Nonce),
+    /// Response to `BarrierRequest`.
+    BarrierResponse {
+        /// The request's nonce.
+        nonce: Nonce,
+        /// No later entry was committed when the request arrived.
+        committed: LogPosition,
+    },
+    /// Sent by the leader to the voters, to check that no later leader has been elected.
+    Confirm {
+        /// The leader's term.
+        term: LeaderTerm,
+        /// Counts the checks of this term.
+        round: u64,
+    },
+    /// Response to `Confirm`: the sender has promised no higher term.
+    Confirmed {
+        /// The leader's term.
+        term: LeaderTerm,
+        /// The round of the `Confirm`.
+        round: u64,
+    },
+
+    /// Requests the committed entries that the sender lacks. The response is `Committed` or
+    /// `Snapshot`, or another `Fetch` if the receiver is the one that is behind.
+    Fetch {
+        /// The last entry that the sender has applied.
+        after: LogPosition,
+        /// True if the sender's disk has that entry.
+        is_durable: bool,
+    },
+    /// Committed entries. Any full node may send them.
+    Committed {
+        /// The entries. There are none if the message only announces a position.
+        batch: Batch,
+        /// True if the sender has further committed entries, which the receiver must fetch.
+        has_more: bool,
+        /// True if the receiver must respond with a durable `Fetch`. A sole voter sets it, to
+        /// learn that a second disk has the entries.
+        wants_ack: bool,
+    },
+    /// One page of a snapshot, for a node that lacks more entries than the sender has kept.
+    Snapshot(SnapshotPage),
+    /// Requests a further page of a snapshot.
+    SnapshotRequest {
+        /// The snapshot's checksum.
+        checksum: u64,
+        /// The page's number.
+        number: u32,
+    },
+
+    /// Requests the receiver's uncommitted entries, before a forced recovery.
+    SuffixRequest {
+        /// Identifies the recovery.
+        nonce: Nonce,
+        /// The last entry of the previous response, or the start of the log.
+        after: LogPosition,
+    },
+    /// Response to `SuffixRequest`.
+    SuffixResponse {
+        /// The request's nonce.
+        nonce: Nonce,
+        /// The last entry that the sender has applied.
+        committed: LogPosition,
+        /// The last entry that the sender has.
+        last: LogPosition,
+        /// As many of the uncommitted entries as fit in a message.
+        batch: Batch,
+    },
+}
+
+/// Consecutive entries of one log.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Batch {
+    /// The position before the first entry.
+    pub previous: LogPosition,
+    /// The entries.
+    pub entries: Vec<Entry>,
+}
+
+impl Batch {
+    /// Returns the position of the last entry, or `previous` if there are no entries.
+    pub fn end(&self) -> LogPosition {
+        self.entries
+            .last()
+            .map_or(self.previous, |entry| entry.position)
+    }
+}
+
+/// The leader's request to store uncommitted entries.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Append {
+    /// The leader's term.
+    pub term: LeaderTerm,
+    /// The last entry that the leader has applied.
+    pub committed: LogPosition,
+    /// The entries. They follow `committed`, unless they need more than one message.
+    pub batch: Batch,
+}
+
+/// Matches a response to its request. A node never uses one nonce for two requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Nonce {
+    /// A random number that identifies one run of the agent.
+    pub run: u64,
+    /// Counts the requests of that run.
+    pub sequence: u64,
+}
+
+/// A part of the state that results from all entries up to a position.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SnapshotPage {
+    /// The last entry that the snapshot includes.
+    pub position: LogPosition,
+    /// A hash of the whole snapshot. It keeps the pages of different snapshots apart.
+    pub checksum: u64,
+    /// This page's number. The first page has the number 0.
+    pub number: u32,
+    /// The number of pages.
+    pub count: u32,
+    /// A part of the replies to recent commands, oldest first.
+    pub replies: Vec<StoredReply>,
+    /// A part of the encoded state. `None` if the replies need more pages than the state.
+    #[serde(with = "serde_bytes")]
+    pub state: Option<Vec<u8>>,
+}
+
+/// The reply to a command whose entry is committed.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct StoredReply {
+    /// The index of the entry.
+    pub index: u64,
+    /// The command and its reply.
+    pub decision: Decision,
+}
