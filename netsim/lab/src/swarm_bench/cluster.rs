@@ -77,6 +77,11 @@ impl<'l> Cluster<'l> {
         request_json(&self.socket(), "POST", path, Some(body))
     }
 
+    /// Sends a DELETE request.
+    pub fn delete(&self, path: &str) -> Result<()> {
+        request(&self.socket(), "DELETE", path, None).map(drop)
+    }
+
     /// Polls until `condition` holds and returns the time waited. An error from `condition` counts
     /// as false. Fails after `timeout`.
     pub fn wait_until(
@@ -301,7 +306,7 @@ impl<'l> Cluster<'l> {
     /// Removes a service and returns the time until no container runs on any engine.
     pub fn remove(&self, name: &str) -> Result<Duration> {
         let started_at = Instant::now();
-        request(&self.socket(), "DELETE", &format!("/services/{name}"), None)?;
+        self.delete(&format!("/services/{name}"))?;
         self.wait_container_count(0)?;
         Ok(started_at.elapsed())
     }

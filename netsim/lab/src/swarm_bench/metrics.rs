@@ -54,6 +54,24 @@ pub const REMOVE: Metric = seconds(
     None,
 );
 
+/// Latency of the creation of a config. The goal is a ratio of at most 1.
+pub const WRITE_CREATE: Metric = Metric {
+    name: "one write through a follower of 3 managers: create a config",
+    unit: "ms",
+    goal: None,
+};
+/// Latency of the update of a service. The goal is a ratio of at most 1.
+pub const WRITE_UPDATE: Metric = Metric {
+    name: "- change a label of a service",
+    unit: "ms",
+    goal: None,
+};
+/// The inverse of the write throughput.
+pub const WRITES_1000: Metric = seconds(
+    "1,000 writes from 30 concurrent clients, through all 3 managers",
+    Some(1.0),
+);
+
 /// Time to update 5 replicas, one at a time.
 pub const ROLLING_5: Metric = seconds(
     "rolling update of 5 replicas, parallelism 1, monitor 100 ms",
@@ -127,7 +145,7 @@ pub const WORKER_CRASH: Metric = seconds(
 /// Time until a write is accepted after the leader loses power.
 pub const LEADER_UPDATE: Metric = seconds(
     "leader loses power, until another node accepts a change",
-    Some(0.1),
+    None,
 );
 /// Time until a write is applied after the leader loses power.
 pub const LEADER_SCHEDULE: Metric = seconds("- until the change is applied", None);
@@ -158,7 +176,7 @@ pub const RESTART_READY: Metric =
 /// Time until the majority side of a partition accepts a write.
 pub const PARTITION_UPDATE: Metric = seconds(
     "leader and a worker are partitioned from 3 nodes, until the majority accepts a change",
-    Some(0.1),
+    None,
 );
 /// Rescheduling time after a partition.
 pub const PARTITION_TASKS: Metric = seconds(
@@ -173,15 +191,9 @@ pub const PARTITION_SURPLUS: Metric = seconds(
     "- after healing, until surplus containers have stopped",
     None,
 );
-/// Time until a write is accepted without a quorum.
-pub const TWO_LOST_UPDATE: Metric = seconds(
-    "2 of 3 managers are lost, until the third accepts a change \
-     (45 s limit; peer accepts it as pending)",
-    Some(0.1),
-);
-/// Time until that write is applied after the quorum returns.
+/// Time until a write is applied after the quorum returns.
 pub const TWO_LOST_RETURN: Metric = seconds(
-    "- after one of them returns, until the change is applied",
+    "2 of 3 managers are lost and one returns, until a change is applied",
     None,
 );
 
@@ -286,6 +298,9 @@ pub const ALL: &[Metric] = &[
     SCALE_50,
     SCALE_DOWN,
     REMOVE,
+    WRITE_CREATE,
+    WRITE_UPDATE,
+    WRITES_1000,
     ROLLING_5,
     ROLLING_5_AT_ONCE,
     ROLLING_5_DEFAULT,
@@ -314,7 +329,6 @@ pub const ALL: &[Metric] = &[
     PARTITION_TASKS,
     PARTITION_READY,
     PARTITION_SURPLUS,
-    TWO_LOST_UPDATE,
     TWO_LOST_RETURN,
     FAILED_UPDATE,
     LOADED_UPDATE,

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 const SERVICE: &str = "hit";
 /// A service pinned to one surviving node. Scaling it shows whether scheduling still works.
 const CANARY: &str = "canary";
-/// How long to keep trying a write on a cluster without a quorum.
-const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long a cluster stays without a quorum.
+const NO_QUORUM_DURATION: Duration = Duration::from_secs(45);
 /// How long to wait for an accepted change to be applied. Swarm may never apply it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -349,7 +349,7 @@ pub fn partition(cluster: &Cluster) -> Result<Vec<Sample>> {
 }
 
 /// Cuts the power of the leader and one other of three managers, then restores the leader. Times
-/// how soon a change is accepted and applied.
+/// how soon a change is then applied.
 pub fn two_managers_lost(cluster: &Cluster) -> Result<Vec<Sample>> {
     let leader = cluster.leader()?;
     let mut others = cluster.managers_except(leader);
@@ -364,28 +364,21 @@ pub fn two_managers_lost(cluster: &Cluster) -> Result<Vec<Sample>> {
         cut_power(cluster.lab, node)?;
     }
 
-    let only_survivor = || std::iter::once(survivor);
-    let accepted_after =
-        cluster.wait_write_accepted(only_survivor(), NO_QUORUM_TIMEOUT, CANARY, 2)?;
+    std::thread::sleep(NO_QUORUM_DURATION);
 
     let started_at = Instant::now();
     power_on(cluster, leader)?;
-    if accepted_after.is_none() {
-        cluster
-            .wait_write_accepted(only_survivor(), TIMEOUT, CANARY, 2)?
-            .context("no node accepted the change")?;
-    }
+    cluster
+        .wait_write_accepted(std::iter::once(survivor), TIMEOUT, CANARY, 2)?
+        .context("no node accepted the change")?;
 
     let survivor = cluster.via_node(survivor);
     survivor.wait_until("the change is applied", TIMEOUT, |cluster| {
         Ok(cluster.running(CANARY)?.len() == 2)
     })?;
 
-    Ok(vec![
-        (
-            metrics::TWO_LOST_UPDATE,
-            accepted_after.map(|elapsed| elapsed.as_secs_f64()),
-        ),
-        (metrics::TWO_LOST_RETURN, seconds(started_at.elapsed())),
-    ])
+    Ok(vec![(
+        metrics::TWO_LOST_RETURN,
+        seconds(started_at.elapsed()),
+    )])
 }

@@ -4,9 +4,11 @@ mod create;
 mod faults;
 mod overhead;
 mod update;
+mod writes;
 
 use super::cluster::{Cluster, TIMEOUT};
 use super::metrics::Sample;
+use super::orchestrator::MANAGERS;
 use anyhow::Result;
 use std::time::Duration;
 
@@ -53,6 +55,10 @@ pub const ALL: &[Step] = &[
     step("commands", update::commands),
     step("drain", faults::drain),
     step("requests", overhead::requests),
+    Step {
+        nodes: MANAGERS,
+        ..step("writes", writes::writes)
+    },
     destructive_step("worker-power", 5, faults::worker_power),
     destructive_step("worker-engine", 5, faults::worker_engine),
     destructive_step("worker-crash", 5, faults::worker_crash),

@@ -1,7 +1,7 @@
-//! The directory, process group and network namespace of one benchmark cluster.
+//! The directory, process group and network namespace of a cluster on loopback.
 //!
 //! A watchdog kills the process group and removes the directory when its standard input closes. The
-//! kernel closes that pipe however the benchmark ends, so no agent outlives it.
+//! kernel closes that pipe however this process ends, so no agent outlives it.
 
 use crate::process::{search_path, sh_ok};
 use anyhow::{Context, Result, ensure};
