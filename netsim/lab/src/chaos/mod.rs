@@ -17,7 +17,7 @@ mod traces;
 
 pub(super) use self::clients::request;
 pub(super) use self::engines::LIST_RUNNING;
-pub(super) use self::event_log::EventLog;
+pub(super) use self::event_log::{EventLog, locked};
 pub(super) use self::harness::{Harness, TIMEOUT};
 pub use self::operators::CommandCounts;
 pub(super) use self::operators::{CommandMix, CommandOutcome, SERVICES, marker_service_args};
@@ -207,11 +207,7 @@ fn summary(
     fault_count: usize,
     passed: bool,
 ) -> String {
-    let CommandCounts {
-        accepted,
-        pending,
-        rejected,
-    } = harness.operators.counts();
+    let CommandCounts { accepted, rejected } = harness.operators.counts();
     let verdict = if passed {
         "ALL INVARIANTS HELD"
     } else {
@@ -220,7 +216,7 @@ fn summary(
 
     format!(
         "seed {seed}: {fault_count} faults in {seconds} s; \
-         operators: {accepted} acknowledged, {pending} pending, {rejected} rejected; \
+         operators: {accepted} acknowledged, {rejected} rejected; \
          clients: {succeeded} requests succeeded, {failed} failed during faults; \
          {terms} terms; {polls} engine polls; {planned_stops} planned stops checked; \
          {writes} acknowledged writes; converged within {slowest:.1} s{growth}{hung_engines}\n\

@@ -33,12 +33,10 @@ const MAX_REPLICAS: u64 = 5;
 pub struct Operators {
     /// Number of acknowledged commands.
     accepted: AtomicU64,
-    /// Number of commands that were accepted as pending.
-    pending: AtomicU64,
     /// Number of commands that failed.
     rejected: AtomicU64,
-    /// Names of zero-replica services that exist only to detect lost writes. Includes acknowledged
-    /// writes and pending writes, which are on the disk of the node that received them.
+    /// Names of zero-replica services that exist only to detect lost writes. The creation of each
+    /// was acknowledged.
     pub marker_services: Mutex<BTreeSet<String>>,
     /// The number in the name of the next marker service.
     next_marker: AtomicU64,
@@ -60,8 +58,6 @@ pub enum CommandMix {
 pub struct CommandCounts {
     /// Commands that were acknowledged.
     pub accepted: u64,
-    /// Commands that were accepted as pending.
-    pub pending: u64,
     /// Commands that failed or timed out.
     pub rejected: u64,
 }
@@ -71,8 +67,6 @@ pub struct CommandCounts {
 pub enum CommandOutcome {
     /// The write was acknowledged.
     Accepted,
-    /// The command succeeded, with a warning that the write has not reached a quorum.
-    Pending,
     /// The command failed or timed out.
     Rejected,
 }
@@ -133,7 +127,6 @@ impl Operators {
     pub fn counts(&self) -> CommandCounts {
         CommandCounts {
             accepted: self.accepted.load(Ordering::Relaxed),
-            pending: self.pending.load(Ordering::Relaxed),
             rejected: self.rejected.load(Ordering::Relaxed),
         }
     }
@@ -171,9 +164,9 @@ impl Operators {
             };
             let outcome = self.execute(lab, events, node, &args);
 
-            // A marker service whose creation was acknowledged or pending must never be lost.
+            // A marker service whose creation was acknowledged must never be lost.
             let marker = args.into_iter().find(|arg| arg.starts_with(MARKER_PREFIX));
-            if outcome != CommandOutcome::Rejected
+            if outcome == CommandOutcome::Accepted
                 && let Some(marker) = marker
             {
                 locked(&self.marker_services).insert(marker);
@@ -194,12 +187,10 @@ impl Operators {
         let (outcome, stderr) = match output {
             Ok(output) => {
                 let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-                let outcome = if !output.status.success() {
-                    CommandOutcome::Rejected
-                } else if stderr.contains("pending") {
-                    CommandOutcome::Pending
-                } else {
+                let outcome = if output.status.success() {
                     CommandOutcome::Accepted
+                } else {
+                    CommandOutcome::Rejected
                 };
                 (outcome, stderr)
             }
@@ -208,7 +199,6 @@ impl Operators {
 
         let (count, label) = match outcome {
             CommandOutcome::Accepted => (&self.accepted, "ok"),
-            CommandOutcome::Pending => (&self.pending, "pending"),
             CommandOutcome::Rejected => (&self.rejected, "rejected"),
         };
         count.fetch_add(1, Ordering::Relaxed);

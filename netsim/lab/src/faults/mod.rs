@@ -43,7 +43,7 @@ pub enum Scenario {
     Loss,
     /// Make a node leave and join as a new node repeatedly
     Joins,
-    /// Power off two of three nodes; a pending change must be applied when they return
+    /// Power off two of three nodes; the third must keep serving and refuse changes
     Quorum,
     /// Partition two of five nodes; both sides must keep serving and merge afterwards
     Minority,
@@ -242,7 +242,7 @@ fn run_and_check(
 pub fn table(results: &[ScenarioResult], seed: u64) -> String {
     let mut table = format!(
         "| scenario (seed {seed}) | description | requests succeeded / failed during faults \
-         | commands acknowledged / pending / rejected | converged after | violations |\n\
+         | commands acknowledged / rejected | converged after | violations |\n\
          |---|---|---|---|---|---|\n"
     );
     for result in results {
@@ -253,11 +253,7 @@ pub fn table(results: &[ScenarioResult], seed: u64) -> String {
 }
 
 fn table_row(result: &ScenarioResult) -> String {
-    let CommandCounts {
-        accepted,
-        pending,
-        rejected,
-    } = result.commands;
+    let CommandCounts { accepted, rejected } = result.commands;
     let violations = if result.violations.is_empty() {
         "none".to_owned()
     } else {
@@ -265,7 +261,7 @@ fn table_row(result: &ScenarioResult) -> String {
     };
 
     format!(
-        "| {} | {} | {} / {} | {accepted} / {pending} / {rejected} | {:.1} s | {violations} |",
+        "| {} | {} | {} / {} | {accepted} / {rejected} | {:.1} s | {violations} |",
         result.scenario.name(),
         result.description,
         result.succeeded,
@@ -287,7 +283,6 @@ mod tests {
             failed: 1,
             commands: CommandCounts {
                 accepted: 24,
-                pending: 2,
                 rejected: 3,
             },
             convergence_time: Duration::from_millis(4_240),
@@ -302,7 +297,7 @@ mod tests {
         assert!(lines[0].starts_with("| scenario (seed 7) |"), "{table}");
         assert_eq!(
             lines[2],
-            "| disk-full | the disk of n5 full for 12 s | 2003 / 1 | 24 / 2 / 3 | 4.2 s | none |"
+            "| disk-full | the disk of n5 full for 12 s | 2003 / 1 | 24 / 3 | 4.2 s | none |"
         );
         assert!(lines[3].ends_with("| 4.2 s | 1 |"), "{table}");
         let cells = |line: &str| line.matches('|').count();

@@ -4,7 +4,7 @@ use crate::chaos::{
     CommandMix, CommandOutcome, Harness, LIST_RUNNING, SERVICES, TIMEOUT, marker_service_args,
     request,
 };
-use crate::{Lab, http, image, wait_until};
+use crate::{Lab, http, wait_until};
 use anyhow::{Context, Result, ensure};
 use netsim::rng::Rng;
 use std::collections::BTreeSet;
@@ -16,9 +16,9 @@ use std::time::Duration;
 const LOSS_PERCENTAGES: [u32; 2] = [5, 20];
 const FAULT_DURATION: Duration = Duration::from_secs(12);
 const ONE_WAY_PARTITIONS: usize = 4;
-/// The service that is created on the minority side of a partition.
+/// The service whose creation a node without a quorum must refuse.
 const MINORITY_SERVICE: &str = "of-the-few";
-/// The service that is created on the majority side of a partition.
+/// The service that is created through a node with a quorum.
 const MAJORITY_SERVICE: &str = "of-the-many";
 
 /// Drops a share of all packets between nodes, then creates several one-way partitions.
@@ -62,7 +62,7 @@ pub fn loss(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
 }
 
 /// Powers off two of three nodes. The survivor must keep serving, restart a crashed container, and
-/// accept a change as pending. The change must be applied when the quorum returns.
+/// refuse a change. That change must not appear when the quorum returns.
 pub fn quorum(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     let lab = harness.lab;
     let survivor = 1 + rng.index(3);
@@ -95,9 +95,7 @@ pub fn quorum(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     })?;
     wait_serving(&[survivor])?;
 
-    let (service, _) = SERVICES[0];
-    update_without_quorum(harness, survivor, service)?;
-
+    check_write_refused(harness, survivor)?;
     check_local_restart(harness, survivor)?;
 
     for node in &powered_off {
@@ -107,49 +105,17 @@ pub fn quorum(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
         harness.injector.mark_available(*node);
     }
     harness.events.log("all", "power is back");
-    wait_until("the pending change is applied", TIMEOUT, || {
-        is_updated(lab, survivor, service)
-    })?;
+    harness.wait_ready()?;
+    check_write_accepted(harness, survivor)?;
+    wait_only_accepted_write(lab)?;
 
     let description = "two of three nodes powered off: the third kept serving, \
-                       restarted a crashed container and accepted an update that was applied later";
+                       restarted a crashed container and refused a change";
     Ok(description.to_owned())
 }
 
-/// Updates a service to image 2 through a node without a quorum. Fails unless the write is pending.
-fn update_without_quorum(harness: &Harness<'_>, node: usize, service: &str) -> Result<()> {
-    let image = image("2");
-    let args = ["service", "update", "-d", "-q", "--image", &image, service].map(str::to_owned);
-
-    let outcome = harness
-        .operators
-        .execute(harness.lab, harness.events, node, &args);
-    ensure!(
-        outcome == CommandOutcome::Pending,
-        "n{node} has no quorum, so the change should be pending, but was {outcome:?}"
-    );
-    Ok(())
-}
-
-/// Returns true if `node` lists exactly three tasks of the service, and all of them run image 2.
-fn is_updated(lab: &Lab, node: usize, service: &str) -> bool {
-    let args = [
-        "service",
-        "ps",
-        "--filter",
-        "desired-state=running",
-        "--format",
-        "{{.Image}} {{.CurrentState}}",
-        service,
-    ];
-    let tasks = lab.peer_ok(node, &args).unwrap_or_default();
-
-    let runs_new_image = |line: &str| line.contains("greeter:2") && line.contains(" Running");
-    tasks.lines().count() == 3 && tasks.lines().all(runs_new_image)
-}
-
-/// Partitions two of five nodes from the rest. Both sides must keep serving and accept a change,
-/// and both changes must survive the merge.
+/// Partitions two of five nodes from the rest. Both sides must keep serving, and only the
+/// majority may accept a change.
 pub fn minority(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     let lab = harness.lab;
     let first = rng.index(5);
@@ -186,57 +152,63 @@ pub fn minority(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
         Ok(())
     })?;
 
-    write_on_both_sides(harness, minority[0], majority[0])?;
+    check_write_refused(harness, minority[0])?;
+    check_write_accepted(harness, majority[0])?;
     check_local_restart(harness, minority[0])?;
 
     lab.heal()?;
     harness.events.log("net", "partition healed");
     harness.wait_ready()?;
-    wait_until("every node has the changes of both sides", TIMEOUT, || {
-        (1..=5).all(|node| has_changes_of_both_sides(lab, node))
-    })?;
+    wait_only_accepted_write(lab)?;
 
     Ok(format!(
         "n{} and n{} partitioned from three nodes: \
-         both sides kept serving and accepted a change, then merged",
+         both sides kept serving, and only the majority accepted a change",
         minority[0], minority[1]
     ))
 }
 
-/// Creates a service on each side of the partition. Only the majority may acknowledge its write.
-fn write_on_both_sides(
-    harness: &Harness<'_>,
-    minority_node: usize,
-    majority_node: usize,
-) -> Result<()> {
-    let Harness {
-        lab,
-        events,
-        operators,
-        ..
-    } = harness;
-    let minority_args = marker_service_args(MINORITY_SERVICE);
-    let majority_args = marker_service_args(MAJORITY_SERVICE);
-
-    let outcomes = (
-        operators.execute(lab, events, minority_node, &minority_args),
-        operators.execute(lab, events, majority_node, &majority_args),
-    );
+/// Tries to create [`MINORITY_SERVICE`] through a node without a quorum. The command must fail.
+fn check_write_refused(harness: &Harness<'_>, node: usize) -> Result<()> {
     ensure!(
-        outcomes == (CommandOutcome::Pending, CommandOutcome::Accepted),
-        "expected a pending write on the minority side and an accepted one on the majority side, \
-         got {outcomes:?}"
+        create_service(harness, node, MINORITY_SERVICE) == CommandOutcome::Rejected,
+        "n{node} accepted a change although it has no quorum"
     );
     Ok(())
 }
 
-/// Returns true if `node` lists both services that [`write_on_both_sides`] created.
-fn has_changes_of_both_sides(lab: &Lab, node: usize) -> bool {
-    let listed = lab
-        .peer_ok(node, &["service", "ls", "--format", "{{.Name}}"])
-        .unwrap_or_default();
-    let is_listed = |name: &str| listed.lines().any(|line| line == name);
-    is_listed(MINORITY_SERVICE) && is_listed(MAJORITY_SERVICE)
+/// Creates [`MAJORITY_SERVICE`] through a node that has a quorum.
+fn check_write_accepted(harness: &Harness<'_>, node: usize) -> Result<()> {
+    ensure!(
+        create_service(harness, node, MAJORITY_SERVICE) == CommandOutcome::Accepted,
+        "n{node} refused a change although it has a quorum"
+    );
+    Ok(())
+}
+
+fn create_service(harness: &Harness<'_>, node: usize, name: &str) -> CommandOutcome {
+    let args = marker_service_args(name);
+    harness
+        .operators
+        .execute(harness.lab, harness.events, node, &args)
+}
+
+/// Waits until every node lists the accepted service. Fails if a node lists the refused one.
+fn wait_only_accepted_write(lab: &Lab) -> Result<()> {
+    for node in 1..=lab.config.nodes {
+        let mut names = String::new();
+        wait_until(&format!("n{node} has the accepted change"), TIMEOUT, || {
+            let listed = lab.peer_ok(node, &["service", "ls", "--format", "{{.Name}}"]);
+            names = listed.unwrap_or_default();
+            names.contains(MAJORITY_SERVICE)
+        })?;
+
+        ensure!(
+            !names.contains(MINORITY_SERVICE),
+            "n{node} has applied a change that was refused"
+        );
+    }
+    Ok(())
 }
 
 /// Waits until each of `nodes` serves every permanent service.

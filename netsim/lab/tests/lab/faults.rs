@@ -297,34 +297,23 @@ fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
     let mut written = Vec::new();
     for (round, victims) in [[1, 2], [2, 4], [5, 3], [4, 1]].into_iter().enumerate() {
         let receiver = victims[0];
-        // The node may have just restarted. Until it reconnects, it can accept a write only as
-        // pending.
+        // The node may have just restarted, and needs a quorum to accept a write.
         cluster.wait_ready(receiver, 5);
         cluster.wait_voters(receiver, 5);
 
-        let mut name = String::new();
-        let mut tries = 0;
-        cluster.wait_until(receiver, "a write is acknowledged", || {
-            name = format!("written{round}-{tries}");
-            tries += 1;
-            let create = [
-                "service",
-                "create",
-                "-d",
-                "--replicas",
-                "0",
-                "--name",
-                &name,
-                &image("1"),
-            ];
-            let output = cluster.try_peer(receiver, &create);
-            let warned = String::from_utf8_lossy(&output.stderr).contains("pending");
-            assert!(
-                output.status.success() && (warned || output.stderr.is_empty()),
-                "{output:?}"
-            );
-            !warned
-        });
+        let name = format!("written{round}");
+        let image = image("1");
+        let create = [
+            "service",
+            "create",
+            "-d",
+            "--replicas",
+            "0",
+            "--name",
+            &name,
+            &image,
+        ];
+        cluster.lab.peer_ok(receiver, &create).unwrap();
 
         // Immediately after the acknowledgement, kill the receiving node and one other. All five
         // nodes are voters.
