@@ -202,5 +202,10 @@ CHECKS = [
     Check("long/lab-mixed-engines", check_mixed_engines, (PROGRAMS,)),
     Check("long/lab-faults", lab("faults"), (PROGRAMS,)),
     Check("long/lab-chaos", lab("chaos", "--minutes=4", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
+    Check(
+        "long/lab-consistency",
+        lab("consistency", "--rounds=6", f"--seed={FRESH_SEED}"),
+        (PROGRAMS,),
+    ),
     Check("bench/tunnel", ignored_tests("peer-tunnel", "benchmark", profile="dist")),
 ]

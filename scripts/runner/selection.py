@@ -21,6 +21,7 @@ GATE = [
     "lab/mesh::no_request_fails_while_*",
     "lab/faults::update_continues_when_leader_is_killed",
     "lab/faults::acknowledged_write_*",
+    "lab/consistency::*",
 ]
 
 # Exceptions from the patterns above. These tests run only if a rule below adds them.

@@ -5,6 +5,7 @@
 
 use super::bench::{self, BenchConfig};
 use super::chaos::{self, ChaosConfig};
+use super::consistency::{self, ConsistencyConfig};
 use super::faults::{self, FaultsConfig, Scenario};
 use super::load::faults::{self as mesh_faults, Fault};
 use super::load::scenarios::{self, LoadScenario, ScenarioConfig};
@@ -136,6 +137,9 @@ pub enum LabCommand {
     /// Run named fault scenarios under load and check the simulator's invariants (starts one lab
     /// per scenario)
     Faults(FaultsArgs),
+    /// Check that the API is linearizable and its replies are true under faults (needs neither root
+    /// nor Docker)
+    Consistency(ConsistencyArgs),
 }
 
 /// Arguments of `lab up`.
@@ -419,6 +423,26 @@ pub struct FaultsArgs {
     out: Option<PathBuf>,
 }
 
+/// Arguments of `lab consistency`.
+#[derive(Debug, clap::Args)]
+pub struct ConsistencyArgs {
+    /// Number of rounds, each with a new cluster and the next seed
+    #[arg(long, default_value_t = 1)]
+    rounds: u64,
+    /// Seed of the first round, for the cluster's size, the faults and the requests
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Faults in each round; any three include a kill, a partition and a pause
+    #[arg(long, default_value_t = 6)]
+    faults: usize,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, visible_alias = "binary", env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+    /// Save the history and the logs of each failed round in this directory
+    #[arg(long, default_value = "target/consistency")]
+    out: PathBuf,
+}
+
 /// An orchestrator to compare peer with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Competitor {
@@ -463,6 +487,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         LabCommand::NetworkBench(args) => run_network_bench(dir, args),
         LabCommand::Chaos(args) => run_chaos(dir, args),
         LabCommand::Faults(args) => run_faults(dir, args),
+        LabCommand::Consistency(args) => run_consistency(&dir, args),
     }
 }
 
@@ -835,6 +860,34 @@ fn run_faults(dir: PathBuf, args: FaultsArgs) -> Result<()> {
 
     let violations: usize = results.iter().map(|result| result.violations.len()).sum();
     ensure!(violations == 0, "{violations} invariant violations");
+    Ok(())
+}
+
+/// Runs the consistency test. Its directory is beside `dir`, so that a lab can exist at the same
+/// time.
+fn run_consistency(dir: &Path, args: ConsistencyArgs) -> Result<()> {
+    let config = ConsistencyConfig {
+        dir: format!("{}-consistency-{}", dir.display(), std::process::id()).into(),
+        peer: std::path::absolute(peer_binary(args.peer)?)?,
+        faults: args.faults,
+        artifacts_dir: args.out,
+    };
+
+    let mut failed_seeds = Vec::new();
+    for round in 0..args.rounds {
+        let seed = args.seed.wrapping_add(round);
+        if !consistency::run_round(&config, seed)?.is_empty() {
+            failed_seeds.push(seed);
+        }
+    }
+
+    ensure!(
+        failed_seeds.is_empty(),
+        "{} of {} rounds failed, with the seeds {failed_seeds:?}",
+        failed_seeds.len(),
+        args.rounds
+    );
+    println!("No violation in {} rounds.", args.rounds);
     Ok(())
 }
 

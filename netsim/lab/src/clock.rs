@@ -52,8 +52,8 @@ impl NodeClock {
         Ok(self.open()?.write_all_at(&bytes, WALL_SECS_AT)?)
     }
 
-    /// Sets all clocks back by `pause`. The agent must be stopped, and must have been stopped for at
-    /// least that long. It then resumes like a virtual machine whose clocks did not advance.
+    /// Sets all clocks back by `pause`. The agent must have been stopped for at least that
+    /// long. It then resumes like a virtual machine whose clocks did not advance.
     pub fn hide_pause(&self, pause: Duration) -> Result<()> {
         let file = self.open()?;
         let mut bytes = [0; 8];

@@ -187,19 +187,34 @@ pub fn send(
     path: &str,
     body: &str,
 ) -> Result<Response> {
+    send_with_headers(timeout, socket, method, path, "", body)
+        .with_context(|| format!("{method} {path} at {}", socket.display()))
+}
+
+/// Like [`send`], with more header lines, each of which ends with CRLF. The error is of the kind
+/// [`FailureKind::Connect`] only if the server has received nothing.
+pub fn send_with_headers(
+    timeout: Duration,
+    socket: &Path,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> Result<Response, RequestError> {
     let request = format!(
         "{method} {path} HTTP/1.0\r\n\
          Host: lab\r\n\
          Content-Type: application/json\r\n\
          Content-Length: {}\r\n\
+         {headers}\
          \r\n\
          {body}",
         body.len()
     );
 
-    let describe = || format!("{method} {path} at {}", socket.display());
-    let mut stream = UnixStream::connect(socket).with_context(describe)?;
-    round_trip(&mut stream, &request, timeout).with_context(describe)
+    let mut stream = UnixStream::connect(socket)
+        .map_err(|error| RequestError::new(FailureKind::Connect, error))?;
+    round_trip(&mut stream, &request, timeout)
 }
 
 /// Like [`request`], but parses the body as JSON. An empty body becomes `Null`.

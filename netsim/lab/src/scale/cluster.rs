@@ -2,10 +2,10 @@
 
 use super::ScaleConfig;
 use super::agent_log::AgentLog;
-use super::sandbox::{Sandbox, Traffic};
 use crate::bench::cpu_s;
 use crate::http::request_json_with_timeout;
 use crate::process::sh;
+use crate::sandbox::{Sandbox, Traffic};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::fs;

@@ -1,22 +1,21 @@
 //! The scale benchmark (`lab scale`): many real agents on loopback, with the built-in engine.
 //!
 //! It needs neither root nor Docker. Every size gets a new cluster, and every row has a time limit.
-//! `membership` and `workload` contain the measurements, `cluster` runs the agents in a `sandbox`,
+//! `membership` and `workload` contain the measurements, `cluster` runs the agents in a sandbox,
 //! `agent_log` follows their progress, and `report` formats the results.
 
 mod agent_log;
 mod cluster;
 mod membership;
 mod report;
-mod sandbox;
 mod workload;
 
 pub use report::{Column, Report, Row, Table};
 
+use crate::sandbox::Sandbox;
 use anyhow::Result;
 use cluster::Cluster;
 use netsim::sim::scale::estimate;
-use sandbox::Sandbox;
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -15,6 +15,7 @@ mod book;
 mod canary;
 mod canary_kernel;
 mod chaos;
+mod consistency;
 mod demo_command;
 mod differential;
 mod disk_space;
