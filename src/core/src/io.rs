@@ -1,8 +1,8 @@
 //! Inputs and outputs of the core. The agent and the simulator (the *drivers*) use the same
 //! interface.
 //!
-//! The module holds only plain types. It re-exports the request errors, and imports nothing else
-//! from this crate.
+//! The module holds only plain types. It re-exports the request errors and the ticket, and imports
+//! nothing else from this crate.
 //!
 //! # Terms
 //!
@@ -20,15 +20,16 @@
 //!   The *router* connects the cluster networks, and applies the *network table*.
 //! - To *deregister* a task is to remove it from those tables on every node. It then *drains*: it
 //!   finishes its open connections before it is stopped.
-//! - A write is *pending* until the leader has confirmed it and a majority of the voters has it. A
-//!   node accepts writes without a quorum too, so a pending write can still lose to another write
-//!   that is based on the same version.
+//! - A *command* is a request that changes the cluster. The leader decides it, and it takes effect
+//!   once it is *committed*: a majority of the voters has it in the command log. A *barrier* waits
+//!   until this node has applied everything that was committed before.
 //! - `Version.Index` is Docker's version of an object. Here it is the hybrid time of its last
 //!   write.
 //!
 //! The [crate's documentation](crate#terms) defines the other terms.
 
 pub use crate::request_error::{AdmissionError, CanaryError, RequestError};
+pub use crate::ticket::{InvalidTicket, Ticket};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
 use peer_model::access::{ClientCertificate, UnsealedApiCa};
@@ -51,6 +52,7 @@ pub use peer_network::NetworkEvent;
 pub use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
 pub use peer_store::RecordAllocator;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -103,9 +105,9 @@ pub struct FirstBoot {
     pub initial_values: Vec<(Key, Value)>,
     /// The network settings of the new cluster, which must be valid. Ignored when joining.
     pub network_settings: NetworkSettings,
-    /// The node's initial availability.
+    /// The founder's initial availability. Ignored when joining.
     pub availability: Availability,
-    /// The node's initial labels.
+    /// The founder's initial labels. Ignored when joining.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -220,9 +222,20 @@ pub enum Event {
         id: RequestId,
         /// The requested operation.
         request: Request,
-        /// The client that the audit log names. Without one, the request gets no entry.
-        actor: Option<Actor>,
+        /// How the request is handled.
+        options: RequestOptions,
     },
+}
+
+/// The parts of an [`Event::Request`] that all operations share.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RequestOptions {
+    /// The client that the audit log names. Without one, the request gets no entry.
+    pub actor: Option<Actor>,
+    /// The client's id for the command. Without one, the core generates it.
+    pub ticket: Option<Ticket>,
+    /// True if the command is stored for later if the cluster has no quorum.
+    pub queue: bool,
 }
 
 /// An output of the core, which the driver must carry out.
@@ -363,14 +376,6 @@ pub enum Notice {
         /// The number of tasks to move.
         moves: usize,
     },
-    /// A pending write of this node was discarded, because another write of the same object took
-    /// effect without being based on it.
-    WriteConflict {
-        /// The `Version.Index` that the write's client received.
-        index: Hlc,
-        /// A description for the operator.
-        message: String,
-    },
     /// This node was removed from the cluster.
     Removed,
     /// A problem or its resolution, described for the operator.
@@ -378,7 +383,10 @@ pub enum Notice {
 }
 
 /// An operation requested by an operator. The core validates its contents.
-#[derive(Debug, Clone, PartialEq)]
+///
+/// Requests are forwarded to the leader in the encoding of [`peer_model::wire::codec`], so new
+/// variants must be added at the end, and existing ones never change.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     /// Creates a service.
     CreateService {
@@ -516,21 +524,12 @@ pub enum Request {
     },
     /// Invalidates all issued and standing tokens.
     RotateTokens,
-    /// Counts a use of a token that has a limit. Only the leader accepts this request. It must be
-    /// acknowledged before the node's [`Request::Admit`], so that no change of leader can admit a
-    /// node and lose the count. Repeating it for the same node counts no further use.
-    UseToken {
-        /// The public key of the token, whose secret the node has proven to have.
-        token: PublicKey,
-        /// The joining node.
-        node: NodeId,
-    },
-    /// Adds a node to the list of members. Only the leader accepts this request. It may be repeated
-    /// until the node has started.
+    /// Adds a node to the list of members. It also counts the use of a token that has a limit. It
+    /// may be repeated until the node has started.
     Admit(Box<Candidate>),
     /// Makes every node replace its signing key.
     RotateNodeKeys,
-    /// Makes the leader replace the cluster key.
+    /// Replaces the cluster key.
     RotateClusterKey,
     /// Replaces the metrics token, which invalidates the old token.
     RotateMetricsToken,
@@ -611,27 +610,40 @@ pub enum Request {
         /// The value, or `None` to delete the record.
         value: Option<RawValue>,
     },
-    /// Records in the audit log that the client makes a backup. The reply is pending if the cluster
-    /// has no quorum.
+    /// Records in the audit log that the client makes a backup. It needs no quorum.
     RecordBackup,
-    /// Records in the audit log that the client accesses a task's container. The reply is pending
-    /// if the cluster has no quorum.
+    /// Records in the audit log that the client accesses a task's container. It needs no
+    /// quorum.
     RecordContainerAccess {
         /// The kind of access.
         access: ContainerAccess,
         /// The name of the task's slot, such as `web.1`.
         slot: String,
     },
-    /// Forms a new voter set from the live nodes. Used when a majority of the voters is permanently
-    /// lost.
+    /// Makes this node the only voter, with the most up-to-date log of the reachable nodes. Used
+    /// when a majority of the voters is permanently lost. Changes nothing if there is a quorum.
     Recover,
     /// Shuts down gracefully, as on SIGTERM: releases the lease and notifies the other members.
     /// Containers keep running.
     Stop,
+    /// Ends this node's membership without a quorum: stops its containers, and then the agent. The
+    /// cluster still lists the node.
+    Abandon,
+    /// Waits until this node has applied every change that was committed before the request.
+    Barrier(BarrierKind),
+}
+
+/// The purpose of a [`Request::Barrier`], which determines how long it waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BarrierKind {
+    /// Precedes a read. Waits for [`limits::READ_BARRIER_TIMEOUT`], and only if a leader is known.
+    Read,
+    /// Precedes a command. Waits for [`limits::COMMIT_TIMEOUT`], which covers an election.
+    Write,
 }
 
 /// A node that requests to join.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
     /// The node's id.
     pub node: NodeId,
@@ -645,13 +657,14 @@ pub struct Candidate {
     pub source: IpAddr,
     /// The protocol versions that the node supports.
     pub protocol: VersionRange,
-    /// The node's initial availability. The leader writes it, because a worker may not change its
-    /// own spec.
+    /// The node's initial availability.
     pub availability: Availability,
+    /// The node's initial labels. Those of a worker are ignored, because labels attract tasks.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// A kind of access to a task's container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ContainerAccess {
     /// Reads its configuration, its processes or the attributes of a file.
     Inspect,
@@ -705,7 +718,7 @@ impl ContainerAccess {
 ///   volume.
 /// - `Bind` names the new node, with the token as the expected version. It fails if the hold has
 ///   ended meanwhile, because the copy may then be outdated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeChange {
     /// Stops the volume's tasks until the hold ends. The leader ends it if this agent stops, is
     /// demoted or becomes unreachable. Fails if the volume is already held.
@@ -723,8 +736,8 @@ pub enum VolumeChange {
 /// The result of a [`Request`].
 pub type Reply = Result<WriteReceipt, RequestError>;
 
-/// The result of an accepted request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The result of a request that took effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteReceipt {
     /// The id of the object that was created or changed.
     pub id: String,
@@ -732,36 +745,4 @@ pub struct WriteReceipt {
     pub index: Hlc,
     /// Warnings for the operator.
     pub warnings: Vec<Warning>,
-}
-
-impl WriteReceipt {
-    /// Returns the warning that the write is not committed yet, if any.
-    pub fn pending(&self) -> Option<&Warning> {
-        self.warnings
-            .iter()
-            .find(|warning| warning.code == WarningCode::Pending)
-    }
-}
-
-/// The replication progress of a write that a majority of the voters has not acknowledged. Displays
-/// as "pending: stored on 1 of 5 nodes".
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PendingNote {
-    /// The number of nodes that are known to have the write.
-    pub stored_on: usize,
-    /// The number of nodes in the cluster.
-    pub nodes: usize,
-}
-
-impl PendingNote {
-    /// Returns the text without the "pending: " prefix.
-    pub fn detail(&self) -> String {
-        format!("stored on {} of {} nodes", self.stored_on, self.nodes)
-    }
-}
-
-impl std::fmt::Display for PendingNote {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "pending: {}", self.detail())
-    }
 }

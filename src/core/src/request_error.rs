@@ -1,6 +1,6 @@
 //! The reasons why the core rejects an operator's request.
 //!
-//! Most modules return these types, so this module imports no other module of the crate.
+//! Most modules return these types, so this module imports only the ticket from this crate.
 //!
 //! The [crate's documentation](crate#terms) defines the terms, such as *full node*, *worker* and
 //! *voter*. In short, a full node has all rights, and a majority of the voters grants the *lease*
@@ -9,33 +9,35 @@
 //! An *object* is any resource of the API, except in variants with an `ObjectKind`, where it is a
 //! secret or config.
 
+use crate::ticket::Ticket;
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
-use peer_model::ids::{NodeId, PublicId, TokenId};
+use peer_model::ids::{CommandId, NodeId, PublicId, TokenId};
 use peer_model::limits::{self, MAX_MEMBERS};
 use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
 use peer_model::trust::{MAX_TOKEN_USES, TokenState};
 use peer_model::volume::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
-use peer_model::wire::version::Feature;
 use peer_network::allocator::SubnetError;
+use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
 const PORTS_FIELD: &str = "EndpointSpec.Ports";
 
-/// The reason why a request failed. Nothing was written, unless the variant's documentation states
+/// The reason why a request failed. Nothing was changed, unless the variant's documentation states
 /// otherwise.
 ///
+/// The command log stores refusals, so new variants must be added at the end.
+///
 /// The text is for the operator. Programs use the variant, or [`RequestError::code`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RequestError {
     /// The object, or a network that it refers to, does not exist.
     #[error("{} {} not found", .0.kind, .0.name)]
     NotFound(ResourceRef),
-    /// The name is taken. A concurrent write on another node may have taken the name.
+    /// The name is taken.
     #[error("{} {}{} already exists", .0.kind, name_prefix(&.0.kind), .0.name)]
     AlreadyExists(ResourceRef),
-    /// The request was based on a stale version, or it lost to a concurrent write. If it changed
-    /// several objects, the changes to the others may have taken effect.
+    /// The request was based on a stale version.
     #[error("update out of sequence")]
     OutOfSequence,
 
@@ -191,16 +193,6 @@ pub enum RequestError {
     /// The remaining full nodes could not elect a leader after the demotion. The text is Swarm's.
     #[error("can't remove member from the raft: this would result in a loss of quorum")]
     DemotionLosesQuorum,
-    /// Another node was requested to demote the only voter. Only that voter itself can end its
-    /// lease and pass on all of its writes to the next leader.
-    #[error(
-        "node {hostname} is the only voter, so only it can hand over the cluster: run this command \
-         on {hostname}"
-    )]
-    DemotesSoleVoter {
-        /// The voter's hostname.
-        hostname: String,
-    },
     /// This node is a worker, which can only leave or stop.
     #[error("this node is a worker and cannot change the cluster: run the command on a full node")]
     WorkerNode,
@@ -244,34 +236,41 @@ pub enum RequestError {
     },
     /// Some members do not support a feature that the request needs.
     #[error(
-        "{} needs protocol version {} on every node: upgrade peer on {}, or remove the nodes that \
-         will not return",
-        .feature.name, .feature.since, .nodes.join(", ")
+        "{feature} needs protocol version {since} on every node: upgrade peer on {}, or remove the \
+         nodes that will not return",
+        .nodes.join(", ")
     )]
     UpgradeRequired {
-        /// The feature.
-        feature: Feature,
+        /// The feature's name.
+        feature: String,
+        /// The protocol version that introduced it.
+        since: u16,
         /// The hostnames of those members, sorted.
         nodes: Vec<String>,
     },
     /// A joining node does not support a feature that the cluster uses.
     #[error(transparent)]
     OutdatedAgent(#[from] peer_model::wire::version::OutdatedAgent),
-    /// Recovery was requested although there is a quorum.
-    #[error("a majority of the voters is alive: there is nothing to recover")]
-    NothingToRecover,
 
     /// Removing the voter would leave the cluster without a quorum.
     #[error(
         "removing this node would leave only {alive} of {voters} voters alive, which is not a \
-         majority: restart the voters that are down, or remove them first; if a majority is \
-         permanently lost, run `peer cluster recover` first"
+         majority: restart the voters that are down, or remove them first"
     )]
     QuorumAtRisk {
         /// The number of live voters that would remain.
         alive: usize,
-        /// The size of the voter set.
+        /// The number of voters that would remain.
         voters: usize,
+    },
+    /// The node is still a voter, because too few other nodes responded to take over its vote.
+    #[error(
+        "node {hostname} is a voter, and the other nodes did not take over its vote in time: check \
+         `peer status`, and try again"
+    )]
+    VoterChangeTimedOut {
+        /// The node's hostname.
+        hostname: String,
     },
     /// This node is no longer a member.
     #[error("this node was removed from the cluster: use another node")]
@@ -302,24 +301,9 @@ pub enum RequestError {
     /// This node cannot seal a new value, or open a stored one.
     #[error(transparent)]
     KeyUnavailable(#[from] peer_crypto::SealError),
-    /// A node that has the cluster key was removed or demoted, and no new key is current yet.
-    #[error(
-        "new secrets, configs and environments cannot be stored until the cluster key is replaced, \
-         which needs a quorum: try again"
-    )]
-    KeyRotationDue,
     /// An earlier disk write failed, and the disk has not recovered.
     #[error("this node cannot write to its disk ({reason}): fix the disk or use another node")]
     DiskFailing {
-        /// The disk's error message.
-        reason: String,
-    },
-    /// The change is applied in memory but is not durable. It takes effect when the disk recovers.
-    #[error(
-        "change accepted but not saved: disk write failed ({reason}); it will be applied when the \
-         disk is writable"
-    )]
-    NotSaved {
         /// The disk's error message.
         reason: String,
     },
@@ -327,6 +311,50 @@ pub enum RequestError {
     /// have been written.
     #[error("the agent is stopping")]
     Stopping,
+    /// No leader with a quorum responded. The request was not sent, so it never takes effect.
+    #[error("{}", no_quorum_text(.missing, *.voters))]
+    NoQuorum {
+        /// The hostnames of the voters that this node cannot reach, sorted.
+        missing: Vec<String>,
+        /// The size of the voter set.
+        voters: usize,
+    },
+    /// The request was sent, but no decision arrived. The change may have taken effect, and may
+    /// still do so.
+    #[error(
+        "outcome unknown: the cluster did not confirm the change in time, and it may still take \
+         effect: check `peer status`, then repeat the request with the id {ticket}, which applies \
+         it at most once"
+    )]
+    OutcomeUnknown {
+        /// The ticket for a safe retry.
+        ticket: Ticket,
+    },
+    /// The cluster has no quorum, and this node has stored the request. It may take effect later.
+    #[error(
+        "the cluster has no quorum: the request is queued as {command}: see `peer queue ls` for \
+         its outcome"
+    )]
+    Queued {
+        /// The id of the queued command.
+        command: CommandId,
+    },
+    /// The request, or all records that it changes, exceed [`limits::MAX_ENTRY_BYTES`].
+    #[error(
+        "the change is too large: it takes {bytes} bytes, and the limit is {}: change fewer \
+         objects at once",
+        limits::MAX_ENTRY_BYTES
+    )]
+    ChangeTooLarge {
+        /// The encoded size.
+        bytes: usize,
+    },
+    /// The leader cannot decode the request, or it is not one that a leader decides.
+    #[error("the leader does not support this request: upgrade peer on every node")]
+    UnknownRequest,
+    /// The start of the text of a refusal that was too large to store.
+    #[error("{0}...")]
+    Abridged(String),
 }
 
 impl RequestError {
@@ -370,7 +398,11 @@ impl RequestError {
             | Self::IngressExists
             | Self::UpgradeRequired { .. }
             | Self::OutdatedAgent(_)
+            | Self::UnknownRequest
             | Self::VolumeHeld { .. } => ErrorCode::Conflict,
+            Self::NoQuorum { .. } => ErrorCode::NoQuorum,
+            Self::OutcomeUnknown { .. } => ErrorCode::OutcomeUnknown,
+            Self::Queued { .. } => ErrorCode::Queued,
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)
@@ -388,21 +420,20 @@ impl RequestError {
             | Self::RemovesLastFullNode { .. }
             | Self::DemotesLastFullNode
             | Self::DemotionLosesQuorum
-            | Self::DemotesSoleVoter { .. }
             | Self::IngressInUse { .. }
             | Self::NoIngress
             | Self::InvalidVolumeName
-            | Self::NothingToRecover => ErrorCode::InvalidArgument,
+            | Self::ChangeTooLarge { .. }
+            | Self::Abridged(_) => ErrorCode::InvalidArgument,
             Self::QuorumAtRisk { .. }
+            | Self::VoterChangeTimedOut { .. }
             | Self::NodeRemoved
             | Self::WorkerNode
             | Self::DuplicateNode { .. }
             | Self::SettingsMissing
             | Self::RevisionNotReplicated { .. }
             | Self::KeyUnavailable(_)
-            | Self::KeyRotationDue
             | Self::DiskFailing { .. }
-            | Self::NotSaved { .. }
             | Self::Stopping => ErrorCode::Unavailable,
         }
     }
@@ -412,7 +443,7 @@ impl RequestError {
         match self {
             Self::InvalidSpec(error) => Some(&error.field),
             Self::InvalidObject(error) => error.field(),
-            Self::Subnet(SubnetError::Spec(error)) => Some(error.field),
+            Self::Subnet(SubnetError::Spec(error)) => Some(&error.field),
             Self::ReferenceNotFound { kind, .. } => Some(references_field(*kind)),
             Self::PortInUse { .. } => Some(PORTS_FIELD),
             Self::ObjectRenamed => Some("Name"),
@@ -430,13 +461,10 @@ impl RequestError {
 }
 
 /// The reason why a node cannot be admitted, or a token cannot be issued or revoked.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum AdmissionError {
-    /// This node is not the leader, or has not caught up yet.
-    #[error("the cluster has no leader, so it cannot admit a node: run `peer status` on a member")]
-    NotLeader,
-    /// The cluster key is being replaced, or has not reached this node.
-    #[error("the cluster key is being replaced: try again")]
+    /// This node does not have the cluster key.
+    #[error("this node does not have the cluster key: try again, or use another full node")]
     KeyUnavailable,
     /// The cluster does not know the token.
     #[error(
@@ -470,7 +498,7 @@ impl AdmissionError {
     /// Returns the code that the API sends for this error.
     pub fn code(&self) -> ErrorCode {
         match self {
-            Self::NotLeader | Self::KeyUnavailable => ErrorCode::Unavailable,
+            Self::KeyUnavailable => ErrorCode::Unavailable,
             Self::TokenNotFound(_) => ErrorCode::NotFound,
             Self::NodeIdInUse(_) | Self::ClusterFull => ErrorCode::Conflict,
             Self::UnknownToken
@@ -482,7 +510,7 @@ impl AdmissionError {
 }
 
 /// The reason why a canary release cannot be promoted or aborted. The strings are service names.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum CanaryError {
     /// The latest rollout has no canary release. Also returned if the request has no release id,
     /// and the latest release has already ended.
@@ -509,6 +537,23 @@ pub enum CanaryError {
          {0}` to undo it"
     )]
     AlreadyPromoted(String),
+}
+
+/// Returns the text of [`RequestError::NoQuorum`], with the ways out.
+fn no_quorum_text(missing: &[String], voters: usize) -> String {
+    if missing.is_empty() {
+        return "no quorum: nothing was changed, because no leader responded in time: try again or \
+            use another node, and run `peer doctor` if it persists"
+            .to_owned();
+    }
+
+    format!(
+        "no quorum: nothing was changed, because this node cannot reach {} of {voters} voters ({}): \
+         start or reconnect them, or use a node that reaches them; if they are lost for good, run \
+         `peer cluster recover` on one surviving node",
+        missing.len(),
+        missing.join(", ")
+    )
 }
 
 /// Returns the text before the name in an "already exists" error. Docker adds this text only for

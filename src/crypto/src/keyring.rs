@@ -10,6 +10,7 @@
 use peer_model::sealed::{DataKey, DataKeyId, KeyId, Sealed};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::{hkdf, hmac};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ const VERSION: u8 = 1;
 const OLDER_KEYS_CONTEXT: &[u8] = b"older cluster keys";
 
 /// The reason why a value could not be sealed or opened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum SealError {
     /// This node is a worker, or its grant has not arrived.
     #[error("this node does not have the cluster key: try again, or use another full node")]

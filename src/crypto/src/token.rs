@@ -22,7 +22,7 @@ const CLIENT_PURPOSE: &str = "peer join client, version 1";
 const SERVER_PURPOSE: &str = "peer join server, version 1";
 
 /// The 128 random bits from which a token is derived. Only the token's issuer has them.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenSecret(pub [u8; 16]);
 
 /// The key with which a node proves that it has a token.

@@ -96,7 +96,7 @@ impl ApiCa {
 }
 
 /// An [`ApiCa`] with its key in plaintext.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnsealedApiCa {
     /// See [`ApiCa::cert_pem`].
     pub cert_pem: String,

@@ -142,7 +142,7 @@ impl NetworkSettings {
                 "direct ports are not encrypted: turn off either encryption or direct ports"
                     .to_owned();
             return Err(NetworkSpecError {
-                field: "DirectPorts",
+                field: "DirectPorts".to_owned(),
                 reason,
             });
         }
@@ -237,7 +237,7 @@ fn parse_pools(texts: &[String]) -> Result<Vec<Ipv4Net>, NetworkSpecError> {
 
 fn invalid_pool(reason: String) -> NetworkSpecError {
     NetworkSpecError {
-        field: "DefaultAddrPool",
+        field: "DefaultAddrPool".to_owned(),
         reason,
     }
 }
@@ -252,17 +252,17 @@ fn check_subnet_size(size: u32) -> Result<u8, NetworkSpecError> {
 
     let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
     Err(NetworkSpecError {
-        field: "SubnetSize",
+        field: "SubnetSize".to_owned(),
         reason: format!("expected a mask length from {shortest} to {longest}, found {size}"),
     })
 }
 
 /// An invalid field in a network's spec or in the [`NetworkSettings`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{field}: {reason}")]
 pub struct NetworkSpecError {
     /// The JSON path of the field.
-    pub field: &'static str,
+    pub field: String,
     /// What is wrong with it.
     pub reason: String,
 }
@@ -323,7 +323,7 @@ impl NetworkSpec {
     /// Fails if an address is malformed or outside its subnet.
     pub fn parse(spec_json: &str) -> Result<Self, NetworkSpecError> {
         let invalid = |reason| NetworkSpecError {
-            field: "IPAM.Config",
+            field: "IPAM.Config".to_owned(),
             reason,
         };
         let request: NetworkCreateRequest =

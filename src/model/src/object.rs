@@ -156,7 +156,7 @@ pub(crate) fn has_name_syntax(name: &str) -> bool {
 }
 
 /// The reason why [`parse_object_meta`] failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ObjectMetaError {
     /// The spec is not JSON, or its name or labels have the wrong type.
     #[error("invalid JSON: {reason}")]

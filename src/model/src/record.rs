@@ -209,8 +209,6 @@ pub enum Key {
     Admission(NodeId),
     /// An issued join token. Written by operators and by the leader.
     JoinToken(TokenId),
-    /// The lowest generation that the current cluster key must have. Written by operators.
-    KeyRotation,
     /// The cluster key that seals new values. Written by the leader.
     CurrentKey,
     /// One cluster key. The record is immutable. Written by the founder and by the leader.
@@ -303,8 +301,6 @@ pub enum Value {
     Admission(Admission),
     /// Value of [`Key::JoinToken`].
     JoinToken(JoinToken),
-    /// Value of [`Key::KeyRotation`].
-    KeyRotation(u64),
     /// Value of [`Key::CurrentKey`].
     CurrentKey(KeyId),
     /// Value of [`Key::ClusterKey`].
@@ -394,7 +390,6 @@ impl Record {
         let is_from_own_node = task.node == Some(self.stamp.author);
         task.is_provisional && is_from_own_node && self.stamp.term == Term::ZERO
     }
-
 }
 
 impl Key {
@@ -442,7 +437,6 @@ impl Key {
             | (Key::VoterSet, Value::VoterSet(_))
             | (Key::TaskHistoryLimit, Value::TaskHistoryLimit(_))
             | (Key::MetricsToken, Value::MetricsToken(_))
-            | (Key::KeyRotation, Value::KeyRotation(_))
             | (Key::CurrentKey, Value::CurrentKey(_))
             | (Key::KeyGrant(..), Value::KeyGrant(_))
             | (Key::FormerNode(_), Value::FormerNode(_))

@@ -87,8 +87,6 @@ pub struct ClusterKey {
     /// The grants for the nodes that were full nodes when the key was created. A later grant is a
     /// record of its own.
     pub grants: BTreeMap<NodeId, KeyGrant>,
-    /// The full nodes that had been removed when the key was created. They never get a grant.
-    pub excluded: BTreeSet<NodeId>,
     /// The ids of the keys in `older_keys`.
     pub older_ids: BTreeSet<KeyId>,
     /// All keys that the creator had, sealed under this key.

@@ -170,7 +170,7 @@ impl TokenId {
 }
 
 /// Whether a token can admit a node, or else why it cannot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenState {
     /// The token can admit a node.
     Valid,

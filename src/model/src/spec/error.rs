@@ -5,12 +5,13 @@
 //! warning, and the executor on each node rejects their tasks.
 
 use peer_api_types::{Warning, WarningCode};
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of warnings that one pass over a spec produces.
 pub(super) const MAX_WARNINGS: usize = 20;
 
 /// An invalid field in a service spec.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{field}: {reason}")]
 pub struct SpecError {
     /// JSON path of the field, such as `TaskTemplate.ContainerSpec.Image`.
@@ -22,7 +23,7 @@ pub struct SpecError {
 }
 
 /// The class of one of Swarm's errors, which selects the HTTP status and the message's prefix.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SwarmError {
     /// The daemon cannot convert the spec to protobuf.
     Conversion,

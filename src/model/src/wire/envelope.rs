@@ -194,7 +194,6 @@ record_kinds! {
     13 => IngressNetwork, version 1, Feature::BASE;
     14 => Admission(node), version 1, Feature::BASE;
     15 => JoinToken(token), version 1, Feature::BASE;
-    16 => KeyRotation, version 1, Feature::BASE;
     20 => ApiClient(name), version 1, Feature::BASE;
     21 => ApiCa, version 1, Feature::BASE;
     25 => UnlockKey, version 1, Feature::BASE;
@@ -222,15 +221,28 @@ record_kinds! {
     200 => AccessAudit(id), version 1, Feature::BASE;
 }
 
-impl Key {
-    /// Returns the writer of this key's kind.
-    pub fn writer(&self) -> Writer {
-        match self.kind() {
+impl Writer {
+    fn of_kind(kind: u8) -> Self {
+        match kind {
             0..100 => Writer::CommandLog,
             100..150 => Writer::Leader,
             150..200 => Writer::Node,
             200.. => Writer::Any,
         }
+    }
+}
+
+impl RawKey {
+    /// Returns true if this key changes only through the command log.
+    pub fn is_ordered(&self) -> bool {
+        Writer::of_kind(self.kind) == Writer::CommandLog
+    }
+}
+
+impl Key {
+    /// Returns the writer of this key's kind.
+    pub fn writer(&self) -> Writer {
+        Writer::of_kind(self.kind())
     }
 
     /// Returns the node that this key belongs to, if the key names one. Only that node may write

@@ -88,7 +88,7 @@ impl Feature {
 }
 
 /// The error for an agent that is older than a feature which its cluster uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error(
     "the cluster uses features of protocol version {required}, \
      but this node supports only {supported}: upgrade peer on this node"

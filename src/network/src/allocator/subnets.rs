@@ -13,6 +13,7 @@ use peer_model::ids::ObjectId;
 use peer_model::network::{INGRESS_NETWORK, NetworkSpec, NetworkSpecError, Subnet, overlaps};
 use peer_model::object::Object;
 use peer_model::time::WallTime;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -23,7 +24,7 @@ const INGRESS_PREFIX_LEN: u8 = 16;
 const INGRESS_SHARE_BITS: u8 = 3;
 
 /// The reason why a network has no subnet.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum SubnetError {
     /// The network's spec is invalid.
     #[error(transparent)]
