@@ -53,7 +53,8 @@ impl Store {
     /// that differ.
     pub fn start_anti_entropy(&mut self, to: NodeId) {
         let hash = self.versions.hash();
-        self.send(to, Message::CompareHash { hash });
+        let log_hash = self.log_hash;
+        self.send(to, Message::CompareHash { hash, log_hash });
     }
 
     /// Requests all records that `to` has and this node lacks. If `to` also lacks records, it sends
@@ -487,5 +488,5 @@ pub fn records_per_message(records: &[Record]) -> usize {
 
 /// Returns an upper bound of the encoded size of a record in bytes.
 pub(super) fn estimated_size(record: &Record) -> usize {
-    128 + 32 * record.lineage.writes().len() + record.key.encoded_len() + record.value_len()
+    128 + record.key.encoded_len() + record.value_len()
 }

@@ -10,8 +10,8 @@
 //! is *superseded* if its key has a newer version, so a delta omits it. A record is *too far ahead*
 //! if its timestamp exceeds the local clock by more than the allowed drift.
 //!
-//! The [crate's documentation](crate#terms) defines *delta*, *page*, *log*, *position*, *emptied*,
-//! *tombstone* and *confirmed*.
+//! The [crate's documentation](crate#terms) defines *delta*, *page*, *log*, *position*, *emptied*
+//! and *tombstone*.
 
 use super::{Position, Store};
 use peer_model::ids::NodeId;
@@ -120,8 +120,6 @@ struct DeltaCheck {
     has_whole_base: bool,
     /// The new records that are rejected because of their timestamp.
     too_far_ahead: BTreeSet<Position>,
-    /// True if one of those records is a confirmed write.
-    rejects_confirmed_write: bool,
 }
 
 impl DeltaCheck {
@@ -155,8 +153,7 @@ impl Store {
     /// Returns true if the complete delta was merged, so that this node has everything that `from`
     /// has. Records that `from` itself wrote with a timestamp too far ahead are an exception: they
     /// are rejected, but the result is still true. If such a record has another author, then `from`
-    /// accepted it, which indicates that the local clock is wrong. The result is then false. It is
-    /// also false if such a record is a confirmed write, which may have been acknowledged.
+    /// accepted it, which indicates that the local clock is wrong. The result is then false.
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
         self.detect_disk_rollback(&page.up_to);
         self.peer_progress.record_ack(from, &page.up_to);
@@ -275,7 +272,7 @@ impl Store {
             self.send(from, Message::PushAck { versions: acked });
         }
 
-        if !check.has_whole_base || merged.has_skipped || check.rejects_confirmed_write {
+        if !check.has_whole_base || merged.has_skipped {
             return false;
         }
         check
@@ -297,7 +294,6 @@ impl Store {
             contiguous_logs: delta.up_to.keys().copied().filter(has_base).collect(),
             has_whole_base: !self.lacks_base(&delta.base),
             too_far_ahead: BTreeSet::new(),
-            rejects_confirmed_write: false,
         };
 
         for record in &delta.records {
@@ -307,7 +303,6 @@ impl Store {
             }
             if self.check_too_far_ahead(record, now) {
                 check.too_far_ahead.insert((log, number));
-                check.rejects_confirmed_write |= record.is_confirmed();
             }
         }
 

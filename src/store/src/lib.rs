@@ -1,15 +1,15 @@
 //! The replicated record store.
 //!
-//! The store keeps one version of each key and merges versions by their stamp (last writer wins).
-//! It also maintains this node's version vector and defines the disk format. It does not interpret
-//! records, except for three merge rules: which node may write a key, that the removal of a node is
-//! final, and how far ahead a timestamp may be. The `ordering` module chooses the stamps of
-//! operators' writes so that an outdated write loses. The `tombstones` module collects deletions.
+//! The store keeps one version of each key, and defines the disk format. The records of *ordered*
+//! keys come from the command log, and the `ordered` module applies them. The rest of this crate is
+//! about all other records. It merges their versions by stamp (last writer wins) and maintains this
+//! node's version vector. It does not interpret them, except for two rules: which node may write a
+//! key, and how far ahead a timestamp may be. The `tombstones` module collects deletions.
 //!
 //! Invariants:
 //!
-//! - The version of a key never moves backward, until its tombstone is released or collected. The
-//!   `snapshot` module describes one exception on workers.
+//! - The version of a merged key never moves backward, until its tombstone is collected. The `snapshot`
+//!   module describes one exception on workers.
 //! - The version vector only covers records that are stored, or that a stored record has
 //!   superseded.
 //!
@@ -34,10 +34,6 @@
 //!   log is **emptied** once none of its records is the current version of a key.
 //! - A **push** sends new records at once. **Anti-entropy** is the periodic comparison of two
 //!   version vectors. A **delta** has the records that one node lacks, and is sent in **pages**.
-//! - The leader orders the writes of operators to an **ordered key**. Such a write is a
-//!   **proposal** until the leader has **confirmed** it. Its **lineage** lists the writes that it
-//!   is based on. A **release** replaces a confirmed tombstone, so that the key can be created
-//!   again. [`peer_model::record`] describes these steps.
 //! - The **voters** elect the leader. A **full node** has all rights, and a **worker** may only run
 //!   tasks.
 //! - A **disk rollback** is the restore of a node's disk to an earlier state, such as a snapshot of
@@ -47,7 +43,7 @@ mod anti_entropy;
 mod delta;
 mod early_records;
 mod lookups;
-mod ordering;
+mod ordered;
 mod peer_progress;
 mod records;
 mod snapshot;
@@ -64,7 +60,6 @@ use early_records::EarlyRecords;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
-use peer_model::lineage::{Lineage, WriteId};
 use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::codec::{self, CodecError};
@@ -95,7 +90,7 @@ const MAX_REFUSAL_REPORTS: usize = 1_024;
 type Position = (LogId, u32);
 
 /// A disk key and its new value. `None` deletes the entry.
-type DiskWrite = (Vec<u8>, Option<Vec<u8>>);
+pub type DiskWrite = (Vec<u8>, Option<Vec<u8>>);
 
 /// Moves a record to the heap. The agent uses `Arc::new`. The simulator, which runs many cores in
 /// one process, can use it to share one copy of identical records.
@@ -119,6 +114,12 @@ pub struct Store {
     /// The recipient and the nonce of the open request for a snapshot.
     snapshot_request: Option<(NodeId, u64)>,
 
+    // The ordered records.
+    /// The highest timestamp of an ordered record that this node has issued or applied.
+    ordered_clock: Hlc,
+    /// The hash of the command log's applied position.
+    log_hash: u32,
+
     // This node's own writes.
     /// The highest hybrid timestamp that this node has issued or accepted.
     clock: Hlc,
@@ -138,16 +139,9 @@ pub struct Store {
     /// Expired tombstones that every member has, each with the time at which this node learned
     /// that.
     acked_by_all: BTreeMap<Position, MonoTime>,
-    /// The confirmed tombstones that are settled.
-    settled: BTreeSet<Position>,
 
     /// Logs that may have lost their last current record since the last [`Store::commit`].
     possibly_empty_logs: Vec<LogId>,
-    /// The keys whose current version is a proposal.
-    proposals: BTreeSet<Key>,
-    /// Operators' writes that were replaced since the last [`Store::commit`], each by a version
-    /// that is not based on it.
-    replaced: Vec<Arc<Record>>,
 
     rejected_count: u64,
     /// When a refused record was last reported for each node.
@@ -179,14 +173,6 @@ pub enum Output {
         local_number: u32,
         /// Highest record number of that log on the peer.
         peer_number: u32,
-    },
-    /// Operators' writes that this node accepted were replaced by a version that is not based on
-    /// them.
-    WritesLost {
-        /// The replaced version.
-        record: Arc<Record>,
-        /// This node's writes in its lineage that the new version lacks.
-        writes: Vec<WriteId>,
     },
     /// A received record was rejected.
     Rejected {
@@ -240,8 +226,12 @@ impl Store {
             match key.split_first() {
                 Some((&RECORD_PREFIX, _)) => {
                     let record = decode_disk_record(key, bytes)?;
-                    store.clock = store.clock.max(record.latest_timestamp());
-                    store.insert(allocator(record));
+                    if record.key.is_ordered() {
+                        store.insert_ordered(record);
+                    } else {
+                        store.clock = store.clock.max(record.stamp.hlc);
+                        store.insert(allocator(record));
+                    }
                 }
                 Some((&LOG_PREFIX, log)) => {
                     let log = codec::decode(log, MAX_LOG_ENTRY_BYTES).map_err(decode_error)?;
@@ -279,6 +269,8 @@ impl Store {
             early_records: EarlyRecords::default(),
             is_relaying: true,
             snapshot_request: None,
+            ordered_clock: Hlc::default(),
+            log_hash: 0,
             clock: Hlc::default(),
             own_log: LogId {
                 author: me,
@@ -289,10 +281,7 @@ impl Store {
             rollback_detected: false,
             collected_by_peers: BTreeSet::new(),
             acked_by_all: BTreeMap::new(),
-            settled: BTreeSet::new(),
             possibly_empty_logs: Vec::new(),
-            proposals: BTreeSet::new(),
-            replaced: Vec::new(),
             rejected_count: 0,
             refusal_reported_at: BTreeMap::new(),
             outputs: VecDeque::new(),
@@ -339,7 +328,7 @@ impl Store {
     /// Returns `None` if the key is absent or deleted.
     pub fn index(&self, key: &Key) -> Option<Hlc> {
         let record = self.records.get(key)?;
-        record.value.is_some().then(|| record.write_id().hlc)
+        record.value.is_some().then_some(record.stamp.hlc)
     }
 
     /// Returns the number of records, including tombstones.
@@ -466,27 +455,12 @@ impl Store {
         self.clock
     }
 
-    /// Like [`Store::next_timestamp`], but returns the next timestamp whose counter is `counter`.
-    pub fn next_timestamp_with_counter(&mut self, counter: u16, now: Now) -> Hlc {
-        let next = self.next_timestamp(now);
-
-        // If this millisecond is already past the counter, use the next one.
-        let wall = if next.counter() <= counter {
-            next.wall()
-        } else {
-            WallTime(next.wall().0 + 1)
-        };
-
-        self.clock = Hlc::new(wall, counter);
-        self.clock
-    }
-
     /// Writes `changes` atomically with this node as the author, and returns their stamps. A `None`
-    /// value writes a tombstone. The records to persist and push are queued as outputs. A change of
-    /// a key that already has a lineage becomes a proposal, as with [`Store::propose`].
+    /// value writes a tombstone. The records to persist and push are queued as outputs.
     ///
-    /// Each value must match its key. `term` must be the leader's term for leader-owned keys, and
-    /// [`Term::ZERO`] for other keys and for a new provisional task. Debug builds assert both.
+    /// No key may be ordered, and each value must match its key. `term` must be the leader's term
+    /// for leader-owned keys, and [`Term::ZERO`] for other keys and for a new provisional task.
+    /// Debug builds assert all of this.
     pub fn write(
         &mut self,
         changes: Vec<(Key, Option<Value>)>,
@@ -495,12 +469,7 @@ impl Store {
     ) -> Vec<Stamp> {
         let mut records = Vec::with_capacity(changes.len());
         for (key, value) in changes {
-            let record = if self.becomes_proposal(&key, value.as_ref()) {
-                self.append_proposal(key, value, now)
-            } else {
-                self.append_plain(key, value, term, now)
-            };
-            records.push(record);
+            records.push(self.append(key, value, term, now));
         }
 
         let stamps = records.iter().map(|record| record.stamp).collect();
@@ -508,74 +477,34 @@ impl Store {
         stamps
     }
 
-    /// Returns true if this change needs the leader's confirmation and the key already has a
-    /// lineage.
-    fn becomes_proposal(&self, key: &Key, value: Option<&Value>) -> bool {
-        ordering::needs_order(key, value)
-            && self
-                .record(key)
-                .is_some_and(|record| !record.lineage.is_empty())
-    }
-
-    /// Adds a record with a new timestamp and no lineage to this generation's log.
-    fn append_plain(
-        &mut self,
-        key: Key,
-        value: Option<Value>,
-        term: Term,
-        now: Now,
-    ) -> Arc<Record> {
-        let stamp = Stamp {
-            term,
-            hlc: self.next_timestamp(now),
-            author: self.me,
-        };
-        let record = self.append(key, value, stamp, Lineage::default());
-
-        debug_assert!(
-            has_valid_term(&record),
-            "wrong term for {:?}: only leader-owned keys have a term",
-            record.key
-        );
-        record
-    }
-
-    /// Adds a record to this generation's log. The caller must persist and push it.
-    fn append(
-        &mut self,
-        key: Key,
-        value: Option<Value>,
-        stamp: Stamp,
-        lineage: Lineage,
-    ) -> Arc<Record> {
+    /// Adds a record with a new timestamp to this generation's log. The caller must persist and
+    /// push it.
+    fn append(&mut self, key: Key, value: Option<Value>, term: Term, now: Now) -> Arc<Record> {
+        debug_assert!(!key.is_ordered(), "{key:?} belongs to the command log");
         debug_assert!(
             value.as_ref().is_none_or(|v| key.matches_value(v)),
             "the value does not match the key {key:?}"
         );
 
-        self.append_record(Record {
+        let stamp = Stamp {
+            term,
+            hlc: self.next_timestamp(now),
+            author: self.me,
+        };
+        let seq = self.next_seq();
+        let record = (self.allocator)(Record {
             key,
             value,
             extension: None,
             stamp,
-            seq: 0,
-            lineage,
-        })
-    }
+            seq,
+        });
+        debug_assert!(
+            has_valid_term(&record),
+            "wrong term for {:?}: only leader-owned keys have a term",
+            record.key
+        );
 
-    /// Adds another version of a record to this generation's log. It keeps the value, including the
-    /// fields that this build cannot read.
-    fn append_copy(&mut self, old: &Record, stamp: Stamp) -> Arc<Record> {
-        self.append_record(Record {
-            stamp,
-            ..old.clone()
-        })
-    }
-
-    /// Gives `record` the next sequence number of this generation's log, and stores it.
-    fn append_record(&mut self, record: Record) -> Arc<Record> {
-        let seq = self.next_seq();
-        let record = (self.allocator)(Record { seq, ..record });
         self.insert_if_newer(&record);
         record
     }
@@ -624,7 +553,7 @@ impl Store {
             return false;
         }
 
-        self.clock = self.clock.max(record.latest_timestamp());
+        self.clock = self.clock.max(record.stamp.hlc);
         self.insert_if_newer(record)
     }
 
@@ -637,7 +566,7 @@ impl Store {
     fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
         let max_drift_ms = limits::MAX_CLOCK_DRIFT.as_millis() as u64;
         let limit = WallTime(now.wall.0.saturating_add(max_drift_ms));
-        if record.latest_timestamp().wall() <= limit || is_injected(Bug::HlcUnbounded) {
+        if record.stamp.hlc.wall() <= limit || is_injected(Bug::HlcUnbounded) {
             return false;
         }
 
@@ -674,15 +603,10 @@ impl Store {
     /// Stores the record if it is newer than the current version of its key. Returns true if it was
     /// stored.
     fn insert_if_newer(&mut self, record: &Arc<Record>) -> bool {
-        if let Some(stored) = self.records.get(&record.key) {
-            if !supersedes(record, stored) {
-                return false;
-            }
-
-            // The new version is not based on the stored one, so operators' writes may be lost.
-            if !stored.lineage.is_empty() && !record.lineage.extends(&stored.lineage) {
-                self.replaced.push(stored.clone());
-            }
+        if let Some(stored) = self.records.get(&record.key)
+            && version_order(record) <= version_order(stored)
+        {
+            return false;
         }
 
         self.outputs.push_back(Output::Changed(record.key.clone()));
@@ -694,13 +618,6 @@ impl Store {
     fn insert(&mut self, record: Arc<Record>) {
         if let Some(old) = self.records.insert(record.clone()) {
             self.remove_from_log_index(&old);
-            if old.is_proposal() {
-                self.proposals.remove(&old.key);
-            }
-        }
-
-        if record.is_proposal() {
-            self.proposals.insert(record.key.clone());
         }
         self.by_log.insert(record.position(), record);
     }
@@ -717,16 +634,8 @@ impl Store {
     /// `records` that are still current, and the version vector entries of `changed_logs` and of
     /// the logs that lost records.
     fn commit(&mut self, records: &[Arc<Record>], mut changed_logs: BTreeSet<LogId>) {
-        // A replaced proposal is written again in the same disk write, so a crash cannot lose it.
-        let rewritten = self.resolve_replaced();
-        if let Some(record) = rewritten.first() {
-            let (log, _) = record.position();
-            changed_logs.insert(log);
-        }
-
         let mut writes: Vec<DiskWrite> = records
             .iter()
-            .chain(&rewritten)
             .filter(|record| self.is_current(record))
             .map(|record| {
                 (
@@ -744,9 +653,6 @@ impl Store {
         if !writes.is_empty() {
             writes.sort_unstable();
             self.outputs.push_back(Output::Persist(writes));
-        }
-        if !rewritten.is_empty() {
-            self.push(rewritten);
         }
     }
 
@@ -791,58 +697,44 @@ fn decode_disk_record(key: &[u8], bytes: &[u8]) -> Result<Record, LoadError> {
     }
 
     // An earlier release may have stored this value without being able to check it.
-    if let Some(value) = &mut record.value
-        && !record.key.matches_value(value)
-    {
-        *value = Value::Unknown(Box::new(value.to_raw()));
-    }
+    hide_mismatched_value(&mut record);
 
-    if record.latest_timestamp() > MAX_TIMESTAMP {
+    if record.stamp.hlc > MAX_TIMESTAMP {
         return Err(LoadError::InvalidTimestamp(key.to_vec()));
     }
     Ok(record)
 }
 
-/// Returns true if `new` replaces `stored`.
-fn supersedes(new: &Record, stored: &Record) -> bool {
-    // A release loses to a proposal that creates the key again, although its stamp is higher.
-    let creates_again =
-        stored.is_release() && new.is_initial_proposal() && stored.lineage.excludes(new.write_id());
-    creates_again || version_order(new) > version_order(stored)
+/// Makes a value that does not match its key opaque, so that no lookup returns it.
+fn hide_mismatched_value(record: &mut Record) {
+    if let Some(value) = &mut record.value
+        && !record.key.matches_value(value)
+    {
+        *value = Value::Unknown(Box::new(value.to_raw()));
+    }
 }
 
 /// The rank of a version among those of its key. The highest wins, and the fields are compared in
 /// order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct VersionOrder {
-    /// The removal of a node wins over later writes.
-    is_final: bool,
-    /// A removal by another node wins over a node's own removal, which a hostile worker could have
-    /// shown to only some nodes.
-    is_imposed: bool,
     term: Term,
     hlc: Hlc,
-    /// A release wins over its tombstone.
-    is_release: bool,
     /// Two generations that started from the same disk snapshot can issue the same stamp. The
     /// position then breaks the tie in the same way on all nodes.
     position: Position,
 }
 
 fn version_order(record: &Record) -> VersionOrder {
-    let is_final = record.is_final();
     VersionOrder {
-        is_final,
-        is_imposed: is_final && record.key != Key::NodeSpec(record.stamp.author),
         term: record.stamp.term,
         hlc: record.stamp.hlc,
-        is_release: record.is_release(),
         position: record.position(),
     }
 }
 
-/// Returns true if a record without a lineage has a term exactly if the leader owns its key. A
-/// provisional task is exempt, because a node writes it without a leader.
+/// Returns true if a record has a term exactly if the leader owns its key. A provisional task
+/// is exempt, because a node writes it without a leader.
 fn has_valid_term(record: &Record) -> bool {
     let has_term = record.stamp.term != Term::ZERO;
     record.key.is_leader_owned() == has_term || record.is_provisional_task()
@@ -861,14 +753,9 @@ fn rejection_reason(record: &Record) -> Option<&'static str> {
         return Some("it is larger than the limit (max_record_bytes)");
     }
 
-    // A record with a lineage is an operator's write, to which the remaining rules do not apply.
-    if !record.lineage.is_empty() {
-        if is_valid_ordered_write(record) {
-            return None;
-        }
-        return Some("it is neither a valid proposal nor confirmed by the leader of its term");
+    if record.key.is_ordered() {
+        return Some("its key changes only through the command log");
     }
-
     if !has_valid_term(record) {
         return Some("leader-owned records must have a term, and other records must not");
     }
@@ -880,24 +767,6 @@ fn rejection_reason(record: &Record) -> Option<&'static str> {
     }
 
     None
-}
-
-/// Returns true if a record with a lineage is a release, a proposal or a confirmed write.
-fn is_valid_ordered_write(record: &Record) -> bool {
-    if !ordering::needs_order(&record.key, record.value.as_ref()) {
-        return false;
-    }
-    if record.lineage.writes().len() > limits::MAX_LINEAGE {
-        return false;
-    }
-
-    // A release keeps the term and the timestamp of the confirmed tombstone that it replaces.
-    let stamp = record.stamp;
-    if record.is_release() {
-        return record.value.is_none() && stamp.term != Term::ZERO && stamp.hlc.counter() == 0;
-    }
-
-    record.is_proposal() || stamp.term.node == stamp.author
 }
 
 /// Returns true if only one node may write the record's value, and its author is another node. Any

@@ -10,7 +10,7 @@ use peer_model::audit::AuditEntry;
 use peer_model::backup::FormerNode;
 use peer_model::canary::{CanaryCommand, CanaryReport};
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::lineage::WriteId;
+use peer_model::record::WriteId;
 use peer_model::network::{NodeBlocks, Subnet};
 use peer_model::object::{Object, ObjectKind};
 use peer_model::pushed_image::PushedImage;
@@ -372,18 +372,34 @@ impl Store {
         })
     }
 
-    /// Iterates over the audit log, oldest entry first.
+    /// Iterates over the audit entries of changes and of accesses, oldest first.
     pub fn audit_entries(&self) -> impl Iterator<Item = &AuditEntry> {
-        let values = self.records.values(KeyKind::Audit);
-        values.filter_map(|value| match value {
-            Value::Audit(entry) => Some(entry),
+        let mut changes = self.audit_entries_of(KeyKind::Audit).peekable();
+        let mut accesses = self.audit_entries_of(KeyKind::AccessAudit).peekable();
+
+        // Merge the two sorted sequences.
+        std::iter::from_fn(move || match (changes.peek(), accesses.peek()) {
+            (Some(change), Some(access)) if access.id < change.id => accesses.next(),
+            (Some(_), _) => changes.next(),
+            (None, _) => accesses.next(),
+        })
+    }
+
+    /// Iterates over the audit entries of changes, oldest first.
+    pub fn audited_changes(&self) -> impl Iterator<Item = &AuditEntry> {
+        self.audit_entries_of(KeyKind::Audit)
+    }
+
+    fn audit_entries_of(&self, kind: KeyKind) -> impl Iterator<Item = &AuditEntry> {
+        self.records.values(kind).filter_map(|value| match value {
+            Value::Audit(entry) | Value::AccessAudit(entry) => Some(entry),
             _ => None,
         })
     }
 
     /// Returns the number of entries in the audit log.
     pub fn audit_count(&self) -> usize {
-        self.records.count(KeyKind::Audit)
+        self.records.count(KeyKind::Audit) + self.records.count(KeyKind::AccessAudit)
     }
 
     /// Iterates over the nodes from a restored backup, each with its former id.

@@ -37,6 +37,7 @@ pub(super) enum KeyKind {
     Task,
     Status,
     Audit,
+    AccessAudit,
     FormerNode,
     Other,
     Subnet,
@@ -65,6 +66,7 @@ impl KeyKind {
             Key::Task(_) => KeyKind::Task,
             Key::TaskStatus(_) => KeyKind::Status,
             Key::Audit(_) => KeyKind::Audit,
+            Key::AccessAudit(_) => KeyKind::AccessAudit,
             Key::FormerNode(_) => KeyKind::FormerNode,
             Key::Object(..) | Key::TaskHistoryLimit | Key::NetworkSettings => KeyKind::Other,
             Key::Subnet(_) => KeyKind::Subnet,
@@ -81,7 +83,7 @@ impl KeyKind {
             Key::RemovedNodes(_) => KeyKind::RemovedNodes,
             Key::Admission(_) => KeyKind::Admission,
             Key::JoinToken(_) => KeyKind::JoinToken,
-            Key::KeyRotation | Key::CurrentKey => KeyKind::KeyState,
+            Key::CurrentKey => KeyKind::KeyState,
             Key::ClusterKey(_) => KeyKind::ClusterKey,
             Key::KeyGrant(..) => KeyKind::KeyGrant,
             Key::Unknown(_) => KeyKind::Unknown,
@@ -128,7 +130,7 @@ fn service_of(record: &Record) -> Option<&Service> {
 
 /// Returns the second since the Unix epoch in which the record was written.
 fn second_of(record: &Record) -> u64 {
-    record.latest_timestamp().wall().0 / 1_000
+    record.stamp.hlc.wall().0 / 1_000
 }
 
 impl RecordIndex {
@@ -280,7 +282,7 @@ impl RecordIndex {
 
         self.tombstones()
             .take_while(move |_| may_have_any)
-            .filter(move |record| record.latest_timestamp().wall() < time)
+            .filter(move |record| record.stamp.hlc.wall() < time)
     }
 
     /// Inserts `record` and returns the version that it replaces.
@@ -441,7 +443,7 @@ mod tests {
             for (id, kind, write) in steps {
                 let key = &keys(id)[kind];
                 if let Some(value) = write {
-                    let record = Arc::new(Record { key: key.clone(), value: value.map(Value::TaskHistoryLimit), stamp, seq: 1, extension: None, lineage: Default::default() });
+                    let record = Arc::new(Record { key: key.clone(), value: value.map(Value::TaskHistoryLimit), stamp, seq: 1, extension: None });
                     prop_assert_eq!(records.insert(record.clone()), reference.insert(key.clone(), record));
                 } else {
                     prop_assert_eq!(records.remove(key), reference.remove(key));

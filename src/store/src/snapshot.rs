@@ -16,7 +16,7 @@ use peer_model::time::Now;
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All current records of another node.
+/// All current merged records of another node.
 #[derive(Debug)]
 pub struct Snapshot {
     /// The records, including tombstones.
@@ -123,7 +123,6 @@ impl Store {
                 restored.push(record);
             } else if let Some(old) = self.records.remove(&key) {
                 self.remove_from_log_index(&old);
-                self.proposals.remove(&key);
                 deletions.push((disk_record_key(&key), None));
             }
             self.outputs.push_back(Output::Changed(key));

@@ -5,34 +5,23 @@
 //! that value is still in flight. The retention period covers disks that are restored from a
 //! snapshot, because such a node has acknowledged a tombstone that it no longer has.
 //!
-//! Each node deletes its settled tombstones. The tombstone of an ordered key needs one more step,
-//! because nodes do not delete it at the same instant. A node without the tombstone stamps a new
-//! object of that name from zero, and that proposal would lose on a node that still has it. The
-//! leader therefore first replaces the settled tombstone with a *release*. A release is a tombstone
-//! that ranks directly above the one that it replaces, but loses to a proposal without a base. It
-//! is deleted when it is settled itself.
+//! Each node deletes its settled tombstones by itself. To *collect* a tombstone is to delete it
+//! without leaving another. It is *expired* once it is older than the retention period.
 //!
-//! Invariant: no member has a confirmed tombstone whose release another member has deleted.
-//!
-//! To *collect* a tombstone is to delete it without leaving another. It is *expired* once it is
-//! older than the retention period.
-//!
-//! The [crate's documentation](crate#terms) defines *tombstone*, *ordered key*, *proposal*,
-//! *confirmed*, *log* and *position*.
+//! The [crate's documentation](crate#terms) defines *tombstone*, *log* and *position*.
 
 use super::{Output, Store, disk_record_key};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_MESSAGE_DELAY;
-use peer_model::lineage::{Lineage, WriteId};
-use peer_model::record::{Key, LogId, Record, Stamp};
+use peer_model::record::{Key, LogId};
 use peer_model::time::{MonoTime, Now, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 impl Store {
     /// Deletes the tombstones that are settled, or that are older than `retention` and that another
-    /// node has deleted. Returns their number. Confirmed tombstones stay until [`Store::release`].
+    /// node has deleted. Returns their number.
     ///
     /// `members` must contain all nodes that have not been removed, including nodes that are down.
     pub fn collect_tombstones(
@@ -67,14 +56,9 @@ impl Store {
     ) -> Vec<Key> {
         let mut version_on_all_members: BTreeMap<LogId, u32> = BTreeMap::new();
         let mut acked_by_all = BTreeMap::new();
-        let mut settled = BTreeSet::new();
         let mut collectable = Vec::new();
 
         for record in self.records.tombstones_before(horizon) {
-            if record.is_proposal() {
-                continue;
-            }
-
             let position = record.position();
             let (log, number) = position;
             let on_all_members = *version_on_all_members
@@ -88,14 +72,6 @@ impl Store {
                 is_settled = now.since(since) >= MAX_MESSAGE_DELAY;
             }
 
-            // A confirmed tombstone is not deleted. It waits for its release.
-            if record.is_confirmed() {
-                if is_settled {
-                    settled.insert(position);
-                }
-                continue;
-            }
-
             let is_on_all_members = is_settled || self.collected_by_peers.contains(&position);
             if is_on_all_members || is_injected(Bug::TombstoneCollectedUnacked) {
                 collectable.push(record.key.clone());
@@ -103,7 +79,6 @@ impl Store {
         }
 
         self.acked_by_all = acked_by_all;
-        self.settled = settled;
         let tracked_logs = version_on_all_members.into_keys().chain([self.own_log]);
         self.peer_progress.set_tracked_logs(tracked_logs.collect());
         collectable
@@ -146,43 +121,5 @@ impl Store {
 
         // This removes the logs that have become empty.
         self.commit(&[], BTreeSet::new());
-    }
-
-    /// Returns true if the last [`Store::collect_tombstones`] found this confirmed tombstone to be
-    /// settled.
-    pub fn is_settled(&self, record: &Record) -> bool {
-        self.settled.contains(&record.position())
-    }
-
-    /// Iterates over the keys whose current version is a settled, confirmed tombstone.
-    pub fn settled_deletions(&self) -> impl Iterator<Item = &Key> {
-        self.settled
-            .iter()
-            .filter_map(|position| Some(&self.by_log.get(position)?.key))
-    }
-
-    /// Replaces the tombstones of `keys` with releases. Ignores a key that is not among the
-    /// [`Store::settled_deletions`].
-    pub fn release(&mut self, keys: Vec<Key>, now: Now) {
-        let mut records = Vec::new();
-        for key in keys {
-            let Some(tombstone) = self.records.get(&key).cloned() else {
-                continue;
-            };
-            if !self.is_settled(&tombstone) {
-                continue;
-            }
-
-            // The release keeps the tombstone's term and timestamp, so it ranks directly above it.
-            let stamp = Stamp {
-                author: self.me,
-                ..tombstone.stamp
-            };
-            let write = WriteId::release(self.next_timestamp(now));
-            let lineage = Lineage::new(write, tombstone.lineage.writes());
-            records.push(self.append(key, None, stamp, lineage));
-        }
-
-        self.commit_own(records);
     }
 }
