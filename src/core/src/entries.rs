@@ -1,0 +1,145 @@
+//! The contents of the command log: how records, requests and replies become its opaque bytes.
+//!
+//! An entry's *changes* are a list of records with one stamp. A record without a value deletes its
+//! key. A page of a snapshot is a list of records too.
+
+use crate::cluster::{ClusterKeys, ClusterState};
+use crate::io::{Reply, Request, RequestError};
+use peer_model::audit::Actor;
+use peer_model::command_log::Entry;
+use peer_model::limits::{MAX_ENTRY_BYTES, MAX_ERROR_CHARS, MAX_REPLY_BYTES};
+use peer_model::record::{Key, Record, Stamp, Term, Value};
+use peer_model::sealed::Sealed;
+use peer_model::time::Now;
+use peer_model::wire::codec;
+use peer_store::Store;
+use serde::{Deserialize, Serialize};
+
+/// The context of a sealed reply.
+const REPLY_CONTEXT: &[u8] = b"reply";
+/// The size that a reply may have before it is sealed and tagged.
+const MAX_PLAIN_REPLY_BYTES: usize = MAX_REPLY_BYTES - 2 * Sealed::OVERHEAD;
+
+/// Records to write (`Some`) or delete (`None`).
+pub type Changes = Vec<(Key, Option<Value>)>;
+
+/// A request as the node that accepted it forwards it to the leader.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Command {
+    /// The request.
+    pub request: Request,
+    /// The client that the audit log names.
+    pub actor: Option<Actor>,
+}
+
+/// A reply as every node stores it.
+#[derive(Serialize, Deserialize)]
+enum StoredReply {
+    Plain(Reply),
+    /// The encoded reply, sealed under the cluster key.
+    Sealed(Sealed),
+}
+
+/// Returns the stamp of the next entry that this node appends as the leader of `term`.
+pub fn next_stamp(term: Term, cluster: &mut ClusterState, now: Now) -> Stamp {
+    Stamp {
+        term,
+        hlc: cluster.store.next_version(now),
+        author: cluster.me(),
+    }
+}
+
+/// Encodes the changes of the entry with the number `index`.
+pub fn encode_changes(changes: Changes, stamp: Stamp, index: u64) -> Vec<u8> {
+    if changes.is_empty() {
+        return Vec::new();
+    }
+
+    let mut records = Vec::with_capacity(changes.len());
+    for (key, value) in changes {
+        debug_assert!(key.is_ordered(), "{key:?} is not an ordered key");
+        records.push(Record {
+            key,
+            value,
+            extension: None,
+            stamp,
+            seq: index,
+        });
+    }
+    codec::encode(&records)
+}
+
+/// Returns the records of an entry. An entry that no correct leader writes has none, on every node.
+pub fn decode_changes(entry: &Entry) -> Vec<Record> {
+    decode_records(&entry.changes)
+}
+
+/// Decodes the changes of an entry or one page of a snapshot.
+pub fn decode_records(bytes: &[u8]) -> Vec<Record> {
+    // The log has bounded what came from the network. Only a founder's own first entry is larger.
+    codec::decode(bytes, bytes.len()).unwrap_or_default()
+}
+
+/// Encodes all ordered records, in pages that each fit into a message.
+pub fn encode_snapshot(store: &Store) -> Vec<Vec<u8>> {
+    let records: Vec<Record> = store.ordered_records().cloned().collect();
+
+    let mut pages = Vec::new();
+    let mut remaining = records.as_slice();
+    while !remaining.is_empty() {
+        let (page, rest) = remaining.split_at(peer_store::records_per_message(remaining));
+        pages.push(codec::encode(&page));
+        remaining = rest;
+    }
+    pages
+}
+
+/// Fails if an encoded command, or the encoded changes of one, do not fit into an entry.
+pub fn check_entry_size(bytes: &[u8]) -> Result<(), RequestError> {
+    if bytes.len() > MAX_ENTRY_BYTES {
+        return Err(RequestError::ChangeTooLarge { bytes: bytes.len() });
+    }
+
+    Ok(())
+}
+
+/// Encodes a reply. A confidential one is sealed, because workers store the replies too.
+pub fn encode_reply(reply: Reply, is_confidential: bool, keys: &mut ClusterKeys) -> Vec<u8> {
+    let reply = abridge(reply);
+    if is_confidential && let Ok(sealed) = keys.seal(REPLY_CONTEXT, &codec::encode(&reply)) {
+        return codec::encode(&StoredReply::Sealed(sealed));
+    }
+
+    codec::encode(&StoredReply::Plain(reply))
+}
+
+/// Decodes a reply. Returns `None` if this node lacks its key, or if it is from a later release.
+pub fn decode_reply(bytes: &[u8], keys: &ClusterKeys) -> Option<Reply> {
+    match codec::decode(bytes, MAX_REPLY_BYTES).ok()? {
+        StoredReply::Plain(reply) => Some(reply),
+        StoredReply::Sealed(sealed) => {
+            let plaintext = keys.keyring().open(REPLY_CONTEXT, &sealed).ok()?;
+            codec::decode(&plaintext, MAX_REPLY_BYTES).ok()
+        }
+    }
+}
+
+/// Shortens a reply that is too large to store: drops the last warnings, or cuts the error's text.
+fn abridge(reply: Reply) -> Reply {
+    match reply {
+        Ok(mut receipt) => {
+            let mut size = codec::encode(&receipt).len();
+            while size > MAX_PLAIN_REPLY_BYTES
+                && let Some(warning) = receipt.warnings.pop()
+            {
+                size -= warning.message.len();
+            }
+            Ok(receipt)
+        }
+        Err(error) if codec::encode(&error).len() > MAX_PLAIN_REPLY_BYTES => {
+            let text = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
+            Err(RequestError::Abridged(text))
+        }
+        Err(error) => Err(error),
+    }
+}
