@@ -55,6 +55,6 @@ pub fn value(key: Option<&UnlockKey>, cluster: &mut ClusterState) -> Result<Valu
         return Ok(Value::UnlockKey(None));
     };
 
-    let sealed = cluster.seal(UNLOCK_KEY_CONTEXT, key.as_bytes())?;
+    let sealed = cluster.keys.seal(UNLOCK_KEY_CONTEXT, key.as_bytes())?;
     Ok(Value::UnlockKey(Some(sealed)))
 }

@@ -2,7 +2,7 @@
 //!
 //! A *grant* is a cluster key that is encrypted to one node's public key. A key's record holds the
 //! grants for the nodes that existed when the key was created. A node that joins or is promoted
-//! later gets its grant in a separate record. The leader's part is in `leader::key_rotation`.
+//! later gets its grant in a separate record.
 //!
 //! The *cluster key* encrypts (*seals*) secrets, configs and environments. Only *full nodes* get
 //! it, and *workers*, which only run tasks, do not. A key's *generation* increases with each
@@ -11,25 +11,26 @@
 //!
 //! # Invariants
 //!
-//! - Every key has an immutable record under its own id, so neither a change of leader nor a
-//!   partition can overwrite a key.
+//! - Every full member has a grant of the current key, and no other node has one. The entry that
+//!   changes a node's membership or role also changes the keys.
+//! - The record of a new key contains all older keys, sealed under the new one.
 //! - A worker has no cluster key in memory.
-//! - A key is granted only to a member whose admission as a full node the leader has confirmed.
-//! - [`ClusterState::seal`] fails while a removed or demoted node may have the current key.
 
-use super::{ClusterState, StoreExt};
+use super::ClusterState;
+use crate::entries::Changes;
 use crate::io::RequestError;
-use peer_crypto::{ClusterSecret, Keyring, NodeSecrets, encryption_public_key, metrics_token};
+use peer_crypto::{
+    ClusterSecret, Keyring, NodeSecrets, SealError, encryption_public_key, metrics_token,
+};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::record::{Key, Term, Value};
+use peer_model::record::{Key, Value};
 use peer_model::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken, Sealed};
-use peer_model::time::Now;
-use peer_model::trust::{PublicKey, Role};
+use peer_model::trust::{Admission, PublicKey, Role};
 use peer_store::Store;
 use rand::rngs::ChaCha20Rng;
 use rand::{RngExt, SeedableRng};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The keys that this node has, and its secrets.
 pub struct ClusterKeys {
@@ -58,48 +59,51 @@ impl ClusterKeys {
         &self.keyring
     }
 
-    /// Writes the first key and the first metrics token of a new cluster.
-    pub fn write_first_key(&mut self, store: &mut Store, now: Now) {
-        let key = self.create(1, &BTreeMap::new(), BTreeSet::new());
+    /// Creates the first key of a new cluster, and returns it with the first metrics token.
+    pub fn create_first_key(&mut self) -> Vec<(Key, Value)> {
+        let secret = ClusterSecret::new(self.rng.random());
+        let founder = BTreeMap::from([(self.me, encryption_public_key(&self.encryption_key))]);
+        let key = self.key_record(&secret, 1, &founder);
+        self.keyring.insert(secret);
         self.keyring.set_current(Some(key.id));
 
-        let mut changes = vec![(Key::ClusterKey(key.id), Some(Value::ClusterKey(key)))];
+        let mut values = vec![
+            (Key::CurrentKey, Value::CurrentKey(key.id)),
+            (Key::ClusterKey(key.id), Value::ClusterKey(key)),
+        ];
         if let Ok(token) = self.new_metrics_token() {
-            changes.push((Key::MetricsToken, Some(Value::MetricsToken(token))));
+            values.push((Key::MetricsToken, Value::MetricsToken(token)));
         }
-        store.write(changes, Term::ZERO, now);
+        values
     }
 
-    /// Generates a key, and returns its record. The record has grants for this node and for
-    /// `recipients`, and contains all keys that this node has. The `excluded` nodes must never get
-    /// a grant of the key.
-    pub fn create(
+    /// Returns the record of a new key. It has grants for `recipients`, and contains all keys that
+    /// this node has.
+    fn key_record(
         &mut self,
+        secret: &ClusterSecret,
         generation: u64,
         recipients: &BTreeMap<NodeId, PublicKey>,
-        excluded: BTreeSet<NodeId>,
     ) -> ClusterKey {
-        let secret = ClusterSecret::new(self.rng.random());
-
-        let mut recipients = recipients.clone();
-        recipients.insert(self.me, encryption_public_key(&self.encryption_key));
         let mut grants = BTreeMap::new();
-        for (node, public_key) in &recipients {
+        for (node, public_key) in recipients {
             if let Some(grant) = secret.grant(public_key, &mut self.rng) {
                 grants.insert(*node, grant);
             }
         }
 
-        let key = ClusterKey {
+        ClusterKey {
             id: secret.id(),
             generation,
             grants,
-            excluded,
             older_ids: self.keyring.ids(),
-            older_keys: self.keyring.export(&secret),
-        };
-        self.keyring.insert(secret);
-        key
+            older_keys: self.keyring.export(secret),
+        }
+    }
+
+    /// Returns random bits that other nodes cannot predict.
+    pub fn random(&mut self) -> u128 {
+        self.rng.random()
     }
 
     /// Generates a metrics token.
@@ -112,12 +116,12 @@ impl ClusterKeys {
         })
     }
 
-    /// Seals a value under the current key, even if a rotation is due.
-    pub(super) fn seal(
-        &mut self,
-        context: &[u8],
-        plaintext: &[u8],
-    ) -> Result<Sealed, RequestError> {
+    /// Seals a value under the current key. Opening it needs the same `context`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node lacks the current key.
+    pub fn seal(&mut self, context: &[u8], plaintext: &[u8]) -> Result<Sealed, RequestError> {
         Ok(self.keyring.seal(context, plaintext, self.rng.random())?)
     }
 
@@ -174,31 +178,12 @@ impl ClusterKeys {
     }
 }
 
-/// Returns the record of the key that seals new values. The founder's key is current until a
-/// leader selects another one.
+/// Returns the record of the key that seals new values.
 pub fn current_key(store: &Store) -> Option<&ClusterKey> {
-    match store.get(&Key::CurrentKey) {
-        Some(Value::CurrentKey(id)) => store.cluster_key(*id),
-        _ => store.cluster_keys().find(|key| key.generation == 1),
+    match store.get(&Key::CurrentKey)? {
+        Value::CurrentKey(id) => store.cluster_key(*id),
+        _ => None,
     }
-}
-
-/// Returns the lowest generation that operators accept for the current key.
-pub fn requested_generation(store: &Store) -> u64 {
-    if let Some(Value::KeyRotation(generation)) = store.get(&Key::KeyRotation) {
-        *generation
-    } else {
-        1
-    }
-}
-
-/// Returns the nodes that have a grant of `key`.
-pub fn grantees<'a>(key: &'a ClusterKey, store: &'a Store) -> impl Iterator<Item = NodeId> + 'a {
-    let later_grantees = store
-        .key_grants()
-        .filter(|(id, _)| *id == key.id)
-        .map(|(_, node)| node);
-    key.grants.keys().copied().chain(later_grantees)
 }
 
 /// Returns a node's grant of `key`, from the key's own record or from a later one.
@@ -214,115 +199,60 @@ fn find_grant<'a>(key: &'a ClusterKey, node: NodeId, store: &'a Store) -> Option
 }
 
 impl ClusterState {
-    /// Returns true if the current key must be replaced.
-    pub fn is_key_rotation_due(&self) -> bool {
-        let Some(key) = current_key(&self.store) else {
-            return true;
-        };
-
-        // An operator has requested a newer key.
-        if key.generation < requested_generation(&self.store) {
-            return true;
-        }
-
-        // A node that has the key was removed or demoted.
-        let has_former_grantee = grantees(key, &self.store).any(|node| !self.is_full_member(node));
-        if has_former_grantee && !is_injected(Bug::NoRotationAfterDemotion) {
-            return true;
-        }
-
-        // A removed node may have the key even without a known grant: the grant's record can have
-        // been lost together with a leader. Only a key that excludes the node is safe.
-        self.removed_full_nodes()
-            .any(|node| !key.excluded.contains(&node))
-    }
-
     /// Returns true if the node is a full node and has not been removed.
     pub fn is_full_member(&self, node: NodeId) -> bool {
         self.role(node) == Role::Full && !self.members.is_removed(node)
     }
 
-    /// Returns the removed full nodes whose admissions have not been collected.
-    pub fn removed_full_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.members.removed().filter(|node| {
-            self.store
-                .admission(*node)
-                .is_some_and(|admission| admission.role == Role::Full)
-        })
-    }
+    /// Returns the changes that replace the cluster key. All full members except `departing` get
+    /// the new key. This node gets it like the others, when it applies the changes.
+    pub fn rotate_key(&mut self, departing: Option<NodeId>) -> Changes {
+        let recipients = self
+            .store
+            .admissions()
+            .filter(|admission| self.is_full_member(admission.node))
+            .filter(|admission| Some(admission.node) != departing)
+            .map(|admission| (admission.node, admission.keys.encryption))
+            .collect();
+        let generation = current_key(&self.store).map_or(0, |key| key.generation);
+        let secret = ClusterSecret::new(self.keys.rng.random());
+        let key = self
+            .keys
+            .key_record(&secret, generation.saturating_add(1), &recipients);
 
-    /// Returns the encryption key of a node that may get grants: a member whose admission as a full
-    /// node the leader has confirmed.
-    pub fn grant_recipient(&self, node: NodeId) -> Option<PublicKey> {
-        let is_confirmed = !self.store.record(&Key::Admission(node))?.is_proposal();
-        if !is_confirmed || !self.is_full_member(node) {
-            return None;
-        }
-
-        Some(self.store.admission(node)?.keys.encryption)
-    }
-
-    /// Writes a grant of the key `id` for each of `nodes` that may get one and has none. Returns
-    /// true if it wrote records.
-    pub fn grant_key(&mut self, id: KeyId, nodes: &[NodeId], now: Now) -> bool {
-        let Some((key, secret)) = self.store.cluster_key(id).zip(self.keys.keyring.get(id)) else {
-            return false;
-        };
-
-        let mut changes = Vec::new();
-        for &node in nodes {
-            if key.excluded.contains(&node) || find_grant(key, node, &self.store).is_some() {
-                continue;
+        // The new record contains these keys, so their own records and grants are not needed.
+        let mut changes = Changes::new();
+        for old in self.store.cluster_keys() {
+            if key.older_ids.contains(&old.id) {
+                changes.push((Key::ClusterKey(old.id), None));
             }
-            let Some(recipient) = self.grant_recipient(node) else {
-                continue;
-            };
-
-            if let Some(grant) = secret.grant(&recipient, &mut self.keys.rng) {
-                changes.push((Key::KeyGrant(id, node), Some(Value::KeyGrant(grant))));
+        }
+        for (id, node) in self.store.key_grants() {
+            if key.older_ids.contains(&id) {
+                changes.push((Key::KeyGrant(id, node), None));
             }
         }
 
-        let written = self.store.write(changes, Term::ZERO, now);
-        !written.is_empty()
+        changes.push((Key::CurrentKey, Some(Value::CurrentKey(key.id))));
+        changes.push((Key::ClusterKey(key.id), Some(Value::ClusterKey(key))));
+        changes
     }
 
-    /// Grants this node's keys to a leader that lacks them. Ignores a request from any other node,
-    /// because only the leader is certain to know of every demotion.
-    pub fn handle_key_grant_request(&mut self, from: NodeId, now: Now) {
-        let is_from_leader = self
-            .leader(now.mono)
-            .is_some_and(|(leader, _)| leader == from);
-        if !is_from_leader {
-            return;
-        }
-
-        let ids: Vec<KeyId> = self.store.cluster_keys().map(|key| key.id).collect();
-        for id in ids {
-            self.grant_key(id, &[from], now);
-        }
-    }
-
-    /// Checks that new values can be sealed under a key that no former full node has.
-    pub fn check_can_seal(&self) -> Result<(), RequestError> {
-        let has_key = current_key(&self.store).is_some_and(|key| self.keys.has_key(key.id));
-        if !has_key {
-            return Err(peer_crypto::SealError::NoKey.into());
-        }
-        if self.is_key_rotation_due() {
-            return Err(RequestError::KeyRotationDue);
-        }
-
-        Ok(())
-    }
-
-    /// Seals a value under the current key. Opening it needs the same `context`.
+    /// Returns the changes that grant the current key to a node that becomes a full member.
     ///
     /// # Errors
     ///
-    /// Fails if this node lacks the current key, and while a rotation is due.
-    pub fn seal(&mut self, context: &[u8], plaintext: &[u8]) -> Result<Sealed, RequestError> {
-        self.check_can_seal()?;
-        self.keys.seal(context, plaintext)
+    /// Fails if this node lacks the key, or if the node's encryption key is invalid.
+    pub fn grant_current_key(&mut self, admission: &Admission) -> Result<Changes, RequestError> {
+        let key = current_key(&self.store).ok_or(SealError::NoKey)?;
+        let secret = self.keys.keyring.get(key.id).ok_or(SealError::NoKey)?;
+        let Some(grant) = secret.grant(&admission.keys.encryption, &mut self.keys.rng) else {
+            let reason = "the node's encryption key is invalid: delete its data directory, and \
+                join it again";
+            return Err(RequestError::invalid_field("Role", reason));
+        };
+
+        let grant_key = Key::KeyGrant(key.id, admission.node);
+        Ok(vec![(grant_key, Some(Value::KeyGrant(grant)))])
     }
 }

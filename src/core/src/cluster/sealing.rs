@@ -38,8 +38,7 @@ pub const MAX_REQUESTED_TASKS: usize = 256;
 /// A response covers no further task once it has this many keys. The others are requested again.
 const MAX_RESPONSE_KEYS: usize = 4_096;
 /// Sealing with constant random bytes reveals only that two values in one context are equal. This
-/// makes equal environments of one service equal in sealed form, even if two nodes seal them
-/// concurrently.
+/// makes equal environments of one service equal in sealed form.
 const NO_RANDOMNESS: [u8; 16] = [0; 16];
 
 /// Returns the context of the content of a secret or config.
@@ -96,9 +95,6 @@ pub struct RevisionSealer<'a> {
     pub store: &'a Store,
     /// The keys of this node.
     pub keyring: &'a Keyring,
-    /// The result of [`ClusterState::check_can_seal`]: an error if this node lacks the current
-    /// cluster key, or if a former full node has that key.
-    pub can_seal: &'a Result<(), RequestError>,
 }
 
 impl RevisionSealer<'_> {
@@ -155,7 +151,6 @@ impl RevisionSealer<'_> {
             }
         }
 
-        self.can_seal.clone()?;
         Ok(self.keyring.seal(context, text.as_bytes(), NO_RANDOMNESS)?)
     }
 
@@ -165,8 +160,7 @@ impl RevisionSealer<'_> {
             return Vec::new();
         };
 
-        // After concurrent writes, two sealed values can have the same plaintext. The running tasks
-        // use the sealed value of the current revision, so it comes first.
+        // The running tasks use the sealed value of the current revision, so it comes first.
         let current = self.store.revision(service.id, service.current);
 
         // A *predecessor* is a removed service with the same name, and therefore the same id. It

@@ -26,12 +26,6 @@ impl Query<'_> {
         current_key(&self.cluster.store).map_or(0, |key| key.generation)
     }
 
-    /// Returns true from the removal or demotion of a full node, or from an operator's request,
-    /// until a new cluster key is current.
-    pub fn is_key_rotation_due(&self) -> bool {
-        self.cluster.is_key_rotation_due()
-    }
-
     /// Returns the autolock setting.
     ///
     /// Without a record, the result is [`Autolock::Unset`]. Autolock may then be on although the

@@ -6,7 +6,7 @@
 
 use super::Query;
 use crate::cluster::StoreExt;
-use crate::io::{AdmissionError, RequestError};
+use crate::io::RequestError;
 use crate::requests::admission::{self, ValidToken};
 use peer_crypto::TokenSecret;
 use peer_model::ids::NodeId;
@@ -81,8 +81,7 @@ impl Query<'_> {
     ///
     /// # Errors
     ///
-    /// Fails on a worker, on a node that has just joined, and from the removal of a full node until
-    /// the leader has replaced the cluster key.
+    /// Fails on a worker, and on a node that has just joined.
     pub fn standing_token(&self, role: Role) -> Result<TokenSecret, RequestError> {
         admission::standing_token(role, self.cluster)
     }
@@ -91,11 +90,9 @@ impl Query<'_> {
     ///
     /// # Errors
     ///
-    /// Fails with [`AdmissionError::NotLeader`] unless this node is the leader and has caught up.
+    /// Fails if the token is unknown or invalid in this node's records. A barrier must precede the
+    /// query, because those may be outdated.
     pub fn check_token(&self, token: &PublicKey, node: NodeId) -> Result<ValidToken, RequestError> {
-        if !self.is_leading {
-            return Err(AdmissionError::NotLeader.into());
-        }
         admission::check_token(token, node, self.cluster, self.now.wall)
     }
 

@@ -71,7 +71,9 @@ pub fn set_ca(
         return Err(RequestError::OutOfSequence);
     }
 
-    let key = cluster.seal(ApiCa::SEAL_CONTEXT, ca.key_pem.as_bytes())?;
+    let key = cluster
+        .keys
+        .seal(ApiCa::SEAL_CONTEXT, ca.key_pem.as_bytes())?;
     let ca = ApiCa {
         cert_pem: ca.cert_pem,
         cross_signed_pem: ca.cross_signed_pem,

@@ -5,19 +5,19 @@
 //!
 //! To *admit* a node is to write its *admission*, the record that makes it a member. The cluster's
 //! settings have a token *generation* for each role, and raising it invalidates all tokens of that
-//! role. A leader has *caught up* once it has read all records of a majority of the voters.
+//! role.
 //!
 //! # Invariants
 //!
-//! - Only a leader that has caught up admits nodes. It has every acknowledged revocation, so an
-//!   outdated or partitioned node cannot be used to join with an invalid token.
-//! - A token with a use limit admits a node only after that use was counted.
-//! - Standing tokens are refused while a key rotation is due, because a removed full node can
-//!   derive them from the current key.
+//! - The leader checks the token when it decides the admission, so an outdated or partitioned node
+//!   cannot be used to join with an invalid token.
+//! - The admission, the count of the token's use and a full node's grant of the cluster key are one
+//!   write.
 //! - The id of a removed node is never admitted again.
 
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
 use crate::io::{AdmissionError, Candidate, RequestError};
 use peer_crypto::{ServerKey, TokenSecret};
 use peer_model::ids::{NodeId, TokenId};
@@ -38,8 +38,6 @@ pub struct ValidToken {
     pub role: Role,
     /// The key that authenticates the cluster to the node.
     pub server_key: ServerKey,
-    /// True if the use must be counted first, with [`crate::io::Request::UseToken`].
-    pub is_limited: bool,
 }
 
 /// Validates a new token.
@@ -63,7 +61,9 @@ pub fn create_token(
     let server_key = secret.server_key(cluster.id);
     Ok(write_token(JoinToken {
         public_key,
-        server_key: cluster.seal(&seal_context(&public_key), &server_key.0)?,
+        server_key: cluster
+            .keys
+            .seal(&seal_context(&public_key), &server_key.0)?,
         role,
         generation,
         created: now.wall,
@@ -109,27 +109,10 @@ pub fn rotate_node_keys(cluster: &ClusterState) -> Result<ValidatedWrite, Reques
     Ok(write_settings(new, cluster))
 }
 
-/// Validates a use of a token that has a limit.
-pub fn use_token(
-    public_key: &PublicKey,
-    node: NodeId,
-    cluster: &ClusterState,
-    now: Now,
-) -> Result<ValidatedWrite, RequestError> {
-    let valid = check_token(public_key, node, cluster, now.wall)?;
-    let mut token = match issued_token(public_key, cluster) {
-        Some(token) if valid.is_limited => token.clone(),
-        _ => return Err(AdmissionError::UnknownToken.into()),
-    };
-
-    token.used_by.insert(node);
-    Ok(write_token(token))
-}
-
 /// Validates the admission of a node.
 pub fn admit(
     candidate: Candidate,
-    cluster: &ClusterState,
+    cluster: &mut ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
     let node = candidate.node;
@@ -137,9 +120,6 @@ pub fn admit(
     candidate
         .protocol
         .check_minimum(cluster.store.min_protocol())?;
-    if token.is_limited && !is_use_counted(&candidate.token, node, cluster) {
-        return Err(RequestError::OutOfSequence);
-    }
 
     let admission = Admission {
         node,
@@ -158,21 +138,30 @@ pub fn admit(
         return Err(AdmissionError::ClusterFull.into());
     }
 
-    // A full node writes its own spec when it starts. A worker is not permitted to.
-    let mut changes = vec![(Key::Admission(node), Some(Value::Admission(admission)))];
-    if token.role == Role::Worker {
-        let spec = NodeSpec {
-            availability: candidate.availability,
-            ..NodeSpec::new(node)
-        };
+    let mut spec = NodeSpec {
+        availability: candidate.availability,
+        ..NodeSpec::new(node)
+    };
+    let mut changes = Changes::new();
+    if token.role == Role::Full {
+        spec.labels = candidate.labels;
+        changes.extend(cluster.grant_current_key(&admission)?);
+    }
+
+    // A repeated join keeps what an operator has changed since the first one.
+    if cluster.store.get(&Key::NodeSpec(node)).is_none() {
         changes.push((Key::NodeSpec(node), Some(Value::NodeSpec(spec))));
     }
-    Ok(ValidatedWrite::new(node, Key::Admission(node), changes))
-}
+    changes.push((Key::Admission(node), Some(Value::Admission(admission))));
 
-/// Returns true if the issued token's record lists `node` among its users.
-fn is_use_counted(public_key: &PublicKey, node: NodeId, cluster: &ClusterState) -> bool {
-    issued_token(public_key, cluster).is_some_and(|token| token.used_by.contains(&node))
+    if let Some(token) = issued_token(&candidate.token, cluster)
+        && token.max_uses.is_some()
+    {
+        let mut token = token.clone();
+        token.used_by.insert(node);
+        changes.extend(write_token(token).changes);
+    }
+    Ok(ValidatedWrite::new(node, Key::Admission(node), changes))
 }
 
 /// Returns true if the id in a `new` admission belongs to a node that was removed, that has
@@ -218,7 +207,7 @@ fn check_issued_token(
 ) -> Result<ValidToken, RequestError> {
     match token.state(settings(cluster)?.token_generations, now) {
         TokenState::Valid => {}
-        // The node's own use is counted before its admission, and may have been the last one.
+        // A node may repeat its join, even if its use was the last one.
         TokenState::UsedUp if token.used_by.contains(&node) => {}
         state => return Err(AdmissionError::InvalidToken(state).into()),
     }
@@ -233,7 +222,6 @@ fn check_issued_token(
     Ok(ValidToken {
         role: token.role,
         server_key: ServerKey(server_key),
-        is_limited: token.max_uses.is_some(),
     })
 }
 
@@ -247,7 +235,6 @@ fn check_standing_token(
             return Ok(ValidToken {
                 role,
                 server_key: secret.server_key(cluster.id),
-                is_limited: false,
             });
         }
     }
@@ -258,9 +245,6 @@ fn check_standing_token(
 /// Returns the secret of a role's standing token.
 pub fn standing_token(role: Role, cluster: &ClusterState) -> Result<TokenSecret, RequestError> {
     let generation = settings(cluster)?.token_generations.of(role);
-    if cluster.is_key_rotation_due() {
-        return Err(AdmissionError::KeyUnavailable.into());
-    }
 
     // The generation is part of the input, so raising it invalidates the token.
     let purpose = format!("standing token: {} {generation}", role.as_str());

@@ -11,13 +11,18 @@
 //! stopped gracefully is present but not reachable. A node's *admission* is the record that holds
 //! its role. `probes::hit` only marks a branch for the simulator's tests.
 //!
-//! Invariant: a removal or a demotion is refused if, as far as this node can see, the remaining
-//! nodes could not elect a leader afterwards.
+//! # Invariants
+//!
+//! - A removal or a demotion is refused if the remaining nodes could not elect a leader.
+//! - The write that removes or demotes a full node also replaces the cluster key. The write that
+//!   promotes a worker also grants it the key.
 
-use super::write::{Action, Changes, ValidatedWrite};
+use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind};
 use peer_model::ids::NodeId;
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::probes;
@@ -58,31 +63,38 @@ pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Chang
     }
 }
 
-/// Validates a promotion or a demotion. Returns no change if the node already has the role.
-pub fn change_role(
+/// Adds a promotion or a demotion to `write`, unless the node already has the role.
+pub fn with_role(
+    mut write: ValidatedWrite,
     id: NodeId,
     role: Option<Role>,
-    cluster: &ClusterState,
-) -> Result<Changes, RequestError> {
+    cluster: &mut ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
     let Some(role) = role.filter(|role| *role != cluster.role(id)) else {
-        return Ok(Changes::new());
+        return Ok(write);
     };
-    // The admission has not been replicated to this node yet. The error makes the client try again.
     let Some(old) = cluster.store.admission(id) else {
-        return Err(RequestError::SettingsMissing);
+        return Err(RequestError::not_found(ResourceKind::Node, id));
     };
-    if role == Role::Worker {
-        check_demotion(id, cluster)?;
-    }
-
     let admission = Admission {
         role,
         ..old.clone()
     };
-    Ok(vec![(
-        Key::Admission(id),
-        Some(Value::Admission(admission)),
-    )])
+
+    match role {
+        Role::Full => write.changes.extend(cluster.grant_current_key(&admission)?),
+        Role::Worker => {
+            check_demotion(id, cluster)?;
+            write.departing = Some(id);
+            if !is_injected(Bug::NoRotationAfterDemotion) {
+                write.changes.extend(cluster.rotate_key(Some(id)));
+            }
+        }
+    }
+
+    let change = (Key::Admission(id), Some(Value::Admission(admission)));
+    write.changes.push(change);
+    Ok(write)
 }
 
 /// Checks that the cluster can still elect a leader once the node is a worker.
@@ -90,22 +102,7 @@ fn check_demotion(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError
     if !has_other_full_node(id, cluster) {
         return Err(RequestError::DemotesLastFullNode);
     }
-
-    // Only the sole voter itself can end its lease and pass on all of its writes.
-    let is_me = id == cluster.me();
-    if !is_me && is_sole_voter(id, cluster) {
-        return Err(RequestError::DemotesSoleVoter {
-            hostname: cluster.store.hostname(id),
-        });
-    }
-
-    // No full node could take over from this node.
-    if is_me && !reaches_full_node(cluster) {
-        return Err(RequestError::DemotionLosesQuorum);
-    }
-
-    // A quorum is needed both now and without the node.
-    if !cluster.has_quorum() || check_voter_removal(id, cluster).is_err() {
+    if !remaining_voters(id, cluster).is_majority() {
         return Err(RequestError::DemotionLosesQuorum);
     }
 
@@ -116,18 +113,11 @@ fn check_demotion(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError
 pub fn remove(
     id: NodeId,
     force: bool,
-    cluster: &ClusterState,
+    cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
     check_node_exists(id, cluster)?;
 
-    // A node that has just joined has members, but no records about them yet.
-    let mut nodes = cluster
-        .store
-        .nodes()
-        .into_iter()
-        .chain(cluster.members.ids());
-    let has_other_node = nodes.any(|node| node != id && !cluster.members.is_removed(node));
-    if !has_other_node {
+    if !has_other_node(id, cluster) {
         return Err(RequestError::LastNode {
             hostname: cluster.store.hostname(id),
         });
@@ -148,49 +138,59 @@ pub fn remove(
 /// remain, they must be able to elect a leader.
 pub fn validate_removal(
     id: NodeId,
-    cluster: &ClusterState,
+    cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    if leaves_only_workers(id, cluster) || leaves_without_successor(id, cluster) {
+    let key = Key::NodeSpec(id);
+    if cluster.is_worker(id) {
+        return Ok(ValidatedWrite::new(id, key, removal_changes(id, cluster)));
+    }
+
+    // The last node needs no successor and no new key, because the cluster ends with it.
+    if !has_other_node(id, cluster) {
+        return Ok(ValidatedWrite::put(id, key, removal_record(id, cluster)));
+    }
+
+    // A node that leaves erases its keys, and a full node that is down may have none.
+    let mut reachable = cluster.members.reachable_full_nodes().chain([cluster.me()]);
+    if !reachable.any(|node| node != id) {
         return Err(RequestError::RemovesLastFullNode {
             hostname: cluster.store.hostname(id),
         });
     }
-    check_voter_removal(id, cluster)?;
+    drop(reachable);
 
-    let node_spec = NodeSpec {
-        removed: true,
-        ..cluster.store.node_spec(id)
-    };
-    Ok(ValidatedWrite::put(
-        id,
-        Key::NodeSpec(id),
-        Value::NodeSpec(node_spec),
-    ))
-}
-
-/// Returns true if the node is the last full node of a cluster that has workers.
-fn leaves_only_workers(id: NodeId, cluster: &ClusterState) -> bool {
-    cluster.has_workers() && !cluster.is_worker(id) && !has_other_full_node(id, cluster)
-}
-
-/// Returns true if this node would leave as the sole voter while no other full node is up.
-///
-/// A node that leaves erases its keys. A full node that is down may have neither its promotion nor
-/// the cluster key.
-fn leaves_without_successor(id: NodeId, cluster: &ClusterState) -> bool {
-    if id != cluster.me() || !is_sole_voter(id, cluster) {
-        return false;
+    // `--force` does not skip this check.
+    if !remaining_voters(id, cluster).is_majority() {
+        probes::hit("the removal of a running voter was refused");
+        return Err(quorum_at_risk(id, cluster));
     }
 
-    // The last node needs no successor, because the cluster ends with it.
-    let has_other_node =
-        cluster.members.others().next().is_some() || has_other_full_node(id, cluster);
-    has_other_node && !reaches_full_node(cluster)
+    Ok(ValidatedWrite {
+        departing: Some(id),
+        ..ValidatedWrite::new(id, key, removal_changes(id, cluster))
+    })
 }
 
-/// Returns true if the node is the only voter.
-fn is_sole_voter(id: NodeId, cluster: &ClusterState) -> bool {
-    cluster.lease.voter_set().voters.iter().eq([&id])
+/// Returns the changes that remove a node which is not a voter.
+pub fn removal_changes(id: NodeId, cluster: &mut ClusterState) -> Changes {
+    let mut changes = vec![(Key::NodeSpec(id), Some(removal_record(id, cluster)))];
+    if !cluster.is_worker(id) {
+        changes.extend(cluster.rotate_key(Some(id)));
+    }
+    changes
+}
+
+fn removal_record(id: NodeId, cluster: &ClusterState) -> Value {
+    Value::NodeSpec(NodeSpec {
+        removed: true,
+        ..cluster.store.node_spec(id)
+    })
+}
+
+/// Returns true if the cluster has a node other than `id`, even one that is down.
+fn has_other_node(id: NodeId, cluster: &ClusterState) -> bool {
+    let mut nodes = cluster.store.admissions().map(|admission| admission.node);
+    nodes.any(|node| node != id && !cluster.members.is_removed(node))
 }
 
 /// Returns true if the cluster has a full node other than `id`, even one that is down.
@@ -198,51 +198,56 @@ fn has_other_full_node(id: NodeId, cluster: &ClusterState) -> bool {
     cluster.full_nodes().iter().any(|node| *node != id)
 }
 
-/// Returns true if this node can reach another full node.
-fn reaches_full_node(cluster: &ClusterState) -> bool {
-    cluster.members.reachable_full_nodes().next().is_some()
+/// The size of a voter set, and the number of its voters that are reachable.
+struct VoterCount {
+    reachable: usize,
+    total: usize,
 }
 
-/// Checks that a live majority of the voters remains if the node is removed. `--force` does not
-/// skip this check.
+impl VoterCount {
+    fn is_majority(&self) -> bool {
+        self.reachable > self.total / 2
+    }
+}
+
+/// Counts the voters once `id` has left them, and a reachable full node has taken its place if
+/// there is one.
 ///
-/// A removed node never votes again, so removing a voter without such a majority could leave the
-/// cluster permanently without a leader. This also applies to a voter that is down, because it may
-/// come back while the other failed voters do not. Of three voters with one down, only that one can
-/// be removed. The leader does not drop it by itself without a replacement, because it may return,
-/// and fewer than three voters tolerate no failure (R8).
-///
-/// With two voters, neither can be removed: the leader is about to shrink the voter set to one
-/// voter and could stall during that change. A sole voter can be removed, because the full node
-/// with the lowest id that is not down then makes itself the voter. See
-/// [`ClusterState::inherit_voter_set`].
-pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
-    let voter_set = cluster.lease.voter_set();
-    let voters = voter_set.voters.len();
-    if voters < 2 || !voter_set.voters.contains(&id) {
-        return Ok(());
+/// Of three voters with one down and no replacement, only that one can therefore leave. The leader
+/// does not drop it by itself, because it may return, and fewer than three voters tolerate no
+/// failure (R8).
+fn remaining_voters(id: NodeId, cluster: &ClusterState) -> VoterCount {
+    let mut voters = cluster.lease.voter_set().voters.clone();
+    if voters.contains(&id) {
+        let mut full_nodes = cluster.members.reachable_full_nodes();
+        if let Some(replacement) = full_nodes.find(|node| !voters.contains(node)) {
+            voters.insert(replacement);
+        }
+        voters.remove(&id);
     }
 
-    let can_vote = |node: NodeId| cluster.members.is_reachable(node) && !cluster.is_worker(node);
-    let remaining: Vec<NodeId> = voter_set
-        .voters
+    let reachable = voters
         .iter()
-        .copied()
-        .filter(|voter| *voter != id && can_vote(*voter))
-        .collect();
-    if voter_set.is_majority(&remaining) {
-        return Ok(());
+        .filter(|voter| cluster.members.is_reachable(**voter));
+    VoterCount {
+        reachable: reachable.count(),
+        total: voters.len(),
+    }
+}
+
+/// Returns the error for a voter that cannot leave the voter set.
+pub fn quorum_at_risk(id: NodeId, cluster: &ClusterState) -> RequestError {
+    let count = remaining_voters(id, cluster);
+    if count.is_majority() {
+        return RequestError::VoterChangeTimedOut {
+            hostname: cluster.store.hostname(id),
+        };
     }
 
-    if cluster.members.is_reachable(id) {
-        probes::hit("the removal of a running voter was refused");
-    } else {
-        probes::hit("the removal of an unreachable voter was refused");
+    RequestError::QuorumAtRisk {
+        alive: count.reachable,
+        voters: count.total,
     }
-    Err(RequestError::QuorumAtRisk {
-        alive: remaining.len(),
-        voters,
-    })
 }
 
 /// Checks that the node is a member of the cluster.
@@ -255,24 +260,15 @@ pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), Reque
 }
 
 /// Returns the write of a new metrics token. The token is encrypted, so this fails if this node
-/// lacks the current cluster key, or if that key is about to be replaced.
+/// lacks the current cluster key.
 pub fn rotate_metrics_token(cluster: &mut ClusterState) -> Result<ValidatedWrite, RequestError> {
-    cluster.check_can_seal()?;
     let token = Value::MetricsToken(cluster.keys.new_metrics_token()?);
     Ok(ValidatedWrite::put(cluster.id, Key::MetricsToken, token))
 }
 
-/// Returns the write that requests a cluster key which is newer than all known ones. The leader
-/// then creates that key.
-pub fn rotate_cluster_key(cluster: &ClusterState) -> ValidatedWrite {
-    let latest = cluster
-        .store
-        .cluster_keys()
-        .map(|key| key.generation)
-        .max()
-        .unwrap_or(1);
-    let generation = Value::KeyRotation(latest.saturating_add(1));
-    ValidatedWrite::put(cluster.id, Key::KeyRotation, generation)
+/// Returns the write that replaces the cluster key.
+pub fn rotate_cluster_key(cluster: &mut ClusterState) -> ValidatedWrite {
+    ValidatedWrite::new(cluster.id, Key::CurrentKey, cluster.rotate_key(None))
 }
 
 /// Validates a change of the settings of Docker's `/swarm`.
@@ -298,26 +294,4 @@ pub fn update_swarm(
     }
 
     Ok(ValidatedWrite::new(cluster.id, Key::SwarmSettings, changes))
-}
-
-/// Checks that the quorum is lost, and selects new voters from the live full nodes.
-pub fn recover(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    if cluster.has_quorum() {
-        return Err(RequestError::NothingToRecover);
-    }
-
-    // Use this node and enough other live nodes for a voter set of odd size.
-    let size = match cluster.members.reachable_full_nodes().count() + 1 {
-        0..=2 => 1,
-        3 | 4 => 3,
-        _ => 5,
-    };
-    let others = cluster.members.reachable_full_nodes().take(size - 1);
-    let voters: BTreeSet<NodeId> = others.chain([cluster.me()]).collect();
-
-    Ok(ValidatedWrite::action(
-        cluster.id,
-        Key::VoterSet,
-        Action::Recover(voters),
-    ))
 }

@@ -83,7 +83,7 @@ fn new(
     let data = if is_plain {
         data
     } else {
-        cluster.seal(&object_context(kind, id), &data)?.0
+        cluster.keys.seal(&object_context(kind, id), &data)?.0
     };
 
     Ok(Object {
