@@ -12,6 +12,7 @@
 //!   operator must bind each volume.
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
 use peer_model::backup::FormerNode;
 use peer_model::ids::NodeId;
 use peer_model::limits::FORMER_NODE_RETENTION;
@@ -36,16 +37,8 @@ pub fn is_inheritable(node: &FormerNode, store: &Store, now: Now) -> bool {
     now.wall.0 < settings.created.0 + FORMER_NODE_RETENTION.as_millis() as u64
 }
 
-/// Writes the settings that members inherit. Returns true if there were any.
-pub fn pass_on_settings(cluster: &mut ClusterState, now: Now) -> bool {
-    let changes = inheritance_changes(cluster, now);
-    let has_changes = !changes.is_empty();
-    cluster.store.propose(changes, now);
-    has_changes
-}
-
 /// Returns the writes for all former nodes that now have a successor.
-fn inheritance_changes(cluster: &ClusterState, now: Now) -> Vec<(Key, Option<Value>)> {
+pub fn inheritance_changes(cluster: &ClusterState, now: Now) -> Changes {
     let store = &cluster.store;
     let by_hostname = LazyCell::new(|| members_by_hostname(cluster));
 
@@ -81,7 +74,7 @@ fn inheritance_changes(cluster: &ClusterState, now: Now) -> Vec<(Key, Option<Val
 /// Returns the members that can inherit, by the hostname in their admission. Unlike the hostname in
 /// its description, a node cannot change that one.
 fn members_by_hostname(cluster: &ClusterState) -> BTreeMap<&str, &Admission> {
-    // A node writes its initial spec before its description, so that spec has arrived too.
+    // A join that failed after the admission must not use up the inheritance.
     let has_started = |node: NodeId| cluster.store.description(node).is_some();
 
     cluster

@@ -1,14 +1,12 @@
 //! Garbage collection of records that nothing refers to.
 //!
-//! The records of a service are checked whenever an operator changes it. A periodic sweep checks
-//! all records. Deleted records leave tombstones, which every node collects by itself.
+//! The records of a service are checked shortly after an operator changes it. A periodic sweep
+//! checks all records.
 //!
 //! # Terms
 //!
-//! - A *tombstone* marks a key as deleted. It is *settled* once it is old enough and every member
-//!   has it. To *collect* it is to drop it from the store.
-//! - A *proposal* is a write that the leader confirms later, like those of operators. A *decision*
-//!   is a write of a record that only the leader writes.
+//! - An *ordered* record is deleted by an entry of the command log. Any other record is replaced by
+//!   a *tombstone*, which every node collects by itself.
 //! - A service's id is derived from its name, so a removed service of the same name, its
 //!   *predecessor*, had the same id.
 //! - A *former node* is a node in a restored backup (see [`super::former_nodes`]).
@@ -17,20 +15,16 @@
 //!
 //! - A removed node stays banned forever. Its id is in a [`Value::RemovedNodes`] list before its
 //!   removal record is deleted, and a list is deleted only after its ids are in another list. Both
-//!   steps are one write, so a node that has the deletion also has the id.
+//!   steps are one entry, so a node that has the deletion also has the id.
 //! - A revision is kept while a task or its service's record refers to it.
-//! - The tombstone of a service or object is *released* (replaced by a record that all nodes may
-//!   collect) only when nothing refers to that service or object.
 
-use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
 use crate::io::ContainerAccess;
-use peer_model::ids::{NodeId, ObjectId, ServiceId};
+use crate::requests::removal_changes;
+use peer_model::ids::{NodeId, ServiceId};
 use peer_model::limits;
-use peer_model::lineage::WriteId;
-use peer_model::node::NodeSpec;
-use peer_model::object::ObjectKind;
-use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
+use peer_model::record::{Hlc, Key, RevisionId, Term, Value, WriteId};
 use peer_model::service::Service;
 use peer_model::task::{Slot, Task};
 use peer_model::time::{MonoTime, Now};
@@ -39,9 +33,11 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long the revisions of a removed service are kept. If the removal is not committed, a
-/// concurrent update on another node may override it and refer to one of these revisions.
-const REVISION_RETENTION: Duration = Duration::from_secs(60 * 60);
+/// The delay from a change of a service to the check of its records. A series of updates then
+/// shares one entry for its garbage.
+const SERVICE_DELAY: Duration = Duration::from_millis(100);
+/// The maximum number of deletions in one entry. Each takes about 100 bytes.
+const MAX_DELETIONS: usize = 16_384;
 /// How long the records of a removed node are kept, so that logs and tasks can still show its name.
 const NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// The number of the latest container accesses of each [`AccessClass`] that a full audit log treats
@@ -66,6 +62,9 @@ pub struct GarbageCollector {
     node_retention: Duration,
     /// The services that have changed since the last step.
     changed_services: BTreeSet<ServiceId>,
+    /// When to check those services. `None` if there are none, or if the check is due.
+    check_services_at: Option<MonoTime>,
+    is_service_check_due: bool,
     /// The admitted nodes that have not started, each with the time of the first sweep that saw it.
     unstarted: BTreeMap<NodeId, MonoTime>,
     /// True if any record has changed since the last step.
@@ -73,15 +72,22 @@ pub struct GarbageCollector {
     sweep_at: MonoTime,
 }
 
-/// The result of one step.
+/// The result of [`GarbageCollector::step`].
+#[derive(Default)]
+pub struct Collection {
+    /// True if the step has written tombstones.
+    pub has_written: bool,
+    /// The changes of ordered records, which the caller must append as one entry.
+    pub ordered: Changes,
+}
+
+/// The garbage that one step has found.
 #[derive(Default)]
 struct Garbage {
     /// The records to delete.
     keys: BTreeSet<Key>,
     /// Removed nodes whose ids must be listed before `keys` are deleted.
     nodes: BTreeSet<NodeId>,
-    /// Deleted keys whose tombstones are no longer needed.
-    releases: Vec<Key>,
     /// Admitted nodes that never started, and must be removed.
     unstarted: Vec<NodeId>,
 }
@@ -100,6 +106,8 @@ impl GarbageCollector {
         Self {
             node_retention: NODE_RETENTION.min(tombstone_retention),
             changed_services: BTreeSet::new(),
+            check_services_at: None,
+            is_service_check_due: false,
             unstarted: BTreeMap::new(),
             has_changes: false,
             sweep_at: MonoTime(0),
@@ -114,23 +122,43 @@ impl GarbageCollector {
         }
     }
 
-    /// Deletes garbage. Returns true if it wrote records.
-    ///
-    /// The caller must hold the lease in `term` and must have caught up.
-    pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
+    /// Returns when [`GarbageCollector::schedule`] must next run.
+    pub fn deadline(&self) -> Option<MonoTime> {
+        self.check_services_at
+    }
+
+    /// Starts and ends the delays that follow a change.
+    pub fn schedule(&mut self, now: MonoTime) {
         if std::mem::take(&mut self.has_changes) {
-            self.sweep_at = self.sweep_at.min(now.mono + SWEEP_INTERVAL);
+            self.sweep_at = self.sweep_at.min(now + SWEEP_INTERVAL);
+        }
+        if self.changed_services.is_empty() || self.is_service_check_due {
+            return;
         }
 
+        let check_at = *self.check_services_at.get_or_insert(now + SERVICE_DELAY);
+        if check_at <= now {
+            self.check_services_at = None;
+            self.is_service_check_due = true;
+        }
+    }
+
+    /// Deletes the garbage that is due.
+    ///
+    /// The caller must lead in `term`, and the log must have no uncommitted entry.
+    pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> Collection {
         let mut garbage = Garbage::default();
-        let mut services = std::mem::take(&mut self.changed_services);
+        let mut services = BTreeSet::new();
+        if std::mem::take(&mut self.is_service_check_due) {
+            services = std::mem::take(&mut self.changed_services);
+        }
         if self.sweep_at <= now.mono {
             self.sweep_at = now.mono + IDLE_SWEEP_INTERVAL;
             services.extend(services_with_records(&cluster.store));
             self.sweep(&mut garbage, cluster, now);
         }
         for service in services {
-            garbage.find_in_service(service, &cluster.store, now);
+            garbage.find_in_service(service, &cluster.store);
         }
 
         garbage.delete(term, cluster, now)
@@ -141,7 +169,6 @@ impl GarbageCollector {
         let store = &cluster.store;
         garbage.find_orphaned_statuses(store);
         garbage.find_in_removed_nodes(cluster, self.node_retention, now);
-        garbage.find_releases(cluster);
         garbage.find_in_audit_log(store, now);
         garbage.find_former_nodes(store, now);
         garbage.find_expired_tokens(store, now);
@@ -153,7 +180,8 @@ impl GarbageCollector {
         let previous = std::mem::take(&mut self.unstarted);
         for admission in cluster.store.admissions() {
             let node = admission.node;
-            if !has_started(node, cluster) && !cluster.members.is_removed(node) {
+            let is_voter = cluster.lease.voter_set().voters.contains(&node);
+            if !is_voter && !has_started(node, cluster) && !cluster.members.is_removed(node) {
                 let since = previous.get(&node).copied().unwrap_or(now);
                 self.unstarted.insert(node, since);
             }
@@ -169,7 +197,7 @@ impl GarbageCollector {
 
 impl Garbage {
     /// Finds the garbage among the records that belong to a service, which may have been removed.
-    fn find_in_service(&mut self, id: ServiceId, store: &Store, now: Now) {
+    fn find_in_service(&mut self, id: ServiceId, store: &Store) {
         for report in store.canary_reports(id) {
             if !is_report_needed(id, report.canary, store) {
                 self.keys.insert(Key::CanaryReport(id, report.canary));
@@ -177,11 +205,11 @@ impl Garbage {
         }
 
         let old_revisions = match store.service(id) {
-            Some(service) => revisions_beyond_history(service, store, now),
+            Some(service) => revisions_beyond_history(service, store),
             None => {
                 let keys = [Key::Rollout(id), Key::Rebalance(id), Key::CanaryCommand(id)];
                 self.add_existing(keys, store);
-                revisions_of_removed_service(id, store, now)
+                store.revisions(id).map(|revision| revision.id).collect()
             }
         };
         for revision in old_revisions {
@@ -287,8 +315,9 @@ impl Garbage {
             .map(|entry| entry.id)
             .filter(|id| !garbage.contains(id))
             .take(excess.saturating_sub(garbage.len()));
-        self.keys.extend(oldest.map(Key::Audit));
-        self.keys.extend(garbage.into_iter().map(Key::Audit));
+        for id in oldest.chain(garbage.iter().copied()) {
+            self.add_existing([Key::Audit(id), Key::AccessAudit(id)], store);
+        }
     }
 
     /// Finds the nodes from a restored backup that no node can inherit from and that no volume is
@@ -309,75 +338,48 @@ impl Garbage {
         }
     }
 
-    /// Finds the tombstones that every member has, and that no other record depends on.
-    fn find_releases(&mut self, cluster: &ClusterState) {
-        let store = &cluster.store;
-        let referenced = LazyCell::new(|| referenced_objects(cluster));
-
-        for key in store.settled_deletions() {
-            let is_needed = match key {
-                Key::Service(id) => {
-                    store.revisions(*id).next().is_some() || store.tasks_of(*id).next().is_some()
-                }
-                // A task needs the tombstone to distinguish a removed object from one whose record
-                // has not arrived.
-                Key::Object(kind, id) => referenced.contains(&(*kind, *id)),
-                _ => false,
-            };
-            if !is_needed {
-                self.releases.push(key.clone());
-            }
-        }
-    }
-
     /// Marks those of `keys` for deletion that have a value.
     fn add_existing(&mut self, keys: impl IntoIterator<Item = Key>, store: &Store) {
         self.keys
             .extend(keys.into_iter().filter(|key| store.get(key).is_some()));
     }
 
-    /// Writes the deletions. Returns true if there were any.
-    fn delete(mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
-        if self.keys.is_empty() && self.releases.is_empty() && self.unstarted.is_empty() {
-            return false;
-        }
+    /// Writes the tombstones, and returns the changes of ordered records.
+    fn delete(mut self, term: Term, cluster: &mut ClusterState, now: Now) -> Collection {
+        let mut ordered = Changes::new();
 
-        // Only the leader's own records are written under its term. All other changes are proposed
-        // in one atomic write, which keeps the invariant about removed nodes.
-        let mut decisions = Vec::new();
-        let mut proposals = Vec::new();
-        for &node in &self.unstarted {
-            let removal = NodeSpec {
-                removed: true,
-                ..NodeSpec::new(node)
-            };
-            proposals.push((Key::NodeSpec(node), Some(Value::NodeSpec(removal))));
+        // Each removal of a full node replaces the cluster key, so an entry has only one.
+        if let Some(node) = self.unstarted.first() {
+            ordered.extend(removal_changes(*node, cluster));
         }
         if !self.nodes.is_empty() {
-            proposals.push(self.merge_removed_node_lists(cluster, now));
+            ordered.push(self.merge_removed_node_lists(cluster, now));
         }
 
-        let store = &mut cluster.store;
-        for key in self.keys.into_iter().filter(|key| store.can_propose(key)) {
+        // Only the leader's own records are deleted under its term.
+        let mut own = Changes::new();
+        let mut foreign = Changes::new();
+        for key in self.keys {
             if key.is_leader_owned() {
-                decisions.push((key, None));
-            } else {
-                proposals.push((key, None));
+                own.push((key, None));
+            } else if !key.is_ordered() {
+                foreign.push((key, None));
+            } else if ordered.len() < MAX_DELETIONS {
+                ordered.push((key, None));
             }
         }
 
-        let has_writes =
-            !decisions.is_empty() || !proposals.is_empty() || !self.releases.is_empty();
-        store.write(decisions, term, now);
-        store.propose(proposals, now);
-        store.release(self.releases, now);
-        has_writes
+        let has_written = !own.is_empty() || !foreign.is_empty();
+        cluster.store.write(own, term, now);
+        cluster.store.write(foreign, Term::ZERO, now);
+        Collection {
+            has_written,
+            ordered,
+        }
     }
 
     /// Returns the write of a new list with `self.nodes` and the ids of all lists that are not
     /// full. Marks those lists for deletion.
-    ///
-    /// A list is never changed in place, because another leader's version could overwrite it.
     fn merge_removed_node_lists(
         &mut self,
         cluster: &mut ClusterState,
@@ -392,7 +394,7 @@ impl Garbage {
         }
 
         let id = WriteId {
-            hlc: cluster.store.next_timestamp(now),
+            hlc: cluster.store.next_version(now),
             author: cluster.me(),
         };
         (Key::RemovedNodes(id), Some(Value::RemovedNodes(nodes)))
@@ -429,20 +431,17 @@ fn is_report_needed(id: ServiceId, release: RevisionId, store: &Store) -> bool {
 
 /// Returns the revisions that are older than the service's history, except for those that the
 /// service's record refers to.
-fn revisions_beyond_history(service: &Service, store: &Store, now: Now) -> Vec<RevisionId> {
+fn revisions_beyond_history(service: &Service, store: &Store) -> Vec<RevisionId> {
     let mut revisions: Vec<RevisionId> = store
         .revisions(service.id)
         .map(|revision| revision.id)
         .collect();
 
     // The revisions from before the service's creation belong to a removed service of the same
-    // name, and are no part of the history. A recent one is kept anyway: it can belong to a
-    // concurrent creation, which the next leader may commit instead.
+    // name, and are no part of the history.
     let history_len = revisions
         .iter()
-        .filter(|id| {
-            !service.is_revision_of_predecessor(**id) || is_recent(id.hlc, REVISION_RETENTION, now)
-        })
+        .filter(|id| !service.is_revision_of_predecessor(**id))
         .count()
         .min(limits::MAX_REVISIONS);
     revisions.truncate(revisions.len() - history_len);
@@ -456,29 +455,6 @@ fn revisions_beyond_history(service: &Service, store: &Store, now: Now) -> Vec<R
     revisions
 }
 
-/// Returns the revisions that are no longer needed, of a service that has no live record.
-fn revisions_of_removed_service(id: ServiceId, store: &Store, now: Now) -> Vec<RevisionId> {
-    let removal = store.record(&Key::Service(id));
-
-    // A concurrent update may still override the removal.
-    if let Some(removal) = removal
-        && !store.is_settled(removal)
-        && is_recent(removal.stamp.hlc, REVISION_RETENTION, now)
-    {
-        return Vec::new();
-    }
-
-    // A recent revision that does not predate a removal may belong to a new service, because a
-    // large revision is pushed before the record of its service.
-    let removed_at = removal.map(|removal| removal.write_id().hlc);
-    let predates_removal = |id: &RevisionId| removed_at.is_some_and(|at| id.hlc < at);
-    store
-        .revisions(id)
-        .map(|revision| revision.id)
-        .filter(|id| predates_removal(id) || !is_recent(id.hlc, REVISION_RETENTION, now))
-        .collect()
-}
-
 /// Returns true if this node has received a description or gossip from `node`.
 fn has_started(node: NodeId, cluster: &ClusterState) -> bool {
     cluster.store.description(node).is_some() || cluster.members.address(node).is_some()
@@ -490,7 +466,7 @@ fn is_recently_removed(node: NodeId, store: &Store, retention: Duration, now: No
         return false;
     };
 
-    removal.value.is_some() && is_recent(removal.stamp.hlc, retention, now)
+    is_recent(removal.stamp.hlc, retention, now)
 }
 
 /// Returns true for a task on the removed `node` that the orchestrator would never delete.
@@ -548,26 +524,6 @@ fn access_class(action: &str) -> Option<AccessClass> {
     } else {
         Some(AccessClass::Other)
     }
-}
-
-/// Returns the secrets, configs and networks that a service or a live task refers to.
-fn referenced_objects(cluster: &ClusterState) -> BTreeSet<(ObjectKind, ObjectId)> {
-    let store = &cluster.store;
-    let of_services = store
-        .services()
-        .flat_map(|service| [service.current, store.effective_revision(service)]);
-    let of_tasks = store
-        .tasks()
-        .filter(|task| task.desired.is_live())
-        .map(|task| task.revision);
-    let revisions: BTreeSet<RevisionId> = of_services.chain(of_tasks).collect();
-
-    let resolver = Resolver::new(cluster.id, store);
-    revisions
-        .into_iter()
-        .filter_map(|id| cluster.specs.get(id))
-        .flat_map(|spec| resolver.objects(spec))
-        .collect()
 }
 
 /// Returns true if less than `retention` has passed since `time`, by this node's wall clock.

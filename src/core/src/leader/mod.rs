@@ -1,4 +1,4 @@
-//! The leader's work: catching up, committing writes, planning, and granting run permits.
+//! The leader's work: catching up, deciding commands, planning, and granting run permits.
 //!
 //! The *leader* is the node that holds the *lease*, which a majority of the *voters* grants for a
 //! few seconds at a time. Its *term* is the ballot under which it was elected: a round number and
@@ -9,17 +9,17 @@
 //! | [`clock_check`] | Detects that this node's clock is wrong, so that it gives up the lease |
 //! | [`voter_sync`] | Reads the voters' records, and waits for them before the voter set changes |
 //! | [`former_nodes`] | Gives new nodes the settings of the nodes in a restored backup |
-//! | [`commits`] | Confirms the writes of operators, and reports when they are committed |
+//! | [`commands`] | Decides the requests of operators |
 //! | [`planner`] | Runs a *plan*, which decides the tasks and their addresses |
-//! | [`garbage`], [`key_rotation`] | Delete unused records, and replace the cluster key |
+//! | [`garbage`] | Deletes unused records |
 //! | [`permits`] | Responds to requests for run permits |
 //!
 //! # Terms
 //!
-//! - A version of a record is *committed* once the leader has confirmed it and a majority of the
-//!   voters has stored it. There is no shared log: each key is committed by itself.
-//! - The *baseline* is the set of records that the leader had when it caught up, or when the voter
-//!   set last changed. A majority must have them before the next change (R6).
+//! - An *entry* of the command log changes *ordered* records. It is *committed* once a majority of
+//!   the voters has it. Tasks, addresses and rollouts are not ordered, and wait for no other disk.
+//! - The *baseline* is the set of unordered records that the leader had when it caught up, or
+//!   when the voter set last changed. A majority must have them before the next change (R6).
 //! - A *run permit* is a time-limited permission without which an at-most-once task does not run.
 //!   The orchestrator keeps the table of permits, because its plans depend on it. [`PermitIssuer`]
 //!   decides the requests in that table.
@@ -28,29 +28,30 @@
 //!
 //! # Invariants
 //!
-//! - A new leader *catches up* before its first decision: it reads all records from a majority of
-//!   the voters, so it has every acknowledged write (lease rule R5).
+//! - A new leader *catches up* before its first decision: it commits an entry, and with it all
+//!   earlier ones, and it reads the other records from a majority of the voters (lease rule R5).
+//! - The leader appends an entry only while none of its own is uncommitted.
 //! - Every step first checks that this node still holds the lease.
 //! - Decisions are written under the leader's term, so those of a later leader replace them.
 //! - No state survives a term. A new leader continues from the replicated records alone.
 
 mod clock_check;
-mod commits;
+mod commands;
 mod former_nodes;
 mod garbage;
-mod key_rotation;
 mod permits;
 mod planner;
 mod voter_sync;
 
 use crate::canary::CanaryMonitor;
 use crate::cluster::{ClusterState, Members};
+use crate::consensus;
+use crate::entries::{self, Changes};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use clock_check::ClockCheck;
-use commits::Commits;
+use commands::CommandDecider;
 use garbage::GarbageCollector;
-use key_rotation::KeyRotation;
 use peer_lease::Lease;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -83,9 +84,10 @@ struct LeaderState {
     term: Term,
     voter_sync: VoterSync,
     clock_check: ClockCheck,
-    commits: Commits,
+    /// True once an entry of this term is committed.
+    has_committed: bool,
+    commands: CommandDecider,
     garbage: GarbageCollector,
-    key_rotation: KeyRotation,
     planner: Planner,
     canaries: CanaryMonitor,
     permit_issuer: PermitIssuer,
@@ -99,7 +101,7 @@ struct LeaderState {
 pub struct Step {
     /// True if the step produced any output.
     pub progressed: bool,
-    /// Responses to commit requests and permit requests. A recipient may be this node.
+    /// Responses to permit requests. A recipient may be this node.
     pub responses: Vec<(NodeId, Message)>,
 }
 
@@ -139,9 +141,9 @@ impl Leader {
             term,
             voter_sync: VoterSync::new(rng.random_range(1..u64::MAX), now.mono),
             clock_check: ClockCheck::new(store, now.mono),
-            commits: Commits::default(),
+            has_committed: false,
+            commands: CommandDecider::default(),
             garbage: GarbageCollector::new(self.tombstone_retention),
-            key_rotation: KeyRotation::new(),
             planner: Planner::new(
                 term,
                 Orchestrator::new(now.mono, down_since),
@@ -165,7 +167,7 @@ impl Leader {
     pub fn is_ready(&self) -> bool {
         self.state
             .as_ref()
-            .is_some_and(|state| state.voter_sync.is_caught_up())
+            .is_some_and(|state| state.is_caught_up())
     }
 
     /// Returns true if a plan is due, or waits only for the short pause that separates two plans.
@@ -181,17 +183,20 @@ impl Leader {
     pub fn deadline(&self) -> Option<MonoTime> {
         let state = self.state.as_ref()?;
 
-        let work_deadlines = [
-            state.planner.deadline(),
-            state.key_rotation.deadline(),
-            state.canaries.deadline(),
-        ];
-        let next_work = work_deadlines.into_iter().flatten().min();
+        // All other work waits until the leader has caught up.
+        if !state.is_caught_up() {
+            let catch_up_at = state.voter_sync.deadline();
+            return earlier_deadline(catch_up_at, state.permit_issuer.deadline());
+        }
 
-        // That work waits until the leader has caught up. `voter_sync` has a deadline only until
-        // then.
-        let next_step = state.voter_sync.deadline().or(next_work);
-        earlier_deadline(next_step, state.permit_issuer.deadline())
+        let deadlines = [
+            state.planner.deadline(),
+            state.commands.deadline(),
+            state.garbage.deadline(),
+            state.canaries.deadline(),
+            state.permit_issuer.deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Runs one step of the leader's work. Writes decisions to the store, and allows the lease to
@@ -224,23 +229,22 @@ impl Leader {
             return Step::progress();
         }
 
-        let is_caught_up = state.voter_sync.catch_up(
+        // This is the first entry of a term, and the first one under each new voter set.
+        if let Some(voter_set) = consensus::unrecorded_voter_set(&cluster.lease, &cluster.log) {
+            let change = (Key::VoterSet, Some(Value::VoterSet(voter_set.clone())));
+            state.append(vec![change], cluster, now);
+            return Step::progress();
+        }
+
+        state.has_committed = cluster.log.is_leading();
+        state.voter_sync.catch_up(
             cluster.me(),
             cluster.lease.voter_set(),
             &mut cluster.store,
             now.mono,
         );
-        if !is_caught_up {
+        if !state.is_caught_up() {
             return Step::default();
-        }
-
-        // The next plan must already use the inherited labels and availability, so the step ends
-        // here if they were written.
-        if std::mem::take(&mut state.is_inheritance_check_due) {
-            let wrote_settings = former_nodes::pass_on_settings(cluster, now);
-            if wrote_settings {
-                return Step::progress();
-            }
         }
 
         state.decide(cluster, rng, outbox, now)
@@ -253,7 +257,6 @@ impl Leader {
         state.planner.record_changed(key);
         state.garbage.record_changed(key);
         state.canaries.record_changed(key);
-        state.key_rotation.record_changed(key);
 
         state.is_inheritance_check_due |= matches!(key, Key::NodeDescription(_));
         if matches!(key, Key::Task(_)) {
@@ -265,7 +268,6 @@ impl Leader {
     pub fn liveness_changed(&mut self) {
         if let Some(state) = &mut self.state {
             state.planner.cluster_changed();
-            state.key_rotation.liveness_changed();
         }
     }
 
@@ -277,7 +279,7 @@ impl Leader {
         let Some(state) = &self.state else {
             return Vec::new();
         };
-        if !state.holds_lease(cluster, now.mono) || !state.voter_sync.is_caught_up() {
+        if !state.holds_lease(cluster, now.mono) || !state.is_caught_up() {
             return Vec::new();
         }
 
@@ -338,13 +340,6 @@ impl Leader {
     ) -> Option<Message> {
         let state = self.state.as_deref_mut()?;
         match message {
-            // The sender waits until a version of `key` with a stamp above `after` is committed.
-            Message::CommitRequest { key, after } => {
-                state.commits.handle_request(from, key, after, now.mono)
-            }
-            // The planner sends commit requests too: a task starts only after the binding of its
-            // volume is committed.
-            Message::Committed(version) => state.planner.handle_committed(&version),
             Message::ClockResponse { wall } => {
                 state.clock_check.handle_response(from, wall, cluster, now)
             }
@@ -373,6 +368,11 @@ impl LeaderState {
         cluster.lease.held_term(now) == Some(self.term)
     }
 
+    /// Returns true if this leader has every committed entry, and the records of a majority.
+    fn is_caught_up(&self) -> bool {
+        self.has_committed && self.voter_sync.is_caught_up()
+    }
+
     /// Makes all decisions that are due. The leader must hold the lease and must have caught up.
     fn decide(
         &mut self,
@@ -381,30 +381,66 @@ impl LeaderState {
         outbox: &mut Outbox,
         now: Now,
     ) -> Step {
-        let mut responses = Vec::new();
-        let mut progressed = self.commits.step(self.term, cluster, &mut responses, now);
-        progressed |= self.voter_sync.check_baseline(cluster, now.mono);
+        let mut progressed = self.voter_sync.check_baseline(cluster, now.mono);
 
         // The plan acts on the results of the canary analysis.
         for (service, assessment) in self.canaries.step(self.term, cluster, outbox, now) {
             self.planner.set_assessment(service, assessment);
         }
+
+        // A new node must have its inherited labels and availability before it gets tasks.
+        if self.is_inheritance_check_due {
+            let changes = former_nodes::inheritance_changes(cluster, now);
+            self.is_inheritance_check_due = !changes.is_empty();
+            self.planner.set_paused(self.is_inheritance_check_due);
+            if self.is_inheritance_check_due && cluster.log.can_append() {
+                self.append(changes, cluster, now);
+                progressed = true;
+            }
+        }
         if self.planner.is_due(now.mono) {
-            progressed |= self
-                .planner
-                .plan(cluster, &mut self.commits, rng, outbox, now);
+            progressed |= self.planner.plan(cluster, rng, outbox, now);
         }
 
-        progressed |= self.garbage.step(self.term, cluster, now);
-        progressed |= self.key_rotation.step(self.term, cluster, outbox, now);
+        self.commands.handle_deadline(now.mono);
+        self.garbage.schedule(now.mono);
+        if !progressed && cluster.log.can_append() {
+            progressed = self.append_next_entry(cluster, now);
+        }
 
         let permits = self.planner.permits();
-        responses.extend(self.permit_issuer.respond(permits, cluster, now));
+        let responses = self.permit_issuer.respond(permits, cluster, now);
 
         Step {
             progressed: progressed || !responses.is_empty(),
             responses,
         }
+    }
+
+    /// Appends the most urgent entry, if there is one. Returns true if anything has changed.
+    ///
+    /// The leader's own entries come first. They are few, so they cannot starve the commands.
+    fn append_next_entry(&mut self, cluster: &mut ClusterState, now: Now) -> bool {
+        let planned = self.planner.take_ordered_changes(&cluster.store);
+        if !planned.is_empty() {
+            self.append(planned, cluster, now);
+            return true;
+        }
+
+        let collection = self.garbage.step(self.term, cluster, now);
+        if !collection.ordered.is_empty() {
+            self.append(collection.ordered, cluster, now);
+            return true;
+        }
+
+        collection.has_written || self.commands.step(self.term, cluster, now)
+    }
+
+    /// Appends the leader's own changes of ordered records.
+    fn append(&self, changes: Changes, cluster: &mut ClusterState, now: Now) {
+        let stamp = entries::next_stamp(self.term, cluster, now);
+        let changes = entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
+        cluster.log.append(changes, now.mono);
     }
 
     /// Stores a node's permit requests for the next step. They also report which of its tasks may

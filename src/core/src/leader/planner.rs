@@ -4,8 +4,8 @@
 //! # Terms
 //!
 //! - The *cooldown* is the short pause after a plan, in which further changes accumulate.
-//! - A *binding* names the node that has a volume's data. It is *committed* once the leader has
-//!   confirmed it and a majority of the voters has it (see [`super::commits`]).
+//! - A *binding* names the node that has a volume's data. Bindings and rebalancings are *ordered*
+//!   records, so a plan's changes of them take effect only once their entry is committed.
 //! - An *assessment* is the result of the traffic analysis of a canary release.
 //! - A *term* is one period of leadership.
 //!
@@ -13,12 +13,12 @@
 //!
 //! - Every change of an input schedules a plan. A plan visits only what has changed.
 //! - The states of tasks and rollouts only move forward. Debug builds assert this.
-//! - A volume's binding counts as committed only in the version that was committed in this term.
+//! - A planned change of an ordered record is dropped if that record has changed since the plan.
 
-use super::commits::Commits;
 use crate::canary::StepAssessment;
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use crate::planning::addresses::{self, ChangedRecords};
@@ -28,19 +28,18 @@ use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::invariants;
 use peer_model::object::ObjectKind;
 use peer_model::rebalance::Moves;
-use peer_model::record::{Hlc, Key, Stamp, Term, Value};
+use peer_model::record::{Hlc, Key, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::spec::ServiceSpec;
 use peer_model::task::Task;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
-use peer_model::wire::message::CommittedVersion;
 use peer_network::allocator::{Allocator, Writes};
 use peer_orchestrator::{Change, Orchestrator, PermitTable, Plan, ReconcileInput};
 use peer_scheduler::NodeInfo;
 use peer_store::Store;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The pause after a plan that changed something, so that the next plan handles a batch of changes.
@@ -48,6 +47,9 @@ use std::time::Duration;
 const COOLDOWN: Duration = Duration::from_millis(2);
 /// The additional pause for each task that a plan has visited. It leaves time for other work.
 const COOLDOWN_PER_TASK: Duration = Duration::from_micros(4);
+
+/// The maximum number of planned changes in one entry. A binding takes less than 1 kB.
+const MAX_BINDINGS_PER_ENTRY: usize = 1_024;
 
 /// Schedules and runs the plans of one term.
 pub struct Planner {
@@ -61,12 +63,23 @@ pub struct Planner {
     /// The earliest time at which a change may trigger another plan.
     cooldown_until: MonoTime,
     rebalance_delay: Duration,
-    /// The latest version of each binding that was committed in this term.
-    committed_volumes: BTreeMap<String, Stamp>,
+    /// True while no plan may run.
+    is_paused: bool,
+    /// The planned changes of ordered records that are not in the log yet.
+    ordered: BTreeMap<Key, OrderedChange>,
+    /// True from a plan that changes an ordered record until that change is applied or dropped.
+    awaits_entry: bool,
     /// The results of the canary analysis.
     assessments: BTreeMap<ServiceId, StepAssessment>,
     /// Cached scheduling information about all nodes. Cleared when any node changes.
     nodes: Option<BTreeMap<NodeId, NodeInfo>>,
+}
+
+/// A planned change of an ordered record.
+struct OrderedChange {
+    /// The version of the record that the plan has read, or `None` if there was no record.
+    base: Option<Hlc>,
+    value: Value,
 }
 
 /// The writes of one plan, grouped by the way in which they are written.
@@ -74,8 +87,8 @@ pub struct Planner {
 struct PlanWrites {
     /// Changes of the leader's own records, which are written under its term.
     decisions: Writes,
-    /// Changes of records that operators write too. They are proposed and confirmed like theirs.
-    proposals: Writes,
+    /// Changes of records that operators write too. They go through the command log.
+    ordered: Vec<(Key, Value)>,
     /// Deletions of task statuses. Statuses belong to other nodes, so these have no term.
     status_deletions: Writes,
 }
@@ -96,30 +109,43 @@ impl Planner {
             plan_at: Some(MonoTime(0)),
             cooldown_until: MonoTime(0),
             rebalance_delay,
-            committed_volumes: BTreeMap::new(),
+            is_paused: false,
+            ordered: BTreeMap::new(),
+            awaits_entry: false,
             assessments: BTreeMap::new(),
             nodes: None,
         }
     }
 
-    /// Schedules a plan if `version` is a volume's binding that was not known to be committed.
-    pub fn handle_committed(&mut self, version: &CommittedVersion) {
-        let Key::Volume(name) = &version.key else {
-            return;
-        };
-        if version.stamp.term != self.term {
-            return;
+    /// Stops or resumes planning.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+    }
+
+    /// Returns the planned changes for the next entry. The log must have no uncommitted entry.
+    pub fn take_ordered_changes(&mut self, store: &Store) -> Changes {
+        let mut changes = Changes::new();
+        while changes.len() < MAX_BINDINGS_PER_ENTRY
+            && let Some((key, change)) = self.ordered.pop_first()
+        {
+            // The newer version has already scheduled another plan.
+            if store.index(&key) != change.base {
+                continue;
+            }
+
+            // A rebalancing can be large, so it ends the entry.
+            if let Key::Rebalance(service) = key {
+                if store.service(service).is_none() {
+                    continue;
+                }
+                changes.push((key, Some(change.value)));
+                break;
+            }
+            changes.push((key, Some(change.value)));
         }
 
-        // The message may be late or repeated.
-        let known = self.committed_volumes.get(name);
-        if known.is_some_and(|known| *known >= version.stamp) {
-            return;
-        }
-
-        self.committed_volumes.insert(name.clone(), version.stamp);
-        self.orchestrator.volume_changed(name);
-        self.schedule();
+        self.awaits_entry = !changes.is_empty();
+        changes
     }
 
     /// Replaces the result of a service's canary analysis, and schedules a plan of that service.
@@ -140,17 +166,17 @@ impl Planner {
 
     /// Returns when the next plan is due.
     pub fn deadline(&self) -> Option<MonoTime> {
-        self.plan_at
+        self.plan_at.filter(|_| !self.is_paused)
     }
 
     /// Returns true if a plan is due at `now`.
     pub fn is_due(&self, now: MonoTime) -> bool {
-        self.plan_at.is_some_and(|at| at <= now)
+        self.deadline().is_some_and(|at| at <= now)
     }
 
-    /// Returns true if a plan is due, or waits only for the end of the cooldown.
+    /// Returns true if a plan is due, or waits only for the end of the cooldown or for an entry.
     pub fn is_pending(&self, now: MonoTime) -> bool {
-        self.is_due(now.max(self.cooldown_until))
+        self.is_paused || self.awaits_entry || self.is_due(now.max(self.cooldown_until))
     }
 
     /// Schedules a plan of whatever depends on this record.
@@ -191,7 +217,6 @@ impl Planner {
             Key::Object(..)
             | Key::VoterSet
             | Key::MetricsToken
-            | Key::KeyRotation
             | Key::CurrentKey
             | Key::ClusterKey(_)
             | Key::KeyGrant(..)
@@ -204,6 +229,7 @@ impl Planner {
             | Key::SwarmSettings
             | Key::RemovedNodes(_)
             | Key::Audit(_)
+            | Key::AccessAudit(_)
             | Key::FormerNode(_)
             | Key::UnlockKey
             | Key::MinProtocol(_)
@@ -233,12 +259,11 @@ impl Planner {
         self.plan_at = earlier_deadline(self.plan_at, Some(self.cooldown_until));
     }
 
-    /// Runs a plan, writes its changes and schedules the next one. Requests the commitment of the
-    /// bindings that tasks wait for. Returns true if it wrote or requested anything.
+    /// Runs a plan, writes its changes and schedules the next one. Returns true if it wrote
+    /// anything.
     pub fn plan(
         &mut self,
         cluster: &mut ClusterState,
-        commits: &mut Commits,
         rng: &mut ChaCha8Rng,
         outbox: &mut Outbox,
         now: Now,
@@ -253,17 +278,19 @@ impl Planner {
         for change in plan.changes {
             writes.add(change, &cluster.store, outbox);
         }
-        request_commits(&plan.awaited_volumes, cluster.me(), commits, now.mono);
+        for (key, value) in writes.ordered {
+            let base = cluster.store.index(&key);
+            self.ordered.insert(key, OrderedChange { base, value });
+            self.awaits_entry = true;
+        }
 
         let seq_before = cluster.store.own_seq();
-        cluster.store.propose(writes.proposals, now);
         cluster.store.write(writes.decisions, self.term, now);
         cluster
             .store
             .write(writes.status_deletions, Term::ZERO, now);
 
-        let has_written = cluster.store.own_seq() != seq_before;
-        has_written || !plan.awaited_volumes.is_empty()
+        cluster.store.own_seq() != seq_before
     }
 
     /// Decides the changes of tasks, rollouts, volume bindings and rebalancings.
@@ -330,7 +357,7 @@ impl Planner {
         let store = &cluster.store;
         ReconcileInput {
             is_inherited: Box::new(move |task| self.is_from_earlier_term(task, store)),
-            is_binding_committed: Box::new(move |name| self.is_binding_committed(name, store)),
+            is_binding_committed: Box::new(|_| true),
             address_shortage: Box::new(move |spec| self.address_shortage(spec, cluster)),
             assess_canary: Box::new(move |service, canary| {
                 self.assessments
@@ -347,13 +374,6 @@ impl Planner {
     fn is_from_earlier_term(&self, task: TaskId, store: &Store) -> bool {
         let record = store.record(&Key::Task(task));
         record.is_some_and(|record| record.stamp.term < self.term)
-    }
-
-    /// Returns true if the stored version of a volume's binding is the committed one. The
-    /// orchestrator calls this only for a binding that is stored.
-    fn is_binding_committed(&self, name: &str, store: &Store) -> bool {
-        let stored = store.record(&Key::Volume(name.to_owned()));
-        self.committed_volumes.get(name) == stored.map(|record| &record.stamp)
     }
 
     /// Returns the reason why one of the spec's networks has no address for a new task, if any.
@@ -425,7 +445,7 @@ impl PlanWrites {
             Change::RemoveRollout(service) => self.decisions.push((Key::Rollout(service), None)),
             Change::PutVolume(binding) => {
                 let key = Key::Volume(binding.name.clone());
-                self.proposals.push((key, Some(Value::Volume(binding))));
+                self.ordered.push((key, Value::Volume(binding)));
             }
             Change::PutRebalance(rebalance) => {
                 let service = rebalance.service;
@@ -436,24 +456,9 @@ impl PlanWrites {
                 }
 
                 let key = Key::Rebalance(service);
-                self.proposals
-                    .push((key, Some(Value::Rebalance(rebalance))));
+                self.ordered.push((key, Value::Rebalance(rebalance)));
             }
         }
-    }
-}
-
-/// Requests the commitment of the bindings of `volumes`, as a node does for a client's write. The
-/// results arrive at [`Planner::handle_committed`].
-fn request_commits(volumes: &BTreeSet<String>, me: NodeId, commits: &mut Commits, now: MonoTime) {
-    // A request is for any version above its stamp, and every version is above this one.
-    let lowest_stamp = Stamp {
-        term: Term::ZERO,
-        hlc: Hlc(0),
-        author: me,
-    };
-    for name in volumes {
-        commits.handle_request(me, Key::Volume(name.clone()), lowest_stamp, now);
     }
 }
 

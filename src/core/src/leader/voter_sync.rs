@@ -1,10 +1,11 @@
-//! Synchronization of the leader's records with the voters.
+//! Synchronization of the leader's unordered records, such as tasks, with the voters.
 //!
 //! A new leader reads from a majority before it makes decisions. A majority must in turn have the
-//! leader's records before the voter set changes. Together these rules preserve every write that a
-//! majority has acknowledged.
+//! leader's records before the voter set changes. Together these rules preserve every record that a
+//! majority has stored, on which run permits rely.
 
 use crate::cluster::ClusterState;
+use crate::consensus;
 use peer_model::ids::NodeId;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
@@ -58,22 +59,18 @@ impl VoterSync {
         }
     }
 
-    /// Requests all records from the voters. Returns true once a majority has responded in full.
-    pub fn catch_up(
-        &mut self,
-        me: NodeId,
-        voter_set: &VoterSet,
-        store: &mut Store,
-        now: MonoTime,
-    ) -> bool {
+    /// Requests all records from the voters, until a majority has responded in full.
+    pub fn catch_up(&mut self, me: NodeId, voter_set: &VoterSet, store: &mut Store, now: MonoTime) {
         let Some(catch_up_at) = self.catch_up_at else {
-            return true;
+            return;
         };
+
         if voter_set.is_majority(self.caught_up_with.iter().chain([&me])) {
             self.catch_up_at = None;
             self.reset_baseline(store);
-            return true;
+            return;
         }
+
         if catch_up_at <= now {
             let outstanding: Vec<NodeId> = voter_set
                 .voters
@@ -88,7 +85,6 @@ impl VoterSync {
             }
             self.catch_up_at = Some(now + CATCH_UP_RETRY);
         }
-        false
     }
 
     /// Makes the current records the baseline.
@@ -96,13 +92,17 @@ impl VoterSync {
         self.baseline = Some(store.version_vector().clone());
     }
 
-    /// Allows changes of the voter set once a majority has reached the baseline. Returns true if a
-    /// change was waiting for the baseline.
+    /// Allows changes of the voter set once a majority has reached the baseline, and has committed
+    /// an entry. Returns true if a change was waiting for that.
     pub fn check_baseline(&mut self, cluster: &mut ClusterState, now: MonoTime) -> bool {
         let store = &cluster.store;
         let Some(baseline) = &mut self.baseline else {
             return false;
         };
+        if !consensus::may_change_voters(&cluster.lease, &cluster.log) {
+            return false;
+        }
+
         // A log whose records have all been superseded disappears from every version vector.
         // Require the current vector instead, which covers the newer records.
         let current = store.version_vector();

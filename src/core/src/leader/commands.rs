@@ -1,0 +1,184 @@
+//! The leader's decision of commands: operators' requests, which any node has forwarded.
+//!
+//! # Invariants
+//!
+//! - A command is decided only while no entry is uncommitted, so it is validated against exactly
+//!   the state that it changes.
+//! - The records, the audit entry and the reply are one entry. A refusal is an entry too, so a
+//!   repeated command cannot be refused once and applied later.
+//! - A full node is removed or demoted only after it has left the voter set. The command blocks the
+//!   later ones until then, so membership changes run one at a time.
+
+use crate::cluster::ClusterState;
+use crate::entries::{self, Command};
+use crate::io::{Reply, Request, RequestError};
+use crate::requests::{self, Description, ValidatedWrite};
+use peer_model::ids::{CommandId, NodeId};
+use peer_model::limits::MAX_ENTRY_BYTES;
+use peer_model::probes;
+use peer_model::record::Term;
+use peer_model::time::{MonoTime, Now};
+use peer_model::wire::codec;
+use std::time::Duration;
+
+/// How long a voter may take to leave the voter set. The node that accepted the request waits twice
+/// as long, so that it can report the refusal.
+const RETIREMENT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Decides the commands of one term.
+#[derive(Default)]
+pub struct CommandDecider {
+    /// The node that is kept out of the voter set, until the entry of its command is applied.
+    retirement: Option<Retirement>,
+}
+
+/// A node that must leave the voter set before a command can be decided.
+struct Retirement {
+    command: CommandId,
+    node: NodeId,
+    /// When the command is refused. `None` once that time has passed.
+    deadline: Option<MonoTime>,
+}
+
+impl CommandDecider {
+    /// Returns when [`CommandDecider::step`] must next run.
+    pub fn deadline(&self) -> Option<MonoTime> {
+        self.retirement.as_ref()?.deadline
+    }
+
+    /// Ends the wait for a retirement if its time has passed.
+    pub fn handle_deadline(&mut self, now: MonoTime) {
+        if let Some(retirement) = &mut self.retirement
+            && retirement.deadline.is_some_and(|at| at <= now)
+        {
+            retirement.deadline = None;
+        }
+    }
+
+    /// Decides the oldest command, if there is one. Returns true if it changed the log or the lease.
+    ///
+    /// The caller must lead in `term`, and the log must have no uncommitted entry.
+    pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
+        let next_id = cluster.log.next_command().map(|command| command.id);
+        if let Some(retirement) = &self.retirement {
+            // The command was decided, or its sender has given up.
+            if next_id != Some(retirement.command) {
+                self.retirement = None;
+                cluster.lease.retire(None, now.mono);
+                return true;
+            }
+            if retirement.deadline.is_some() && !cluster.lease.is_retired(retirement.node) {
+                return false;
+            }
+        }
+
+        let Some(next) = cluster.log.next_command() else {
+            return false;
+        };
+        let id = next.id;
+        let origin = next.origin;
+        let Ok(command) = codec::decode::<Command>(&next.bytes, MAX_ENTRY_BYTES) else {
+            decide(Err(RequestError::UnknownRequest), false, term, cluster, now);
+            return true;
+        };
+
+        let is_confidential = may_quote_environment(&command.request);
+        let mut outcome = validate(command, origin, cluster, now);
+        if let Ok(write) = &outcome
+            && let Some(node) = write.departing
+        {
+            // Even a node that is not a voter must be kept from becoming one.
+            if self.retirement.is_none() {
+                self.start_retirement(id, node, cluster, now.mono);
+                return true;
+            }
+            if !cluster.lease.is_retired(node) {
+                probes::hit("a voter could not leave the voter set in time");
+                outcome = Err(requests::quorum_at_risk(node, cluster));
+            }
+        }
+
+        decide(outcome, is_confidential, term, cluster, now);
+        true
+    }
+
+    /// Makes the lease move `node` out of the voter set. If that node is the leader itself, it hands
+    /// over, and the command's sender repeats the command to the next leader.
+    fn start_retirement(
+        &mut self,
+        command: CommandId,
+        node: NodeId,
+        cluster: &mut ClusterState,
+        now: MonoTime,
+    ) {
+        cluster.lease.retire(Some(node), now);
+        self.retirement = Some(Retirement {
+            command,
+            node,
+            deadline: Some(now + RETIREMENT_TIMEOUT),
+        });
+    }
+}
+
+/// Returns true if an error or a warning about the request may quote a service's environment.
+fn may_quote_environment(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::CreateService { .. }
+            | Request::UpdateService { .. }
+            | Request::RotateObject { .. }
+    )
+}
+
+/// Returns the write that carries out a command from the node `origin`, with its audit entry.
+fn validate(
+    command: Command,
+    origin: NodeId,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let Command { request, actor } = command;
+
+    // Validation consumes the request, so it is described for the audit log first.
+    let description = actor.and_then(|actor| Description::new(&request, actor, cluster));
+    let mut write = requests::validate(request, origin, cluster, now)?;
+
+    if let Some(description) = description {
+        description.attach(&mut write, origin, cluster, now);
+    }
+    Ok(write)
+}
+
+/// Appends the entry with the outcome of the log's next command.
+fn decide(
+    outcome: Result<ValidatedWrite, RequestError>,
+    is_confidential: bool,
+    term: Term,
+    cluster: &mut ClusterState,
+    now: Now,
+) {
+    let (reply, changes) = match outcome {
+        Ok(write) => encode_write(write, term, cluster, now),
+        Err(error) => (Err(error), Vec::new()),
+    };
+
+    let reply = entries::encode_reply(reply, is_confidential, &mut cluster.keys);
+    cluster.log.decide(reply, changes, now.mono);
+}
+
+/// Returns the reply and the encoded changes of a write. A write that is too large is refused.
+fn encode_write(
+    write: ValidatedWrite,
+    term: Term,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> (Reply, Vec<u8>) {
+    let stamp = entries::next_stamp(term, cluster, now);
+    let (changes, receipt) = write.into_parts(stamp.hlc, &cluster.store);
+    let changes = entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
+
+    match entries::check_entry_size(&changes) {
+        Ok(()) => (Ok(receipt), changes),
+        Err(error) => (Err(error), Vec::new()),
+    }
+}
