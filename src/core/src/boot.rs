@@ -10,7 +10,7 @@
 //! - A new node's initial state is one atomic disk write, together with that number.
 //! - A node that has started before never starts without its lease state, which holds its promises.
 
-use crate::cluster::{ClusterKeys, ClusterState, Conflicts, Members, RosterPublisher, SpecCache};
+use crate::cluster::{ClusterKeys, ClusterState, Members, RosterPublisher, SpecCache};
 use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
 use crate::io::{Boot, Effect, FirstBoot, Timing};
@@ -19,18 +19,17 @@ use crate::local::{LocalDescription, LocalTasks, PermitClient};
 use crate::outbox::{Outbox, Writes};
 use crate::planning::ProvisionalReplicas;
 use crate::replication::{AntiEntropy, Pusher, Resync};
-use crate::requests::PendingWrites;
-use crate::requests::audit::AuditOutcomes;
+use crate::requests::OpenRequests;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
-use crate::{Core, disk};
+use crate::{Core, disk, entries};
 use peer_executor::Executor;
 use peer_lease::{DurableState, Lease};
+use peer_log::Log;
 use peer_membership::Membership;
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::TaskId;
 use peer_model::limits;
-use peer_model::network::NetworkSettings;
 use peer_model::node::NodeSpec;
 use peer_model::record::{ClusterSettings, Key, Term, Value};
 use peer_model::time::{MonoTime, Now};
@@ -50,6 +49,9 @@ pub enum BootError {
     /// The store's records could not be loaded.
     #[error("cannot read the stored records: {0}")]
     Store(#[from] peer_store::LoadError),
+    /// The command log could not be loaded.
+    #[error("cannot read the stored command log: {0}")]
+    Log(#[from] peer_log::LoadError),
     /// A persisted value outside the store could not be decoded.
     #[error("cannot read the stored {name}: {reason}")]
     Value {
@@ -101,7 +103,11 @@ impl Core {
             permits: permits.unwrap_or_default(),
         };
 
-        let mut core = Self::new(&boot, &state, store, now);
+        let log = Log::load(boot.node, boot.boot_id ^ 3, &boot.durable)?;
+        let discarded = read_value(&boot, disk::DISCARDED, "discarded changes")?;
+
+        let mut core = Self::new(&boot, &state, store, log, now);
+        core.cluster.discarded = discarded.unwrap_or_default();
 
         // The voter set may change only after a leader has caught up with a majority of the voters.
         core.cluster.lease.forbid_changes();
@@ -115,7 +121,7 @@ impl Core {
     }
 
     /// Creates the components, none of which has seen a record yet.
-    fn new(boot: &Boot, state: &StartState, store: Store, now: Now) -> Self {
+    fn new(boot: &Boot, state: &StartState, store: Store, log: Log, now: Now) -> Self {
         let me = boot.node;
         let timing = boot.timing;
 
@@ -148,23 +154,23 @@ impl Core {
 
         Self {
             description: LocalDescription::new(boot, &store, now),
-            audit: AuditOutcomes::load(me, &store),
             cluster: ClusterState {
                 id: boot.cluster,
                 initial_role: boot.role,
                 store,
                 specs: SpecCache::default(),
                 keys: ClusterKeys::new(me, &boot.secrets),
-                conflicts: Conflicts::default(),
+                discarded: Default::default(),
                 members: Members::new(me, boot.addr, membership),
                 lease,
+                log,
             },
             outbox: Outbox::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
             pusher: Pusher::default(),
             anti_entropy: AntiEntropy::new(now.mono),
             resync: Resync::default(),
-            pending_writes: PendingWrites::default(),
+            requests: OpenRequests::default(),
             leader: Leader::new(timing.rebalance_delay, timing.tombstone_retention),
             provisional: ProvisionalReplicas::default(),
             disk_monitor: crate::local::DiskMonitor::default(),
@@ -176,7 +182,7 @@ impl Core {
             deregistrations: Deregistrations::default(),
             housekeeping: Housekeeping::new(timing.tombstone_retention, now),
             shutdown: Shutdown::default(),
-            changes: ChangeTracker::new(now.wall),
+            changes: ChangeTracker::default(),
             is_synchronized: false,
             last_now: now,
         }
@@ -193,43 +199,18 @@ impl Core {
         let mut writes = Writes::new();
         let mut joined_members = None;
         if let Some(first_boot) = boot.first_boot.take() {
-            let FirstBoot {
-                members,
-                mut initial_values,
-                network_settings,
-                availability,
-                labels,
-            } = first_boot;
             writes.push(disk::put(disk::LEASE, &state.lease));
 
-            if let Some(members) = members {
+            if let Some(members) = first_boot.members {
                 writes.push(disk::put(disk::MEMBERS, &members));
                 joined_members = Some(members);
             } else {
-                let admission = founder_admission(&boot, now);
-                initial_values.push((Key::Admission(boot.node), Value::Admission(admission)));
-                self.found_cluster(network_settings, initial_values, now);
-            }
-
-            // The leader writes a worker's spec when it admits the worker.
-            if !self.cluster.is_worker(boot.node) {
-                let spec = NodeSpec {
-                    availability,
-                    labels,
-                    ..NodeSpec::new(boot.node)
-                };
-                let change = (Key::NodeSpec(boot.node), Some(Value::NodeSpec(spec)));
-                self.cluster.store.write(vec![change], Term::ZERO, now);
+                writes.extend(self.found_cluster(&boot, first_boot, now));
             }
         }
 
         // The initial state is written atomically. A partial write could lose the cluster key,
         // which no other node has yet.
-        while let Some(output) = self.cluster.store.poll_output() {
-            if let peer_store::Output::Persist(store_writes) = output {
-                writes.extend(store_writes);
-            }
-        }
         self.cluster
             .members
             .persist_generation(state.generation, writes, &mut self.outbox);
@@ -237,26 +218,47 @@ impl Core {
         joined_members
     }
 
-    /// Writes the first records of a new cluster. `initial_values` are in plaintext, and take
-    /// precedence over the default settings.
-    fn found_cluster(
-        &mut self,
-        network_settings: NetworkSettings,
-        initial_values: Vec<(Key, Value)>,
-        now: Now,
-    ) {
-        self.cluster
-            .keys
-            .write_first_key(&mut self.cluster.store, now);
+    /// Commits the first entry of a new cluster, and returns its disk writes.
+    fn found_cluster(&mut self, boot: &Boot, first_boot: FirstBoot, now: Now) -> Writes {
+        let changes = self
+            .initial_values(boot, first_boot, now)
+            .into_iter()
+            .map(|(key, value)| (key, Some(value)))
+            .collect();
+        let stamp = entries::next_stamp(Term::ZERO, &mut self.cluster, now);
 
-        let mut values = BTreeMap::from([
-            (Key::Cluster, Value::Cluster(ClusterSettings::new(now.wall))),
-            (
-                Key::NetworkSettings,
-                Value::NetworkSettings(network_settings),
-            ),
-        ]);
-        for (key, value) in initial_values {
+        let ClusterState { store, log, .. } = &mut self.cluster;
+        log.found(entries::encode_changes(changes, stamp, 1));
+
+        let mut all_writes = Writes::new();
+        while let Some(output) = log.poll_output() {
+            if let peer_log::Output::Apply { entry, writes } = output {
+                all_writes.extend(writes);
+                all_writes.extend(store.apply_ordered(entries::decode_changes(&entry)));
+            }
+        }
+
+        // `start_components` reports every record as changed.
+        while store.poll_output().is_some() {}
+        all_writes
+    }
+
+    /// Returns the first records of a new cluster. The initial values in `first_boot` are in
+    /// plaintext, and take precedence over the default settings.
+    fn initial_values(
+        &mut self,
+        boot: &Boot,
+        first_boot: FirstBoot,
+        now: Now,
+    ) -> BTreeMap<Key, Value> {
+        let mut values = BTreeMap::from_iter(self.cluster.keys.create_first_key());
+        values.insert(Key::Cluster, Value::Cluster(ClusterSettings::new(now.wall)));
+        values.insert(
+            Key::NetworkSettings,
+            Value::NetworkSettings(first_boot.network_settings),
+        );
+
+        for (key, value) in first_boot.initial_values {
             match self.cluster.keys.seal_value(value) {
                 Ok(sealed) => {
                     values.insert(key, sealed);
@@ -267,11 +269,15 @@ impl Core {
             }
         }
 
-        let changes = values
-            .into_iter()
-            .map(|(key, value)| (key, Some(value)))
-            .collect();
-        self.cluster.store.write(changes, Term::ZERO, now);
+        let spec = NodeSpec {
+            availability: first_boot.availability,
+            labels: first_boot.labels,
+            ..NodeSpec::new(boot.node)
+        };
+        let admission = founder_admission(boot, now);
+        values.insert(Key::NodeSpec(boot.node), Value::NodeSpec(spec));
+        values.insert(Key::Admission(boot.node), Value::Admission(admission));
+        values
     }
 
     /// Passes the stored records, run permits and members to the components, and runs them.
@@ -282,6 +288,8 @@ impl Core {
         now: Now,
     ) {
         self.refresh_keys();
+        let log_hash = self.cluster.log.applied_hash();
+        self.cluster.store.set_log_hash(log_hash);
 
         // The local tasks' networks depend on the description.
         self.description.write(&mut self.cluster.store, now);
@@ -304,7 +312,6 @@ impl Core {
         }
 
         self.cluster.members.restore(members, now.mono);
-        self.cluster.inherit_voter_set(&mut self.outbox, now.mono);
 
         // The data plane starts with an empty route table and reports when it has applied it.
         self.outbox.push_now(Effect::UpdateRoutes {

@@ -1,7 +1,7 @@
 //! Disk keys of the values that are persisted outside the store.
 //!
-//! The store owns all keys that start with `r`, `n` or `d`, so no key here may start with one of
-//! these letters.
+//! The store owns all keys that start with `r` or `n`, and the command log those that start
+//! with `L`, so no key here may start with one of these letters.
 //!
 //! The *store* holds the replicated records. The values here belong to this node alone. A
 //! *generation* is one run of the agent, and a *run permit* is the leader's time-limited permission
@@ -10,6 +10,8 @@
 use peer_model::wire::codec;
 use serde::Serialize;
 
+/// The changes that this node dropped when it rejoined a recovered cluster.
+pub const DISCARDED: &[u8] = b"discarded";
 /// The number of the latest generation.
 pub const GENERATION: &[u8] = b"generation";
 /// The lease's [`peer_lease::DurableState`].

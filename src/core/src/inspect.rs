@@ -8,7 +8,8 @@ use crate::routing::MAX_PENDING_CONFIRMATIONS;
 use crate::{Core, disk};
 use peer_lease::Lease;
 use peer_membership::Membership;
-use peer_model::ids::NodeId;
+use peer_model::command_log::LogPosition;
+use peer_model::ids::{ClusterId, NodeId};
 use peer_model::limits;
 use peer_model::record::{Key, LogId, Record, RevisionId, Term, Value};
 use peer_model::sealed::{ClusterKey, DataKeyId};
@@ -33,6 +34,16 @@ pub struct Inspector<'a> {
 }
 
 impl<'a> Inspector<'a> {
+    /// Returns this node's id.
+    pub fn id(self) -> NodeId {
+        self.core.cluster.me()
+    }
+
+    /// Returns the cluster's id.
+    pub fn cluster_id(self) -> ClusterId {
+        self.core.cluster.id
+    }
+
     /// Returns the local record store.
     pub fn store(self) -> &'a Store {
         &self.core.cluster.store
@@ -50,6 +61,11 @@ impl<'a> Inspector<'a> {
     /// Returns this node's part in the election of a leader.
     pub fn lease(self) -> &'a Lease {
         &self.core.cluster.lease
+    }
+
+    /// Returns this node's command log.
+    pub fn log(self) -> &'a peer_log::Log {
+        &self.core.cluster.log
     }
 
     /// Returns the failure detector.
@@ -138,6 +154,21 @@ impl<'a> Inspector<'a> {
 /// a record.
 pub fn key_on_disk(disk_key: &[u8]) -> Option<Key> {
     peer_store::decode_disk_record_key(disk_key)
+}
+
+/// Returns the position of the last entry of the command log among the keys and values of a disk,
+/// or `None` if the log cannot be loaded.
+pub fn last_log_position<'a>(
+    disk: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+) -> Option<LogPosition> {
+    let values: BTreeMap<Vec<u8>, Vec<u8>> = disk
+        .filter(|(key, _)| key.starts_with(b"L"))
+        .map(|(key, value)| (key.to_vec(), value.to_vec()))
+        .collect();
+
+    // The node's id and the seed do not affect what is loaded.
+    let log = peer_log::Log::load(NodeId::from_u128(0), 0, &values).ok()?;
+    Some(log.last())
 }
 
 /// Returns the version vector that an outgoing message reports as durable, if the message

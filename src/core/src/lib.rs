@@ -1,5 +1,5 @@
-//! The sans-IO core of an agent. It combines membership, the store, the lease, the orchestrator and
-//! the executor, which runs this node's containers.
+//! The sans-IO core of an agent. It combines membership, the store, the lease, the command log,
+//! the orchestrator and the executor, which runs this node's containers.
 //!
 //! An event and the current time go in, and effects come out in order. Each component owns its
 //! state and receives whatever else it needs as parameters. [`Core`] only connects them: it passes
@@ -26,9 +26,10 @@
 //!   decisions under its *term*, the ballot that elected it. A write that needs no leader uses
 //!   `Term::ZERO`.
 //! - A leader has *caught up* once it has read all records of a majority of the voters.
-//! - An operator's write is applied on the node that accepts it, as a *proposal*. The leader
-//!   *confirms* it, and it is *committed* once a majority of the voters has the confirmed version
-//!   on disk. A *commit request* makes the leader respond when that has happened.
+//! - A *command* is an operator's request that changes the cluster. The leader decides it, and
+//!   appends the result to the *command log* as one *entry*. That entry is *committed* once a
+//!   majority of the voters has it on disk, and every node then *applies* it. The records that
+//!   change in this way are *ordered*.
 //! - An *at-most-once* task runs only while its node has a *run permit* for it, which the leader
 //!   grants for a limited time.
 //! - A *provisional replica* is a task that a node starts for itself while there is no leader. The
@@ -55,12 +56,13 @@
 //! | `boot`, `disk` | Startup from the persisted state |
 //! | `messages`, `outputs` | The paths of messages and of the components' outputs |
 //! | `outbox` | The effect queue, which enforces *persist before send* |
-//! | `cluster` | The records, the members, the lease and the cluster keys |
+//! | `cluster` | The records, the members, the lease, the log and the cluster keys |
+//! | [`consensus`], `entries` | The link between the lease and the log, and the log's contents |
 //! | `worker_filter` | What is accepted from a node with the worker role |
 //! | `replication` | When and where records are sent |
-//! | `requests` | Validation of operator requests, the wait for a quorum, and the audit log |
+//! | `requests` | Validation of operator requests, the wait for their replies, and the audit log |
 //! | `backup` | The contents of a backup, and the records that restore it |
-//! | `leader` | Catching up, committing writes, planning and granting run permits |
+//! | `leader` | Catching up, deciding commands, planning and granting run permits |
 //! | `planning` | The orchestrator's input, and provisional replicas while there is no leader |
 //! | `local` | This node's tasks, run permits and description |
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
@@ -76,7 +78,9 @@ mod boot;
 mod canary;
 mod cluster;
 pub mod cluster_events;
+pub mod consensus;
 mod disk;
+mod entries;
 mod housekeeping;
 pub mod inspect;
 pub mod io;
@@ -95,24 +99,29 @@ mod routing;
 mod shutdown;
 #[cfg(test)]
 mod tests;
+mod ticket;
 pub mod trace;
 mod worker_filter;
 
 pub use autolock::Autolock;
 pub use backup::{InvalidBackup, restored_values};
 pub use boot::BootError;
+pub use entries::decode_changes;
 pub use peer_membership::select_neighbors;
 pub use query::{Query, view};
 pub use requests::admission::ValidToken;
 
 use cluster::ClusterState;
 use cluster_events::{ChangeTracker, ClusterEvent};
-use io::{Effect, Event, MeshEvent, NetworkEvent, Request, RequestId};
-use peer_model::audit::Actor;
-use peer_model::ids::{NodeId, TaskId};
+use io::{Effect, Event, MeshEvent, NetworkEvent, Request, RequestError, RequestId};
+use io::{RequestOptions, Ticket};
+use outbox::Loopback;
+use peer_model::ids::{CommandId, TaskId};
+use peer_model::record::{Key, Term, Value};
 use peer_model::time::{MonoTime, Now};
 use rand::rngs::ChaCha8Rng;
-use requests::Action;
+use requests::Description;
+use requests::open::{self, Recovery, Submission};
 
 /// The state machine of one node. A driver feeds it [`Event`]s and carries out its [`Effect`]s.
 pub struct Core {
@@ -128,9 +137,7 @@ pub struct Core {
     resync: replication::Resync,
 
     /// The accepted requests that have no reply yet.
-    pending_writes: requests::PendingWrites,
-    /// The audit entries whose outcome is not stored yet.
-    audit: requests::audit::AuditOutcomes,
+    requests: requests::OpenRequests,
 
     leader: leader::Leader,
     provisional: planning::ProvisionalReplicas,
@@ -169,14 +176,8 @@ impl Core {
             disk_space: self.disk_monitor.latest(),
             outbox: &self.outbox,
             changes: &self.changes,
-            is_leading: self.is_leading(),
             now: self.last_now,
         }
-    }
-
-    /// Returns true if this node holds the lease and has caught up with a majority of the voters.
-    fn is_leading(&self) -> bool {
-        self.leader.is_ready() && self.cluster.lease.held_term(self.last_now.mono).is_some()
     }
 
     /// Returns a read-only view of the internal state for invariant checkers.
@@ -186,7 +187,7 @@ impl Core {
 
     /// Returns a counter that increases whenever a record, a node's liveness or the lease changes.
     /// Two things in the views can change without increasing the counter: lease grants to another
-    /// node, and the number of nodes that have stored a write.
+    /// node, and the log's position.
     pub fn change_count(&self) -> u64 {
         self.changes.count()
     }
@@ -211,11 +212,12 @@ impl Core {
         let deadlines = [
             self.cluster.members.detector.deadline(),
             self.cluster.lease.deadline(),
+            self.cluster.log.deadline(),
             self.cluster.store.deadline(),
             self.outbox.deadline(),
             self.pusher.deadline(),
             Some(self.anti_entropy.deadline()),
-            self.pending_writes.deadline(&self.outbox),
+            self.requests.deadline(),
             self.leader.deadline(),
             self.provisional.deadline(),
             self.local.sync_deadline(),
@@ -297,7 +299,15 @@ impl Core {
                 self.description
                     .set_signing_key(key, &mut self.cluster.store, now)
             }
-            Event::Request { id, request, actor } => self.handle_request(id, request, actor, now),
+            Event::Request {
+                id,
+                request,
+                options,
+            } => {
+                if let Err(error) = self.start_request(id, request, options, now) {
+                    open::reply(id, Err(error), &mut self.outbox);
+                }
+            }
         }
     }
 
@@ -305,18 +315,18 @@ impl Core {
     ///
     /// The first phase drains the queues, each before the components that consume its output:
     ///
-    /// 1. The outbox releases this node's lease messages to itself once they are durable.
+    /// 1. The outbox releases this node's messages to itself once they are durable.
     /// 2. Membership reports liveness changes, and the lease receives them in one batch.
-    /// 3. The lease starts or stops the leader, and may write the voter set.
+    /// 3. The lease starts or stops the leader, and the log applies committed entries.
     /// 4. The executor's task statuses are collected and written in one batch.
     /// 5. The store issues the disk writes of all earlier steps, and reports the changed records.
     ///
     /// The second phase makes decisions. It starts only when every component has seen the current
     /// records:
     ///
-    /// 6. Permit and commit requests come before the leader, which can then respond to its own
+    /// 6. Permit requests come before the leader, which can then respond to its own
     ///    requests in this pass.
-    /// 7. The leader commits writes, plans and grants permits. Without a leader, this node may
+    /// 7. The leader decides commands, plans and grants permits. Without a leader, this node may
     ///    start provisional replicas. The node then ends its wait for current records if it can,
     ///    and requests the keys that its tasks lack.
     /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for
@@ -350,7 +360,12 @@ impl Core {
 
         for message in self.outbox.release() {
             let me = self.cluster.me();
-            self.cluster.lease.handle(me, message, now.mono);
+            match message {
+                Loopback::Lease(message) => {
+                    self.cluster.handle_lease_message(me, message, now.mono)
+                }
+                Loopback::Log(message) => self.cluster.handle_log_message(me, message, now.mono),
+            }
             progressed = true;
         }
 
@@ -364,10 +379,12 @@ impl Core {
             self.routes.mark_members_dirty();
         }
 
+        self.cluster.synchronize_consensus(now.mono);
         while let Some(output) = self.cluster.lease.poll_output() {
             self.on_lease(output, now);
             progressed = true;
         }
+        progressed |= self.drain_log(now);
 
         while let Some(output) = self.local.executor.poll_output() {
             self.on_executor(output, now);
@@ -424,16 +441,13 @@ impl Core {
 
         progressed |= self.update_routing(now);
 
-        self.pending_writes.reply_to_finished(
-            &mut self.cluster,
-            &self.routes,
-            &mut self.outbox,
-            now.mono,
-        );
+        progressed |= self
+            .requests
+            .step(&mut self.cluster, &self.routes, &mut self.outbox, now);
         progressed
     }
 
-    /// Sends the permit request, the commit requests and the traffic counts that are due. Returns
+    /// Sends the permit request and the traffic counts that are due. Returns
     /// true if it sent a permit request.
     ///
     /// Only that counts as progress. If this node is the leader, it may respond at once with its
@@ -445,13 +459,6 @@ impl Core {
                 .poll_request(&self.cluster, &mut self.local.executor, now);
         let requests_permits = permit_request.is_some();
         if let Some((leader, request)) = permit_request {
-            self.deliver(leader, request, now);
-        }
-
-        let commit_requests = self
-            .pending_writes
-            .poll_requests(&mut self.cluster, now.mono);
-        for (leader, request) in commit_requests {
             self.deliver(leader, request, now);
         }
 
@@ -514,10 +521,10 @@ impl Core {
         }
         self.handle_component_deadlines(now);
 
-        // Anti-entropy does not slow down, and a removed node does not exit, while a write waits.
-        let has_pending_writes = !self.pending_writes.is_empty();
+        // Anti-entropy does not slow down, and a removed node does not exit, while a client waits.
+        let has_open_requests = !self.requests.is_empty();
         if self.anti_entropy.deadline() <= now.mono {
-            self.start_anti_entropy_round(has_pending_writes, now.mono);
+            self.start_anti_entropy_round(has_open_requests, now.mono);
         }
         if is_housekeeping_due {
             self.run_housekeeping(now);
@@ -529,21 +536,18 @@ impl Core {
         self.deregistrations
             .send_requests(store, members, &self.local.executor, outbox, now);
         self.shutdown
-            .check(has_pending_writes, members, &self.local, outbox, now.mono);
+            .check(has_open_requests, members, &self.local, outbox, now.mono);
     }
 
-    /// Brings this node's disk pressure record and its audit entries up to date.
+    /// Brings this node's disk pressure record up to date.
     fn write_periodic_records(&mut self, now: Now) {
         // After this node's disk was restored from a snapshot, other nodes can send it a version of
         // the record that it wrote and lost. Replace that version if it is not the current state.
         self.disk_monitor.write(&mut self.cluster, now);
-
-        for (leader, request) in self.audit.store_outcomes(&mut self.cluster, now) {
-            self.deliver(leader, request, now);
-        }
     }
 
-    /// Runs the timers of the failure detector, the lease, the executor, the outbox and the store.
+    /// Runs the timers of the failure detector, the lease, the log, the executor, the outbox and
+    /// the store.
     fn handle_component_deadlines(&mut self, now: Now) {
         let is_due = |deadline: Option<MonoTime>| deadline.is_some_and(|at| at <= now.mono);
 
@@ -551,7 +555,12 @@ impl Core {
             self.cluster.members.detector.handle_deadline(now.mono);
         }
         if is_due(self.cluster.lease.deadline()) {
+            self.cluster.synchronize_consensus(now.mono);
             self.cluster.lease.handle_deadline(now.mono);
+        }
+        if is_due(self.cluster.log.deadline()) {
+            self.cluster.synchronize_consensus(now.mono);
+            self.cluster.log.handle_deadline(now.mono);
         }
         if is_due(self.local.executor.deadline()) {
             self.local.executor.handle_deadline(now);
@@ -562,12 +571,11 @@ impl Core {
     }
 
     /// Starts anti-entropy, preferably with a voter whose acknowledgement this node waits for.
-    fn start_anti_entropy_round(&mut self, has_pending_writes: bool, now: MonoTime) {
-        let mut awaited: Vec<NodeId> = self.pending_writes.awaited_voters(&self.cluster).collect();
-        awaited.extend(self.leader.lagging_voters(&self.cluster));
+    fn start_anti_entropy_round(&mut self, has_open_requests: bool, now: MonoTime) {
+        let awaited = self.leader.lagging_voters(&self.cluster);
 
         // A worker is ahead if it has a record that the full nodes lack.
-        let has_unreplicated_records = has_pending_writes || self.resync.is_ahead();
+        let has_unreplicated_records = has_open_requests || self.resync.is_ahead();
         let ClusterState { store, members, .. } = &mut self.cluster;
         self.anti_entropy.start_round(
             &awaited,
@@ -596,68 +604,115 @@ impl Core {
         self.cluster.update_heartbeat_peers(now.mono);
     }
 
-    /// Validates an operator's request and writes its records. An invalid request gets its reply at
-    /// once. Otherwise `pending_writes` replies when the outcome of the write is known.
-    fn handle_request(&mut self, id: RequestId, request: Request, actor: Option<Actor>, now: Now) {
-        // Only a leader that has caught up is certain to have every revocation of a token.
-        let is_join = matches!(request, Request::UseToken { .. } | Request::Admit(_));
-        if is_join && !self.is_leading() {
-            self.reject(id, io::AdmissionError::NotLeader.into());
-            return;
-        }
+    /// Starts an operator's request. Its reply follows, unless this function fails.
+    fn start_request(
+        &mut self,
+        id: RequestId,
+        request: Request,
+        options: RequestOptions,
+        now: Now,
+    ) -> Result<(), RequestError> {
+        requests::check_origin(&request, self.cluster.me(), &self.cluster)?;
 
-        // Validation consumes the request, so it is described for the audit log first.
-        let audit_description =
-            actor.and_then(|actor| requests::Description::new(&request, actor, &self.cluster));
-        let mut write = match requests::validate(request, &mut self.cluster, &self.outbox, now) {
-            Ok(write) => write,
-            Err(error) => {
-                self.reject(id, error);
-                return;
+        match request {
+            Request::Barrier(kind) => {
+                self.requests
+                    .start_barrier(id, kind, &mut self.cluster, now.mono)
             }
+            Request::Stop => {
+                let ClusterState { members, lease, .. } = &mut self.cluster;
+                self.shutdown.stop(members, lease, now.mono);
+
+                let receipt = open::empty_receipt(&self.cluster, Vec::new());
+                open::reply(id, Ok(receipt), &mut self.outbox);
+            }
+            request => {
+                self.check_disk(options.ticket)?;
+                self.start_write(id, request, options, now)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails while the disk is failing. This node could then not send a command, nor record a
+    /// local one.
+    fn check_disk(&self, ticket: Option<Ticket>) -> Result<(), RequestError> {
+        let Some(reason) = self.outbox.disk_error() else {
+            return Ok(());
         };
 
-        let ClusterState { members, lease, .. } = &mut self.cluster;
-        match write.action.take() {
-            Some(Action::Recover(voters)) => lease.force_recover(voters, now.mono),
-            Some(Action::Stop) => self.shutdown.stop(members, lease, now.mono),
-            None => {}
+        match ticket {
+            // An earlier attempt may still take effect, so a refusal would not be true.
+            Some(ticket) if ticket.since.is_some() => Err(RequestError::OutcomeUnknown { ticket }),
+            _ => Err(RequestError::DiskFailing {
+                reason: reason.to_owned(),
+            }),
         }
+    }
 
-        if let Some(audit_description) = audit_description {
-            audit_description.attach(&mut write, &mut self.cluster, now);
-        }
-        let audit_entry = write.audit_entry.as_ref().map(|entry| entry.id);
-        let applied = write.apply(id, &mut self.cluster.store, now);
-        if let Some(entry) = audit_entry {
-            self.audit.track(entry, &self.cluster.store);
+    /// Starts a request that changes the cluster, or this node's disk.
+    fn start_write(
+        &mut self,
+        id: RequestId,
+        request: Request,
+        options: RequestOptions,
+        now: Now,
+    ) -> Result<(), RequestError> {
+        let RequestOptions { actor, ticket, .. } = options;
+        let ticket = ticket.unwrap_or_else(|| Ticket {
+            command: CommandId::from_u128(self.cluster.keys.random()),
+            since: None,
+        });
+        let describe = |request, cluster| Description::new(request, actor.clone()?, cluster);
+
+        match &request {
+            Request::Recover => {
+                // This node has no state to recover the cluster from.
+                if self.cluster.log.applied().index == 0 {
+                    return Err(RequestError::SettingsMissing);
+                }
+
+                let recovery = Recovery {
+                    command: ticket.command,
+                    description: describe(&request, &self.cluster),
+                    warnings: Vec::new(),
+                };
+                self.requests
+                    .start_recovery(id, recovery, &mut self.cluster, now.mono);
+                return Ok(());
+            }
+            Request::Abandon => self.end_membership_without_entry(now),
+            Request::RecordBackup => {
+                if let Some(description) = describe(&request, &self.cluster) {
+                    description.record_access("", &mut self.cluster, now);
+                }
+            }
+            Request::RecordContainerAccess { slot, .. } => {
+                if let Some(description) = describe(&request, &self.cluster) {
+                    description.record_access(slot, &mut self.cluster, now);
+                }
+            }
+            Request::WriteUnknown { key, value } if !key.is_ordered() => {
+                let key = Key::Unknown(Box::new(key.clone()));
+                let value = value.clone().map(|value| Value::Unknown(Box::new(value)));
+                self.cluster
+                    .store
+                    .write(vec![(key, value)], Term::ZERO, now);
+            }
+            _ => {
+                let command = entries::Command { request, actor };
+                let submission = Submission::new(&command, ticket, &self.cluster)?;
+                self.requests
+                    .start_command(id, submission, &mut self.cluster, now.mono);
+                return Ok(());
+            }
         }
 
         // The disk write that the reply must wait for is among the store's outputs.
         self.drain_store(now);
-
-        let ClusterState {
-            store,
-            members,
-            lease,
-            ..
-        } = &mut self.cluster;
-        self.pending_writes.track(
-            applied,
-            store,
-            members,
-            lease.voter_set(),
-            &self.outbox,
-            now.mono,
-        );
-    }
-
-    /// Replies to a request with an error. Nothing was written, so the reply does not wait.
-    fn reject(&mut self, id: RequestId, error: io::RequestError) {
-        self.outbox.push_now(Effect::Reply {
-            id,
-            reply: Err(error),
-        });
+        self.requests
+            .start_local(id, self.outbox.last_persist(), now.mono);
+        Ok(())
     }
 
     /// Handles a report from the routing mesh, which serves the published ports.

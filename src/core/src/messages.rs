@@ -15,16 +15,14 @@
 //!   of other nodes.
 
 use crate::local::PermitGrant;
-use crate::{Core, disk, replication, worker_filter};
+use crate::{Core, replication, worker_filter};
 use peer_membership::MembersPart;
 use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::record::LogId;
 use peer_model::time::Now;
 use peer_model::wire::codec;
-use peer_model::wire::message::{
-    CommittedVersion, Message, Scope, VersionVector, is_from_later_version,
-};
+use peer_model::wire::message::{Message, Scope, VersionVector, is_from_later_version};
 use peer_store::Delta;
 
 /// The reason that is logged when a worker's records are refused.
@@ -77,7 +75,7 @@ impl Core {
             return;
         }
 
-        let is_valid = self.cluster.accept_removal_record(from, bytes);
+        let is_valid = self.cluster.is_own_removal_record(from, bytes);
         if !is_valid {
             self.outbox.warn(format!(
                 "ignored an invalid removal record from node {from}"
@@ -86,11 +84,7 @@ impl Core {
         }
 
         if !self.cluster.members.is_removed(self.cluster.me()) {
-            // The store accepts the records of a log only in order, so it cannot hold this one. A
-            // separate disk key keeps the removal across a restart.
-            self.outbox
-                .persist(vec![disk::put(disk::MEMBERSHIP_ENDED, &true)]);
-            self.end_membership(now);
+            self.end_membership_without_entry(now);
         }
     }
 
@@ -138,7 +132,12 @@ impl Core {
             Message::Leaving => detector.handle_leaving(from, now.mono),
 
             // Replication.
-            Message::CompareHash { hash } => store.handle_compare_hash(from, hash, now.mono),
+            Message::CompareHash { hash, log_hash } => {
+                if log_hash != cluster.log.applied_hash() {
+                    cluster.log.synchronize_with(from, now.mono);
+                }
+                store.handle_compare_hash(from, hash, now.mono);
+            }
             Message::HashMatch { hash } => self.on_hash_match(from, hash, now),
             Message::HashMismatch { buckets } => {
                 store.handle_hash_mismatch(from, &buckets, now.mono)
@@ -200,10 +199,9 @@ impl Core {
             }
 
             // The election, and exchanges with the leader.
-            Message::Lease(message) => cluster.lease.handle(from, message, now.mono),
-            Message::RequestPermits { .. }
-            | Message::CommitRequest { .. }
-            | Message::ClockResponse { .. } => {
+            Message::Lease(message) => cluster.handle_lease_message(from, message, now.mono),
+            Message::Log(message) => cluster.handle_log_message(from, message, now.mono),
+            Message::RequestPermits { .. } | Message::ClockResponse { .. } => {
                 if let Some(reply) = self.leader.handle_message(from, message, cluster, now) {
                     self.deliver(from, reply, now);
                 }
@@ -221,7 +219,6 @@ impl Core {
                 self.permits
                     .handle_grant(from, grant, &mut self.local.executor, outbox, now);
             }
-            Message::Committed(version) => self.on_committed(from, version, now),
             Message::CanaryTraffic(traffic) => self.leader.handle_traffic(from, traffic),
             Message::ClockRequest => {
                 let response = Message::ClockResponse { wall: now.wall };
@@ -243,7 +240,6 @@ impl Core {
                         .add_data_keys(keys, &cluster.store, &cluster.specs);
                 }
             }
-            Message::KeyGrantRequest => cluster.handle_key_grant_request(from, now),
         }
     }
 
@@ -344,20 +340,5 @@ impl Core {
             self.resync
                 .compare(&scope, &versions, cluster, &mut self.rng, now.mono);
         }
-    }
-
-    /// Handles the leader's report that a majority of the voters has a version of a record.
-    fn on_committed(&mut self, from: NodeId, version: CommittedVersion, now: Now) {
-        self.audit.handle_committed(&version);
-
-        // The leader counts its own copy, and its message to itself has bypassed the outbox. The
-        // reply to the client must therefore wait until that copy is durable.
-        let awaited_write = (from == self.cluster.me()).then(|| self.outbox.last_persist());
-        self.pending_writes
-            .handle_committed(&version, awaited_write);
-
-        // The planner waits for the commitment of volume bindings.
-        self.leader
-            .handle_message(from, Message::Committed(version), &self.cluster, now);
     }
 }

@@ -21,6 +21,7 @@
 //! - While the disk is failing, the effects in [`bypasses_failing_disk`] do not wait.
 
 use crate::io::{Effect, Notice, PersistId};
+use peer_model::command_log::LogMessage;
 use peer_model::engine::EngineOp;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{self, MAX_GATED_EFFECTS};
@@ -92,9 +93,17 @@ struct WatchedWrite {
 pub enum GatedOutput {
     /// An effect for the driver.
     Effect(Effect),
-    /// A lease message from this node to itself. A voter's own promise counts only once it is
-    /// durable.
-    Loopback(LeaseMessage),
+    /// A message from this node to itself.
+    Loopback(Loopback),
+}
+
+/// A message from this node to itself. Like that of any voter, its own promise or copy of an entry
+/// counts only once it is durable.
+pub enum Loopback {
+    /// A message of the lease.
+    Lease(LeaseMessage),
+    /// A message of the command log.
+    Log(LogMessage),
 }
 
 impl Outbox {
@@ -332,9 +341,9 @@ impl Outbox {
         });
     }
 
-    /// Releases the outputs whose writes are durable. Returns the released lease messages that are
-    /// addressed to this node.
-    pub fn release(&mut self) -> Vec<LeaseMessage> {
+    /// Releases the outputs whose writes are durable. Returns the released messages that are addressed
+    /// to this node.
+    pub fn release(&mut self) -> Vec<Loopback> {
         let oldest_outstanding = self.outstanding.front().map(|write| write.id);
         let is_durable = |id: PersistId| oldest_outstanding.is_none_or(|oldest| id < oldest);
 

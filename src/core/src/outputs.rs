@@ -1,24 +1,26 @@
 //! Forwarding of each component's outputs to the components that depend on them.
 //!
 //! The components are sans-IO state machines, each of which queues its outputs: the failure
-//! detector, the lease (the election of the leader), the executor (this node's containers) and the
-//! store (the replicated records). The [crate's documentation](crate#terms) defines the terms, and
+//! detector, the lease (the election of the leader), the command log, the executor (this node's
+//! containers) and the store (the replicated records).
+//! The [crate's documentation](crate#terms) defines the terms, and
 //! R7 is a lease rule in `ARCHITECTURE.md`.
 //!
 //! Invariant: every changed record passes through [`Core::on_record_changed`], and so does every
 //! stored record at startup. The components keep their caches current from these calls alone.
 
 use crate::cluster::{ClusterState, StoreExt};
-use crate::io::{Effect, Notice};
-use crate::{Core, disk, replication};
+use crate::io::{Effect, Notice, RequestId};
+use crate::outbox::Writes;
+use crate::{Core, disk, entries, replication};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
-use peer_model::lineage::WriteId;
 use peer_model::node::Liveness;
-use peer_model::record::{Key, Record, Term, Value};
+use peer_model::record::{Key, Term, Value};
 use peer_model::time::Now;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
+use peer_model::wire::message::Message;
 
 impl Core {
     /// Handles an output of the failure detector.
@@ -71,18 +73,6 @@ impl Core {
             self.deregistrations.node_gone(node);
             self.outbox.notice(Notice::NodeDown(node));
         }
-
-        // A voter that was unreachable may have missed a write whose client is still waiting.
-        if to == Liveness::Alive && self.awaits_acknowledgement_from(node) {
-            self.cluster.store.start_anti_entropy(node);
-        }
-    }
-
-    /// Returns true if `node` is a voter that has not acknowledged a pending write of this node.
-    fn awaits_acknowledgement_from(&self, node: NodeId) -> bool {
-        self.pending_writes
-            .awaited_voters(&self.cluster)
-            .any(|voter| voter == node)
     }
 
     /// Handles an output of the leader election.
@@ -111,31 +101,120 @@ impl Core {
                 self.changes.lease_changed();
                 self.leader.stop(term, lease, &mut self.outbox);
             }
-            Output::VoterSetCommitted(voter_set) => self.on_voter_set_committed(voter_set, now),
+            Output::VoterSetCommitted(voter_set) => self.on_voter_set_committed(voter_set),
         }
     }
 
-    /// Adopts a committed voter set. The leader also publishes it as a record.
-    fn on_voter_set_committed(&mut self, voter_set: VoterSet, now: Now) {
+    /// Adopts a committed voter set. The leader records it in the log in its next step.
+    fn on_voter_set_committed(&mut self, voter_set: VoterSet) {
         let ClusterState { store, lease, .. } = &mut self.cluster;
         self.changes.lease_changed();
         self.outbox.notice(Notice::VoterSetChanged {
             voters: voter_set.voters.iter().copied().collect(),
         });
-        store.set_voters(voter_set.voters.clone());
+        store.set_voters(voter_set.voters);
         self.leader.reset_baseline(store, lease);
 
-        let Some(term) = lease.held_term(now.mono) else {
-            return;
-        };
-        let change = (Key::VoterSet, Some(Value::VoterSet(voter_set)));
-        store.write(vec![change], term, now);
-
-        // The next change of the voter set waits for these voters. Anti-entropy must start after
-        // the write, which changes the version vector that is compared.
+        // The next change of the voter set waits for these voters.
         for voter in self.leader.lagging_voters(&self.cluster) {
             self.cluster.store.start_anti_entropy(voter);
         }
+    }
+
+    /// Handles the outputs of the command log, and pushes the entries that this node has applied.
+    /// Returns true if there were any.
+    ///
+    /// The other components see the changed records only afterwards, so a node that an entry
+    /// removes still receives that entry.
+    pub(crate) fn drain_log(&mut self, now: Now) -> bool {
+        let mut progressed = false;
+        let mut first_applied = None;
+        while let Some(output) = self.cluster.log.poll_output() {
+            if let peer_log::Output::Apply { entry, .. } = &output {
+                first_applied.get_or_insert(entry.position.index);
+            }
+            self.on_log(output, now);
+            progressed = true;
+        }
+
+        if let Some(first) = first_applied {
+            self.pusher
+                .push_entries(first - 1, &self.cluster, &mut self.outbox);
+        }
+        progressed
+    }
+
+    /// Handles an output of the command log.
+    fn on_log(&mut self, output: peer_log::Output, now: Now) {
+        use peer_log::Output;
+
+        let Self {
+            cluster,
+            outbox,
+            requests,
+            ..
+        } = self;
+        match output {
+            Output::Persist(writes) => {
+                outbox.persist(writes);
+            }
+            Output::Send { to, message } => cluster.members.send_log(to, message, outbox),
+            Output::SendNow { to, message } if to == cluster.me() => {
+                cluster.handle_log_message(to, message, now.mono)
+            }
+            Output::SendNow { to, message } => {
+                let bytes = codec::encode(&Message::Log(message));
+                cluster.members.send_bytes_now(to, bytes, outbox);
+            }
+            Output::Apply { entry, mut writes } => {
+                writes.extend(cluster.store.apply_ordered(entries::decode_changes(&entry)));
+                self.persist_applied(writes);
+            }
+            Output::SnapshotNeeded => {
+                let pages = entries::encode_snapshot(&cluster.store);
+                cluster.log.provide_snapshot(pages, now.mono);
+            }
+            Output::Install { pages, writes, .. } => self.install_snapshot(pages, writes, now),
+            Output::BarrierPassed { token } => {
+                requests.handle_barrier_passed(RequestId(token), cluster, outbox, now.mono)
+            }
+            Output::Finished { token, outcome } => {
+                // The reply may be sealed under a key that has only just been applied.
+                self.refresh_keyring();
+                let id = RequestId(token);
+                self.requests.handle_outcome(
+                    id,
+                    outcome,
+                    &self.cluster,
+                    &mut self.outbox,
+                    now.mono,
+                );
+            }
+        }
+    }
+
+    /// Replaces the ordered records with the `pages` of a snapshot. `writes` are the log's own.
+    fn install_snapshot(&mut self, pages: Vec<Vec<u8>>, mut writes: Writes, now: Now) {
+        let mut records = Vec::new();
+        for page in pages {
+            records.extend(entries::decode_records(&page));
+        }
+
+        let ClusterState {
+            store, discarded, ..
+        } = &mut self.cluster;
+        writes.extend(discarded.compare(store, &records, &mut self.outbox, now.wall));
+        writes.extend(store.replace_ordered(records));
+        self.persist_applied(writes);
+    }
+
+    /// Persists changed ordered records in one write with the log's applied position.
+    fn persist_applied(&mut self, writes: Writes) {
+        self.outbox.persist(writes);
+
+        let log_hash = self.cluster.log.applied_hash();
+        self.cluster.store.set_log_hash(log_hash);
+        self.anti_entropy.record_activity(self.last_now.mono);
     }
 
     /// Handles an output of the executor, which runs this node's containers.
@@ -211,7 +290,6 @@ impl Core {
                 ));
                 self.cluster.lease.on_disk_restored(now.mono);
             }
-            Output::WritesLost { record, writes } => self.on_writes_lost(&record, writes, now),
             Output::Rejected { author, reason } => {
                 self.outbox.warn(format!(
                     "rejected a record written by node {author}: {reason}"
@@ -220,29 +298,15 @@ impl Core {
         }
     }
 
-    /// Reports pending `writes` of this node as conflicts, because another write has replaced them.
-    fn on_writes_lost(&mut self, record: &Record, writes: Vec<WriteId>, now: Now) {
-        // The leader repeats its own changes if they are still needed.
-        if record.is_automatic() && writes == [record.write_id()] {
-            return;
-        }
-
-        let ClusterState {
-            store, conflicts, ..
-        } = &mut self.cluster;
-        for write in writes {
-            // A client that is still waiting gets an error instead.
-            if !self.pending_writes.informs_client_of(write) {
-                conflicts.report(record, write, store, &mut self.outbox, now.mono);
-            }
-        }
-    }
-
     /// Updates the keyring from the records, and retries the tasks that wait for a key.
     pub(crate) fn refresh_keys(&mut self) {
+        self.refresh_keyring();
+        self.local.set_keyring(self.cluster.keys.keyring().clone());
+    }
+
+    fn refresh_keyring(&mut self) {
         let role = self.cluster.role(self.cluster.me());
         self.cluster.keys.refresh(&self.cluster.store, role);
-        self.local.set_keyring(self.cluster.keys.keyring().clone());
     }
 
     /// Notifies all components that the record of `key` was written or deleted.
@@ -251,29 +315,18 @@ impl Core {
             self.refresh_keys();
         }
 
-        let ClusterState {
-            store,
-            lease,
-            conflicts,
-            ..
-        } = &mut self.cluster;
+        let ClusterState { store, lease, .. } = &mut self.cluster;
         self.changes.record_changed(&key);
         self.leader.record_changed(&key);
         self.local.record_changed(&key, store);
         self.routes.record_changed(&key, store);
         self.roster.record_changed(&key);
 
-        if let Some(record) = store.record(&key) {
-            // A decision from a higher term makes this node step down (R7).
-            if record.stamp.term != Term::ZERO {
-                lease.observe_term(record.stamp.term, now.mono);
-            }
-
-            // Only a record that the leader confirms has a lineage (the list of the writes that led
-            // to it), and can be in conflict.
-            if !record.lineage.is_empty() {
-                conflicts.record_changed(record, &mut self.outbox);
-            }
+        // A decision from a higher term makes this node step down (R7).
+        if let Some(record) = store.record(&key)
+            && record.stamp.term != Term::ZERO
+        {
+            lease.observe_term(record.stamp.term, now.mono);
         }
 
         self.act_on_record(key, now);
@@ -324,7 +377,7 @@ impl Core {
 
     /// Passes a node's role to all components, if it has changed.
     pub(crate) fn update_role(&mut self, node: NodeId, now: Now) {
-        let has_changed = self.cluster.update_role(node, &mut self.outbox, now.mono);
+        let has_changed = self.cluster.update_role(node, now.mono);
         if has_changed {
             self.changes.record_changed(&Key::NodeSpec(node));
             self.leader.record_changed(&Key::NodeSpec(node));
@@ -339,11 +392,19 @@ impl Core {
             return;
         }
 
-        let is_newly_removed = self.cluster.remove_node(node, &mut self.outbox, now.mono);
+        let is_newly_removed = self.cluster.remove_node(node, now.mono);
         if is_newly_removed {
             self.deregistrations.node_gone(node);
             self.routes.node_changed(node, &self.cluster.store);
         }
+    }
+
+    /// Ends the membership although this node has not applied its removal. A separate disk key keeps
+    /// that state across a restart.
+    pub(crate) fn end_membership_without_entry(&mut self, now: Now) {
+        self.outbox
+            .persist(vec![disk::put(disk::MEMBERSHIP_ENDED, &true)]);
+        self.end_membership(now);
     }
 
     /// Stops all local containers and then the agent, after this node was removed. The cluster no

@@ -7,7 +7,6 @@ use crate::io::Effect;
 use crate::local::LocalTasks;
 use crate::outbox::Outbox;
 use peer_lease::Lease;
-use peer_model::probes;
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
@@ -47,10 +46,10 @@ impl Shutdown {
     }
 
     /// Emits [`Effect::Stopped`] at the deadline, or as soon as a removed node has finished its
-    /// work. `has_pending_writes` is true while a request still waits for the outcome of its write.
+    /// work. `has_open_requests` is true while a client still waits for its reply.
     pub fn check(
         &mut self,
-        has_pending_writes: bool,
+        has_open_requests: bool,
         members: &Members,
         local: &LocalTasks,
         outbox: &mut Outbox,
@@ -60,14 +59,10 @@ impl Shutdown {
             return;
         };
 
-        // A node that accepted its own removal must replicate that write before it exits, because
-        // no other node has it.
-        let is_replicated = !has_pending_writes && outbox.is_durable(outbox.last_persist());
+        // The removal must be on this node's disk, and its client must have the reply.
+        let is_settled = !has_open_requests && outbox.is_durable(outbox.last_persist());
         let is_removed_and_idle = members.is_removed(members.me()) && local.executor.is_idle();
-        let is_removal_complete = is_removed_and_idle && is_replicated;
-        if is_removed_and_idle && has_pending_writes {
-            probes::hit("a removed node delayed its exit for a pending write");
-        }
+        let is_removal_complete = is_removed_and_idle && is_settled;
 
         if deadline <= now || is_removal_complete {
             self.deadline = None;

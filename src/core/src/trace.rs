@@ -6,11 +6,11 @@
 //! Invariant: a trace contains no content of a secret or config, no environment, no registry
 //! credentials and no cluster key.
 
-use crate::io::{Effect, Notice};
+use crate::io::Effect;
 use crate::{Core, inspect};
+use peer_model::command_log::LogPosition;
 use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::lineage::WriteId;
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
 use peer_model::service::Revision;
 use peer_model::time::{MonoTime, Now, WallTime};
@@ -65,27 +65,25 @@ pub enum TraceEvent {
         key: Key,
         /// The new version.
         stamp: Stamp,
-        /// The write that produced the value.
-        write: WriteId,
         /// True for a deletion. Distinguishes a deletion from an omitted value.
         tombstone: bool,
         /// The value, or `None` if it is deleted or confidential.
         value: Option<Box<Value>>,
     },
-    /// A record was dropped from the store without leaving a tombstone.
+    /// A record was dropped from the store without leaving a tombstone. That is how an ordered
+    /// record is deleted.
     RecordPurged {
         /// The record's key.
         key: Key,
     },
-    /// The node reported to a client that a write was accepted.
-    WriteAccepted {
-        /// The hybrid time of the write.
-        index: Hlc,
-        /// True if the reply warned that a majority has not stored the write.
-        pending: bool,
+    /// The node has applied the command log up to an entry. The changes of the records precede this
+    /// event.
+    Applied {
+        /// The entry's position.
+        position: LogPosition,
     },
-    /// The node reported that a pending write lost to another write.
-    WriteConflict {
+    /// The node reported to a client that a request succeeded.
+    WriteAccepted {
         /// The hybrid time of the write.
         index: Hlc,
     },
@@ -112,6 +110,8 @@ pub struct TraceRecorder {
     change_count: u64,
     /// The last traced version of each record.
     versions: BTreeMap<Key, Stamp>,
+    /// The last traced position in the command log.
+    log_position: Option<LogPosition>,
     /// The last traced lease, and when it expires.
     held_lease: Option<(Term, MonoTime)>,
     /// The backends of each published route table, by version, starting with the applied one.
@@ -145,16 +145,18 @@ impl TraceRecorder {
 
         let mut events = vec![boot];
         self.diff_records(core, &mut events);
+        self.diff_log(core, &mut events);
         TraceEntry::new(events, now)
     }
 
-    /// Returns the changes to records, the lease and the applied routes since the last call, if
-    /// any.
+    /// Returns the changes to records, the command log, the lease and the applied routes since the
+    /// last call, if any.
     pub fn after_event(&mut self, core: &Core, now: Now) -> Option<TraceEntry> {
         let mut events = Vec::new();
         if core.change_count() != self.change_count {
             self.diff_records(core, &mut events);
         }
+        self.diff_log(core, &mut events);
         self.diff_lease(core, now.mono, &mut events);
         self.diff_routes(core, &mut events);
 
@@ -186,16 +188,9 @@ impl TraceRecorder {
             },
             Effect::Reply {
                 reply: Ok(receipt), ..
-            } => {
-                let pending = receipt.pending().is_some();
-                TraceEvent::WriteAccepted {
-                    index: receipt.index,
-                    pending,
-                }
-            }
-            Effect::Notice(Notice::WriteConflict { index, .. }) => {
-                TraceEvent::WriteConflict { index: *index }
-            }
+            } => TraceEvent::WriteAccepted {
+                index: receipt.index,
+            },
             _ => return None,
         };
         Some(TraceEntry::new(vec![event], now))
@@ -224,6 +219,15 @@ impl TraceRecorder {
                 self.versions.remove(&key);
                 events.push(TraceEvent::RecordPurged { key });
             }
+        }
+    }
+
+    /// Adds an event if this node has applied entries of the command log.
+    fn diff_log(&mut self, core: &Core, events: &mut Vec<TraceEvent>) {
+        let position = core.inspect().log().applied();
+        if self.log_position != Some(position) {
+            self.log_position = Some(position);
+            events.push(TraceEvent::Applied { position });
         }
     }
 
@@ -293,7 +297,6 @@ fn redacted_record(record: &Record) -> TraceEvent {
     TraceEvent::Record {
         key: record.key.clone(),
         stamp: record.stamp,
-        write: record.write_id(),
         tombstone: record.value.is_none(),
         value: value.map(Box::new),
     }
@@ -351,7 +354,6 @@ mod tests {
                 stamp,
                 seq: 1,
                 extension: None,
-                lineage: Default::default(),
             });
             let text = serde_json::to_string(&event).unwrap();
             assert!(

@@ -29,9 +29,9 @@ use crate::routing::Deregistrations;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::NodeDescription;
-use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
+use peer_model::record::{Hlc, Key, Record, Term, Value};
 use peer_model::time::Now;
-use peer_model::wire::message::{LeaseMessage, Message, VersionVector};
+use peer_model::wire::message::{Message, VersionVector};
 use peer_store::Store;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -129,23 +129,9 @@ pub fn admit(
             true
         }
 
-        // A leader that has demoted itself still releases its lease, but it can release no other.
-        Message::Lease(LeaseMessage::Release { ballot }) => {
-            let granted = cluster.lease.granted(now.mono);
-            ballot.node == from && granted.is_some_and(|(granted, _)| granted == *ballot)
-        }
-        // A node that has demoted itself still waits for the outcome of that write.
-        Message::CommitRequest { key, after } => {
-            let is_allowed = may_request_commit(from, key, *after, store);
-
-            // With a fixed stamp, all requests for one key take one entry in the leader's table.
-            *after = Stamp {
-                term: Term::ZERO,
-                hlc: Hlc(0),
-                author: from,
-            };
-            is_allowed
-        }
+        // The log believes nothing that a worker sends, and the leader accepts only its request to
+        // leave.
+        Message::Log(_) => true,
 
         _ => false,
     };
@@ -166,23 +152,6 @@ fn cap_acknowledgements(from: NodeId, versions: &mut VersionVector, store: &Stor
             *number = store.highest_known(*log).min(*number);
         }
     }
-}
-
-/// Returns true if `key` is one of the worker's own node records, and the leader has already
-/// confirmed a version above `after`.
-fn may_request_commit(from: NodeId, key: &Key, after: Stamp, store: &Store) -> bool {
-    let own_keys = [
-        Key::Admission(from),
-        Key::NodeSpec(from),
-        Key::NodeName(from),
-    ];
-    if !own_keys.contains(key) {
-        return false;
-    }
-
-    store
-        .record(key)
-        .is_some_and(|record| record.is_confirmed() && record.stamp > after)
 }
 
 /// Keeps the records of the worker's own logs, up to the first one in each log that is not
@@ -298,8 +267,6 @@ pub fn permission(record: &Record, store: &Store) -> Permission {
         }
         (Key::Attachments(node), Some(Value::Attachments(_)) | None) => *node == author,
         (Key::DiskPressure(node), Some(Value::DiskPressure(_)) | None) => *node == author,
-        // A worker may remove itself, but not change its own labels or availability.
-        (Key::NodeSpec(node), Some(Value::NodeSpec(spec))) => *node == author && spec.removed,
         (Key::TaskStatus(task), Some(Value::TaskStatus(status))) if status.node == author => {
             return status_permission(*task, record, store);
         }
@@ -310,8 +277,8 @@ pub fn permission(record: &Record, store: &Store) -> Permission {
 
 /// Returns true if the record meets the rules for all kinds of records from workers.
 fn is_well_formed(record: &Record) -> bool {
-    // Only a leader writes under a term, and only the writes that it orders have a lineage.
-    if record.stamp.term != Term::ZERO || !record.lineage.is_empty() {
+    // Only a leader writes under a term.
+    if record.stamp.term != Term::ZERO {
         return false;
     }
 

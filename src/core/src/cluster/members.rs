@@ -18,15 +18,14 @@
 
 use crate::disk;
 use crate::io::{Effect, PersistId};
-use crate::outbox::{GatedOutput, Outbox, Writes};
+use crate::outbox::{GatedOutput, Loopback, Outbox, Writes};
 use peer_lease::Lease;
 use peer_membership::{Member, Membership};
+use peer_model::command_log::LogMessage;
 use peer_model::ids::NodeId;
-use peer_model::lineage::Lineage;
 use peer_model::node::{Liveness, NodeSpec};
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
 use peer_model::time::MonoTime;
-use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, MemberEntry, Message};
 use peer_store::Store;
@@ -44,15 +43,10 @@ pub struct Members {
     generation_persist: PersistId,
     /// The nodes that were removed from the cluster, possibly including this node.
     removed: BTreeSet<NodeId>,
-    /// Members that rejected this node because it was removed from the cluster. Each of them has
-    /// stored the removal record.
-    rejected_by: BTreeSet<NodeId>,
     /// The other nodes that were removed since the last [`Effect::Ban`].
     not_yet_banned: Vec<NodeId>,
     /// Nodes whose liveness changed since the lease was last updated.
     liveness_changed: BTreeSet<NodeId>,
-    /// False until the persisted member table has been loaded.
-    is_restored: bool,
     /// How often this node has suspected another member.
     suspicions: u64,
     /// How often a suspected member turned out to be alive.
@@ -68,10 +62,8 @@ impl Members {
             addr,
             generation_persist: PersistId(0),
             removed: BTreeSet::new(),
-            rejected_by: BTreeSet::new(),
             not_yet_banned: Vec::new(),
             liveness_changed: BTreeSet::from([me]),
-            is_restored: false,
             suspicions: 0,
             refuted: 0,
         }
@@ -80,12 +72,6 @@ impl Members {
     /// Adds the members from the disk or from the join response.
     pub fn restore(&mut self, members: Vec<MemberEntry>, now: MonoTime) {
         self.detector.restore(members, now);
-        self.is_restored = true;
-    }
-
-    /// Returns true once [`Members::restore`] has run.
-    pub fn is_restored(&self) -> bool {
-        self.is_restored
     }
 
     /// Sets whether a node is a worker. Returns true if that is a change.
@@ -162,11 +148,9 @@ impl Members {
         self.liveness(node) != Liveness::Down
     }
 
-    /// Returns true if a majority of the voters is alive or suspect. Unlike a quorum, this
-    /// majority may include a voter that was demoted.
-    pub fn is_majority_reachable(&self, voter_set: &VoterSet) -> bool {
-        let voters = voter_set.voters.iter();
-        voter_set.is_majority(voters.filter(|voter| self.is_reachable(**voter)))
+    /// Returns true if the node is alive, and not even suspect.
+    pub fn is_alive(&self, node: NodeId) -> bool {
+        self.liveness(node) == Liveness::Alive
     }
 
     /// Returns how often this node has suspected another member.
@@ -228,9 +212,8 @@ impl Members {
         self.removed.iter().copied().filter(|node| *node != self.me)
     }
 
-    /// Bans the nodes that were removed since the last ban. The ban waits for the removal record to
-    /// be durable, because a node that removed itself treats the returned record as an
-    /// acknowledgement.
+    /// Bans the nodes that were removed since the last ban. The ban follows the messages that
+    /// were queued before it, which include the reply to a node that leaves.
     pub fn ban_removed(&mut self, store: &Store, outbox: &mut Outbox) {
         if self.not_yet_banned.is_empty() {
             return;
@@ -254,8 +237,7 @@ impl Members {
     fn removal_record(&self, node: NodeId, store: &Store) -> Vec<u8> {
         let key = Key::NodeSpec(node);
         if let Some(record) = store.record(&key)
-            && record.value.is_some()
-            && record.is_final()
+            && matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.removed)
         {
             return codec::encode(record);
         }
@@ -276,18 +258,7 @@ impl Members {
             stamp,
             seq: 0,
             extension: None,
-            lineage: Lineage::default(),
         })
-    }
-
-    /// Records that a member has stored the removal record that this node also has.
-    pub fn record_rejection(&mut self, by: NodeId) {
-        self.rejected_by.insert(by);
-    }
-
-    /// Returns true if the member has returned the removal record that this node also has.
-    pub fn was_rejected_by(&self, node: NodeId) -> bool {
-        self.rejected_by.contains(&node)
     }
 
     /// Sends a message to a member once all earlier writes are durable. Drops the message if the
@@ -319,7 +290,7 @@ impl Members {
         );
 
         let output = if to == self.me {
-            GatedOutput::Loopback(message)
+            GatedOutput::Loopback(Loopback::Lease(message))
         } else {
             let bytes = codec::encode(&Message::Lease(message));
             GatedOutput::Effect(Effect::Send {
@@ -334,6 +305,28 @@ impl Members {
             outbox.push_renewal(output, now)
         } else {
             outbox.enqueue(output)
+        }
+    }
+
+    /// Sends a message of the command log to a member or to this node, once all earlier writes are
+    /// durable.
+    pub fn send_log(&self, to: NodeId, message: LogMessage, outbox: &mut Outbox) {
+        if to == self.me {
+            outbox.enqueue(GatedOutput::Loopback(Loopback::Log(message)));
+        } else {
+            self.send(to, &Message::Log(message), outbox);
+        }
+    }
+
+    /// Sends an encoded message that implies nothing about this node's disk, without waiting.
+    pub fn send_bytes_now(&self, to: NodeId, bytes: Vec<u8>, outbox: &mut Outbox) {
+        if let Some(addr) = self.address(to) {
+            outbox.push_now(Effect::Send {
+                to,
+                addr,
+                datagram: false,
+                bytes,
+            });
         }
     }
 

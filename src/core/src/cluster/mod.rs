@@ -1,4 +1,4 @@
-//! This node's knowledge of the cluster: the records, the members and the lease.
+//! This node's knowledge of the cluster: the records, the members, the lease and the log.
 //!
 //! Almost every component reads this state. A function that only reads takes `&ClusterState`. A
 //! function that writes takes the parts that it needs, or documents which parts it writes.
@@ -20,7 +20,7 @@
 //!   or record still names it.
 //! - This node considers itself the leader only while it holds the lease.
 
-mod conflicts;
+mod discarded;
 pub mod keys;
 mod members;
 mod ports;
@@ -30,16 +30,18 @@ mod roster;
 pub mod sealing;
 mod specs;
 
-pub use conflicts::{Conflicts, describe};
+pub use discarded::DiscardedChanges;
 pub use keys::ClusterKeys;
 pub use members::Members;
 pub use records::StoreExt;
 pub use roster::RosterPublisher;
 pub use specs::SpecCache;
 
-use crate::outbox::Outbox;
+use crate::consensus;
 use peer_lease::Lease;
+use peer_log::Log;
 use peer_membership::HeartbeatPeers;
+use peer_model::command_log::LogMessage;
 use peer_model::disk::DiskSpace;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::limits::MAX_MESSAGE_BYTES;
@@ -49,6 +51,7 @@ use peer_model::record::{Key, Record, Term, Value};
 use peer_model::time::MonoTime;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
+use peer_model::wire::message::LeaseMessage;
 use peer_network::allocator::{AllocatorInput, NodeInput};
 use peer_network::table::Ingress;
 use peer_store::Store;
@@ -70,8 +73,10 @@ pub struct ClusterState {
     pub members: Members,
     /// This node's part in the election of a leader.
     pub lease: Lease,
-    /// The pending writes of this node that lost to another write.
-    pub conflicts: Conflicts,
+    /// The command log, from which the ordered records in `store` come.
+    pub log: Log,
+    /// The changes that this node dropped when it rejoined a recovered cluster.
+    pub discarded: DiscardedChanges,
 }
 
 impl ClusterState {
@@ -97,6 +102,8 @@ impl ClusterState {
         match self.store.admission(node) {
             Some(admission) => admission.role,
             None if node == self.me() => self.initial_role,
+            // The node was admitted in a history that a forced recovery has discarded.
+            None if self.members.detector.is_worker(node) => Role::Worker,
             None => Role::Full,
         }
     }
@@ -130,7 +137,7 @@ impl ClusterState {
 
     /// Passes a node's role to the failure detector, the lease and the store. Returns true if the
     /// role has changed.
-    pub fn update_role(&mut self, node: NodeId, outbox: &mut Outbox, now: MonoTime) -> bool {
+    pub fn update_role(&mut self, node: NodeId, now: MonoTime) -> bool {
         if self.members.is_removed(node) {
             return false;
         }
@@ -144,11 +151,6 @@ impl ClusterState {
         self.lease.set_worker(node, is_worker, now);
         if node == self.me() {
             self.store.set_relaying(!is_worker);
-        }
-
-        // The node may have been the last voter that was a full node.
-        if self.lease.voter_set().voters.contains(&node) {
-            self.inherit_voter_set(outbox, now);
         }
         true
     }
@@ -198,24 +200,29 @@ impl ClusterState {
 
     /// Returns true if `node` has stored this node's writes up to `seq`.
     pub fn is_stored_on(&self, node: NodeId, seq: u64) -> bool {
-        // A member that has stored this node's removal sends no more acknowledgements. It rejects
-        // this node instead, and that rejection acknowledges the removal.
-        if self.members.was_rejected_by(node) && self.has_removed_itself_by(seq) {
-            return true;
-        }
-
         self.store.peer_has_writes(node, self.me(), seq)
     }
 
-    /// Returns true if this node wrote its own removal with a sequence number of at most `seq`.
-    /// That record is the last write of a node that removes itself.
-    fn has_removed_itself_by(&self, seq: u64) -> bool {
-        let me = self.me();
-        let Some(record) = self.store.record(&Key::NodeSpec(me)) else {
-            return false;
-        };
+    /// Passes the lease's state to the log, and the log's state to the lease.
+    pub fn synchronize_consensus(&mut self, now: MonoTime) {
+        let leader = self.leader(now).map(|(node, _)| node);
+        consensus::synchronize(&mut self.lease, &mut self.log, leader, now);
+    }
 
-        self.store.node_spec(me).removed && record.stamp.author == me && record.seq <= seq
+    /// Passes a message to the lease. Its vote depends on the log.
+    pub fn handle_lease_message(&mut self, from: NodeId, message: LeaseMessage, now: MonoTime) {
+        self.synchronize_consensus(now);
+        self.lease.handle(from, message, now);
+    }
+
+    /// Passes a message to the log. Whether it stores an entry depends on the lease's promise.
+    pub fn handle_log_message(&mut self, from: NodeId, message: LogMessage, now: MonoTime) {
+        self.synchronize_consensus(now);
+        if from != self.me() && self.is_worker(from) {
+            self.log.handle_from_worker(from, message, now);
+        } else {
+            self.log.handle(from, message, now);
+        }
     }
 
     /// Returns true if a majority of the voters is known to have `author`'s writes up to `seq`.
@@ -314,7 +321,7 @@ impl ClusterState {
 
     /// Removes another node from the members, the store's peers and the voters. Returns false if it
     /// was already removed.
-    pub fn remove_node(&mut self, node: NodeId, outbox: &mut Outbox, now: MonoTime) -> bool {
+    pub fn remove_node(&mut self, node: NodeId, now: MonoTime) -> bool {
         let is_newly_removed = self.members.remove(node);
         if !is_newly_removed {
             return false;
@@ -322,14 +329,13 @@ impl ClusterState {
 
         self.store.forget_peer(node);
         self.lease.forget_voter(node, now);
-        self.inherit_voter_set(outbox, now);
         true
     }
 
     /// Returns true if `bytes` is a record that removes this node, and its sender is a member.
     ///
     /// `from` must be a full node. Trusting it adds no risk, because it could write that record.
-    pub fn accept_removal_record(&mut self, from: NodeId, bytes: &[u8]) -> bool {
+    pub fn is_own_removal_record(&self, from: NodeId, bytes: &[u8]) -> bool {
         let me = self.me();
         let Ok(record) = codec::decode::<Record>(bytes, MAX_MESSAGE_BYTES) else {
             return false;
@@ -337,52 +343,7 @@ impl ClusterState {
 
         let removes_me =
             matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.id == me && spec.removed);
-        if !removes_me || record.key != Key::NodeSpec(me) || self.members.is_removed(from) {
-            return false;
-        }
-
-        // If this node has the same record, the sender has in effect acknowledged it.
-        if self.store.record(&record.key) == Some(&record) {
-            self.members.record_rejection(from);
-        }
-        true
-    }
-
-    /// Makes one surviving full node the voter if all voters were removed or demoted, for example
-    /// when the only voter of a two-node cluster leaves. No voter remains to hand over its vote,
-    /// and no node can still hold the lease.
-    ///
-    /// The survivor is the full node with the lowest id that is not down. After a restart, that
-    /// includes the members that have not responded yet.
-    pub fn inherit_voter_set(&mut self, outbox: &mut Outbox, now: MonoTime) {
-        // Without the member table, this node would wrongly appear to be the only survivor.
-        if !self.members.is_restored() {
-            return;
-        }
-        if !self.is_full_member(self.me()) {
-            return;
-        }
-
-        // A later voter set may have arrived together with the removal.
-        self.learn_voter_set(now);
-
-        if self.has_lost_all_voters() && self.is_first_survivor() {
-            outbox.warn("all voters were removed or demoted: this node forms a new voter set");
-            self.lease.replace_removed_voters(now);
-        }
-    }
-
-    /// Returns true if every voter was removed or demoted. An empty voter set does not count: it
-    /// means that this node has just joined and has not received the set yet.
-    fn has_lost_all_voters(&self) -> bool {
-        let voters = &self.lease.voter_set().voters;
-        !voters.is_empty() && voters.iter().all(|voter| !self.is_full_member(*voter))
-    }
-
-    /// Returns true if all full nodes with a lower id than this node's are down.
-    fn is_first_survivor(&self) -> bool {
-        let mut lower_ids = self.members.ids().filter(|node| *node < self.me());
-        lower_ids.all(|node| !self.members.is_present(node) || self.is_worker(node))
+        removes_me && record.key == Key::NodeSpec(me) && !self.members.is_removed(from)
     }
 
     /// Updates the set of members whose lease messages serve as heartbeats, so that they need not

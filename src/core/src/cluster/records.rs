@@ -219,18 +219,14 @@ impl StoreExt for Store {
     }
 
     fn node_spec(&self, node: NodeId) -> NodeSpec {
-        let Some(record) = self.record(&Key::NodeSpec(node)) else {
-            return NodeSpec::new(node);
-        };
+        if let Some(Value::NodeSpec(spec)) = self.get(&Key::NodeSpec(node)) {
+            return spec.clone();
+        }
 
-        match &record.value {
-            Some(Value::NodeSpec(node_spec)) => node_spec.clone(),
-            Some(_) => NodeSpec::new(node),
-            // A node's spec is deleted only after the node was removed.
-            None => NodeSpec {
-                removed: true,
-                ..NodeSpec::new(node)
-            },
+        // The spec of a removed node is deleted once the node is in a list.
+        NodeSpec {
+            removed: self.removed_nodes().any(|(_, ids)| ids.contains(&node)),
+            ..NodeSpec::new(node)
         }
     }
 
@@ -271,7 +267,7 @@ impl StoreExt for Store {
             return service.current;
         };
 
-        // Another node may have deleted the rollback target. See `pause_if_rollback_target_missing`
+        // The rollback target may have been deleted. See `pause_if_rollback_target_missing`
         // in `peer-orchestrator`.
         let target = rollout.target(service.rolled_back);
         if self.revision(service.id, target).is_none() {
@@ -283,8 +279,7 @@ impl StoreExt for Store {
 
     fn public_service_id(&self, task: &Task) -> PublicId {
         if let Some(service) = self.service(task.service) {
-            // A live task always belongs to the existing service. Its revision can look like that
-            // of a removed service, if it comes from a concurrent creation that lost.
+            // The leader stops the tasks of a removed service, so a live task belongs to this one.
             if task.desired.is_live() || !service.is_revision_of_predecessor(task.revision) {
                 return service.public_id();
             }

@@ -5,8 +5,8 @@
 //! *block* of its addresses for those. A *provisional* task is one that a node started by itself
 //! while there was no leader.
 //!
-//! Invariant: a missing record is never taken for a removal. A reference without a record does not
-//! resolve, so its task waits. Only a tombstone means that the object was removed.
+//! A spec's objects exist when its revision is committed, and every node applies the entries in
+//! order. If a node has a revision but not one of its objects, that object was therefore removed.
 
 use super::StoreExt;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
@@ -35,7 +35,7 @@ impl<'a> Resolver<'a> {
     }
 
     /// Resolves a task's files and networks. `service` is the name of its service. Returns `None`
-    /// until all of their records have arrived.
+    /// until the addresses of its networks have arrived.
     pub fn resolve(
         &self,
         task: &Task,
@@ -47,7 +47,7 @@ impl<'a> Resolver<'a> {
             .files
             .iter()
             .map(|file| self.resolve_file(file))
-            .collect::<Option<Vec<_>>>()?;
+            .collect();
         let mut networks = container
             .networks
             .iter()
@@ -189,28 +189,24 @@ impl<'a> Resolver<'a> {
             return by_name;
         };
 
-        match self
-            .store
-            .record(&Key::Object(ObjectKind::Network, by_name))
-        {
+        match self.store.object(ObjectKind::Network, by_name) {
             Some(_) => by_name,
             None => by_id,
         }
     }
 
-    /// Looks up a secret or config. Returns `None` until its record has arrived.
-    fn resolve_file(&self, file: &FileRef) -> Option<ResolvedFile> {
-        let key = Key::Object(file.kind, file.id.object());
-        let content = match &self.store.record(&key)?.value {
-            Some(Value::Object(object)) => file_content(object, file.kind),
-            _ => FileContent::Removed,
+    /// Looks up a secret or config.
+    fn resolve_file(&self, file: &FileRef) -> ResolvedFile {
+        let content = match self.store.object(file.kind, file.id.object()) {
+            Some(object) => file_content(object, file.kind),
+            None => FileContent::Removed,
         };
 
-        Some(ResolvedFile {
+        ResolvedFile {
             file: file.clone(),
             content,
             is_template: self.is_template(file),
-        })
+        }
     }
 
     /// Returns how a task joins a network. Returns `None` until the needed records have arrived.
@@ -221,11 +217,7 @@ impl<'a> Resolver<'a> {
         service: &str,
     ) -> Option<ResolvedNetwork> {
         let id = self.network_id(reference);
-        let record = self.store.record(&Key::Object(ObjectKind::Network, id))?;
-        let object = match &record.value {
-            Some(Value::Object(object)) => Some(object),
-            _ => None,
-        };
+        let object = self.store.object(ObjectKind::Network, id);
         let node = task.node?;
 
         let mut network = ResolvedNetwork {

@@ -20,7 +20,7 @@ use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TaskId};
 use peer_model::node::{Availability, EngineState, Liveness, NodeDescription};
 use peer_model::object::ObjectKind;
-use peer_model::record::{Hlc, Key, RevisionId, Term};
+use peer_model::record::{Hlc, Key, Record, RevisionId, Term};
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
 use peer_model::spec::Mode;
@@ -45,6 +45,8 @@ const DESIRED: [&str; 2] = ["desiredstate.old", "desiredstate.new"];
 pub struct EventRecorder {
     /// When this generation started. Records stamped at or before this time produce no event.
     started_at: Hlc,
+    /// The index of the last entry that was applied before this generation started.
+    started_index: u64,
     /// Keys of the records that changed since events were last taken.
     changed_keys: BTreeSet<Key>,
     /// Nodes whose liveness changed since events were last taken.
@@ -120,6 +122,7 @@ impl EventRecorder {
 
         Self {
             started_at: description.map_or(Hlc(u64::MAX), |record| record.stamp.hlc),
+            started_index: cluster.log.applied().index,
             changed_keys: store.records().map(|record| record.key.clone()).collect(),
             changed_nodes: BTreeSet::new(),
             nodes: BTreeMap::new(),
@@ -169,9 +172,7 @@ impl EventRecorder {
             let key_events = self.events_of_record(cluster, &key);
 
             let record = cluster.store.record(&key);
-            let is_history =
-                record.is_some_and(|record| record.latest_timestamp() <= self.started_at);
-            if !is_history {
+            if !record.is_some_and(|record| self.is_history(record)) {
                 events.extend(key_events);
             }
         }
@@ -191,6 +192,13 @@ impl EventRecorder {
             .skip(excess)
             .map(|event| event.build(now.wall))
             .collect()
+    }
+
+    /// Returns true if the record was written before this generation started.
+    fn is_history(&self, record: &Record) -> bool {
+        // The leader's clock may have been ahead of this node's.
+        let was_applied = record.key.is_ordered() && record.seq <= self.started_index;
+        was_applied || record.stamp.hlc <= self.started_at
     }
 
     /// Returns the changed keys in the order in which their events are reported.
@@ -240,7 +248,6 @@ impl EventRecorder {
             // These have no events. They are listed so that a new kind must be classified.
             Key::PushedImage(_)
             | Key::CanaryCommand(_)
-            | Key::KeyRotation
             | Key::CurrentKey
             | Key::ClusterKey(_)
             | Key::KeyGrant(..)
@@ -256,6 +263,7 @@ impl EventRecorder {
             | Key::NodeBlocks(_)
             | Key::Attachments(_)
             | Key::Audit(_)
+            | Key::AccessAudit(_)
             | Key::FormerNode(_)
             | Key::UnlockKey
             | Key::MinProtocol(_)
@@ -481,7 +489,7 @@ impl EventRecorder {
             .collect();
         let event = EventBuilder::new(ClusterEventKind::Lease, "reconfigure", cluster.id)
             .with("voters", names.join(" "))
-            .with("epoch", voter_set.id.epoch);
+            .with("epoch", voter_set.id.epoch.number);
         Some(event)
     }
 
@@ -529,7 +537,7 @@ impl EventRecorder {
         }
 
         let is_first_of_term = cluster.store.lease_acquired_at(term).is_some();
-        Some(is_first_of_term && record.stamp.hlc > self.started_at)
+        Some(is_first_of_term && !self.is_history(record))
     }
 }
 
@@ -713,11 +721,6 @@ fn task_event(
 
 /// Returns the event for the latest change of an API client's certificates.
 fn client_events(cluster: &ClusterState, name: &str) -> Vec<EventBuilder> {
-    // The leader's confirmation changes the record again. Only that version is reported.
-    let record = cluster.store.record(&Key::ApiClient(name.to_owned()));
-    if !record.is_some_and(|record| record.is_confirmed()) {
-        return Vec::new();
-    }
     let Some(client) = cluster.store.api_client(name) else {
         return Vec::new();
     };

@@ -11,15 +11,15 @@ use super::{ClusterEvent, StartTime};
 use crate::cluster::ClusterState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::{Key, Term};
-use peer_model::time::{MonoTime, Now, WallTime};
+use peer_model::time::{MonoTime, Now};
 use std::collections::{BTreeSet, VecDeque};
 
 /// The number of changes of tasks that are remembered.
 const MAX_RECENT_TASKS: usize = 2_048;
 
 /// Tracks the changes of records, liveness and the lease in this generation.
+#[derive(Default)]
 pub struct ChangeTracker {
-    started: WallTime,
     count: u64,
     /// The task of each of the latest changes, back to the last change of anything else. Empty
     /// unless event recording is enabled.
@@ -29,21 +29,6 @@ pub struct ChangeTracker {
 }
 
 impl ChangeTracker {
-    /// Creates the tracker of a generation that starts at the given time.
-    pub fn new(started: WallTime) -> Self {
-        Self {
-            started,
-            count: 0,
-            recent_tasks: VecDeque::new(),
-            recorder: None,
-        }
-    }
-
-    /// Returns when this generation started.
-    pub fn started(&self) -> WallTime {
-        self.started
-    }
-
     /// Returns the number of changes so far.
     pub fn count(&self) -> u64 {
         self.count

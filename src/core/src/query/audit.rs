@@ -1,27 +1,36 @@
-//! Queries for the audit log and for backups.
-//!
-//! An entry's *outcome* shows whether its change was applied, is still pending, or lost to another
-//! write. See [`crate::requests::audit`].
+//! Queries for the audit log, for the command log and for backups.
 
 use super::Query;
-use crate::io::RequestError;
-use crate::requests::audit::outcome_of;
+use super::view::LogStatus;
+use crate::entries;
+use crate::io::{Reply, RequestError};
 use peer_model::audit::AuditEntry;
 use peer_model::backup::Backup;
+use peer_model::ids::CommandId;
 use peer_model::time::WallTime;
 
 impl Query<'_> {
-    /// Returns the audit entries from the time `since` on, oldest first, with their current
-    /// outcomes.
+    /// Returns the audit entries from the time `since` on, oldest first.
     pub fn audit_log(&self, since: WallTime) -> Vec<AuditEntry> {
         let store = &self.cluster.store;
         let recent = store.audit_entries().filter(|entry| entry.time >= since);
-        recent
-            .map(|entry| AuditEntry {
-                outcome: outcome_of(entry, store),
-                ..entry.clone()
-            })
-            .collect()
+        recent.cloned().collect()
+    }
+
+    /// Returns the reply to a command, if this node has applied it recently.
+    pub fn command_reply(&self, command: CommandId) -> Option<Reply> {
+        entries::decode_reply(self.cluster.log.reply(command)?, &self.cluster.keys)
+    }
+
+    /// Returns the state of this node's command log.
+    pub fn log_status(&self) -> LogStatus {
+        let log = &self.cluster.log;
+        LogStatus {
+            applied_index: log.applied().index,
+            last_index: log.last().index,
+            epoch: log.applied().term.epoch.number,
+            discarded: self.cluster.discarded.recent(self.now.wall).to_vec(),
+        }
     }
 
     /// Returns everything that operators have defined, in plaintext.

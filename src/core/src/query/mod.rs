@@ -42,8 +42,6 @@ pub struct Query<'a> {
     pub(crate) disk_space: Option<peer_model::disk::DiskSpace>,
     pub(crate) outbox: &'a Outbox,
     pub(crate) changes: &'a ChangeTracker,
-    /// True if this node holds the lease and has caught up.
-    pub(crate) is_leading: bool,
     /// The time of the core's latest event.
     pub(crate) now: Now,
 }
@@ -75,7 +73,7 @@ impl Query<'_> {
             role: cluster.role(cluster.me()),
             role_warning: self.role_warning(),
             voters: voter_set.voters.iter().copied().collect(),
-            voter_set_epoch: voter_set.id.epoch,
+            voter_set_epoch: voter_set.id.epoch.number,
             leader,
             leader_since: leader.and_then(|(_, term)| self.leader_since(term)),
             has_quorum: cluster.has_quorum(),
@@ -85,7 +83,6 @@ impl Query<'_> {
             tombstones: store.tombstone_count(),
             unknown_records: store.unknown_count(),
             disk_error: self.outbox.disk_error().map(str::to_owned),
-            conflicts: cluster.conflicts.messages(self.now.mono),
             rejected_records: store.rejected_count(),
         }
     }

@@ -1,23 +1,21 @@
-//! Queries for services, their history and their pending changes.
+//! Queries for services and their history.
 //!
 //! # Terms
 //!
 //! - A *revision* is one version of a service's spec. A service's *effective* revision is the one
 //!   that it should run: the operator's latest choice, or the target of an automatic rollback.
 //! - A *rollout* replaces a service's tasks with those of another revision.
-//! - An operator's write is a *proposal* until the leader has confirmed it. It is *pending* until a
-//!   majority of the voters also has it.
 //! - A service's id is derived from its name, so a removed service of the same name, its
 //!   *predecessor*, had the same id.
 
-use super::view::{PendingNote, RebalanceError, RevisionView, ServiceView};
+use super::view::{RebalanceError, RevisionView, ServiceView};
 use super::{Query, is_id_prefix};
-use crate::cluster::{ClusterState, StoreExt, describe};
+use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events;
 use crate::planning::{node_infos, reconcile_input};
-use peer_model::ids::{NodeId, ServiceId};
+use peer_model::ids::ServiceId;
 use peer_model::rebalance::Moves;
-use peer_model::record::{Key, Record, RevisionId};
+use peer_model::record::{Key, RevisionId};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
@@ -148,7 +146,6 @@ impl Query<'_> {
         let effective = store.effective_revision(service);
         let revision = store.revision(service.id, effective)?;
         let spec = specs.get(effective)?.clone();
-        let record = store.record(&Key::Service(service.id))?;
 
         // As in Swarm, there is no previous spec after an automatic rollback.
         let previous = service
@@ -168,7 +165,6 @@ impl Query<'_> {
             0
         };
 
-        let pending = self.pending_note(record);
         let virtual_ips = store.virtual_ips(service.id);
         let latest_canary = self.latest_canary(service);
 
@@ -177,7 +173,7 @@ impl Query<'_> {
                 ports: specs.ports_of(service, effective).into_owned(),
                 ..service.clone()
             },
-            index: record.write_id().hlc,
+            index: self.index(&Key::Service(service.id)),
             effective,
             spec_json: self.spec_json(revision),
             spec,
@@ -187,8 +183,6 @@ impl Query<'_> {
             running: counts.running,
             desired,
             completed,
-            pending,
-            awaits_quorum: pending.is_some() && !self.cluster.has_quorum(),
             port_conflicts: self.routes.port_conflicts_of(service.id, store),
             virtual_ips: virtual_ips
                 .map(|record| record.addresses.clone())
@@ -211,72 +205,6 @@ impl Query<'_> {
             rollout.message = format!("{}; waiting: {unscheduled_reason}", rollout.message);
         }
         Some(rollout)
-    }
-
-    /// Returns the "pending" note for a record, unless it is confirmed and a majority of the voters
-    /// is known to have it.
-    fn pending_note(&self, record: &Record) -> Option<PendingNote> {
-        let author = record.stamp.author;
-        let has_record = |node: &NodeId| {
-            *node == author
-                || self
-                    .cluster
-                    .store
-                    .peer_has_writes(*node, author, record.seq)
-        };
-
-        if !record.is_proposal() {
-            // The acknowledgements of a write from before this agent started are unknown.
-            if record.stamp.hlc.wall() < self.changes.started() {
-                return None;
-            }
-
-            let voter_set = self.cluster.lease.voter_set();
-            if voter_set.is_majority(voter_set.voters.iter().filter(|voter| has_record(voter))) {
-                return None;
-            }
-        }
-
-        // Acknowledgements of another node's write may simply not have arrived here yet. Report
-        // such a write only if there is no quorum.
-        if author != self.cluster.me() && self.cluster.has_quorum() {
-            return None;
-        }
-
-        Some(PendingNote {
-            stored_on: self.cluster.members.ids().filter(has_record).count(),
-            nodes: self.cluster.members.ids().count(),
-        })
-    }
-
-    /// Returns the pending operator changes while there is no quorum, each with a description such
-    /// as "secret key". Pending changes to existing services are in [`ServiceView`] instead.
-    pub fn pending_changes(&self) -> Vec<(String, PendingNote)> {
-        if self.cluster.has_quorum() {
-            return Vec::new();
-        }
-
-        let mut changes = Vec::new();
-        for record in self.cluster.store.records() {
-            if is_listed_change(record)
-                && let Some(note) = self.pending_note(record)
-            {
-                changes.push((self.describe_change(record), note));
-            }
-        }
-        changes
-    }
-
-    fn describe_change(&self, record: &Record) -> String {
-        let store = &self.cluster.store;
-        match (&record.key, &record.value) {
-            (Key::NodeSpec(node), _) => {
-                format!("availability and labels of {}", store.hostname(*node))
-            }
-            (Key::Volume(name), None) => format!("release of volume {name}"),
-            (_, None) => format!("removal of {}", describe(record, store)),
-            (_, Some(_)) => describe(record, store),
-        }
     }
 
     /// Returns a service's history, oldest first. Empty if the service does not exist.
@@ -352,20 +280,5 @@ impl Query<'_> {
         let service = self.cluster.store.service(id)?;
         let change = cluster_events::change_id(service.current);
         Some((service.name.clone(), change))
-    }
-}
-
-/// Returns true for the records that [`Query::pending_changes`] may list.
-fn is_listed_change(record: &Record) -> bool {
-    // Only the changes of operators are listed.
-    if !record.key.is_ordered() || record.is_automatic() {
-        return false;
-    }
-
-    match record.value {
-        // An existing service shows its pending change in its own view.
-        Some(_) => !matches!(record.key, Key::Service(_)),
-        // These tombstones come from the leader's garbage collection.
-        None => !record.is_final() && !record.is_release(),
     }
 }

@@ -8,9 +8,7 @@
 //! - A *rollout* replaces a service's tasks with those of another revision.
 //! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
 //!   that belong to its slot alone.
-//! - A write is *pending* until the leader has confirmed it and a majority of the voters has it.
 
-pub use crate::io::PendingNote;
 use peer_api_types::canary::CanaryStatus;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};
 use peer_model::network::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
@@ -59,10 +57,6 @@ pub struct ServiceView {
     pub desired: u32,
     /// For a job, the number of slots or nodes that have completed the current run successfully.
     pub completed: u32,
-    /// Set until a majority of the voters is known to have the last write.
-    pub pending: Option<PendingNote>,
-    /// True if the last write is pending and there is no quorum to apply it.
-    pub awaits_quorum: bool,
     /// The service's ports that route to another service, each with a warning.
     pub port_conflicts: BTreeMap<Port, String>,
     /// The virtual IP on each of the service's networks, including the ingress network.
@@ -299,8 +293,19 @@ pub struct ClusterView {
     pub unknown_records: usize,
     /// The error message while disk writes are failing.
     pub disk_error: Option<String>,
-    /// A message for each recent pending write of this node that lost to another write.
-    pub conflicts: Vec<String>,
     /// The number of received records that the store has rejected.
     pub rejected_records: u64,
+}
+
+/// The state of one node's command log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogStatus {
+    /// The number of the last entry that the node has applied.
+    pub applied_index: u64,
+    /// The number of its last entry, which may not be committed yet.
+    pub last_index: u64,
+    /// The number of forced recoveries up to the last applied entry.
+    pub epoch: u32,
+    /// The changes that the node dropped recently, when it rejoined a recovered cluster.
+    pub discarded: Vec<peer_model::audit::AuditEntry>,
 }

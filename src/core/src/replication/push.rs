@@ -4,6 +4,8 @@
 //! replicates to. In a large cluster not all nodes are neighbors, so each receiver *relays* the
 //! record to its own. A lost push is repaired by anti-entropy.
 //!
+//! The committed entries of the command log spread in the same way, starting from the leader.
+//!
 //! Invariant: a node relays a record at most once, when the record is new to it.
 
 use crate::cluster::{ClusterState, Members};
@@ -43,11 +45,28 @@ impl Pusher {
 
     /// Pushes new local records to the voters and the neighbors.
     pub fn push(&self, records: Vec<Record>, cluster: &ClusterState, outbox: &mut Outbox) {
-        let mut targets = regular_targets(&cluster.members);
-        let voters = &cluster.lease.voter_set().voters;
-        targets.extend(voters.iter().filter(|voter| **voter != cluster.me()));
+        push_to(&author_targets(cluster), records, &cluster.members, outbox);
+    }
 
-        push_to(&targets, records, &cluster.members, outbox);
+    /// Pushes the entries after the index `after`, which this node has just applied. In a small
+    /// cluster only the leader does so.
+    pub fn push_entries(&self, after: u64, cluster: &ClusterState, outbox: &mut Outbox) {
+        let members = &cluster.members;
+        let targets = if cluster.lease.proposing_ballot().is_some() {
+            author_targets(cluster)
+        } else if members.detector.is_large_cluster() && !cluster.is_worker(cluster.me()) {
+            regular_targets(members)
+        } else {
+            return;
+        };
+
+        // A committed entry is on the voters' disks, so it need not wait for this one.
+        for message in cluster.log.push_messages(after) {
+            let bytes = codec::encode(&Message::Log(message));
+            for node in &targets {
+                members.send_bytes_now(*node, bytes.clone(), outbox);
+            }
+        }
     }
 
     /// Queues newly received records to be relayed once, in a batch. Does nothing in a small
@@ -82,6 +101,14 @@ impl Pusher {
         let records = std::mem::take(&mut self.relay_queue);
         push_to(&regular_targets(members), records, members, outbox);
     }
+}
+
+/// Returns the nodes to which the author of a record pushes it.
+fn author_targets(cluster: &ClusterState) -> BTreeSet<NodeId> {
+    let mut targets = regular_targets(&cluster.members);
+    let voters = &cluster.lease.voter_set().voters;
+    targets.extend(voters.iter().filter(|voter| **voter != cluster.me()));
+    targets
 }
 
 /// Returns the neighbors, and the workers that depend on this node.

@@ -234,7 +234,7 @@ fn revert_refused(snapshot: &Snapshot, cluster: &mut ClusterState) -> usize {
     count
 }
 
-/// Returns the keys of the records that satisfy `select` and are not in the snapshot.
+/// Returns the keys of the merged records that satisfy `select` and are not in the snapshot.
 fn differing_keys(
     store: &Store,
     snapshot: &Snapshot,
@@ -243,6 +243,7 @@ fn differing_keys(
     let differs = |record: &&Record| snapshot.records.get(&record.key) != Some(*record);
     store
         .records()
+        .filter(|record| !record.key.is_ordered())
         .filter(differs)
         .filter(|record| select(record))
         .map(|record| record.key.clone())
