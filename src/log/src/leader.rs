@@ -1,7 +1,7 @@
-//! The leader's role: it appends entries, replicates them and commits them (dissertation, 3.5, 3.6).
+//! The leader's role: it appends, replicates and commits entries (dissertation, 3.5 and 3.6).
 //!
 //! Invariants: at most one entry of the leader's term is uncommitted, and it is the last one. The
-//! leader counts the copies of only that entry. The entries that it inherited are committed with it.
+//! leader counts the copies of only that entry. Inherited entries are committed with it.
 
 use crate::barriers::Barriers;
 use crate::batch::fits_in_message;

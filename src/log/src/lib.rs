@@ -44,6 +44,7 @@ mod collector;
 mod copies;
 mod disk;
 mod follower;
+mod io;
 mod leader;
 mod outbox;
 mod queue;
@@ -52,9 +53,12 @@ mod snapshot;
 mod storage;
 mod supplier;
 mod tail;
+#[cfg(test)]
+mod tests;
 mod timer;
 
 pub use disk::LoadError;
+pub use io::{Command, Election, Leadership, Outcome, Output, Writes};
 
 use catch_up::CatchUp;
 use client::{Client, Route, Submission};
@@ -69,119 +73,13 @@ use peer_model::command_log::{
 };
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::time::MonoTime;
-use peer_model::voter_set::{VoterSet, VoterSetId};
+use peer_model::voter_set::VoterSetId;
 use peer_model::wire::codec;
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use storage::Storage;
 use supplier::Supplier;
-
-/// Changes of the disk, as keys with their new values. `None` deletes the key. Every key starts
-/// with the byte `L`.
-pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
-
-/// The state of the election, as the lease on this node has it.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Election {
-    /// The highest term that this node has promised or used. It rejects leaders of lower terms.
-    pub fence: LeaderTerm,
-    /// False on a worker, and on a voter that is recovering its promises. Such a node stores and
-    /// acknowledges no uncommitted entry.
-    pub may_vote: bool,
-    /// Present while this node is elected.
-    pub leadership: Option<Leadership>,
-    /// The probable leader, which may be this node. Barriers and commands are sent to it.
-    pub leader: Option<NodeId>,
-}
-
-/// The term and the voters of an elected node.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Leadership {
-    /// The term in which this node was elected.
-    pub term: LeaderTerm,
-    /// The latest voter set, which may be uncommitted.
-    pub voter_set: VoterSet,
-}
-
-/// A command that the leader must decide.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Command {
-    /// The command's id.
-    pub id: CommandId,
-    /// The node that submitted the command. It may be a worker.
-    pub origin: NodeId,
-    /// The encoded command.
-    pub bytes: Vec<u8>,
-}
-
-/// The result of [`Log::submit`].
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Outcome {
-    /// A committed entry decides the command.
-    Decided {
-        /// The entry's index.
-        index: u64,
-        /// The leader's reply.
-        reply: Vec<u8>,
-    },
-    /// The command may have been decided by an entry whose reply is no longer kept.
-    Forgotten,
-}
-
-/// An effect that the caller must carry out, in the order of [`Log::poll_output`].
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Output {
-    /// Write to the disk, atomically.
-    Persist(Writes),
-    /// Send a message once all earlier writes are durable.
-    Send {
-        /// The receiver. If it is this node, pass the message to [`Log::handle`].
-        to: NodeId,
-        /// The message.
-        message: LogMessage,
-    },
-    /// Send a message without waiting for the disk.
-    SendNow {
-        /// The receiver, which is never this node.
-        to: NodeId,
-        /// The message.
-        message: LogMessage,
-    },
-    /// Apply the changes of a committed entry.
-    Apply {
-        /// The entry.
-        entry: Arc<Entry>,
-        /// These must be in the same disk write as the changes.
-        writes: Writes,
-    },
-    /// Call [`Log::provide_snapshot`].
-    SnapshotNeeded,
-    /// Replace the whole state with a snapshot.
-    Install {
-        /// The last entry that the snapshot includes.
-        position: LogPosition,
-        /// The last entry that this node had applied. After a forced recovery or the loss of a
-        /// disk, the snapshot may not include it.
-        previous: LogPosition,
-        /// The pages that another node passed to [`Log::provide_snapshot`].
-        pages: Vec<Vec<u8>>,
-        /// These must be in the same disk write as the state.
-        writes: Writes,
-    },
-    /// This node has applied every entry that was committed before the call of [`Log::barrier`].
-    BarrierPassed {
-        /// The barrier's token.
-        token: u64,
-    },
-    /// A command has finished. If it was decided, this node has applied its entry.
-    Finished {
-        /// The command's token.
-        token: u64,
-        /// The result.
-        outcome: Outcome,
-    },
-}
 
 /// One node's part of the command log.
 #[derive(Debug, Clone)]
@@ -267,6 +165,16 @@ impl Log {
     /// Returns the position of the last entry, which may be uncommitted.
     pub fn last(&self) -> LogPosition {
         self.storage.last()
+    }
+
+    /// Iterates over the applied entries after `index`, as far as the tail has them.
+    pub fn committed_after(&self, index: u64) -> impl Iterator<Item = &Arc<Entry>> {
+        self.storage.tail().entries_after(index)
+    }
+
+    /// Returns the last entry, unless it is applied.
+    pub fn last_uncommitted(&self) -> Option<&Arc<Entry>> {
+        self.storage.last_uncommitted()
     }
 
     /// Returns the highest term in which this node has followed a leader or has led. It is durable.
@@ -394,7 +302,7 @@ impl Log {
         self.report_applied(node);
     }
 
-    /// Returns messages with the committed entries after `after_index`, as far as the tail has them.
+    /// Returns messages with the committed entries after `after_index` that the tail has.
     pub fn push_messages(&self, after_index: u64) -> Vec<LogMessage> {
         let tail = self.storage.tail();
         let mut messages = Vec::new();

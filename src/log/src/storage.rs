@@ -51,6 +51,10 @@ impl Storage {
             .map_or(self.applied(), |entry| entry.position)
     }
 
+    pub fn last_uncommitted(&self) -> Option<&Arc<Entry>> {
+        self.suffix.back()
+    }
+
     pub fn tail(&self) -> &Tail {
         &self.tail
     }
@@ -108,7 +112,7 @@ impl Storage {
     }
 
     /// Stores a valid batch of uncommitted entries, and removes the entries that conflict with it
-    /// (dissertation, 3.5). Returns false, and changes nothing, unless the batch continues this log.
+    /// (dissertation, 3.5). Returns false, and changes nothing, if it does not fit this log.
     pub fn merge(&mut self, batch: &Batch, outbox: &mut Outbox) -> bool {
         // Skip the entries that are already here. A delayed message must not shorten the log.
         let applied = self.applied();

@@ -61,8 +61,13 @@ impl Tail {
 
     /// Returns one message's worth of the entries after `position`, which the tail must reach.
     pub fn batch_after(&self, position: LogPosition) -> Batch {
-        let is_known = |entry: &&Arc<Entry>| entry.position.index <= position.index;
-        first_batch(position, self.entries.iter().skip_while(is_known))
+        first_batch(position, self.entries_after(position.index))
+    }
+
+    /// Iterates over the entries with a higher index than `index`.
+    pub fn entries_after(&self, index: u64) -> impl Iterator<Item = &Arc<Entry>> {
+        let is_known = move |entry: &&Arc<Entry>| entry.position.index <= index;
+        self.entries.iter().skip_while(is_known)
     }
 
     pub fn push(&mut self, entry: Arc<Entry>) {
