@@ -1,7 +1,7 @@
 //! The description of a request in the audit log.
 //!
 //! An entry names the *actor* (the client and where it connected from), the *action* (such as
-//! `service.update`) and the object. [`super::audit`] later adds whether the change took effect.
+//! `service.update`) and the object.
 //!
 //! Invariant: every text that a client can choose is shortened and stripped of control characters
 //! before it is stored.
@@ -9,11 +9,10 @@
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{Request, VolumeChange};
-use peer_model::audit::{Actor, AuditEntry, AuditOutcome};
-use peer_model::ids::TokenId;
-use peer_model::lineage::WriteId;
+use peer_model::audit::{Actor, AuditEntry};
+use peer_model::ids::{NodeId, TokenId};
 use peer_model::object::ObjectKind;
-use peer_model::record::{Key, Value};
+use peer_model::record::{Key, Term, Value, WriteId};
 use peer_model::time::Now;
 use peer_model::trust::Role;
 use peer_model::volume::HoldPurpose;
@@ -49,20 +48,20 @@ impl Description {
         })
     }
 
-    /// Adds the audit entry to `write`, and names the client as the author of its new revisions. A
-    /// worker cannot write an entry, so it leaves `write` unchanged.
-    pub fn attach(self, write: &mut ValidatedWrite, cluster: &mut ClusterState, now: Now) {
-        let Self { actor, action } = self;
-        let me = cluster.me();
-        if cluster.is_worker(me) {
-            return;
-        }
-
+    /// Adds the audit entry to `write`, and names the client as the author of its new revisions.
+    /// `origin` is the node that accepted the request.
+    pub fn attach(
+        self,
+        write: &mut ValidatedWrite,
+        origin: NodeId,
+        cluster: &mut ClusterState,
+        now: Now,
+    ) {
         let mut revision = None;
         for (key, value) in &mut write.changes {
             match value {
                 Some(Value::Revision(new)) if cluster.store.get(key).is_none() => {
-                    new.author = Some(actor.clone())
+                    new.author = Some(self.actor.clone())
                 }
                 Some(Value::Service(service)) if *key == write.key => {
                     revision = Some(service.current.number())
@@ -71,20 +70,41 @@ impl Description {
             }
         }
 
-        write.audit_entry = Some(AuditEntry {
-            id: WriteId {
-                hlc: cluster.store.next_timestamp(now),
-                author: me,
-            },
-            time: now.wall,
-            hostname: printable(&cluster.store.hostname(me)),
-            actor,
-            action,
-            object: printable(&object_name(write, cluster)),
+        let id = WriteId {
+            hlc: cluster.store.next_version(now),
+            author: origin,
+        };
+        let entry = AuditEntry {
             revision,
-            outcome: AuditOutcome::Applied,
-            proposals: Vec::new(),
-        });
+            ..self.into_entry(id, &object_name(write, cluster), cluster, now)
+        };
+        write
+            .changes
+            .push((Key::Audit(id), Some(Value::Audit(entry))));
+    }
+
+    /// Writes the entry of a request that this node serves without the leader.
+    pub fn record_access(self, object: &str, cluster: &mut ClusterState, now: Now) {
+        let id = WriteId {
+            hlc: cluster.store.next_timestamp(now),
+            author: cluster.me(),
+        };
+        let entry = self.into_entry(id, object, cluster, now);
+
+        let change = (Key::AccessAudit(id), Some(Value::AccessAudit(entry)));
+        cluster.store.write(vec![change], Term::ZERO, now);
+    }
+
+    fn into_entry(self, id: WriteId, object: &str, cluster: &ClusterState, now: Now) -> AuditEntry {
+        AuditEntry {
+            id,
+            time: now.wall,
+            hostname: printable(&cluster.store.hostname(id.author)),
+            actor: self.actor,
+            action: self.action,
+            object: printable(object),
+            revision: None,
+        }
     }
 }
 
@@ -149,8 +169,8 @@ fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
         Request::RecordContainerAccess { access, .. } => access.action(),
         Request::RecordBackup => "cluster.backup",
         Request::Recover => "cluster.recover",
-        // The admission that follows the use of a token has an entry. A stop changes no record.
-        Request::UseToken { .. } | Request::Stop => return None,
+        // These change no record, and access no data.
+        Request::Stop | Request::Abandon | Request::Barrier(_) => return None,
     };
     Some(action.to_owned())
 }

@@ -1,97 +1,84 @@
 //! Handling of operator requests.
 //!
-//! [`validate`] turns a request into a write, and [`PendingWrites`] sends the reply once the
-//! outcome of that write is known.
-//!
-//! A write is applied to the local store at once, as a *proposal*. The leader *orders* the
-//! proposals for one key: it confirms one of those that are based on the same version, and the
-//! others lose.
+//! The node that accepts a request keeps it in [`OpenRequests`] and forwards it to the leader. The
+//! leader calls [`validate`], which turns it into a write, and commits that write as one entry of
+//! the command log.
 //!
 //! # Invariants
 //!
-//! - A request is fully validated before anything is written, and its records are written
-//!   atomically. A request that fails validation has no effect.
-//! - A write is acknowledged only when the leader has ordered it and a majority of the voters has
-//!   it on disk. If that does not happen soon, the reply carries a "pending" warning.
+//! - A request takes effect entirely or not at all, and at most once.
+//! - Success means that a majority of the voters has the change on disk. Every error other than
+//!   "outcome unknown" means that it never takes effect.
 
 mod access;
 pub mod admission;
-pub mod audit;
 pub mod canary;
 mod describe;
 pub mod images;
 mod networks;
 mod nodes;
 mod objects;
-mod pending;
+pub mod open;
 mod placement;
 mod ports;
-mod proposal;
-mod quorum_probe;
 mod services;
 mod versions;
 mod write;
 
 pub use describe::Description;
-#[cfg(test)]
-pub use nodes::check_voter_removal;
-pub use pending::PendingWrites;
-pub use write::Action;
+pub use nodes::{quorum_at_risk, removal_changes};
+pub use open::OpenRequests;
+pub use write::ValidatedWrite;
 
 use crate::cluster::ClusterState;
 use crate::io::{Request, RequestError};
-use crate::outbox::Outbox;
+use peer_model::ids::NodeId;
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
 use peer_model::trust::Role;
 use services::ServiceValidator;
-use write::ValidatedWrite;
 
-/// Checks a request and returns the write that carries it out.
+/// Checks a request that the node `origin` has accepted, and returns the write that carries it out.
+/// Only the leader calls this.
 ///
 /// Changes no record. `cluster` is mutable only to allocate the timestamps of new revisions, and to
 /// draw random numbers for encryption.
 pub fn validate(
     request: Request,
+    origin: NodeId,
     cluster: &mut ClusterState,
-    outbox: &Outbox,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
-    check_node_accepts(&request, cluster, outbox)?;
+    check_origin(&request, origin, cluster)?;
 
-    let mut write = to_write(request, cluster, now)?;
+    // Removing a node needs no feature, because it is the remedy for a node that cannot be
+    // upgraded.
+    let is_removal = matches!(request, Request::RemoveNode { .. } | Request::Leave);
+
+    let mut write = to_write(request, origin, cluster, now)?;
     write.check_size()?;
-    versions::require_features(&mut write.changes, cluster)?;
-
-    // Only a limited number of unconfirmed proposals can follow each other on one key.
-    let store = &cluster.store;
-    if !write.changes.iter().all(|(key, _)| store.can_propose(key)) {
-        return Err(RequestError::OutOfSequence);
+    if !is_removal {
+        versions::require_features(&mut write.changes, cluster)?;
     }
-
     Ok(write)
 }
 
-/// Checks that this node can accept the request in its current state.
-fn check_node_accepts(
+/// Checks that the node `origin` may make the request.
+pub fn check_origin(
     request: &Request,
+    origin: NodeId,
     cluster: &ClusterState,
-    outbox: &Outbox,
 ) -> Result<(), RequestError> {
-    if cluster.members.is_removed(cluster.me()) {
+    if cluster.members.is_removed(origin) {
         return Err(RequestError::NodeRemoved);
     }
-    if cluster.is_worker(cluster.me()) && !matches!(request, Request::Leave | Request::Stop) {
-        return Err(RequestError::WorkerNode);
-    }
 
-    // Reject the request before writing. Otherwise it would take effect when the disk recovers,
-    // although the client received an error.
-    let needs_disk = !matches!(request, Request::Recover | Request::Stop);
-    if needs_disk && let Some(reason) = outbox.disk_error() {
-        return Err(RequestError::DiskFailing {
-            reason: reason.to_owned(),
-        });
+    let concerns_only_origin = matches!(
+        request,
+        Request::Leave | Request::Abandon | Request::Stop | Request::Barrier(_)
+    );
+    if cluster.is_worker(origin) && !concerns_only_origin {
+        return Err(RequestError::WorkerNode);
     }
 
     Ok(())
@@ -100,6 +87,7 @@ fn check_node_accepts(
 /// Passes a request to the function that validates its kind.
 fn to_write(
     request: Request,
+    origin: NodeId,
     cluster: &mut ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
@@ -156,11 +144,13 @@ fn to_write(
             labels,
             name,
             role,
-        } => nodes::update(id, version, availability, labels, cluster)?
-            .with(nodes::rename(id, name, cluster), Vec::new())
-            .with(nodes::change_role(id, role, cluster)?, Vec::new()),
+        } => {
+            let write = nodes::update(id, version, availability, labels, cluster)?
+                .with(nodes::rename(id, name, cluster), Vec::new());
+            nodes::with_role(write, id, role, cluster)?
+        }
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
-        Request::Leave => nodes::validate_removal(cluster.me(), cluster)?,
+        Request::Leave => nodes::validate_removal(origin, cluster)?,
 
         // Join tokens.
         Request::CreateToken {
@@ -173,7 +163,6 @@ fn to_write(
         Request::RotateTokens => {
             admission::rotate_tokens(&[Role::Full, Role::Worker].into(), cluster)?
         }
-        Request::UseToken { token, node } => admission::use_token(&token, node, cluster, now)?,
         Request::Admit(candidate) => admission::admit(*candidate, cluster, now)?,
 
         // The cluster's keys and settings.
@@ -192,7 +181,7 @@ fn to_write(
 
         // Placement and images.
         Request::UpdateVolumes { volumes, change } => {
-            placement::update_volumes(volumes, change, cluster)?
+            placement::update_volumes(volumes, change, origin, cluster)?
         }
         Request::Rebalance { id, moves } => placement::rebalance(id, moves, cluster)?,
         Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),
@@ -213,23 +202,20 @@ fn to_write(
         // A record of a later release, for tests.
         Request::WriteUnknown { key, value } => {
             let key = Key::Unknown(Box::new(key));
+            if !key.is_ordered() {
+                return Err(RequestError::UnknownRequest);
+            }
             let value = value.map(|value| Value::Unknown(Box::new(value)));
             ValidatedWrite::new(key.kind(), key.clone(), vec![(key, value)])
         }
 
-        // Requests that write only their entry in the audit log.
-        Request::RecordContainerAccess { slot, .. } => {
-            ValidatedWrite::new(slot, Key::Cluster, Vec::new())
-        }
-        Request::RecordBackup => ValidatedWrite::new(cluster.id, Key::Cluster, Vec::new()),
-
-        // Operations on this node.
-        Request::Recover => nodes::recover(cluster)?,
-        Request::Stop => ValidatedWrite::action(
-            cluster.me(),
-            Key::NodeDescription(cluster.me()),
-            Action::Stop,
-        ),
+        // The node that accepts one of these handles it by itself.
+        Request::RecordContainerAccess { .. }
+        | Request::RecordBackup
+        | Request::Recover
+        | Request::Stop
+        | Request::Abandon
+        | Request::Barrier(_) => return Err(RequestError::UnknownRequest),
     };
     Ok(write)
 }

@@ -24,18 +24,20 @@ use peer_model::record::{Hlc, Key, Value};
 use peer_model::volume::{HoldPurpose, VolumeBinding, VolumeHold, is_valid_volume_name};
 
 /// Validates the same change of several bindings. It is applied to all of them or to none.
+/// The node `origin` coordinates a hold.
 pub fn update_volumes(
     volumes: Vec<(String, Option<Hlc>)>,
     change: VolumeChange,
+    origin: NodeId,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
     // The reply reports the version of the first volume.
     let mut volumes = volumes.into_iter();
     let (name, version) = volumes.next().ok_or(RequestError::InvalidVolumeName)?;
-    let mut write = update_volume(name, version, change, cluster)?;
+    let mut write = update_volume(name, version, change, origin, cluster)?;
 
     for (name, version) in volumes {
-        let next = update_volume(name, version, change, cluster)?;
+        let next = update_volume(name, version, change, origin, cluster)?;
         write.changes.extend(next.changes);
     }
     Ok(write)
@@ -46,6 +48,7 @@ fn update_volume(
     name: String,
     version: Option<Hlc>,
     change: VolumeChange,
+    origin: NodeId,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
     if !is_valid_volume_name(&name) {
@@ -78,7 +81,7 @@ fn update_volume(
         });
     }
     if let VolumeChange::Hold(purpose) = change {
-        let hold = new_hold(purpose, cluster);
+        let hold = new_hold(purpose, origin, cluster);
         return Ok(write_binding(name, old.node, Some(hold)));
     }
 
@@ -105,11 +108,12 @@ fn check_bind(
     check_node_exists(node, cluster)
 }
 
-/// Returns a hold by this agent. The boot id lets the leader end the hold if the agent restarts.
-fn new_hold(purpose: HoldPurpose, cluster: &ClusterState) -> VolumeHold {
-    let description = cluster.store.description(cluster.me());
+/// Returns a hold by the agent of `node`. The boot id lets the leader end the hold if that agent
+/// restarts.
+fn new_hold(purpose: HoldPurpose, node: NodeId, cluster: &ClusterState) -> VolumeHold {
+    let description = cluster.store.description(node);
     VolumeHold {
-        node: cluster.me(),
+        node,
         boot_id: description.map_or(0, |description| description.boot_id),
         purpose,
     }

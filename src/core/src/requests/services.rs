@@ -14,19 +14,21 @@
 //!
 //! # Invariants
 //!
-//! - A service's record is always written together with its current revision.
+//! - Every revision that a service's record names exists.
 //! - The spec of a revision never changes. Only its registry credentials can be replaced.
 //! - A service is newer than all revisions of its predecessor.
 
 use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
-use super::write::{Changes, ValidatedWrite};
+use super::write::ValidatedWrite;
 use crate::cluster::references::Resolver;
 use crate::cluster::sealing::{RevisionSealer, open_spec};
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
+use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use peer_crypto::Keyring;
 use peer_model::ids::{ClusterId, ObjectId, PublicId, ServiceId};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{FileRef, NetworkRef, Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
@@ -48,8 +50,6 @@ pub struct ServiceValidator<'a> {
     specs: &'a SpecCache,
     members: &'a Members,
     keyring: &'a Keyring,
-    /// The result of [`ClusterState::check_can_seal`]. It matters only if a new value is sealed.
-    can_seal: Result<(), RequestError>,
 }
 
 /// A requested spec in the form in which it is stored, with a placeholder for the environment.
@@ -64,7 +64,6 @@ struct StoredSpec {
 impl<'a> ServiceValidator<'a> {
     /// Borrows what is needed to validate one request.
     pub fn new(cluster: &'a mut ClusterState) -> Self {
-        let can_seal = cluster.check_can_seal();
         let ClusterState {
             id,
             store,
@@ -79,7 +78,6 @@ impl<'a> ServiceValidator<'a> {
             specs,
             members,
             keyring: keys.keyring(),
-            can_seal,
         }
     }
 
@@ -153,7 +151,6 @@ impl<'a> ServiceValidator<'a> {
             service,
             store: self.store,
             keyring: self.keyring,
-            can_seal: &self.can_seal,
         };
         let (json, env) = sealer.seal_spec(spec_json, &spec.task.container.env)?;
 
@@ -248,7 +245,7 @@ impl<'a> ServiceValidator<'a> {
             // An update that changes nothing keeps the rollback target.
             let is_same_auth = old.registry_auth == new.registry_auth;
             if is_same_auth && old.spec_json == new.json {
-                return self.rewrite_with_revision(service);
+                return write_service(service, None);
             }
 
             // New credentials alone create no revision, because they affect only future pulls.
@@ -441,7 +438,7 @@ impl<'a> ServiceValidator<'a> {
         }
 
         service.current = target;
-        Ok(self.rewrite_with_revision(service))
+        Ok(write_service(service, None))
     }
 
     /// Returns the spec of `revision`, if the service can return to that revision.
@@ -458,10 +455,17 @@ impl<'a> ServiceValidator<'a> {
     /// Validates the removal of a service.
     pub fn remove(&self, id: ServiceId) -> Result<ValidatedWrite, RequestError> {
         let service = self.find(id, None)?;
-        Ok(ValidatedWrite::delete(
-            service.public_id(),
-            Key::Service(id),
-        ))
+
+        // A later service of the same name must not inherit these.
+        let dependents = [Key::Rebalance(id), Key::CanaryCommand(id)];
+        let deletions = dependents
+            .into_iter()
+            .filter(|key| self.store.get(key).is_some())
+            .map(|key| (key, None))
+            .collect();
+
+        let write = ValidatedWrite::delete(service.public_id(), Key::Service(id));
+        Ok(write.with(deletions, Vec::new()))
     }
 
     /// Updates every service that uses one of the `old` objects to use `object`, which is created
@@ -592,8 +596,7 @@ impl<'a> ServiceValidator<'a> {
     /// `new_object` is an object that the same write creates.
     ///
     /// The id of a removed object does not refer to a new object of the same name. The exception is
-    /// an id that the `old` spec already has, because its object may have lost to a concurrent
-    /// creation.
+    /// an id that the `old` spec already has: an automatic rollback can return to such a spec.
     fn check_references(
         &self,
         spec: &ServiceSpec,
@@ -668,19 +671,13 @@ impl<'a> ServiceValidator<'a> {
         ))
     }
 
-    /// Returns a write of the service together with its existing revision. If this write overrides
-    /// a concurrent removal of the service, the revision must survive too.
-    fn rewrite_with_revision(&self, service: Service) -> ValidatedWrite {
-        let revision = self.store.revision(service.id, service.current).cloned();
-        write_service(service, revision)
-    }
-
     /// Returns an existing service. Fails if `version` is given and is not the stored version.
     fn find(&self, id: ServiceId, version: Option<Hlc>) -> Result<Service, RequestError> {
         let Some(service) = self.store.service(id) else {
             return Err(RequestError::not_found(ResourceKind::Service, id));
         };
-        if version.is_some() && version != self.store.index(&Key::Service(id)) {
+        let is_stale = version.is_some() && version != self.store.index(&Key::Service(id));
+        if is_stale && !is_injected(Bug::LastWriterWins) {
             return Err(RequestError::OutOfSequence);
         }
 
@@ -698,7 +695,7 @@ impl<'a> ServiceValidator<'a> {
         }
 
         RevisionId {
-            hlc: self.store.next_timestamp_with_counter(number, now),
+            hlc: self.store.next_version_with_counter(number, now),
             author: self.members.me(),
         }
     }

@@ -7,11 +7,10 @@
 //! the protocol version that introduced it, and each node's description has the versions that its
 //! agent supports.
 //!
-//! Invariant: the minimum only rises. Each version has its own immutable record, so concurrent
-//! writes cannot conflict or lower it.
+//! Invariant: the minimum only rises. Each version has its own immutable record.
 
-use super::write::Changes;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
 use crate::io::RequestError;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -22,11 +21,8 @@ use std::collections::BTreeSet;
 /// Checks that every member supports the features that `changes` use. Adds the record that raises
 /// the minimum protocol version.
 pub fn require_features(changes: &mut Changes, cluster: &ClusterState) -> Result<(), RequestError> {
-    // Removing a node needs no feature, because it is the remedy for a node that cannot be
-    // upgraded.
     let features = changes
         .iter()
-        .filter(|(key, value)| !key.is_final(value.as_ref()))
         .filter_map(|(_, value)| value.as_ref())
         .map(Value::feature);
     let Some(newest) = features.max_by_key(|feature| feature.since) else {
@@ -34,10 +30,9 @@ pub fn require_features(changes: &mut Changes, cluster: &ClusterState) -> Result
     };
     require(newest, cluster)?;
 
-    // The record comes first in the log, so a node that receives the changes in order also has it.
     if is_first_use(newest, cluster) {
         let minimum = (Key::MinProtocol(newest.since), Some(Value::MinProtocol(())));
-        changes.insert(0, minimum);
+        changes.push(minimum);
     }
     Ok(())
 }
@@ -62,7 +57,8 @@ fn require(feature: Feature, cluster: &ClusterState) -> Result<(), RequestError>
 
     outdated.sort_unstable();
     Err(RequestError::UpgradeRequired {
-        feature,
+        feature: feature.name.to_owned(),
+        since: feature.since,
         nodes: outdated,
     })
 }
