@@ -19,8 +19,7 @@ Filters: action (such as service.update), type (such as service), client, node a
 
 /// Show which client changed what, from where and when
 ///
-/// The cluster keeps 5,000 changes and accesses to containers for up to 90 days. A change with the
-/// outcome "conflict" was discarded, and one with the outcome "pending" waits for a quorum.
+/// The cluster keeps 5,000 changes and accesses to containers for up to 90 days.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct AuditArgs {
@@ -34,11 +33,11 @@ pub struct AuditArgs {
     list: ListArgs,
 }
 
-const HEADER: [&str; 8] = [
-    "TIME", "CLIENT", "SOURCE", "NODE", "ACTION", "OBJECT", "REVISION", "OUTCOME",
+const HEADER: [&str; 7] = [
+    "TIME", "CLIENT", "SOURCE", "NODE", "ACTION", "OBJECT", "REVISION",
 ];
-const FIELDS: [&str; 8] = [
-    "Time", "Client", "Source", "Node", "Action", "Object", "Revision", "Outcome",
+const FIELDS: [&str; 7] = [
+    "Time", "Client", "Source", "Node", "Action", "Object", "Revision",
 ];
 
 /// Runs `peer audit`.
@@ -74,7 +73,6 @@ fn row(entry: AuditEntry) -> Row {
         action,
         object,
         revision,
-        outcome,
     } = entry;
     let revision = revision
         .map(|number| number.to_string())
@@ -86,7 +84,7 @@ fn row(entry: AuditEntry) -> Row {
         None => time.clone(),
     };
     let cells = vec![
-        short_time, client, source, hostname, action, object, revision, outcome,
+        short_time, client, source, hostname, action, object, revision,
     ];
     let mut row = Row::new(id.clone(), &FIELDS, cells);
 

@@ -55,6 +55,7 @@ pub async fn unlock(client: &Client, console: &mut Console) -> Result<(), CliErr
         unlock_key: line.trim().to_owned(),
     };
     let _: EmptyResponse = client
+        .without_retries()
         .post("/swarm/unlock", &request)
         .await
         .map_err(|error| {

@@ -69,7 +69,10 @@ pub async fn backup(
     let request = BackupRequest {
         recipients: recipients.iter().map(Recipient::to_string).collect(),
     };
-    let response: BackupResponse = client.post("/peer/backup", &request).await?;
+    let response: BackupResponse = client
+        .without_retries()
+        .post("/peer/backup", &request)
+        .await?;
 
     let mut content = STANDARD.decode(&response.data).map_err(invalid_backup)?;
     if let Some((key, passphrase)) = key_and_passphrase {

@@ -4,15 +4,13 @@ use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
 use super::network::Switch;
-use super::progress;
 use super::template;
 use super::units;
 use clap::{Args, Subcommand};
 use peer_api_types::{
     ClusterSettings, ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts,
-    NodeRole, NodeSummary, UpdateResponse,
+    NodeRole, NodeSummary, UpdateResponse, WarningCode,
 };
-use std::time::{Duration, Instant};
 
 const STATUS_EXAMPLES: &str = "\
 Examples:
@@ -46,12 +44,13 @@ pub struct DashboardArgs {}
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     Backup(crate::backup::BackupArgs),
-    /// Form a new voter set from the live nodes after a permanent loss of quorum
+    /// Force a new voter set after a permanent loss of quorum
     ///
-    /// Without a quorum, containers keep running and crashed containers are restarted, but only
-    /// provisional replicas are scheduled. The cluster recovers automatically when a majority of
-    /// the voters returns. Use this command, on one of the remaining nodes, only if they will never
-    /// return.
+    /// Without a quorum, containers keep running and crashed containers are restarted, but changes
+    /// are refused. The cluster recovers automatically when a majority of the voters returns. Use
+    /// this command, on one of the remaining full nodes, only if they will never return. That node
+    /// becomes the only voter, and then adds others. Changes that only the lost nodes have are
+    /// discarded.
     Recover(RecoverArgs),
     /// Replace the cluster key, the API's CA and the keys of all nodes
     ///
@@ -110,7 +109,7 @@ pub async fn run(
 ) -> Result<(), CliError> {
     match command {
         ClusterCommand::Backup(args) => crate::backup::backup(args, client, console).await,
-        ClusterCommand::Recover(args) => recover(args, SUSPICION_DELAY, client, console).await,
+        ClusterCommand::Recover(args) => recover(args, client, console).await,
         ClusterCommand::RotateKeys => super::cert::rotate_keys(client, console).await,
         ClusterCommand::Settings(args) => settings(args, client, console).await,
         ClusterCommand::Upgrade(args) => crate::hosts::upgrade::run(args, client, console).await,
@@ -232,18 +231,12 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         );
         lines.push(("Rejected", text));
     }
-    for pending in &status.pending {
-        let subject = pending
-            .service
-            .as_deref()
-            .or(pending.change.as_deref())
-            .unwrap_or_default();
-        let reason = if pending.detail.is_empty() {
-            &pending.reason
-        } else {
-            &pending.detail
-        };
-        lines.push(("Pending", format!("{subject}: {reason}")));
+    for entry in &status.log.discarded {
+        let text = format!(
+            "{} {} by {} at {}",
+            entry.action, entry.object, entry.client, entry.time
+        );
+        lines.push(("Discarded", text));
     }
 
     lines
@@ -290,7 +283,7 @@ fn format_quorum(status: &ClusterStatus) -> String {
     // A two-node cluster has one voter. With two voters, losing either node would lose the quorum.
     if voters == 1 && status.nodes.total > 1 {
         return format!(
-            "yes, but {} is the only voter: while it is down, changes stay pending",
+            "yes, but {} is the only voter: while it is down, changes are refused",
             format_voters(&status.voters)
         );
     }
@@ -300,8 +293,8 @@ fn format_quorum(status: &ClusterStatus) -> String {
         "yes".to_owned()
     } else if is_majority(alive, voters) {
         format!(
-            "yes, but only {alive} of {voters} voters reachable: if one more fails, changes stay \
-             pending"
+            "yes, but only {alive} of {voters} voters reachable: if one more fails, changes are \
+             refused"
         )
     } else {
         format!("uncertain: only {alive} of {voters} voters reachable")
@@ -388,81 +381,45 @@ fn format_voter(voter: &NodeSummary) -> String {
     }
 }
 
-/// How long the failure detector can take to suspect voters that have just failed.
-const SUSPICION_DELAY: Duration = Duration::from_secs(5);
-/// How long `peer cluster recover` waits for suspected voters to respond or to be declared down.
-const SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns the status once it shows no quorum. Voters that failed seconds ago still count as alive,
-/// so this fails only if a majority is not even suspected after `suspicion_delay`.
-async fn wait_for_lost_quorum(
-    suspicion_delay: Duration,
-    client: &Client,
-    console: &mut Console,
-) -> Result<ClusterStatus, CliError> {
-    let started = Instant::now();
-    let mut has_explained = false;
-
-    loop {
-        let status: ClusterStatus = client.get("/peer/status").await?;
-        if !status.quorum {
-            return Ok(status);
-        }
-
-        // If this node is the only voter, no other voter can turn out to be down.
-        let is_sole_voter = matches!(&status.voters[..], [voter] if voter.id == status.node.id);
-        let is_majority_alive = is_majority(count_alive(&status.voters), status.voters.len());
-        if is_sole_voter || (is_majority_alive && started.elapsed() >= suspicion_delay) {
-            return Err(CliError::new(
-                "a majority of the voters is alive: there is nothing to recover",
-            ));
-        }
-
-        if started.elapsed() >= SUSPICION_TIMEOUT {
-            let voters = format_voters(&status.voters);
-            return Err(CliError::new(format!(
-                "cannot determine whether the voters are alive: {voters}"
-            ))
-            .hint("run this command again when `peer status` shows \"Quorum: NO\""));
-        }
-
-        if !has_explained {
-            has_explained = true;
-            console.note("Checking whether the voters are still alive...");
-        }
-        tokio::time::sleep(progress::POLL_INTERVAL).await;
-    }
-}
-
+/// Runs `peer cluster recover`. The agent decides whether the quorum is really lost.
 async fn recover(
     args: &RecoverArgs,
-    suspicion_delay: Duration,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let status = wait_for_lost_quorum(suspicion_delay, client, console).await?;
-
-    let unavailable = status.nodes.down + status.nodes.away;
-    let live = status.nodes.total.saturating_sub(unavailable);
+    let status: ClusterStatus = client.get("/peer/status").await?;
+    let name = &status.node.hostname;
     console.note(&format!(
         "The voters of cluster {} are: {}\n\
-         A new voter set will be formed from the {live} of {} nodes that this node ({}) currently \
-         sees as alive.\n\
-         The old voters lose their vote and rejoin as followers if they return. Writes that only \
-         they stored may be lost.",
+         Unless a majority of them responds, this node ({name}) takes the latest changes from the \
+         full nodes that it can reach, and becomes the only voter.\n\
+         Changes that only unreachable nodes have are discarded. Make sure that those nodes are \
+         off, and run this command on one node only.",
         status.cluster_id,
         format_voters(&status.voters),
-        status.nodes.total,
-        status.node.hostname,
     ));
 
-    if !args.yes && !console.confirm("Form the new voter set?")? {
+    if !args.yes && !console.confirm("Force the new voter set?")? {
         return Err(CliError::new("recovery cancelled: nothing was changed"));
     }
 
-    let response: UpdateResponse = client.post_empty("/peer/recover").await?;
+    let response: UpdateResponse = client.without_retries().post_empty("/peer/recover").await?;
     console.print_warnings(&response.warnings);
-    console.line("Recovery started. Follow its progress with: peer status")
+
+    let had_quorum = response
+        .warnings
+        .coded
+        .iter()
+        .any(|warning| warning.code == WarningCode::NothingToRecover);
+    if had_quorum {
+        return Ok(());
+    }
+
+    console.line(&format!(
+        "Recovered: {name} is the leader, and the cluster accepts changes again."
+    ))?;
+    console.note("Remove the nodes that will not return with: peer node rm NODE");
+    Ok(())
 }
 
 #[cfg(test)]
@@ -478,7 +435,7 @@ mod tests {
             "Voters": [{ "ID": "n1", "Hostname": "node1", "Liveness": "alive" }, { "ID": "n2", "Hostname": "node2", "Liveness": "down" }],
             "Network": { "Tunnel": "vxlan", "Unreachable": [{ "Hostname": "node3" }] },
             "Nodes": { "Total": 5, "Ready": 2, "Down": 3 }, "Services": 4, "Tasks": 22, "TasksHere": 4, "TasksRunning": 12, "TasksOnDownNodes": 2, "TasksRunningHere": 3, "TasksEnded": 7, "Records": 120, "RefusedRecords": 0,
-            "Pending": [{ "Service": "web", "Reason": "pending: stored on 1 of 5 nodes", "Detail": "stored on 1 of 5 nodes" }, { "Change": "node four", "Reason": "stored on 1 of 5 nodes" }], "Warnings": ["no majority of the voters is alive"],
+            "Log": { "Discarded": [{ "Action": "service.update", "Object": "web", "Client": "ann", "Time": "2026-11-22T21:00:00Z" }] }, "Warnings": ["no majority of the voters is alive"],
         })
     }
 
@@ -495,8 +452,7 @@ mod tests {
             "Cluster:    c1, created 2 hours ago\nThis node:  node1 (n1) at 10.0.0.1:7373, ready\nAgent:      0.1.0\n\
              Network:    not encrypted (VXLAN), cannot reach node3\nQuorum:     NO: only 1 of 2 voters reachable\n\
              Leader:     none\nVoters:     node1, node2 (down)\nNodes:      5 (2 ready, 3 down)\nServices:   4\nTasks:      12 running (3 on this node), 1 not running yet, 2 on nodes that are down, 7 finished (kept as history)\n\
-             Records:    120\nPending:    web: stored on 1 of 5 nodes\n\
-             Pending:    node four: stored on 1 of 5 nodes\n"
+             Records:    120\nDiscarded:  service.update web by ann at 2026-11-22T21:00:00Z\n"
         );
         assert_eq!(err.text(), "warning: no majority of the voters is alive\n");
     }
@@ -515,99 +471,49 @@ mod tests {
         );
         assert_eq!(
             quorum_text(2, 3),
-            "yes, but only 2 of 3 voters reachable: if one more fails, changes stay pending"
+            "yes, but only 2 of 3 voters reachable: if one more fails, changes are refused"
         );
         assert!(quorum_text(1, 3).starts_with("uncertain"));
         let single_voter = json!({ "Quorum": true, "Voters": [{ "Hostname": "node1", "Liveness": "alive" }], "Nodes": { "Total": 3 } });
         assert_eq!(
             format_quorum(&from_json(single_voter)),
-            "yes, but node1 is the only voter: while it is down, changes stay pending"
+            "yes, but node1 is the only voter: while it is down, changes are refused"
         );
     }
 
-    #[tokio::test]
-    async fn recover_prints_plan_and_sends_request() {
-        let agent = FakeAgent::start(|request| match request.method.as_str() {
-            "GET" => (200, sample_status()),
-            _ => (200, json!({ "Warnings": null })),
-        });
-        let (mut console, _, err) = console(false);
-        recover(
-            &RecoverArgs { yes: true },
-            Duration::ZERO,
-            &agent.client(),
-            &mut console,
-        )
-        .await
-        .unwrap();
-        assert!(
-            err.text().contains("node1, node2 (down)") && err.text().contains("the 2 of 5 nodes"),
-            "{}",
-            err.text()
-        );
-        assert_eq!(agent.requests().last().unwrap(), "POST /peer/recover");
-    }
-
-    #[tokio::test]
-    async fn recover_with_quorum_fails_without_other_output() {
-        let agent = FakeAgent::start(|_| {
-            let mut status = sample_status();
-            status["Quorum"] = true.into();
-            status["Voters"][1]["Liveness"] = "alive".into();
-            (200, status)
+    /// Runs `peer cluster recover --yes`, to which the agent responds with `response`. Returns
+    /// stdout and stderr.
+    async fn run_recover(response: Value) -> (String, String) {
+        let agent = FakeAgent::start(move |request| match request.path.as_str() {
+            "/peer/recover" => (200, response.clone()),
+            _ => (200, sample_status()),
         });
         let (mut console, out, err) = console(false);
-        let error = recover(
-            &RecoverArgs { yes: true },
-            Duration::ZERO,
-            &agent.client(),
-            &mut console,
-        )
-        .await
-        .unwrap_err();
-        assert!(error.message().contains("nothing to recover"), "{error}");
-        assert_eq!((out.text().as_str(), err.text().as_str()), ("", ""));
-        assert_eq!(agent.requests(), ["GET /peer/status"]);
+
+        recover(&RecoverArgs { yes: true }, &agent.client(), &mut console)
+            .await
+            .unwrap();
+
+        assert_eq!(agent.requests(), ["GET /peer/status", "POST /peer/recover"]);
+        (out.text(), err.text())
     }
 
     #[tokio::test]
-    async fn recover_waits_until_failed_voters_are_declared_down() {
-        for (states, suspicion_delay) in [
-            (["alive", "suspect"], SUSPICION_TIMEOUT),
-            (["suspect"; 2], Duration::ZERO),
-        ] {
-            let polls = std::sync::atomic::AtomicUsize::new(0);
-            let agent = FakeAgent::start(move |request| {
-                let mut status = sample_status();
-                if let Some(state) =
-                    states.get(polls.fetch_add(1, std::sync::atomic::Ordering::Relaxed))
-                {
-                    status["Quorum"] = true.into();
-                    status["Voters"][1]["Liveness"] = (*state).into();
-                }
-                (
-                    200,
-                    if request.method == "GET" {
-                        status
-                    } else {
-                        json!({})
-                    },
-                )
-            });
-            let (mut console, _, _) = console(false);
-            recover(
-                &RecoverArgs { yes: true },
-                suspicion_delay,
-                &agent.client(),
-                &mut console,
-            )
-            .await
-            .unwrap();
-            assert_eq!(
-                agent.requests()[2..],
-                ["GET /peer/status", "POST /peer/recover"]
-            );
-        }
+    async fn recover_prints_plan_and_result() {
+        let (out, err) = run_recover(json!({})).await;
+
+        assert!(err.contains("node1, node2 (down)"), "{err}");
+        assert!(out.starts_with("Recovered: node1 is the leader"), "{out}");
+    }
+
+    #[tokio::test]
+    async fn recover_with_quorum_reports_no_recovery() {
+        let warning = json!({ "Code": "nothing_to_recover", "Message": "there is a quorum" });
+
+        let (out, err) = run_recover(json!({ "PeerWarnings": [warning] })).await;
+
+        assert_eq!(out, "");
+        assert!(err.ends_with("warning: there is a quorum\n"), "{err}");
     }
 
     #[tokio::test]

@@ -20,6 +20,12 @@ pub struct Console {
     now: Option<jiff::Timestamp>,
 }
 
+impl std::fmt::Debug for Console {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Console").finish_non_exhaustive()
+    }
+}
+
 impl Console {
     /// Creates a console for the stdout and stderr of this process.
     pub fn stdio() -> Self {
@@ -110,14 +116,11 @@ impl Console {
         let _ = writeln!(self.err, "{label} {text}");
     }
 
-    /// Prints the warnings of a response. Returns true if the write is pending until a quorum is
-    /// available.
-    pub fn print_warnings(&mut self, warnings: &Warnings) -> bool {
+    /// Prints the warnings of a response.
+    pub fn print_warnings(&mut self, warnings: &Warnings) {
         for warning in warnings.to_vec() {
             self.warn(&warning.message);
         }
-
-        warnings.is_pending()
     }
 
     /// Like [`Console::warn`], but skips a message that was already printed once.

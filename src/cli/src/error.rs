@@ -14,8 +14,10 @@ const EXIT_FAILURE: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 /// The agent's node is no longer a member of the cluster.
 const EXIT_REMOVED: u8 = 3;
-/// The change was accepted, but is not applied until a majority of the voters is available.
-const EXIT_PENDING: u8 = 4;
+/// There is no quorum, and the node has stored the request to send it later.
+const EXIT_QUEUED: u8 = 4;
+/// The change may or may not take effect.
+const EXIT_OUTCOME_UNKNOWN: u8 = 5;
 /// 128 + SIGINT, following the shell convention.
 const EXIT_INTERRUPTED: u8 = 130;
 
@@ -47,18 +49,22 @@ impl CliError {
         }
     }
 
-    /// Creates the error for a change that is pending without a quorum (exit code 4). The command
-    /// does not wait for the quorum.
-    pub fn pending(service: &str) -> Self {
-        let message = format!(
-            "{service}: change accepted, but not applied until a majority of the voters is \
-             available"
-        );
+    /// Creates the error for a request that waits in the node's queue (exit code 4).
+    pub fn queued(id: &str) -> Self {
+        let message = format!("not applied yet: there is no quorum, so request {id} was queued");
         Self {
-            code: EXIT_PENDING,
+            code: EXIT_QUEUED,
             ..Self::new(message)
         }
-        .hint("there is no need to repeat the command; see which voters are down with: peer status")
+        .hint("do not repeat the command; see its outcome on this node with: peer queue ls")
+    }
+
+    /// Creates the error for a change that may or may not take effect (exit code 5).
+    pub fn outcome_unknown(message: impl Into<String>) -> Self {
+        Self {
+            code: EXIT_OUTCOME_UNKNOWN,
+            ..Self::new(message)
+        }
     }
 
     /// Creates the error for Ctrl-C (exit code 130). It has no message; the caller prints any
@@ -112,6 +118,11 @@ impl CliError {
     /// Returns true if the command was interrupted by Ctrl-C.
     pub fn is_interrupt(&self) -> bool {
         self.code == EXIT_INTERRUPTED
+    }
+
+    /// Returns true if a change of the command may still take effect.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.code == EXIT_OUTCOME_UNKNOWN
     }
 
     /// Returns the process exit code.
@@ -178,6 +189,12 @@ pub fn combine_errors(errors: Vec<CliError>) -> Result<(), CliError> {
         combined.code = first.code;
     }
 
+    // A script must not take an unknown outcome for a refusal.
+    if let Some(unknown) = errors.iter().find(|error| error.is_outcome_unknown()) {
+        combined.code = unknown.code;
+        combined.hint.clone_from(&unknown.hint);
+    }
+
     Err(combined)
 }
 
@@ -197,6 +214,12 @@ impl std::error::Error for CliError {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn combined_errors_keep_exit_code_of_unknown_outcome() {
+        let errors = vec![CliError::new("a"), CliError::outcome_unknown("b")];
+        assert_eq!(combine_errors(errors).unwrap_err().code(), 5);
+    }
 
     #[test]
     fn error_renders_message_and_hint() {

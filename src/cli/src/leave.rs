@@ -22,11 +22,12 @@ Examples:
 /// Remove this node from the cluster
 ///
 /// The agent stops the node's tasks and erases its keys and its copy of the cluster state. Volumes
-/// are kept.
+/// are kept. Without a quorum, only --force works, and the node stays listed in the cluster until
+/// you remove it there with `peer node rm`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct LeaveArgs {
-    /// Leave without draining, even if this is the last node
+    /// Leave without draining, even if this is the last node or there is no quorum
     #[arg(short, long)]
     force: bool,
     /// Maximum time to wait for the tasks to move (default: no limit)
@@ -55,19 +56,21 @@ pub async fn leave(
         check_may_leave(&status)?;
     }
 
+    // The agent exits after the removal, so a retry could not reach it.
+    let once = client.without_retries();
+
     // A worker cannot change its own availability, so it is never drained.
     let removal = if args.force || status.role == NodeRole::Worker {
-        client.post_empty("/swarm/leave?force=1").await
+        once.post_empty("/swarm/leave?force=1").await
     } else {
         check_quorum(&status)?;
         drain(id, name, args, client, console).await?;
 
         // Unlike the request above, this one fails if the node has become the last node meanwhile.
-        client
-            .delete(&with_query(&node::node_path(id), &[("force", "1")]))
+        once.delete(&with_query(&node::node_path(id), &[("force", "1")]))
             .await
     };
-    let agent_state = confirm_removal(removal, name, client, console).await?;
+    let agent_state = confirm_removal(removal, client, console).await?;
 
     console.line(&format!("Node {name} left the cluster."))?;
     console.note(next_steps(agent_state, &status));
@@ -100,10 +103,9 @@ fn check_may_leave(status: &ClusterStatus) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Checks the result of the request that removes the node `name`, and waits for its agent to exit.
+/// Checks the result of the request that removes the node, and waits for its agent to exit.
 async fn confirm_removal(
     removal: ApiResult<UpdateResponse>,
-    name: &str,
     client: &Client,
     console: &mut Console,
 ) -> Result<AgentState, CliError> {
@@ -112,12 +114,8 @@ async fn confirm_removal(
         Err(error) => return confirm_despite_error(error, client).await,
     };
 
-    if response.warnings.is_pending() {
-        console.warn(&format!(
-            "the other nodes have not confirmed the removal; if they still list this node, run on \
-             one of them: peer node rm {name}"
-        ));
-    }
+    // Without a quorum, a warning reports that the cluster still lists the node.
+    console.print_warnings(&response.warnings);
 
     let agent_state = wait_for_exit(client).await;
     if agent_state == AgentState::Running {
@@ -133,8 +131,9 @@ async fn confirm_removal(
 /// Returns `error`, unless the request has failed only because the agent exited before it could
 /// respond.
 async fn confirm_despite_error(error: ApiError, client: &Client) -> Result<AgentState, CliError> {
-    // An agent that still responds has refused the removal.
-    if matches!(error, ApiError::Rejected { .. }) && client.get_text("/peer/status").await.is_ok() {
+    // An agent that still responds has refused the removal, unless the outcome is unknown.
+    let is_refusal = error.body().is_some() && !error.is(ErrorCode::OutcomeUnknown);
+    if is_refusal && client.get_text("/peer/status").await.is_ok() {
         return Err(error.into());
     }
 
@@ -180,7 +179,8 @@ fn check_quorum(status: &ClusterStatus) -> Result<(), CliError> {
     );
     Err(CliError::new(message).hint(
         "start the voters that `peer status` lists as down; if they are permanently lost, run: \
-         peer cluster recover",
+         peer cluster recover\n\
+         to erase only this node's state: peer leave --force",
     ))
 }
 

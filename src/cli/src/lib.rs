@@ -5,9 +5,11 @@
 //! working. The `peer` program calls [`run`] and adds the commands that run agents.
 //!
 //! - Commands: `service`, `stack`, `node`, `network`, `volume`, `secret_config`, `cluster`,
-//!   `leave`, `migrate`, `cert`, `mesh`, `events`, `audit`, `backup`, `doctor` and `completions`.
+//!   `leave`, `migrate`, `cert`, `mesh`, `events`, `audit`, `backup`, `queue`, `doctor` and
+//!   `completions`.
 //! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
-//!   `peer` lacks, and `completer` completes names in the shell.
+//!   `peer` lacks, and `completer` completes names in the shell. `command_flags` has `--queue` and
+//!   `--request-id`.
 //! - API access: `context` selects the agent, and `client` sends the requests. `remote` connects
 //!   over TLS, and `ssh` over SSH. `hosts` installs and upgrades agents over SSH.
 //! - Output: `console` writes results to stdout and everything else to stderr. `list`, `table`,
@@ -16,8 +18,8 @@
 //!   tasks, `spec_diff` compares specs, `image` resolves image references, and `transfer` uploads
 //!   archives and follows their progress.
 //!
-//! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change is
-//! pending without a quorum, 130 interrupted.
+//! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change was
+//! queued, 5 the outcome of a change is unknown, 130 interrupted.
 #![allow(
     rustdoc::broken_intra_doc_links,
     reason = "help texts use brackets for optional parts"
@@ -35,6 +37,7 @@ mod canary;
 mod cert;
 mod client;
 mod cluster;
+mod command_flags;
 mod completer;
 mod completions;
 mod console;
@@ -56,6 +59,7 @@ mod network;
 mod node;
 mod progress;
 mod pushed_image;
+mod queue;
 mod remote;
 mod secret_config;
 mod service;
@@ -86,7 +90,7 @@ use clap::builder::{Resettable, ValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use client::HostSpec;
+use client::{CommandPolicy, HostSpec};
 use context::AgentChoice;
 use remote::TlsFiles;
 use std::ffi::OsString;
@@ -143,6 +147,8 @@ enum Command {
     Dashboard(cluster::DashboardArgs),
     Events(events::EventsArgs),
     Audit(audit::AuditArgs),
+    #[command(subcommand)]
+    Queue(queue::QueueCommand),
     Leave(leave::LeaveArgs),
     Unlock(autolock::UnlockArgs),
     UnlockKey(autolock::UnlockKeyArgs),
@@ -175,16 +181,18 @@ pub fn run<L: Subcommand>(
         return Ok(());
     }
 
-    let (cli, agent) = match parse_or_explain(args) {
+    let ParsedArgs { cli, agent, policy } = match parse_or_explain(args) {
         Ok(parsed) => parsed,
         Err(ParseError::Unsupported(error)) => return Err(error),
         Err(ParseError::Clap(error)) => error.exit(),
     };
 
+    let policy = policy?;
+
     match cli.command {
         AnyCommand::Local(local) => run_local(local),
         AnyCommand::Client(client_command) => {
-            run_client(client_command, agent, command::<L>, check_machine)
+            run_client(client_command, agent, policy, command::<L>, check_machine)
         }
     }
 }
@@ -195,6 +203,7 @@ pub fn run<L: Subcommand>(
 fn run_client(
     command: Command,
     agent: AgentChoice,
+    policy: CommandPolicy,
     command_tree: fn() -> clap::Command,
     check_machine: MachineCheck,
 ) -> Result<(), CliError> {
@@ -212,7 +221,9 @@ fn run_client(
             ssh::dial_stdio::run(socket)
         }
         command => {
-            let client = Client::for_host(agent.resolve()?.as_ref())?;
+            let client = Client::for_host(agent.resolve()?.as_ref())?
+                .with_policy(policy)
+                .with_notices(Console::stdio());
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
@@ -261,6 +272,7 @@ async fn run_client_command(
         Command::Dashboard(_) => cluster::dashboard(client, console).await,
         Command::Events(args) => events::events(&args, client, console).await,
         Command::Audit(args) => audit::audit(&args, client, console).await,
+        Command::Queue(command) => queue::run(&command, client, console).await,
         Command::Status(args) => cluster::status(&args, client, console).await,
         Command::Doctor(args) => doctor::run(&args, client, console, check_machine).await,
         Command::Unlock(_) => autolock::unlock(client, console).await,
@@ -274,10 +286,17 @@ async fn run_client_command(
 
 /// Returns the whole command tree: the local commands `L`, the client commands and global flags.
 pub fn command<L: Subcommand>() -> clap::Command {
-    with_connection_flags(Cli::<L>::command())
+    with_global_flags(Cli::<L>::command())
 }
 
-type ParsedArgs<L> = (Cli<L>, AgentChoice);
+/// A command line that clap has accepted.
+#[derive(Debug)]
+struct ParsedArgs<L: Subcommand> {
+    cli: Cli<L>,
+    agent: AgentChoice,
+    /// An error if the command does not accept `--queue` or `--request-id`.
+    policy: Result<CommandPolicy, CliError>,
+}
 
 /// The reason why the arguments did not yield a command to run.
 #[derive(Debug)]
@@ -324,7 +343,8 @@ fn parse<L: Subcommand>(
         host,
         context: innermost(&matches, CONTEXT_ARG),
     };
-    Ok((cli, agent))
+    let policy = command_flags::policy(&matches);
+    Ok(ParsedArgs { cli, agent, policy })
 }
 
 /// Replaces clap's "missing subcommand" error with the help text.
@@ -356,21 +376,24 @@ fn help_if_subcommand_missing(error: clap::Error, command: &clap::Command) -> cl
 const HOST_ARG: &str = "daemon-host";
 const CONTEXT_ARG: &str = "context";
 
-/// Adds `-H/--host`, `--context` and the TLS flags to a command and all its subcommands.
+/// Adds `-H/--host` and the other global flags to a command and all its subcommands.
 ///
 /// Commands where the docker CLI uses `--host` for something else (`service create`) get only `-H`.
 /// A global clap argument cannot make that exception.
-fn with_connection_flags(command: clap::Command) -> clap::Command {
+fn with_global_flags(command: clap::Command) -> clap::Command {
     let is_root = command.get_name() == "peer";
     let host = host_arg(&command, is_root);
 
     // Only the top-level help shows these flags.
-    let others = context_and_tls_args().map(|arg| arg.hide(!is_root));
+    let others = context_and_tls_args()
+        .into_iter()
+        .chain(command_flags::args())
+        .map(|arg| arg.hide(!is_root));
 
     command
         .arg(host)
         .args(others)
-        .mut_subcommands(with_connection_flags)
+        .mut_subcommands(with_global_flags)
 }
 
 /// Returns the flag `-H/--host` for `command`. Only the root command reads `PEER_HOST`.
@@ -504,7 +527,8 @@ mod tests {
     use crate::testing::NoLocalCommands;
 
     fn parse_line(line: &str) -> Result<(Command, Option<String>), clap::Error> {
-        let (cli, agent) = parse::<NoLocalCommands>(line.split_whitespace().map(OsString::from))?;
+        let ParsedArgs { cli, agent, .. } =
+            parse::<NoLocalCommands>(line.split_whitespace().map(OsString::from))?;
         let AnyCommand::Client(command) = cli.command;
         Ok((command, agent.host.map(|spec| spec.host)))
     }

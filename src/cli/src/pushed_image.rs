@@ -238,9 +238,7 @@ async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(),
         nodes.join(", ")
     ));
 
-    if console.print_warnings(&warnings) {
-        return Err(CliError::pending(&name));
-    }
+    console.print_warnings(&warnings);
     console.note(&format!(
         "running services keep their image until: peer service update --image {name} SERVICE"
     ));

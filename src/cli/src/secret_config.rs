@@ -452,7 +452,7 @@ async fn update(
         }
     })?;
 
-    let is_pending = console.print_warnings(&response.warnings);
+    console.print_warnings(&response.warnings);
     console.line(&response.name)?;
     if response.unchanged {
         console.note("the content is identical: nothing was changed");
@@ -462,10 +462,6 @@ async fn update(
     for ServiceRef { id, name } in &response.services {
         if args.detach {
             console.note(&format!("updating service {name} to the new version"));
-            continue;
-        }
-        if is_pending {
-            errors.push(CliError::pending(name));
             continue;
         }
 

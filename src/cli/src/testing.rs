@@ -6,7 +6,9 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use peer_api_types::{ErrorBody, ErrorCode, ResourceKind};
+use peer_api_types::{
+    ErrorBody, ErrorCode, QUEUE_HEADER, REQUEST_ID_HEADER, ResourceKind, STALE_HEADER,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::Write;
@@ -20,8 +22,16 @@ pub struct FakeRequest {
     /// The percent-decoded path and query.
     pub path: String,
     pub auth: Option<String>,
+    pub request_id: Option<String>,
+    /// True if the request permits queueing.
+    pub is_queueable: bool,
     pub body: Value,
 }
+
+/// A status that makes the fake agent close the connection without a response.
+pub const HANG_UP: u16 = 0;
+/// A field that makes the fake agent mark its response as stale, if the value is `true`.
+pub const STALE: &str = "stale response";
 
 /// An HTTP server on a temporary Unix socket that responds using a closure.
 pub struct FakeAgent {
@@ -79,7 +89,7 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
     request: hyper::Request<Incoming>,
     handler: Arc<Mutex<F>>,
     log: Arc<Mutex<Vec<String>>>,
-) -> Result<hyper::Response<Full<Bytes>>, hyper::Error> {
+) -> Result<hyper::Response<Full<Bytes>>, Box<dyn std::error::Error + Send + Sync>> {
     let (head, body) = request.into_parts();
     let bytes = body.collect().await?.to_bytes();
     let received = FakeRequest {
@@ -89,12 +99,21 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
             .headers
             .get("x-registry-auth")
             .map(|v| v.to_str().unwrap().to_owned()),
+        request_id: head
+            .headers
+            .get(REQUEST_ID_HEADER)
+            .map(|id| id.to_str().unwrap().to_owned()),
+        is_queueable: head.headers.contains_key(QUEUE_HEADER),
         body: serde_json::from_slice(&bytes).unwrap_or(Value::Null),
     };
     log.lock()
         .unwrap()
         .push(format!("{} {}", received.method, received.path));
     let (status, value) = (handler.lock().unwrap())(received);
+    if status == HANG_UP {
+        return Err("the test closes the connection".into());
+    }
+
     let framed = value.get(FRAMES).and_then(Value::as_array);
     let lines = value.get(LINES).and_then(Value::as_array);
     let (content_type, body) = match (framed, lines) {
@@ -114,9 +133,12 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
         }
         (None, None) => ("application/json", value.to_string().into_bytes()),
     };
-    let response = hyper::Response::builder()
+    let mut response = hyper::Response::builder()
         .status(status)
         .header("content-type", content_type);
+    if value.get(STALE) == Some(&Value::Bool(true)) {
+        response = response.header(STALE_HEADER, "true");
+    }
     Ok(response.body(Full::new(Bytes::from(body))).unwrap())
 }
 

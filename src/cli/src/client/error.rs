@@ -1,5 +1,6 @@
 //! Failed API requests, and their wording in the CLI.
 
+use super::commands::CHECK_BEFORE_REPEATING;
 use crate::error::CliError;
 use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, ResourceRef};
 
@@ -20,6 +21,8 @@ pub enum ApiError {
         /// True if the request may have reached the agent and taken effect.
         sent: bool,
     },
+    /// A change was retried without a result. It may or may not take effect.
+    OutcomeUnknown(CliError),
     /// The response could not be read or parsed, or the request could not be built.
     InvalidResponse(String),
 }
@@ -42,7 +45,7 @@ impl ApiError {
     pub fn body(&self) -> Option<&ErrorBody> {
         match self {
             Self::Rejected { body, .. } => Some(body),
-            Self::Unreachable { .. } | Self::InvalidResponse(_) => None,
+            Self::Unreachable { .. } | Self::OutcomeUnknown(_) | Self::InvalidResponse(_) => None,
         }
     }
 
@@ -66,7 +69,7 @@ impl From<ApiError> for CliError {
     fn from(error: ApiError) -> Self {
         match error {
             ApiError::Rejected { body, .. } => rejection_error(&body),
-            ApiError::Unreachable { error, .. } => error,
+            ApiError::Unreachable { error, .. } | ApiError::OutcomeUnknown(error) => error,
             ApiError::InvalidResponse(reason) => {
                 CliError::new(format!("invalid response from the agent: {reason}"))
                     .hint("check that the agent and this command have the same version")
@@ -91,6 +94,15 @@ fn rejection_error(body: &ErrorBody) -> CliError {
         }
         (Some(ErrorCode::AlreadyExists), resource) => {
             CliError::new(message).hint(already_exists_hint(resource.as_ref()))
+        }
+        (Some(ErrorCode::NoQuorum), _) => {
+            CliError::new(message).hint("see which voters are missing with: peer status")
+        }
+        (Some(ErrorCode::OutcomeUnknown), _) => {
+            CliError::outcome_unknown(message).hint(CHECK_BEFORE_REPEATING)
+        }
+        (Some(ErrorCode::Queued), _) => {
+            CliError::queued(body.request_id.as_deref().unwrap_or_default())
         }
         (Some(ErrorCode::Locked), _) => {
             CliError::new("this node is locked").hint("unlock it with: peer unlock")

@@ -1,17 +1,21 @@
 //! HTTP client for the agent's API, over a unix socket, TLS (see `remote`) or SSH (see `ssh`).
 //!
 //! Each request uses a new connection and exchanges JSON. Responses have a size limit and a
-//! timeout, except for the body of a streaming response.
+//! timeout, except for the body of a streaming response. A POST or DELETE request is retried if
+//! its outcome is unknown (see `commands`).
 
+mod commands;
 mod error;
 mod socket;
 
+pub use commands::{CommandPolicy, RequestId};
 pub use error::{ApiError, ApiResult, no_such};
 pub use socket::{
     SYSTEM_SOCKET, connect_error, default_agent_socket, default_data_dir, has_local_agent,
     parse_socket_path,
 };
 
+use super::console::Console;
 use super::error::CliError;
 use super::remote::{RemoteAgent, TlsFiles};
 use super::ssh::{Session, SshAgent};
@@ -22,12 +26,13 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_api_types::{ErrorBody, percent_encode};
+use peer_api_types::{ErrorBody, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER, percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use socket::discover_socket;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
@@ -36,6 +41,8 @@ use tokio::task::JoinHandle;
 /// Maximum size of a response body. Large enough for 10,000 tasks with a large spec each.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(30);
+const STALE_WARNING: &str =
+    "the node cannot reach a quorum, so its state may be out of date (see: peer status)";
 
 /// Client for the API of one agent.
 #[derive(Debug, Clone)]
@@ -43,6 +50,10 @@ pub struct Client {
     transport: Transport,
     /// The flag or environment variable that selected the agent. `None` for the default socket.
     host_source: Option<&'static str>,
+    /// `None` if requests have no id and are sent only once.
+    policy: Option<Arc<CommandPolicy>>,
+    /// Receives the progress of retries and the warning about stale reads.
+    notices: Option<Arc<Mutex<Console>>>,
 }
 
 #[derive(Debug, Clone)]
@@ -100,9 +111,15 @@ pub struct HostSpec {
 impl Client {
     /// Creates a client for the agent on the given unix socket.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
+        Self::with_transport(Transport::Socket(socket.into()))
+    }
+
+    fn with_transport(transport: Transport) -> Self {
         Self {
-            transport: Transport::Socket(socket.into()),
+            transport,
             host_source: None,
+            policy: Some(Arc::default()),
+            notices: None,
         }
     }
 
@@ -115,16 +132,44 @@ impl Client {
         };
 
         Ok(Self {
-            transport: Transport::for_host(spec)?,
             host_source: Some(spec.source),
+            ..Self::with_transport(Transport::for_host(spec)?)
         })
     }
 
     /// Creates a client for an agent that is reached over SSH.
     pub(crate) fn over_ssh(agent: SshAgent) -> Self {
+        Self::with_transport(Transport::Ssh(agent))
+    }
+
+    /// Sets how the client sends the requests that change the cluster.
+    pub(crate) fn with_policy(self, policy: CommandPolicy) -> Self {
         Self {
-            transport: Transport::Ssh(agent),
-            host_source: None,
+            policy: Some(Arc::new(policy)),
+            ..self
+        }
+    }
+
+    /// Makes the client report retries and stale reads on `console`.
+    pub(crate) fn with_notices(self, console: Console) -> Self {
+        Self {
+            notices: Some(Arc::new(Mutex::new(console))),
+            ..self
+        }
+    }
+
+    /// Returns a client for requests that the command log does not deduplicate, or after which the
+    /// agent exits. It sends each request once.
+    pub(crate) fn without_retries(&self) -> Self {
+        Self {
+            policy: None,
+            ..self.clone()
+        }
+    }
+
+    fn notify(&self, print: impl FnOnce(&mut Console)) {
+        if let Some(console) = &self.notices {
+            print(&mut console.lock().unwrap_or_else(PoisonError::into_inner));
         }
     }
 
@@ -204,7 +249,8 @@ impl Client {
         self.send(Method::GET, path, None, None, TIMEOUT).await
     }
 
-    /// Sends a request and returns the whole response body. `timeout` covers both.
+    /// Sends a request and returns the whole response body. `timeout` covers both, for each
+    /// attempt.
     async fn send(
         &self,
         method: Method,
@@ -213,7 +259,19 @@ impl Client {
         auth: Option<&str>,
         timeout: Duration,
     ) -> ApiResult<String> {
-        with_timeout(timeout, self.round_trip(method, path, body, auth)).await
+        let Some(policy) = self.policy.as_ref().filter(|_| method != Method::GET) else {
+            let request = build_request(method, path, body, auth)?;
+            return with_timeout(timeout, self.round_trip(request)).await;
+        };
+
+        let attempt = |id: RequestId| {
+            let request = build_request(method.clone(), path, body, auth)
+                .and_then(|request| into_command(request, id, policy.queue));
+            async move { with_timeout(timeout, self.round_trip(request?)).await }
+        };
+        let report = |text: &str| self.notify(|console| console.note_once(text));
+        let description = format!("{method} {path}");
+        policy.send(&description, attempt, report).await
     }
 
     /// Sends a GET request and returns the body as a stream. Only the response headers have a
@@ -331,6 +389,10 @@ impl Client {
             .send_request(request)
             .await
             .map_err(|error| connection_lost(&error))?;
+        if response.headers().contains_key(STALE_HEADER) {
+            self.notify(|console| console.warn_once(STALE_WARNING));
+        }
+
         Ok((response, connection))
     }
 
@@ -363,14 +425,7 @@ impl Client {
         ))
     }
 
-    async fn round_trip(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-        auth: Option<&str>,
-    ) -> ApiResult<String> {
-        let request = build_request(method, path, body, auth)?;
+    async fn round_trip(&self, request: Request<RequestBody>) -> ApiResult<String> {
         let (response, connection) = self.open(request).await?;
 
         let status = response.status();
@@ -435,7 +490,10 @@ async fn read_text(body: &mut Incoming) -> ApiResult<String> {
     let collected = Limited::new(body, MAX_RESPONSE_BYTES)
         .collect()
         .await
-        .map_err(|error| ApiError::InvalidResponse(error.to_string()))?;
+        .map_err(|error| match error.downcast_ref::<hyper::Error>() {
+            Some(error) => connection_lost(error),
+            None => ApiError::InvalidResponse(error.to_string()),
+        })?;
     Ok(String::from_utf8_lossy(&collected.to_bytes()).into_owned())
 }
 
@@ -479,6 +537,24 @@ fn build_request(
     if let Some(auth) = auth {
         let value = HeaderValue::from_str(auth).map_err(|error| request_error(path, &error))?;
         headers.insert("x-registry-auth", value);
+    }
+
+    Ok(request)
+}
+
+/// Adds the headers of a request that changes the cluster.
+fn into_command(
+    mut request: Request<RequestBody>,
+    id: RequestId,
+    queue: bool,
+) -> ApiResult<Request<RequestBody>> {
+    let id = HeaderValue::from_str(&id.to_string())
+        .map_err(|error| request_error(request.uri().path(), &error))?;
+
+    let headers = request.headers_mut();
+    headers.insert(REQUEST_ID_HEADER, id);
+    if queue {
+        headers.insert(QUEUE_HEADER, HeaderValue::from_static("true"));
     }
 
     Ok(request)
@@ -539,7 +615,7 @@ pub fn with_optional_query(path: &str, parameters: &[(&str, Option<&str>)]) -> S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeAgent, not_found};
+    use crate::testing::{FakeAgent, STALE, console, not_found};
     use peer_api_types::{ErrorCode, ResourceKind};
     use serde_json::json;
     use std::io::ErrorKind;
@@ -678,6 +754,20 @@ mod tests {
             CliError::from(ApiError::rejected(400, body)).message(),
             "no"
         );
+    }
+
+    #[tokio::test]
+    async fn stale_responses_print_one_warning() {
+        let agent = FakeAgent::start(|request| (200, json!({ STALE: request.path == "/stale" })));
+        let (console, _, err) = console(false);
+        let client = agent.client().with_notices(console);
+
+        client.get_text("/current").await.unwrap();
+        assert_eq!(err.text(), "");
+
+        client.get_text("/stale").await.unwrap();
+        client.get_text("/stale").await.unwrap();
+        assert_eq!(err.text(), format!("warning: {STALE_WARNING}\n"));
     }
 
     #[tokio::test]

@@ -6,7 +6,7 @@ use crate::error::CliError;
 use crate::list::encode_filters;
 use peer_api_types::{
     Network, Node, NodeSpec, Object, Scope, Service, ServiceSpec, SystemInfo, Task, TaskState,
-    UpdateResponse, percent_encode,
+    percent_encode,
 };
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -44,7 +44,7 @@ impl ClusterClient {
     /// Creates a client of the Swarm manager on this socket.
     pub fn swarm(socket: PathBuf) -> Self {
         Self {
-            client: Client::new(&socket),
+            client: Client::new(&socket).without_retries(),
             engine_socket: Some(socket),
         }
     }
@@ -67,6 +67,7 @@ impl ClusterClient {
             ApiError::Rejected { body, .. } => {
                 CliError::new(format!("Swarm: {}", body.plain_message()))
             }
+            ApiError::OutcomeUnknown(error) => error,
             ApiError::InvalidResponse(reason) => {
                 CliError::new(format!("invalid response from Swarm: {reason}"))
             }
@@ -88,23 +89,18 @@ impl ClusterClient {
             .map_err(|error| self.error(error))
     }
 
-    /// Sends a write. Fails if it is only pending, because later steps depend on it. A write is
-    /// *pending* if peer has accepted it without a quorum, so that it can still be lost. `auth` is
-    /// the registry credentials to send.
+    /// Sends a write. `auth` is the registry credentials to send.
     pub async fn write(
         &self,
         path: &str,
         body: &impl Serialize,
         auth: Option<&str>,
     ) -> Result<(), CliError> {
-        let response: UpdateResponse = self
+        let _: IgnoredAny = self
             .client
             .post_with_auth(path, body, auth)
             .await
             .map_err(|error| self.error(error))?;
-        if response.warnings.is_pending() {
-            return Err(no_quorum());
-        }
 
         Ok(())
     }
@@ -244,10 +240,6 @@ impl ClusterClient {
         let path = format!("/nodes/{id}/update?version={}", node.version.index);
         self.write(&path, &spec, None).await
     }
-}
-
-fn no_quorum() -> CliError {
-    CliError::new("peer has no quorum").hint("see which voters are down with: peer status")
 }
 
 fn with_filter(path: &str, key: &str, value: &str) -> String {

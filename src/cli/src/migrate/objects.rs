@@ -170,6 +170,7 @@ async fn copy_secrets(migration: &Migration, console: &mut Console) -> Result<()
 
         let compared: CompareResponse = peer
             .client
+            .without_retries()
             .post(&format!("/peer/secrets/{}/compare", existing.id), &spec)
             .await?;
         if !compared.same {

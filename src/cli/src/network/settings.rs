@@ -53,7 +53,7 @@ impl AddressPoolArgs {
         &self,
         encryption: Option<Switch>,
     ) -> Result<NetworkSettingsChange, CliError> {
-        let to_error = |error: NetworkSpecError| flag_error(error.field, &error.reason);
+        let to_error = |error: NetworkSpecError| flag_error(&error.field, &error.reason);
         let change =
             NetworkSettingsChange::parse(&self.to_request(encryption)).map_err(to_error)?;
         change

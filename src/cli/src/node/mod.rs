@@ -62,7 +62,8 @@ Examples:
 /// Make one or more full nodes workers
 ///
 /// A worker runs tasks, but never votes or leads. The node may still have the secrets that it has
-/// read. If it is compromised, remove it instead.
+/// read. If it is compromised, remove it instead. A voter first gives up its vote, and a leader
+/// first hands over, so the command needs a quorum and can take a few seconds.
 #[derive(Debug, Args)]
 #[command(after_help = DEMOTE_EXAMPLES)]
 pub struct Demote {
@@ -141,6 +142,9 @@ Examples:
   peer node rm --force node5              remove a node that is still running";
 
 /// Remove one or more nodes from the cluster permanently
+///
+/// A removal needs a quorum, also with --force. If a majority of the voters is lost, first run
+/// `peer cluster recover`.
 #[derive(Debug, Args)]
 #[command(visible_alias = "remove", after_help = RM_EXAMPLES)]
 pub struct Rm {
@@ -200,10 +204,10 @@ async fn run_update(args: &Update, client: &Client, console: &mut Console) -> Re
             .map_err(|error| error.hint(hint))?;
     }
 
-    let is_pending = update(&args.node, |spec| args.edit(spec), client, console).await?;
+    update(&args.node, |spec| args.edit(spec), client, console).await?;
     console.line(&args.node)?;
 
-    if is_drain && !is_pending {
+    if is_drain {
         explain_drain(&args.node, client, console).await;
     }
     Ok(())
@@ -455,15 +459,12 @@ impl Update {
 
 /// Reads the node's spec, applies `edit` and writes it back. Retries if another client updated the
 /// node in between.
-///
-/// Returns true if the write is pending because it has not reached a quorum. A warning has then
-/// been printed.
 pub async fn update(
     node: &str,
     edit: impl Fn(&mut NodeSpec) -> Result<(), CliError>,
     client: &Client,
     console: &mut Console,
-) -> Result<bool, CliError> {
+) -> Result<(), CliError> {
     let mut attempt = 1;
     loop {
         let Node {
@@ -483,7 +484,10 @@ pub async fn update(
                 attempt += 1
             }
             Err(error) => return Err(error.into()),
-            Ok(response) => return Ok(console.print_warnings(&response.warnings)),
+            Ok(response) => {
+                console.print_warnings(&response.warnings);
+                return Ok(());
+            }
         }
     }
 }

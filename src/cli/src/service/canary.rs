@@ -173,14 +173,13 @@ pub async fn promote(
         ("step", step.as_deref()),
         ("full", args.full.then_some("true")),
     ];
-    let is_pending = send(&service.id, "promote", &parameters, client, console).await?;
+    send(&service.id, "promote", &parameters, client, console).await?;
 
     console.line(&args.service)?;
     let write = AcceptedWrite {
         id: &service.id,
         display_name: &args.service,
         operation: Operation::Deploy,
-        is_pending,
     };
     write
         .wait_unless_detached(args.wait_args, client, console)
@@ -190,39 +189,34 @@ pub async fn promote(
 /// Runs `peer service abort`.
 pub async fn abort(args: &Abort, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let id = fetch_service(&args.service, client).await?.id;
-    let is_pending = send(&id, "abort", &[], client, console).await?;
-    if is_pending {
-        console.note(
-            "the nodes that have received the abort no longer send traffic to the new revision",
-        );
-    }
+    send(&id, "abort", &[], client, console).await?;
 
     console.line(&args.service)?;
     let write = AcceptedWrite {
         id: &id,
         display_name: &args.service,
         operation: Operation::Abort,
-        is_pending,
     };
     write
         .wait_unless_detached(args.wait_args, client, console)
         .await
 }
 
-/// Sends a command and prints its warnings. Returns true if it is pending.
+/// Sends a command and prints its warnings.
 async fn send(
     id: &str,
     command: &str,
     parameters: &[(&str, Option<&str>)],
     client: &Client,
     console: &mut Console,
-) -> Result<bool, CliError> {
+) -> Result<(), CliError> {
     let path = with_optional_query(
         &format!("/peer/services/{}/{command}", percent_encode(id)),
         parameters,
     );
     let response: UpdateResponse = client.post_empty(&path).await?;
-    Ok(console.print_warnings(&response.warnings))
+    console.print_warnings(&response.warnings);
+    Ok(())
 }
 
 #[cfg(test)]

@@ -368,10 +368,9 @@ mod tests {
                 "TaskTemplate.Placement.MaxReplicas",
                 "no effect",
             ),
-            Warning::new(WarningCode::Pending, "Name: x"),
+            Warning::new(WarningCode::General, "Name: x"),
         ]);
         let translated = translate_warnings(&warnings, SpecCommand::Create);
-        assert!(translated.is_pending());
         assert_eq!(
             translated.messages.unwrap(),
             ["--replicas-max-per-node: no effect", "Name: x"]

@@ -52,9 +52,6 @@ pub async fn history(
     revisions.sort_by_key(|revision| std::cmp::Reverse(revision.number));
 
     let rollout = match client.get::<Service>(&service_path(&args.service)).await {
-        // The API reports a pending write as a paused update, so that the docker CLI does not wait
-        // forever. Show the real state.
-        Ok(service) if service.pending_reason().is_some() => "pending",
         Ok(service) => service.update_state().map_or("", rollout_note),
         // The service was removed after the first request. Show its revisions anyway.
         Err(error) if error.is_not_found() => "",
@@ -181,10 +178,7 @@ mod tests {
         let agent = FakeAgent::start(|request| {
             if request.path == "/services/web" {
                 let paused = json!({ "State": "paused" });
-                return (
-                    200,
-                    json!({ "UpdateStatus": paused, "PeerPending": "pending: stored on 1 of 3 nodes" }),
-                );
+                return (200, json!({ "UpdateStatus": paused }));
             }
             let revision = |number: u64, image: &str, replicas: u64| {
                 json!({ "Number": number, "Current": number == 3, "Replaced": number == 1, "CreatedAt": "2026-11-22T20:35:30Z",
@@ -220,7 +214,7 @@ mod tests {
         .unwrap();
         assert_eq!(
             out.text(),
-            "3: replicas 6->8; current, pending\n2: image; \n1: ; \n"
+            "3: replicas 6->8; current, update paused\n2: image; \n1: ; \n"
         );
     }
 

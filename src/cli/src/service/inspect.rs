@@ -151,7 +151,6 @@ fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> Str
     };
     out.field("ID:\t\t", &service.id);
     out.field("Name:\t\t", service.name());
-    out.optional_field("Pending:\t", service.pending_reason().unwrap_or_default());
     for warning in &service.peer_port_conflicts {
         out.field("Warning:\t", warning);
     }

@@ -33,8 +33,8 @@ pub async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(),
     print_services(&args.list, &[], client, console).await
 }
 
-/// Prints the services that match both the user's filters and `extra_filters`. Pending writes and
-/// port conflicts are reported on stderr.
+/// Prints the services that match both the user's filters and `extra_filters`. Port conflicts
+/// are reported on stderr.
 pub async fn print_services(
     args: &ListArgs,
     extra_filters: &[(String, String)],
@@ -55,9 +55,6 @@ pub async fn print_services(
     listing::print_rows(args, &HEADER, rows, console)?;
 
     for service in &services {
-        if let Some(reason) = service.pending_reason() {
-            console.note(&format!("note: {} is pending: {reason}", service.name()));
-        }
         for reason in &service.peer_port_conflicts {
             console.note(&format!("note: {reason}"));
         }
@@ -84,11 +81,7 @@ fn row(service: &Service, no_trunc: bool) -> Row {
         ports_cell(service),
     ];
 
-    let mut row = Row::new(id, &FIELDS, cells);
-    if let Some(reason) = service.pending_reason() {
-        row.fields.insert("Pending".to_owned(), reason.into());
-    }
-    row
+    Row::new(id, &FIELDS, cells)
 }
 
 /// Returns the service's mode as the MODE column shows it.
@@ -134,9 +127,6 @@ fn replicas_cell(service: &Service) -> String {
 
     if let Some(canary) = canary::active(service) {
         cell.push_str(&format!(" ({})", canary::label(canary)));
-    }
-    if service.pending_reason().is_some() {
-        cell.push_str(" (pending)");
     }
 
     cell
@@ -275,16 +265,6 @@ mod tests {
             run_ls(json!([]), &[]).await.0,
             "ID        NAME      MODE      REPLICAS   IMAGE     PORTS\n"
         );
-    }
-
-    #[tokio::test]
-    async fn pending_write_is_marked() {
-        let mut service = fixtures::service_greeters();
-        service["PeerPending"] = json!("pending: stored on 1 of 5 nodes");
-        service["PeerPendingDetail"] = json!("stored on 1 of 5 nodes");
-        let (out, err) = run_ls(json!([service]), &["--format", "{{.Name}} {{.Replicas}}"]).await;
-        assert_eq!(out, "greeters 1/1 (pending)\n");
-        assert_eq!(err, "note: greeters is pending: stored on 1 of 5 nodes\n");
     }
 
     #[tokio::test]

@@ -169,7 +169,7 @@ pub async fn run(
         ServiceCommand::Rebalance(args) => rebalance::rebalance(&args, client, console).await,
         ServiceCommand::History(args) => history::history(&args, client, console).await,
         ServiceCommand::Logs(args) => logs::logs(&args, client, console).await,
-        ServiceCommand::Exec(args) => exec::exec(&args, client).await,
+        ServiceCommand::Exec(args) => exec::exec(&args, &client.without_retries()).await,
         ServiceCommand::Stats(args) => stats::stats(&args, client, console).await,
         ServiceCommand::Rm(args) => remove(&args, client, console).await,
     }
@@ -191,7 +191,7 @@ async fn create(
         .map_err(|error| translate_error(error, SpecCommand::Create))?;
 
     image.print_warnings(console);
-    let is_pending = console.print_warnings(&translate_warnings(&warnings, SpecCommand::Create));
+    console.print_warnings(&translate_warnings(&warnings, SpecCommand::Create));
     console.line(&id)?;
 
     // The response does not include a generated name, so use the id if no name was given.
@@ -200,7 +200,6 @@ async fn create(
         id: &id,
         display_name,
         operation: Operation::Deploy,
-        is_pending,
     };
     write
         .wait_unless_detached(options.wait_args, client, console)
@@ -284,8 +283,7 @@ async fn update(
         is_same_spec,
     } = send_update(args, client).await?;
     image.print_warnings(console);
-    let is_pending =
-        console.print_warnings(&translate_warnings(&response.warnings, SpecCommand::Update));
+    console.print_warnings(&translate_warnings(&response.warnings, SpecCommand::Update));
 
     // Sending the same spec again retries an update that was paused or rolled back.
     let is_retry = service
@@ -312,7 +310,6 @@ async fn update(
         id: &service.id,
         display_name: &args.service,
         operation: Operation::Deploy,
-        is_pending,
     };
     write.wait_unless_detached(wait_args, client, console).await
 }
@@ -422,9 +419,8 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
             Ok(scaled) => {
                 console.line(&format!("{name} scaled to {replicas}"))?;
 
-                // A paused update never completes, so do not wait for it. A pending write must
-                // still be reported.
-                if scaled.is_pending || !scaled.stays_paused {
+                // A paused update never completes, so do not wait for it.
+                if !scaled.stays_paused {
                     to_wait_for.push((name, scaled));
                 }
             }
@@ -437,7 +433,6 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
             id: &scaled.id,
             display_name: name,
             operation: Operation::Scale,
-            is_pending: scaled.is_pending,
         };
         if let Err(error) = write
             .wait_unless_detached(args.wait_args, client, console)
@@ -457,8 +452,6 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
 /// A service whose new replica count the agent has accepted.
 struct ScaledService {
     id: String,
-    /// True if the write has not reached a quorum.
-    is_pending: bool,
     /// True if the service has a paused update that this write does not retry.
     stays_paused: bool,
 }
@@ -494,7 +487,7 @@ async fn scale_one(
             }
             Err(error) => return Err(error.into()),
         };
-        let is_pending = console.print_warnings(&response.warnings);
+        console.print_warnings(&response.warnings);
 
         // Scaling to the current number retries a paused update. Any other number leaves it paused.
         let stays_paused =
@@ -508,7 +501,6 @@ async fn scale_one(
 
         return Ok(ScaledService {
             id: current.id,
-            is_pending,
             stays_paused,
         });
     }
@@ -547,13 +539,12 @@ async fn roll_back(
         ));
     }
 
-    let is_pending = console.print_warnings(&response.warnings);
+    console.print_warnings(&response.warnings);
     console.line(service)?;
     let write = AcceptedWrite {
         id,
         display_name: service,
         operation: Operation::Rollback,
-        is_pending,
     };
     write.wait_unless_detached(wait_args, client, console).await
 }
@@ -596,13 +587,10 @@ struct AcceptedWrite<'a> {
     /// The name or id that the user gave, for use in messages.
     display_name: &'a str,
     operation: Operation,
-    /// True if the write has not reached a quorum.
-    is_pending: bool,
 }
 
 impl AcceptedWrite<'_> {
-    /// Waits for the service to converge, unless `--detach` is set. If the write is pending,
-    /// returns an error immediately, because it is only applied once a quorum is available.
+    /// Waits for the service to converge, unless `--detach` is set.
     async fn wait_unless_detached(
         &self,
         wait_args: WaitArgs,
@@ -611,9 +599,6 @@ impl AcceptedWrite<'_> {
     ) -> Result<(), CliError> {
         if wait_args.detach == Some(true) {
             return Ok(());
-        }
-        if self.is_pending {
-            return Err(CliError::pending(self.display_name));
         }
 
         let target = progress::WaitTarget {

@@ -62,7 +62,7 @@ pub async fn rebalance(
         dry_run: args.dry_run,
     };
     let RebalanceResponse { services, warnings } = client.post("/peer/rebalance", &request).await?;
-    let is_pending = console.print_warnings(&warnings);
+    console.print_warnings(&warnings);
 
     let mut errors = Vec::new();
     for service in &services {
@@ -88,9 +88,7 @@ pub async fn rebalance(
     let is_quiet = args.wait_args.quiet == Some(true) || args.format == MovesFormat::Json;
     let options = WaitOptions::new(is_quiet, args.wait_args.timeout);
     for service in services.iter().filter(|service| !service.moves.is_empty()) {
-        if is_pending {
-            errors.push(CliError::pending(&service.name));
-        } else if let Err(error) = wait_for_rebalancing(service, options, client, console).await {
+        if let Err(error) = wait_for_rebalancing(service, options, client, console).await {
             let is_interrupt = error.is_interrupt();
             errors.push(error);
             if is_interrupt {

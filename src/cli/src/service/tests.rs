@@ -4,7 +4,7 @@
 use super::*;
 use crate::fixtures;
 use crate::testing::{FakeAgent, console, error_response, from_json, not_found};
-use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, Warning, WarningCode, Warnings};
+use peer_api_types::{ErrorBody, ErrorCode, ResourceKind};
 use serde_json::{Value, json};
 
 fn parse_args(args: &[&str]) -> Result<crate::Command, clap::Error> {
@@ -14,7 +14,7 @@ fn parse_args(args: &[&str]) -> Result<crate::Command, clap::Error> {
         .map(std::ffi::OsString::from);
     let crate::AnyCommand::Client(command) =
         crate::parse::<crate::testing::NoLocalCommands>(words)?
-            .0
+            .cli
             .command;
     Ok(command)
 }
@@ -444,34 +444,6 @@ async fn create_resolves_image_sends_spec_and_waits() {
             ""
         )
     );
-}
-
-#[tokio::test]
-async fn pending_write_is_reported_without_waiting() {
-    let agent = FakeAgent::start(|request| match request.path.as_str() {
-        "/services/create" => {
-            let pending = Warning::new(
-                WarningCode::Pending,
-                "pending: stored on 1 of 5 nodes; the change will be replicated when more nodes are reachable",
-            );
-            (
-                201,
-                json!(CreateResponse {
-                    id: "abc".to_owned(),
-                    warnings: Warnings::new(vec![pending])
-                }),
-            )
-        }
-        path => panic!("{path}"),
-    });
-    let (result, out, err) = run_command(&agent, &["create", "--no-resolve-image", "nginx"]).await;
-    assert_eq!((result.unwrap_err().code(), out.as_str()), (4, "abc\n"));
-    assert_eq!(
-        err,
-        "warning: pending: stored on 1 of 5 nodes; the change will be replicated when more nodes are reachable\n"
-    );
-    let (result, ..) = run_command(&agent, &["create", "-d", "--no-resolve-image", "nginx"]).await;
-    assert_eq!(result, Ok(()));
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! Missing networks, secrets and configs are created first. Each service is then created, or
 //! updated if it differs.
 
+use super::applied::AppliedChanges;
 use super::error_paths::{self, resource_error, service_error};
 use super::{ComposeArgs, ResolveImage, diff, with_filter};
 use crate::client::{ApiError, Client, service_path, with_query};
@@ -68,8 +69,6 @@ pub struct DeployedService {
     pub name: String,
     /// Service name in the Compose file.
     pub short_name: String,
-    /// True if the write is pending without a quorum. The command must not wait for this service.
-    pub pending: bool,
     /// False if no write was needed.
     pub changed: bool,
 }
@@ -78,22 +77,23 @@ pub struct DeployedService {
 /// an external one does not exist.
 pub async fn ensure_resources(
     stack: &Stack,
+    applied: &mut AppliedChanges,
     client: &Client,
     console: &mut Console,
 ) -> Result<ObjectVersions, CliError> {
     for network in &stack.networks {
         if !is_predefined_network(&network.name) {
-            ensure_network(network, client, console).await?;
+            ensure_network(network, applied, client, console).await?;
         }
     }
 
     let mut objects = ObjectVersions::default();
     for secret in &stack.secrets {
-        let version = ensure_object(FileKind::Secret, secret, client, console).await?;
+        let version = ensure_object(FileKind::Secret, secret, applied, client, console).await?;
         objects.secrets.insert(secret.name.clone(), version);
     }
     for config in &stack.configs {
-        let version = ensure_object(FileKind::Config, config, client, console).await?;
+        let version = ensure_object(FileKind::Config, config, applied, client, console).await?;
         objects.configs.insert(config.name.clone(), version);
     }
 
@@ -103,6 +103,7 @@ pub async fn ensure_resources(
 /// Creates a network if it is missing. Fails if a missing network is external.
 async fn ensure_network(
     network: &peer_compose::Network,
+    applied: &mut AppliedChanges,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
@@ -127,6 +128,7 @@ async fn ensure_network(
         .post("/networks/create", &request)
         .await
         .map_err(|error| resource_error(error, &format!("networks.{}", network.short_name)))?;
+    applied.record(format!("created network {name}"));
     error_paths::print_network_warnings(&response, console);
     Ok(())
 }
@@ -227,6 +229,7 @@ pub async fn latest_version(
 async fn ensure_object(
     kind: FileKind,
     object: &FileObject,
+    applied: &mut AppliedChanges,
     client: &Client,
     console: &mut Console,
 ) -> Result<ObjectVersion, CliError> {
@@ -250,7 +253,7 @@ async fn ensure_object(
     };
     spec.set_template_driver(content.template_driver.clone());
     if let Some(existing) = existing {
-        return update_object(kind, object, &existing, &spec, client, console).await;
+        return update_object(kind, object, &existing, &spec, applied, client, console).await;
     }
 
     console.line(&format!("Creating {noun} {}", object.name))?;
@@ -259,6 +262,7 @@ async fn ensure_object(
         .post(&format!("/{}/create", kind.plural()), &spec)
         .await
         .map_err(|error| object_error(error, kind, object))?;
+    applied.record(format!("created {noun} {}", object.name));
     console.print_warnings(&response.warnings);
 
     Ok(ObjectVersion {
@@ -274,6 +278,7 @@ async fn update_object(
     object: &FileObject,
     existing: &Object,
     spec: &ObjectSpec,
+    applied: &mut AppliedChanges,
     client: &Client,
     console: &mut Console,
 ) -> Result<ObjectVersion, CliError> {
@@ -296,6 +301,10 @@ async fn update_object(
     let update = with_query(&format!("{path}/update"), &[("version", &version)]);
     match client.post::<UpdateResponse>(&update, &updated_spec).await {
         Ok(response) => {
+            let old_labels = existing.spec.labels.iter().flatten();
+            if old_labels.ne(updated_spec.labels.iter().flatten()) {
+                applied.record(format!("updated {} {}", kind.noun(), existing.name()));
+            }
             console.print_warnings(&response.warnings);
             return Ok(ObjectVersion::of(existing));
         }
@@ -308,6 +317,7 @@ async fn update_object(
         .post(&renew, spec)
         .await
         .map_err(|error| object_error(error, kind, object))?;
+    applied.record(format!("created {} {}", kind.noun(), response.name));
     console.print_warnings(&response.warnings);
     console.line(&format!("Creating {} {}", kind.noun(), response.name))?;
 
@@ -380,13 +390,12 @@ impl ServiceWrite<'_> {
             .post_with_auth("/services/create", &self.spec, self.auth.as_deref())
             .await
             .map_err(|error| service_error(error, short_name))?;
-        let pending = error_paths::print_warnings(&response.warnings, short_name, console);
+        error_paths::print_warnings(&response.warnings, short_name, console);
 
         Ok(DeployedService {
             id: response.id,
             name: name.clone(),
             short_name: short_name.clone(),
-            pending,
             changed: true,
         })
     }
@@ -404,7 +413,6 @@ impl ServiceWrite<'_> {
             id: old.id.clone(),
             name: name.clone(),
             short_name: short_name.clone(),
-            pending: false,
             changed: false,
         };
 
@@ -434,10 +442,9 @@ impl ServiceWrite<'_> {
             .post_with_auth(&self.update_path(old), &self.spec, self.auth.as_deref())
             .await
             .map_err(|error| service_error(error, short_name))?;
-        let pending = error_paths::print_warnings(&response.warnings, short_name, console);
+        error_paths::print_warnings(&response.warnings, short_name, console);
 
         Ok(DeployedService {
-            pending,
             changed: true,
             ..unchanged
         })

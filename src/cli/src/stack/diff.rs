@@ -182,7 +182,11 @@ async fn content_differs(
         data: Some(data),
         ..ObjectSpec::default()
     };
-    match client.post::<CompareResponse>(&path, &request).await {
+    match client
+        .without_retries()
+        .post::<CompareResponse>(&path, &request)
+        .await
+    {
         Ok(response) => Ok(!response.same),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error.into()),

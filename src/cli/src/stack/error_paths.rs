@@ -245,17 +245,14 @@ pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
     }
 }
 
-/// Prints the warnings about a service with Compose keys. Returns true if the write is pending
-/// without a quorum.
-pub fn print_warnings(warnings: &Warnings, service: &str, console: &mut Console) -> bool {
+/// Prints the warnings about a service with Compose keys.
+pub fn print_warnings(warnings: &Warnings, service: &str, console: &mut Console) {
     for warning in warnings.to_vec() {
         let translated = warning
             .field_and_reason()
             .and_then(|parts| message_with_key(parts, service));
         console.warn(&translated.unwrap_or(warning.message));
     }
-
-    warnings.is_pending()
 }
 
 /// Prints the warnings about a new network. A warning that the agent repeats for every network is
@@ -421,16 +418,11 @@ mod tests {
             "TaskTemplate.Placement.MaxReplicas",
             "has no effect",
         );
-        assert!(!print_warnings(
-            &Warnings::new(vec![ignored]),
-            "web",
-            &mut console
-        ));
-        let pending = Warnings::new(vec![Warning::new(WarningCode::Pending, "pending: x")]);
-        assert!(print_warnings(&pending, "web", &mut console));
+        let general = Warning::new(WarningCode::General, "x");
+        print_warnings(&Warnings::new(vec![ignored, general]), "web", &mut console);
         assert_eq!(
             err.text(),
-            "warning: services.web.deploy.placement.max_replicas_per_node: has no effect\nwarning: pending: x\n"
+            "warning: services.web.deploy.placement.max_replicas_per_node: has no effect\nwarning: x\n"
         );
     }
 }

@@ -4,6 +4,7 @@
 //! the files ([`peer_compose`]), deploys the services in dependency order and shows their combined
 //! progress. It can also roll back a whole deploy.
 
+mod applied;
 mod apply;
 mod diff;
 mod error_paths;
@@ -17,9 +18,10 @@ use super::progress::{self, Operation, WaitOptions, WaitTarget};
 use super::service;
 use super::table::natural_cmp;
 use super::tasks;
+use applied::AppliedChanges;
 use clap::{Args, Subcommand, ValueEnum};
 use peer_api_types::{
-    EmptyResponse, Network, Object, ResourceKind, Service, ServiceSpec, UpdateResponse,
+    EmptyResponse, ErrorCode, Network, Object, ResourceKind, Service, ServiceSpec, UpdateResponse,
     percent_encode,
 };
 use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
@@ -359,15 +361,23 @@ async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Re
 
     // The timestamp identifies this deploy. The client's clock is sufficient for that.
     let now = console.now();
-    let wait_options = args.wait_options();
-    let applied = apply_stack(args, &stack, now, wait_options, client, console).await;
+    let mut applied = AppliedChanges::default();
+    let Err(failure) = apply_stack(args, &stack, now, &mut applied, client, console).await else {
+        return Ok(());
+    };
+    applied.report(console);
 
-    match applied {
-        Err(failure) if args.rollback_on_failure && !failure.is_interrupt() => {
-            roll_back_failed_deploy(args, now, failure, client, console).await
-        }
-        result => result,
+    if !args.rollback_on_failure || failure.is_interrupt() {
+        return Err(failure);
     }
+
+    // A rollback would miss a change that takes effect after it.
+    if failure.is_outcome_unknown() {
+        console.note("Nothing was rolled back, because the last change may still take effect.");
+        return Err(failure);
+    }
+
+    roll_back_failed_deploy(args, now, failure, client, console).await
 }
 
 /// Reverts the deploy that has the timestamp `stamp`. Always returns its `failure`, together with
@@ -409,12 +419,13 @@ async fn apply_stack(
     args: &DeployArgs,
     stack: &Stack,
     now: jiff::Timestamp,
-    wait_options: WaitOptions,
+    applied: &mut AppliedChanges,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
+    let wait_options = args.wait_options();
     let old_services = deployed_services(&args.compose.stack, client).await?;
-    let objects = apply::ensure_resources(stack, client, console).await?;
+    let objects = apply::ensure_resources(stack, applied, client, console).await?;
 
     // Prune last, so that a failed deploy does not remove any service. The exception is a service
     // whose published port is needed by another service: it is removed first.
@@ -430,7 +441,7 @@ async fn apply_stack(
                 .iter()
                 .any(|new| share_port(&old.spec, &new.spec))
         });
-    prune(&prune_first, client, console).await?;
+    prune(&prune_first, applied, client, console).await?;
 
     // The services that were deployed since the last wait.
     let mut unconverged: Vec<apply::DeployedService> = Vec::new();
@@ -462,8 +473,13 @@ async fn apply_stack(
             console,
         )
         .await?;
+        if deployed.changed {
+            let verb = if old.is_some() { "updated" } else { "created" };
+            applied.record(format!("{verb} service {}", service.name));
+        }
         unconverged.push(deployed);
     }
+    applied.is_complete = prune_last.is_empty();
 
     if !args.detach {
         wait(
@@ -475,7 +491,7 @@ async fn apply_stack(
         )
         .await?;
     }
-    prune(&prune_last, client, console).await
+    prune(&prune_last, applied, client, console).await
 }
 
 /// Returns the deployed services that the Compose files no longer contain.
@@ -539,12 +555,14 @@ fn must_precede(
 
 async fn prune(
     services: &[&Service],
+    applied: &mut AppliedChanges,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
     for service in services {
         console.line(&format!("Removing service {}", service.name()))?;
         let response: UpdateResponse = client.delete(&service_path(&service.id)).await?;
+        applied.record(format!("removed service {}", service.name()));
         console.print_warnings(&response.warnings);
     }
 
@@ -568,7 +586,7 @@ fn published_ports(spec: &ServiceSpec) -> Vec<(&str, u16)> {
         .collect()
 }
 
-/// Waits until the services have converged. A pending write counts as a failure without a wait.
+/// Waits until the services have converged.
 async fn wait(
     services: &[apply::DeployedService],
     operation: Operation,
@@ -577,7 +595,7 @@ async fn wait(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let mut targets = Vec::new();
-    for service in services.iter().filter(|service| !service.pending) {
+    for service in services {
         let operation = if service.changed {
             operation
         } else {
@@ -592,15 +610,7 @@ async fn wait(
         });
     }
 
-    let mut errors = Vec::new();
-    if let Err(error) = progress::wait_all(&targets, client, console).await {
-        errors.push(error);
-    }
-    for service in services.iter().filter(|service| service.pending) {
-        errors.push(CliError::pending(&service.name));
-    }
-
-    combine_errors(errors)
+    progress::wait_all(&targets, client, console).await
 }
 
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -668,6 +678,40 @@ async fn services(
 }
 
 async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut applied = AppliedChanges::default();
+    let mut errors = Vec::new();
+    let mut missing_stacks = 0;
+
+    for stack in &args.stacks {
+        match remove_stack(stack, &mut applied, &mut errors, client, console).await {
+            Ok(true) => {}
+            Ok(false) => {
+                missing_stacks += 1;
+                errors.push(no_such_stack(stack));
+            }
+            Err(error) => {
+                errors.push(error);
+                break;
+            }
+        }
+    }
+
+    applied.is_complete = errors.len() == missing_stacks;
+    applied.report(console);
+    combine_errors(errors)
+}
+
+/// Removes the objects of one stack, and returns false if it has none.
+///
+/// A refusal is added to `refusals`, and the other objects are still removed. Any other failure
+/// would affect them too, and ends the removal.
+async fn remove_stack(
+    stack: &str,
+    applied: &mut AppliedChanges,
+    refusals: &mut Vec<CliError>,
+    client: &Client,
+    console: &mut Console,
+) -> Result<bool, CliError> {
     // The services come first, because they use the other objects.
     let kinds = [
         ResourceKind::Service,
@@ -676,27 +720,24 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
         ResourceKind::Network,
     ];
 
-    let mut errors = Vec::new();
-    for stack in &args.stacks {
-        let mut found = false;
-        for kind in &kinds {
-            for (id, name) in ids_and_names(kind, stack, client).await? {
-                found = true;
-                console.line(&format!("Removing {kind} {name}"))?;
+    let mut found = false;
+    for kind in &kinds {
+        for (id, name) in ids_and_names(kind, stack, client).await? {
+            found = true;
+            console.line(&format!("Removing {kind} {name}"))?;
 
-                let path = format!("/{kind}s/{}", percent_encode(&id));
-                if let Err(error) = client.delete::<EmptyResponse>(&path).await {
-                    errors.push(CliError::from(error));
+            let path = format!("/{kind}s/{}", percent_encode(&id));
+            match client.delete::<EmptyResponse>(&path).await {
+                Ok(_) => applied.record(format!("removed {kind} {name}")),
+                Err(error) if error.body().is_none() || error.is(ErrorCode::NoQuorum) => {
+                    return Err(error.into());
                 }
+                Err(error) => refusals.push(error.into()),
             }
-        }
-
-        if !found {
-            errors.push(no_such_stack(stack));
         }
     }
 
-    combine_errors(errors)
+    Ok(found)
 }
 
 /// Returns the id and name of each of the stack's services, networks, secrets or configs.
@@ -734,8 +775,77 @@ async fn ids_and_names(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{console, from_json};
-    use serde_json::json;
+    use crate::testing::{FakeAgent, console, error_response, from_json};
+    use peer_api_types::ErrorBody;
+    use serde_json::{Value, json};
+
+    /// Starts an agent that lists `services`, and loses its quorum after one change.
+    fn agent_that_loses_quorum(services: Value) -> FakeAgent {
+        let mut changes = 0;
+        FakeAgent::start(move |request| {
+            if request.method == "GET" {
+                return (200, services.clone());
+            }
+
+            changes += 1;
+            match changes {
+                1 => (200, json!({ "ID": "1" })),
+                _ => error_response(503, ErrorBody::new(ErrorCode::NoQuorum, "no quorum")),
+            }
+        })
+    }
+
+    #[tokio::test]
+    async fn rm_without_quorum_stops_and_lists_removed_objects() {
+        let services = ["a", "b", "c"].map(|name| json!({ "ID": name, "Spec": { "Name": name } }));
+        let agent = agent_that_loses_quorum(json!(services));
+        let args = RmArgs {
+            stacks: vec!["st".to_owned()],
+            detach: true,
+        };
+        let (mut console, _, err) = console(false);
+
+        let error = rm(&args, &agent.client(), &mut console).await.unwrap_err();
+
+        assert_eq!(error.message(), "no quorum");
+        assert_eq!(agent.requests().last().unwrap(), "DELETE /services/b");
+        assert!(err.text().ends_with("took effect:\n  removed service a\n"));
+    }
+
+    #[tokio::test]
+    async fn deploy_without_quorum_lists_created_services() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("c.yml");
+        let service = "{image: x, networks: [host]}";
+        let networks = "networks: {host: {external: true}}";
+        let text = format!("services: {{a: {service}, b: {service}}}\n{networks}");
+        std::fs::write(&file, text).unwrap();
+        let args = DeployArgs {
+            compose: ComposeArgs {
+                files: vec![file],
+                profile: Vec::new(),
+                env_file: Vec::new(),
+                resolve_image: ResolveImage::Never,
+                with_registry_auth: false,
+                stack: "st".to_owned(),
+            },
+            prune: false,
+            detach: true,
+            quiet: false,
+            timeout: None,
+            rollback_on_failure: false,
+        };
+        let agent = agent_that_loses_quorum(json!([]));
+        let (mut console, _, err) = console(false);
+
+        let result = deploy(&args, &agent.client(), &mut console).await;
+
+        assert_eq!(result.unwrap_err().message(), "no quorum");
+        assert!(
+            err.text()
+                .ends_with("took effect:\n  created service st_a\n")
+        );
+    }
 
     #[test]
     fn load_errors_are_combined_with_one_hint() {

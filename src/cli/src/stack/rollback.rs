@@ -96,13 +96,12 @@ pub async fn revert_deploy(
         );
         match client.post_empty::<UpdateResponse>(&path).await {
             Ok(response) => {
-                let pending = console.print_warnings(&response.warnings);
+                console.print_warnings(&response.warnings);
                 console.line(&format!("Rolling back service {name}"))?;
                 reverted.push(apply::DeployedService {
                     id: service.id.clone(),
                     name: name.clone(),
                     short_name: String::new(),
-                    pending,
                     changed: true,
                 });
             }

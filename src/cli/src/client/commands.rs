@@ -1,0 +1,332 @@
+//! Request ids and retries for the requests that change the cluster.
+//!
+//! Each such *command* has a random id, and the cluster executes an id at most once. If the result
+//! of an attempt is unknown, the client therefore sends the command again with the same id.
+
+use super::{ApiError, ApiResult};
+use crate::error::CliError;
+use peer_api_types::ErrorCode;
+use peer_model::ids::CommandId;
+use ring::rand::{SecureRandom, SystemRandom};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a command is retried after its first attempt without a result. It covers the election
+/// of a leader and the restart of an agent.
+const RETRY_TIME: Duration = Duration::from_secs(30);
+/// The wait between two attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The value of the header `Peer-Request-Id`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RequestId {
+    command: CommandId,
+    /// Present in a retry: an index of the command log up to which no entry has this command.
+    since: Option<u64>,
+}
+
+impl RequestId {
+    fn random() -> ApiResult<Self> {
+        let mut bytes = [0; 16];
+        SystemRandom::new().fill(&mut bytes).map_err(|_| {
+            let error = CliError::new("cannot create a request id: no random numbers available");
+            ApiError::Unreachable { error, sent: false }
+        })?;
+
+        Ok(Self {
+            command: CommandId::from_u128(u128::from_le_bytes(bytes)),
+            since: None,
+        })
+    }
+
+    fn is_retry(self) -> bool {
+        self.since.is_some()
+    }
+
+    /// Returns the id for the attempt after one that failed with `error`.
+    fn for_retry(self, error: &ApiError) -> Self {
+        let from_agent = error
+            .body()
+            .and_then(|body| body.request_id.as_deref())
+            .and_then(|text| text.parse::<Self>().ok())
+            .filter(|id| id.command == self.command)
+            .and_then(|id| id.since);
+
+        // Without an index from the agent, any entry of the log may have the command.
+        Self {
+            command: self.command,
+            since: Some(self.since.or(from_agent).unwrap_or(0)),
+        }
+    }
+}
+
+impl fmt::Display for RequestId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.since {
+            Some(since) => write!(f, "{}-{since}", self.command),
+            None => write!(f, "{}", self.command),
+        }
+    }
+}
+
+/// A text that is not a request id.
+#[derive(Debug, thiserror::Error)]
+#[error("expected the id that a command printed when its outcome was unknown")]
+pub struct InvalidRequestId;
+
+impl FromStr for RequestId {
+    type Err = InvalidRequestId;
+
+    fn from_str(text: &str) -> Result<Self, InvalidRequestId> {
+        let (command, since) = match text.split_once('-') {
+            Some((command, since)) => (command, Some(since.parse().map_err(|_| InvalidRequestId)?)),
+            None => (text, None),
+        };
+
+        Ok(Self {
+            command: command.parse().map_err(|_| InvalidRequestId)?,
+            since,
+        })
+    }
+}
+
+/// How one run of the CLI sends its commands.
+#[derive(Debug)]
+pub struct CommandPolicy {
+    /// True if the agent should store a command when there is no quorum.
+    pub queue: bool,
+    /// True if the running CLI command accepts `--request-id`.
+    pub accepts_request_id: bool,
+    /// The value of `--request-id`, until the first command has taken it.
+    pub given_id: Mutex<Option<RequestId>>,
+    /// How long a command without a result is retried.
+    pub retry_time: Duration,
+}
+
+impl Default for CommandPolicy {
+    fn default() -> Self {
+        Self {
+            queue: false,
+            accepts_request_id: false,
+            given_id: Mutex::new(None),
+            retry_time: RETRY_TIME,
+        }
+    }
+}
+
+impl CommandPolicy {
+    /// Calls `attempt` until the command has a result, or until the time for retries has passed.
+    ///
+    /// `request` describes the command in messages, and `report` prints progress.
+    pub(super) async fn send<F: Future<Output = ApiResult<String>>>(
+        &self,
+        request: &str,
+        attempt: impl Fn(RequestId) -> F,
+        report: impl Fn(&str),
+    ) -> ApiResult<String> {
+        let mut id = self.next_id()?;
+        let mut deadline = None;
+
+        loop {
+            let error = match attempt(id).await {
+                Err(error) if leaves_outcome_open(&error, id) => error,
+                result => return result,
+            };
+            id = id.for_retry(&error);
+
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + self.retry_time);
+            if Instant::now() >= deadline {
+                return Err(self.give_up(request, id, &error));
+            }
+
+            report(&format!(
+                "no result yet for request {id}: retrying for up to {} s",
+                self.retry_time.as_secs()
+            ));
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn next_id(&self) -> ApiResult<RequestId> {
+        let given_id = self
+            .given_id
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+
+        given_id.map_or_else(RequestId::random, Ok)
+    }
+
+    /// Returns the error for a command whose last attempt failed with `last_error`.
+    fn give_up(&self, request: &str, id: RequestId, last_error: &ApiError) -> ApiError {
+        // The agent's other errors describe only the last attempt, which changed nothing.
+        let cause = match last_error {
+            ApiError::Unreachable { error, .. } => error.message(),
+            _ => "the cluster has not reported a result",
+        };
+        let hint = if self.accepts_request_id {
+            format!(
+                "the change may still take effect; to get its result without applying it twice, \
+                 repeat the command for this object with: --request-id {id}"
+            )
+        } else {
+            CHECK_BEFORE_REPEATING.to_owned()
+        };
+
+        let message = format!("the outcome of request {id} ({request}) is unknown: {cause}");
+        ApiError::OutcomeUnknown(CliError::outcome_unknown(message).hint(hint))
+    }
+}
+
+/// The hint for an unknown outcome that `--request-id` cannot resolve.
+pub(super) const CHECK_BEFORE_REPEATING: &str = "the change may still take effect; when `peer \
+    status` shows a leader, check `peer audit` before you repeat the command";
+
+/// Returns true if the command may take effect although its attempt with `id` failed with `error`.
+fn leaves_outcome_open(error: &ApiError, id: RequestId) -> bool {
+    match error {
+        ApiError::OutcomeUnknown(_) => true,
+        ApiError::InvalidResponse(_) => id.is_retry(),
+        ApiError::Unreachable { sent, .. } => *sent || id.is_retry(),
+        ApiError::Rejected { .. } if error.is(ErrorCode::OutcomeUnknown) => true,
+        ApiError::Rejected { .. } if error.is(ErrorCode::Queued) => false,
+        // An agent that cannot serve a retry reports nothing about the earlier attempt.
+        ApiError::Rejected { status, .. } => id.is_retry() && matches!(status, 502..=504),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::Client;
+    use crate::testing::{FakeAgent, FakeRequest, HANG_UP, console, error_response};
+    use peer_api_types::ErrorBody;
+    use serde_json::{Value, json};
+    use std::sync::Arc;
+
+    /// Starts an agent that responds to its `n`th request with `respond(n, request id)`. Also
+    /// returns the request ids that it has received.
+    fn agent(
+        respond: impl Fn(usize, &str) -> (u16, Value) + Send + 'static,
+    ) -> (FakeAgent, Arc<Mutex<Vec<String>>>) {
+        let ids = Arc::new(Mutex::new(Vec::new()));
+        let received = ids.clone();
+        let agent = FakeAgent::start(move |request: FakeRequest| {
+            let id = request.request_id.unwrap_or_default();
+            let mut received = received.lock().unwrap();
+            received.push(id.clone());
+            respond(received.len(), &id)
+        });
+
+        (agent, ids)
+    }
+
+    fn unavailable(code: ErrorCode, request_id: Option<String>) -> (u16, Value) {
+        let body = ErrorBody {
+            request_id,
+            ..ErrorBody::new(code, "text of the agent")
+        };
+        error_response(503, body)
+    }
+
+    async fn remove_web(client: &Client) -> Result<Value, CliError> {
+        Ok(client.delete("/services/web").await?)
+    }
+
+    #[tokio::test]
+    async fn unknown_outcome_is_retried_with_ticket_of_agent() {
+        let (agent, ids) = agent(|attempt, id| match attempt {
+            1 => unavailable(ErrorCode::OutcomeUnknown, Some(format!("{id}-41"))),
+            _ => (200, json!({})),
+        });
+        let (console, _, err) = console(false);
+        let client = agent.client().with_notices(console);
+
+        remove_web(&client).await.unwrap();
+        remove_web(&client).await.unwrap();
+
+        let ids = ids.lock().unwrap();
+        assert_eq!(ids[1], format!("{}-41", ids[0]));
+        assert!(!ids[2].starts_with(&ids[0]), "{ids:?}");
+        assert!(err.text().contains(&ids[1]), "{}", err.text());
+    }
+
+    #[tokio::test]
+    async fn broken_connection_is_retried_with_same_id() {
+        let (agent, ids) = agent(|attempt, _| match attempt {
+            1 => (HANG_UP, Value::Null),
+            _ => (200, json!({})),
+        });
+
+        remove_web(&agent.client()).await.unwrap();
+
+        let ids = ids.lock().unwrap();
+        assert_eq!(ids[1], format!("{}-0", ids[0]));
+    }
+
+    #[tokio::test]
+    async fn no_quorum_on_first_attempt_is_ordinary_failure() {
+        let (agent, ids) = agent(|_, _| unavailable(ErrorCode::NoQuorum, None));
+
+        let error = remove_web(&agent.client()).await.unwrap_err();
+
+        assert_eq!(error.code(), 1);
+        assert_eq!(ids.lock().unwrap().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn no_quorum_on_retry_leaves_outcome_unknown() {
+        let (agent, ids) = agent(|attempt, id| match attempt {
+            1 => unavailable(ErrorCode::OutcomeUnknown, Some(format!("{id}-7"))),
+            _ => unavailable(ErrorCode::NoQuorum, None),
+        });
+        let client = agent.client().with_policy(CommandPolicy {
+            accepts_request_id: true,
+            retry_time: RETRY_INTERVAL,
+            ..CommandPolicy::default()
+        });
+
+        let error = remove_web(&client).await.unwrap_err();
+
+        let flag = format!("--request-id {}-7", ids.lock().unwrap()[0]);
+        assert_eq!(error.code(), 5);
+        assert!(error.hint_text().unwrap().ends_with(&flag), "{error:?}");
+    }
+
+    #[tokio::test]
+    async fn given_id_is_used_for_first_command_only() {
+        let given = format!("{}-9", CommandId::from_u128(5));
+        let (agent, ids) = agent(|_, _| (200, json!({})));
+        let client = agent.client().with_policy(CommandPolicy {
+            given_id: Mutex::new(given.parse().ok()),
+            ..CommandPolicy::default()
+        });
+
+        client.get_text("/services/web").await.unwrap();
+        remove_web(&client).await.unwrap();
+        remove_web(&client).await.unwrap();
+
+        let ids = ids.lock().unwrap();
+        assert_eq!(ids[..2], ["", given.as_str()]);
+        assert!(!ids[2].contains('-'), "{ids:?}");
+    }
+
+    #[tokio::test]
+    async fn queued_command_exits_with_4_and_names_its_id() {
+        let agent = FakeAgent::start(|request| {
+            assert!(request.is_queueable);
+            unavailable(ErrorCode::Queued, Some("abc".to_owned()))
+        });
+        let client = agent.client().with_policy(CommandPolicy {
+            queue: true,
+            ..CommandPolicy::default()
+        });
+
+        let error = remove_web(&client).await.unwrap_err();
+
+        assert_eq!(error.code(), 4);
+        assert!(error.message().contains("abc"), "{error}");
+    }
+}

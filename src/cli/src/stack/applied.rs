@@ -1,0 +1,37 @@
+//! The changes that a stack command has made so far.
+//!
+//! Each object of a stack is a separate request, so a command can stop between two of them.
+
+use crate::console::Console;
+
+/// The changes that have taken effect, in order.
+#[derive(Debug, Default)]
+pub struct AppliedChanges {
+    descriptions: Vec<String>,
+    /// True if the command has no further change to make.
+    pub is_complete: bool,
+}
+
+impl AppliedChanges {
+    /// Adds a change that the cluster has confirmed, such as `created service shop_web`.
+    pub fn record(&mut self, description: String) {
+        self.descriptions.push(description);
+    }
+
+    /// Prints what a command that has failed leaves behind, unless it made all its changes.
+    pub fn report(&self, console: &mut Console) {
+        if self.is_complete {
+            return;
+        }
+
+        if self.descriptions.is_empty() {
+            console.note("The command stopped before any change was confirmed.");
+            return;
+        }
+
+        console.note("The command stopped midway. These changes took effect:");
+        for description in &self.descriptions {
+            console.note(&format!("  {description}"));
+        }
+    }
+}
