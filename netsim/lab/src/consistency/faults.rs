@@ -109,7 +109,7 @@ fn pause(round: &Round, rng: &mut Rng) -> Result<()> {
 
     round.history.log(&format!("pause n{victim}"));
     let paused_at = cluster.pause(victim)?;
-    sleep_between(rng, 500, 2_000);
+    sleep_between(rng, 500, 5_000);
 
     let mut leader = None;
     let _ = wait_until("another node leads", ELECTION_TIMEOUT, || {
