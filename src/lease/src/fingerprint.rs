@@ -15,12 +15,9 @@
 
 use super::acceptor::Acceptor;
 use super::members::{MemberState, Members};
-use super::proposer::{
-    CampaignSchedule, Leading, MAX_PREPARE_BACKOFF_EXPONENT, PendingChange, Preparing, Proposal,
-    Role,
-};
+use super::proposer::{CampaignSchedule, Leading, PendingChange, Preparing, Proposal, Role};
 use super::reconfiguration::{ChangeGate, Retirement};
-use super::recovery::{MAX_BACKOFF_EXPONENT, Recovery, RecoveryResponse};
+use super::recovery::{Recovery, RecoveryResponse};
 use super::{DurableState, Lease};
 use peer_model::time::MonoTime;
 use std::hash::{Hash, Hasher};
@@ -226,13 +223,12 @@ fn fingerprint_preparing(preparing: &Preparing, clock: StepClock, hasher: &mut i
         promised,
         sent_to_self,
         granted_until,
-        attempts,
+        // Only affects an optional delay.
+        attempts: _,
         resend_at,
     } = preparing;
 
     (1u8, ballot, promised, sent_to_self, clock.until(*resend_at)).hash(hasher);
-    // The backoff stops growing at this limit.
-    (*attempts).min(MAX_PREPARE_BACKOFF_EXPONENT).hash(hasher);
 
     for (node, until) in granted_until {
         let left = clock.until(*until);
@@ -249,15 +245,14 @@ fn fingerprint_recovery(recovery: &Recovery, clock: StepClock, hasher: &mut impl
         old_grants_expire_at,
         trust_disk_at,
         next_query_at,
-        attempts,
+        // Only affects an optional delay.
+        attempts: _,
     } = recovery;
 
     nonce.hash(hasher);
     clock.until(*old_grants_expire_at).hash(hasher);
     trust_disk_at.map(|at| clock.until(at)).hash(hasher);
     clock.until(*next_query_at).hash(hasher);
-    // The backoff stops growing at this limit.
-    (*attempts).min(MAX_BACKOFF_EXPONENT).hash(hasher);
 
     for (
         node,

@@ -192,7 +192,7 @@ impl Default for ReconfigTimeouts {
 }
 
 /// The lease state that must survive a restart. It is persisted atomically.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct DurableState {
     /// The highest ballot that this voter has promised. It accepts no lower ballot.
     pub promised: Term,

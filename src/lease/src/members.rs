@@ -33,7 +33,7 @@ impl Members {
     /// Records the liveness of one member, which may be new. `None` records its departure.
     pub fn update(&mut self, node: NodeId, liveness: Option<Liveness>, now: MonoTime) {
         match liveness {
-            Some(liveness) if !self.is_worker(node) => self.set_liveness(node, liveness, now),
+            Some(liveness) if !self.is_excluded(node) => self.set_liveness(node, liveness, now),
             _ => {
                 self.states.remove(&node);
             }
@@ -48,6 +48,12 @@ impl Members {
             };
             self.states.insert(node, state);
         }
+    }
+
+    /// Records that `node` was removed from the cluster. It never becomes a member again.
+    pub fn remove(&mut self, node: NodeId) {
+        self.removed.insert(node);
+        self.states.remove(&node);
     }
 
     /// Records that `node` is a worker. For the lease, it is then no longer a member.

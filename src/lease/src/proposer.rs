@@ -29,7 +29,7 @@ use std::time::Duration;
 /// renewal intervals.
 const MAX_PROPOSALS_IN_FLIGHT: usize = 8;
 /// The maximum number of times that the interval between a candidate's retries doubles.
-pub(super) const MAX_PREPARE_BACKOFF_EXPONENT: u32 = 3;
+const MAX_PREPARE_BACKOFF_EXPONENT: u32 = 3;
 /// The maximum number of times that a candidate's jitter doubles after failed campaigns.
 const MAX_JITTER_EXPONENT: u32 = 4;
 /// A candidate waits for at most this many other candidates to campaign first.

@@ -52,7 +52,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The maximum number of times that the interval between recovery queries doubles.
-pub(super) const MAX_BACKOFF_EXPONENT: u32 = 3;
+const MAX_BACKOFF_EXPONENT: u32 = 3;
 /// An id that no node has. A grant to it blocks promises to all candidates.
 pub(super) const NO_NODE: NodeId = NodeId::from_u128(0);
 /// The size of the largest *small* voter set, which one of its voters can change alone.
@@ -313,7 +313,7 @@ impl Lease {
     ///
     /// Members ignore a removed node, so its ballots cannot succeed, and it no longer responds.
     pub fn forget_voter(&mut self, node: NodeId, now: MonoTime) {
-        self.members.removed.insert(node);
+        self.members.remove(node);
         self.try_finish_recovery(now);
     }
 
