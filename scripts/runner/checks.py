@@ -113,6 +113,10 @@ def sweep(*options) -> Callable:
     return lambda: run(target_dir() / "sim/netsim", "sweep", *options)
 
 
+def check_log_model() -> bool:
+    return run(target_dir() / "sim/netsim", "model", "--long", f"--seed={FRESH_SEED}")
+
+
 def compare_run_hashes() -> bool:
     """Checks that a debug build and an optimized build simulate identically."""
     for profile in FAULT_PROFILES:
@@ -195,6 +199,7 @@ CHECKS = [
     Check("long/run-hashes", check_run_hashes, (SIMULATOR,)),
     Check("long/sweep-fresh-seeds", sweep(FRESH_SEEDS, "--secs=600"), (SIMULATOR,)),
     Check("long/lease-soak", ignored_tests("peer-lease", "soak", profile="sim")),
+    Check("long/log-model", check_log_model, (SIMULATOR,)),
     Check("long/fuzz-targets-compile", check_fuzz_targets),
     Check("long/fuzzing", command("scripts/fuzz", "20")),
     Check("long/kernel-wireguard", command("scripts/test-kernel-wireguard"), (UNIT,)),

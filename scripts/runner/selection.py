@@ -78,6 +78,7 @@ RULES = [
         paths=[
             "src/core",
             "src/lease",
+            "src/log",
             "src/store",
             "src/membership",
             "src/orchestrator",

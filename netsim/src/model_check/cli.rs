@@ -2,17 +2,23 @@
 
 use super::random_walk::run_walks;
 use super::scenarios::{exhaustive, large, named};
-use super::{Scenario, SearchLimits, search};
+use super::{Scenario, SearchLimits, log, search};
 use anyhow::{Result, ensure};
 use std::time::Duration;
 
-/// Model-check the lease protocol
+/// The number of random walks per scenario of the log, unless an option limits them.
+const DEFAULT_LOG_WALKS: u64 = 10_000;
+
+/// Model-check the lease protocol and the command log
 #[derive(Debug, clap::Args)]
 pub struct Cli {
     /// Scenario group: 3 runs exhaustive searches; 5 runs time-limited searches and random walks
     /// with wider bounds
     #[arg(long, default_value_t = 3)]
     voters: usize,
+    /// Run the command log's larger searches and its random walks
+    #[arg(long, conflicts_with_all = ["voters", "scenario"])]
+    long: bool,
     /// Run only this scenario
     #[arg(long)]
     scenario: Option<String>,
@@ -34,16 +40,16 @@ pub struct Cli {
     /// Known bug to inject (requires the Cargo feature for injected bugs)
     #[arg(long)]
     pub inject: Option<String>,
-    /// Override whether clocks drift
+    /// Override whether clocks drift (lease only)
     #[arg(long)]
     fast: Option<bool>,
     /// Override the maximum number of campaigns
     #[arg(long)]
     elections: Option<u8>,
-    /// Override the number of nodes that may campaign
+    /// Override the number of nodes that may campaign (lease only)
     #[arg(long)]
     candidates: Option<usize>,
-    /// Override the maximum number of proposals per ballot
+    /// Override the maximum number of proposals per ballot (lease only)
     #[arg(long)]
     proposals: Option<u64>,
     /// Override the maximum number of restarts
@@ -70,9 +76,49 @@ impl Cli {
     fn scenarios(&self) -> Vec<Scenario> {
         match &self.scenario {
             Some(name) => named(name),
+            None if self.long => Vec::new(),
             None if self.runs_large_group() => large(),
             None => exhaustive(),
         }
+    }
+
+    fn log_scenarios(&self) -> Vec<log::Scenario> {
+        match &self.scenario {
+            Some(name) => log::scenarios::named(name).into_iter().collect(),
+            None if self.long => [log::scenarios::long(), log::scenarios::walks()].concat(),
+            None if self.runs_large_group() => Vec::new(),
+            None => log::scenarios::quick(),
+        }
+    }
+
+    /// Checks one scenario of the log and prints the reports. Returns true if no invariant was
+    /// violated.
+    fn check_log(&self, mut scenario: log::Scenario, limits: SearchLimits) -> bool {
+        let budget = &mut scenario.budget;
+        budget.elections = self.elections.unwrap_or(budget.elections);
+        budget.restarts = self.restarts.unwrap_or(budget.restarts);
+        println!(
+            "{}: {}; {:?}",
+            scenario.name, scenario.description, scenario.budget
+        );
+
+        let mut passed = true;
+        let mut walks = self.walks;
+        if scenario.is_asynchronous {
+            walks.get_or_insert(DEFAULT_LOG_WALKS);
+        } else {
+            let report = log::search(scenario.clone(), limits);
+            println!("{report}");
+            passed &= report.violation.is_none();
+        }
+
+        if let Some(walks) = walks {
+            let seeds = self.seed..self.seed.saturating_add(walks);
+            let report = log::run_walks(scenario, seeds, limits.time_limit);
+            println!("{report}");
+            passed &= report.violation.is_none();
+        }
+        passed
     }
 }
 
@@ -82,7 +128,11 @@ impl Cli {
 pub fn run(cli: &Cli) -> Result<bool> {
     ensure!(matches!(cli.voters, 3 | 5), "--voters must be 3 or 5");
     let scenarios = cli.scenarios();
-    ensure!(!scenarios.is_empty(), "no such scenario");
+    let log_scenarios = cli.log_scenarios();
+    ensure!(
+        scenarios.len() + log_scenarios.len() > 0,
+        "no such scenario"
+    );
 
     // By default, the large scenarios are searched and then walked until the time limit.
     let mut secs = cli.secs;
@@ -115,6 +165,10 @@ pub fn run(cli: &Cli) -> Result<bool> {
             println!("{walk_report}");
             passed &= walk_report.violation.is_none();
         }
+    }
+
+    for scenario in log_scenarios {
+        passed &= cli.check_log(scenario, limits);
     }
     Ok(passed)
 }

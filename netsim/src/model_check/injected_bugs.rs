@@ -1,8 +1,8 @@
-//! Checks that the model checker detects each injected bug of the lease protocol.
+//! Checks that the model checker detects each injected bug of the lease and the command log.
 
 use super::random_walk::run_walks;
 use super::scenarios::{elections_with_restart, exhaustive, large, quick, replacement};
-use super::{SearchLimits, search};
+use super::{SearchLimits, log, search};
 use peer_model::injected_bugs::Bug;
 
 /// The known bugs of the lease protocol, each with a scenario that detects it quickly.
@@ -23,16 +23,33 @@ pub const LEASE_BUGS: &[(Bug, &str)] = &[
     (Bug::SingleStepVoterSwap, "replacement"),
 ];
 
+/// The known bugs of the command log, each with a scenario whose search detects it.
+pub const LOG_BUGS: &[(Bug, &str)] = &[
+    (Bug::AppendIgnoresTerm, "log-failover"),
+    (Bug::PrepareIgnoresLog, "log-failover"),
+    (Bug::CommitsEarlierTerm, "log-conflicting-entries"),
+    (Bug::VoterChangeBeforeCommit, "log-growth-failover"),
+    (Bug::AppliesBeforeCommit, "log-failover"),
+    (Bug::NoReplyTable, "log-retry"),
+    (Bug::UnconfirmedBarrier, "log-failover"),
+];
+
 /// Returns true if only the model checker is expected to detect `bug`. These bugs need an order of
 /// events that random simulation is unlikely to produce.
 pub fn needs_model_checker(bug: Bug) -> bool {
-    LEASE_BUGS[4..].iter().any(|(other, _)| *other == bug)
+    let mut bugs = LEASE_BUGS[4..].iter().chain(LOG_BUGS);
+    bugs.any(|(other, _)| *other == bug)
 }
 
 /// Looks for a violation in the named scenario. Returns the invariant and the length of the trace.
 ///
-/// Tries the reduced bounds first, then the full bounds, then random walks.
+/// For the lease, it tries the reduced bounds first, then the full bounds, then random walks.
 pub fn find_violation(scenario: &str) -> Option<(&'static str, usize)> {
+    if let Some(scenario) = log::scenarios::named(scenario) {
+        let (invariant, trace) = log::search(scenario, SearchLimits::default()).violation?;
+        return Some((invariant, trace.len()));
+    }
+
     let searchable = quick()
         .into_iter()
         .chain(exhaustive())

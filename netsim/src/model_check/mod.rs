@@ -1,7 +1,11 @@
-//! Model checker for the lease protocol. It explores every order of events within given bounds.
+//! Model checker for the lease protocol and the command log.
 //!
-//! It runs the production `Lease` state machine without jitter. The environment guarantees only
-//! that a send happens after all earlier writes are durable:
+//! There are two models. The one in [`log`] checks the command log together with the lease, with
+//! arbitrary clocks. The one in this module checks the lease alone, with bounded clock drift.
+//!
+//! The lease's model explores every order of events within given bounds. It runs the production
+//! `Lease` state machine without jitter. The environment guarantees only that a send happens after
+//! all earlier writes are durable:
 //!
 //! - A sent message may arrive at any time, in any order, any number of times, or never.
 //! - A node may restart at any moment, including before a write becomes durable. A node that stays
@@ -21,18 +25,21 @@
 pub mod cli;
 pub mod injected_bugs;
 mod liveness;
+pub mod log;
 mod properties;
 pub mod random_walk;
 pub mod scenarios;
 mod state;
 mod transitions;
 
+use crate::rng::Rng;
 use peer_lease::{ReconfigTimeouts, Timing};
 use peer_model::node::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
 use stateright::{Checker, HasDiscoveries, Model};
 use std::fmt;
+use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -92,11 +99,7 @@ pub struct Scenario {
 pub struct LeaseModel {
     /// The scenario that is being explored.
     pub scenario: Scenario,
-    deadline: Option<Instant>,
-    /// True if the time limit ended the search early.
-    timed_out: AtomicBool,
-    /// True once the search has ended. Disables the time limit so that traces can be reconstructed.
-    finished: AtomicBool,
+    timer: SearchTimer,
 }
 
 impl LeaseModel {
@@ -104,6 +107,72 @@ impl LeaseModel {
     pub fn new(scenario: Scenario, time_limit: Option<Duration>) -> Self {
         Self {
             scenario,
+            timer: SearchTimer::new(time_limit),
+        }
+    }
+}
+
+impl ProtocolModel for LeaseModel {
+    fn name(&self) -> &'static str {
+        self.scenario.name
+    }
+
+    fn timer(&self) -> &SearchTimer {
+        &self.timer
+    }
+
+    fn format_trace(&self, path: Vec<(State, Option<Action>)>) -> Vec<String> {
+        transitions::format_trace(path)
+    }
+
+    fn pick_action(&self, actions: &[Action], rng: &mut Rng) -> Option<Action> {
+        random_walk::pick_lease_action(actions, rng)
+    }
+
+    fn has_new_leader(&self, before: &State, after: &State) -> bool {
+        before.leaders != after.leaders
+    }
+
+    fn is_live(&self, state: &State) -> bool {
+        liveness::elects_leader(self, state)
+    }
+}
+
+/// What searches and random walks need from a model, in addition to its transitions.
+trait ProtocolModel: Model<Action: Copy> {
+    /// The maximum number of transitions in a random walk.
+    const WALK_LENGTH: usize = 200;
+
+    /// Returns the name of the scenario.
+    fn name(&self) -> &'static str;
+
+    fn timer(&self) -> &SearchTimer;
+
+    /// Formats a path with one line per transition. Each state comes with the action that leads to
+    /// the next state.
+    fn format_trace(&self, path: Vec<(Self::State, Option<Self::Action>)>) -> Vec<String>;
+
+    /// Picks the next action of a random walk. `None` means that the walk should try again.
+    fn pick_action(&self, actions: &[Self::Action], rng: &mut Rng) -> Option<Self::Action>;
+
+    fn has_new_leader(&self, before: &Self::State, after: &Self::State) -> bool;
+
+    /// Returns true if a run without faults from `state` elects a leader.
+    fn is_live(&self, state: &Self::State) -> bool;
+}
+
+/// The time limit of one search.
+struct SearchTimer {
+    deadline: Option<Instant>,
+    /// True if the time limit ended the search early.
+    timed_out: AtomicBool,
+    /// True once the search has ended. Disables the time limit so that traces can be reconstructed.
+    finished: AtomicBool,
+}
+
+impl SearchTimer {
+    fn new(time_limit: Option<Duration>) -> Self {
+        Self {
             deadline: time_limit.map(|time_limit| Instant::now() + time_limit),
             timed_out: AtomicBool::new(false),
             finished: AtomicBool::new(false),
@@ -171,7 +240,7 @@ impl fmt::Display for Report {
         } = self;
 
         let coverage = if *exhaustive {
-            "exhaustive"
+            "exhaustive within the bounds"
         } else {
             "not exhaustive"
         };
@@ -198,9 +267,17 @@ impl fmt::Display for Report {
 
 /// Searches the scenario breadth first, so that the trace of a violation is as short as possible.
 pub fn search(scenario: Scenario, limits: SearchLimits) -> Report {
-    let name = scenario.name;
+    search_model(LeaseModel::new(scenario, limits.time_limit), limits)
+}
+
+fn search_model<M>(model: M, limits: SearchLimits) -> Report
+where
+    M: ProtocolModel + Send + Sync + 'static,
+    M::State: Clone + Hash + PartialEq + Send + Sync,
+    M::Action: PartialEq + Send + Sync,
+{
+    let name = model.name();
     let started_at = Instant::now();
-    let model = LeaseModel::new(scenario, limits.time_limit);
 
     let mut builder = model
         .checker()
@@ -212,8 +289,8 @@ pub fn search(scenario: Scenario, limits: SearchLimits) -> Report {
     let checker = builder.spawn_bfs().join();
 
     let model = checker.model();
-    model.finished.store(true, Ordering::Relaxed);
-    let timed_out = model.timed_out.load(Ordering::Relaxed);
+    model.timer().finished.store(true, Ordering::Relaxed);
+    let timed_out = model.timer().timed_out.load(Ordering::Relaxed);
 
     let mut discoveries = checker.discoveries();
     let mut unreached = Vec::new();
@@ -222,7 +299,7 @@ pub fn search(scenario: Scenario, limits: SearchLimits) -> Report {
         let is_invariant = property.expectation.discovery_is_failure();
         match discoveries.remove(property.name) {
             Some(path) if is_invariant && violation.is_none() => {
-                violation = Some((property.name, transitions::format_trace(path.into_vec())));
+                violation = Some((property.name, model.format_trace(path.into_vec())));
             }
             None if !is_invariant => unreached.push(property.name),
             _ => {}

@@ -4,16 +4,14 @@
 //! stateright has its own random walks, but in version 0.31 they panic when an action has no next
 //! state.
 
-use super::transitions::{Action, format_trace};
-use super::{LeaseModel, Scenario, State, liveness};
+use super::transitions::Action;
+use super::{LeaseModel, ProtocolModel, Scenario};
 use crate::rng::Rng;
-use stateright::{Expectation, Model};
+use stateright::Expectation;
 use std::fmt;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// The maximum number of transitions in a walk. A walk also ends when no action is possible.
-const MAX_WALK_LENGTH: usize = 200;
 /// How many random actions are tried in order to find an action that changes the state.
 const MAX_ACTION_ATTEMPTS: usize = 60;
 
@@ -49,7 +47,7 @@ impl fmt::Display for WalkReport {
         let secs = elapsed.as_secs_f64();
         write!(
             f,
-            "{scenario}: {walks} random walks, {steps} steps, {terms} terms, {secs:.1} s"
+            "{scenario}: {walks} random walks, {steps} steps, {terms} terms, {secs:.1} s, not exhaustive"
         )?;
 
         if let Some((seed, invariant, trace)) = violation {
@@ -73,11 +71,17 @@ pub fn run_walks(
     seeds: Range<u64>,
     time_limit: Option<Duration>,
 ) -> WalkReport {
-    let name = scenario.name;
-    let model = LeaseModel::new(scenario, None);
+    walk_model(&LeaseModel::new(scenario, None), seeds, time_limit)
+}
+
+pub(super) fn walk_model<M: ProtocolModel>(
+    model: &M,
+    seeds: Range<u64>,
+    time_limit: Option<Duration>,
+) -> WalkReport {
     let started_at = Instant::now();
     let mut report = WalkReport {
-        scenario: name,
+        scenario: model.name(),
         walks: 0,
         steps: 0,
         terms: 0,
@@ -91,7 +95,7 @@ pub fn run_walks(
         }
 
         report.walks += 1;
-        if let Some((invariant, trace)) = run_walk(&model, seed, &mut report) {
+        if let Some((invariant, trace)) = run_walk(model, seed, &mut report) {
             report.violation = Some((seed, invariant, trace));
             break;
         }
@@ -103,8 +107,8 @@ pub fn run_walks(
 
 /// Runs one walk, and adds its steps and terms to `report`. Returns the violated invariant and the
 /// trace, if there is a violation.
-fn run_walk(
-    model: &LeaseModel,
+fn run_walk<M: ProtocolModel>(
+    model: &M,
     seed: u64,
     report: &mut WalkReport,
 ) -> Option<(&'static str, Vec<String>)> {
@@ -113,13 +117,13 @@ fn run_walk(
     let mut state = model.init_states().pop()?;
     let mut path = Vec::new();
 
-    for _ in 0..MAX_WALK_LENGTH {
+    for _ in 0..M::WALK_LENGTH {
         let Some((action, next)) = random_transition(model, &state, &mut rng) else {
             break;
         };
 
         report.steps += 1;
-        if next.leaders != state.leaders {
+        if model.has_new_leader(&state, &next) {
             report.terms += 1;
         }
         path.push((state, Some(action)));
@@ -131,26 +135,30 @@ fn run_walk(
             .find(|invariant| !(invariant.condition)(model, &state));
         if let Some(invariant) = violated {
             path.push((state, None));
-            return Some((invariant.name, format_trace(path)));
+            return Some((invariant.name, model.format_trace(path)));
         }
     }
 
     // The liveness property checks only a sample of the states. Always check the last one.
-    if liveness::elects_leader(model, &state) {
+    if model.is_live(&state) {
         return None;
     }
 
     path.push((state, None));
-    Some((super::properties::LIVENESS, format_trace(path)))
+    Some((super::properties::LIVENESS, model.format_trace(path)))
 }
 
 /// Returns a random action that changes `state`, and the next state.
-fn random_transition(model: &LeaseModel, state: &State, rng: &mut Rng) -> Option<(Action, State)> {
+fn random_transition<M: ProtocolModel>(
+    model: &M,
+    state: &M::State,
+    rng: &mut Rng,
+) -> Option<(M::Action, M::State)> {
     let mut actions = Vec::new();
     model.actions(state, &mut actions);
 
     for _ in 0..MAX_ACTION_ATTEMPTS {
-        if let Some(action) = pick_action(&actions, rng)
+        if let Some(action) = model.pick_action(&actions, rng)
             && let Some(next) = model.next_state(state, action)
         {
             return Some((action, next));
@@ -184,7 +192,7 @@ impl ActionKind {
 
 /// Picks the kind of action first and then an action of that kind. Otherwise deliveries, which are
 /// by far the most numerous, would dominate.
-fn pick_action(actions: &[Action], rng: &mut Rng) -> Option<Action> {
+pub(super) fn pick_lease_action(actions: &[Action], rng: &mut Rng) -> Option<Action> {
     let kind = match rng.below(40) {
         0..3 => ActionKind::Tick,
         3..6 => ActionKind::Wake,

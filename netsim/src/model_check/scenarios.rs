@@ -5,7 +5,7 @@ use super::{Bounds, STEP, Scenario};
 use peer_lease::{ReconfigTimeouts, Timing};
 use peer_model::node::Liveness::{self, Alive, Down};
 use peer_model::record::Term;
-use peer_model::voter_set::{VoterSet, VoterSetId};
+use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
 use std::time::Duration;
 
 /// Returns the shortest durations that are safe in the model.
@@ -30,9 +30,9 @@ fn immediate_reconfig() -> ReconfigTimeouts {
     }
 }
 
-fn initial_voter_set(voters: impl IntoIterator<Item = usize>) -> VoterSet {
+pub(super) fn initial_voter_set(voters: impl IntoIterator<Item = usize>) -> VoterSet {
     let id = VoterSetId {
-        epoch: 0,
+        epoch: Epoch::FIRST,
         term: Term::ZERO,
         version: 0,
     };
@@ -53,7 +53,7 @@ fn all_others_down(nodes: usize) -> Vec<Vec<Liveness>> {
 }
 
 /// Returns views in which all nodes are alive, except for the given (observer, target) pairs.
-fn views_with_down(nodes: usize, down: &[(usize, usize)]) -> Vec<Vec<Liveness>> {
+pub(super) fn views_with_down(nodes: usize, down: &[(usize, usize)]) -> Vec<Vec<Liveness>> {
     let mut views = vec![vec![Alive; nodes]; nodes];
     for &(observer, target) in down {
         views[observer][target] = Down;

@@ -63,17 +63,19 @@ impl NodeState {
             lease.forbid_changes();
         }
 
-        let mut members: BTreeMap<NodeId, Liveness> = scenario.views[node]
+        let members: BTreeMap<NodeId, Liveness> = scenario.views[node]
             .iter()
             .enumerate()
             .map(|(other, liveness)| (node_id(other), *liveness))
             .collect();
         lease.set_members(&members, now);
 
-        // The lease treats a member that disappears from the list as removed.
         if scenario.down_nodes_are_removed {
-            members.retain(|_, liveness| *liveness != Liveness::Down);
-            lease.set_members(&members, now);
+            for (other, liveness) in members {
+                if liveness == Liveness::Down {
+                    lease.forget_voter(other, now);
+                }
+            }
         }
 
         // This call comes last, so that the first election is scheduled with the membership view.
@@ -112,6 +114,8 @@ impl NodeState {
             voter_set,
             round_used,
             promise_floor,
+            // All logs are empty in this model.
+            log_floor: _,
             restored,
         } = &self.disk;
         (promised, voter_set.id, round_used, promise_floor, restored).hash(&mut hasher);
@@ -182,9 +186,12 @@ impl fmt::Display for Envelope {
     }
 }
 
-fn format_message(message: &LeaseMessage) -> String {
+/// Formats a message for a trace.
+pub fn format_message(message: &LeaseMessage) -> String {
     match message {
-        LeaseMessage::Prepare { ballot, voter_set } => {
+        LeaseMessage::Prepare {
+            ballot, voter_set, ..
+        } => {
             format!(
                 "prepare {} under {}",
                 format_term(*ballot),
@@ -205,6 +212,9 @@ fn format_message(message: &LeaseMessage) -> String {
                 None => String::new(),
             };
             format!("rejected: promised {}{grant}", format_term(*promised))
+        }
+        LeaseMessage::LogBehind { required, .. } => {
+            format!("rejected: log must reach entry {}", required.index)
         }
         LeaseMessage::Propose {
             ballot,
@@ -244,7 +254,8 @@ pub fn format_term(ballot: Term) -> String {
     }
 }
 
-fn format_voter_set(voter_set: &VoterSet) -> String {
+/// Formats a voter set for a trace, with its term and version.
+pub fn format_voter_set(voter_set: &VoterSet) -> String {
     let voters: Vec<String> = voter_set
         .voters
         .iter()
@@ -367,7 +378,9 @@ impl State {
             LeaseMessage::RecoveryResponse { nonce, .. } => lease.recovery_nonce() != Some(*nonce),
             // The model never sends these. They are compact forms of `Propose` and `Accepted`.
             LeaseMessage::Renew { .. } | LeaseMessage::Renewed { .. } => false,
-            LeaseMessage::Rejected { .. } | LeaseMessage::Release { .. } => false,
+            LeaseMessage::Rejected { .. }
+            | LeaseMessage::LogBehind { .. }
+            | LeaseMessage::Release { .. } => false,
         }
     }
 

@@ -57,7 +57,7 @@ impl Model for LeaseModel {
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         // States after a violation are not worth exploring.
-        if state.violation.is_some() || self.is_timed_out() {
+        if state.violation.is_some() || self.timer.is_timed_out() {
             return;
         }
 
@@ -314,7 +314,7 @@ impl LeaseModel {
         }
     }
 
-    /// Returns messages that stand in for the store, which may replicate a voter set that `leader`
+    /// Returns messages that stand in for the command log, which may bring a voter set that `leader`
     /// has committed to any node at any time.
     fn replicate_voter_set(&self, leader: usize, voter_set: &VoterSet) -> Vec<Envelope> {
         if !self.scenario.allow_reconfig {
