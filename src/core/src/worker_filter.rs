@@ -25,12 +25,16 @@
 //! `peer-membership` filters gossip itself, because only that crate can decode it.
 
 use crate::cluster::ClusterState;
+use crate::entries::Command;
+use crate::io::Request;
 use crate::routing::Deregistrations;
+use peer_model::command_log::LogMessage;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::NodeDescription;
 use peer_model::record::{Hlc, Key, Record, Term, Value};
 use peer_model::time::Now;
+use peer_model::wire::codec;
 use peer_model::wire::message::{Message, VersionVector};
 use peer_store::Store;
 use std::collections::BTreeSet;
@@ -45,6 +49,8 @@ const MAX_NAME_BYTES: usize = 253;
 /// How far a worker may advance the hybrid clocks of other nodes. Their own records then stay well
 /// within [`limits::MAX_CLOCK_DRIFT`].
 const MAX_CLOCK_LEAD: Duration = Duration::from_secs(limits::MAX_CLOCK_DRIFT.as_secs() / 2);
+/// The maximum size of a worker's command, which is mostly the name of its client.
+const MAX_COMMAND_BYTES: usize = 4 * 1024;
 /// The maximum number of one worker's open requests for route confirmations.
 const MAX_ROUTE_REQUESTS: usize = 256;
 
@@ -129,8 +135,9 @@ pub fn admit(
             true
         }
 
-        // The log believes nothing that a worker sends, and the leader accepts only its request to
-        // leave.
+        // Even a refusal takes an entry, so any other command would let a worker fill the log.
+        Message::Log(LogMessage::Submit { command, .. }) => is_request_to_leave(command),
+        // The log believes nothing that a worker reports.
         Message::Log(_) => true,
 
         _ => false,
@@ -140,6 +147,12 @@ pub fn admit(
         message: is_allowed.then_some(message),
         refused_records,
     }
+}
+
+/// Returns true if an encoded command is the sender's request to leave the cluster.
+fn is_request_to_leave(bytes: &[u8]) -> bool {
+    codec::decode::<Command>(bytes, MAX_COMMAND_BYTES)
+        .is_ok_and(|command| command.request == Request::Leave)
 }
 
 /// Lowers a worker's acknowledgements of other authors' logs to what this node has seen itself.
