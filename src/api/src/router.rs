@@ -4,7 +4,7 @@ use super::containers::{self, Dispatched};
 use super::handlers::image;
 use super::handlers::{
     audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
-    peer, rebalance, service, standalone, swarm, system, task, token, volume,
+    peer, queue, rebalance, service, standalone, swarm, system, task, token, volume,
 };
 use super::passthrough::{EngineProxy, without_engine};
 use super::request::{self, ParsedRequest};
@@ -243,6 +243,8 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("GET", ["peer", "settings"]) => rebalance::settings(api).await,
         ("POST", ["peer", "settings"]) => rebalance::update_settings(api, call).await,
         ("GET", ["peer", "audit"]) => audit::list(api, call).await,
+        ("GET", ["peer", "queue"]) => queue::list(api).await,
+        ("DELETE", ["peer", "queue", id]) => queue::remove(api, id).await,
         ("POST", ["peer", "backup"]) => backup::create(api, call).await,
         ("POST", ["peer", "recover"]) => peer::recover(api).await,
         ("POST", ["peer", "stop"]) => peer::stop(api).await,

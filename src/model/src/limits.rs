@@ -137,6 +137,12 @@ pub const MAX_REPLY_BYTES: usize = 16 * 1024;
 /// Number of entries of the command log for which the replies are kept, so that a repeated command
 /// gets its first reply.
 pub const REPLY_WINDOW: u64 = 4_096;
+/// Maximum number of requests in one node's queue, including those that have an outcome.
+pub const MAX_QUEUED_REQUESTS: usize = 64;
+/// Maximum total size of the queued requests that have no outcome yet.
+pub const MAX_QUEUE_BYTES: usize = 8 * 1024 * 1024;
+/// How long a queued request waits for a quorum.
+pub const QUEUE_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// How long a write waits for the local disk. An fsync can take seconds while the engine is writing
 /// a large image.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(10);

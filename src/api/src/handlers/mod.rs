@@ -14,6 +14,7 @@ pub mod network;
 pub mod node;
 pub mod object;
 pub mod peer;
+pub mod queue;
 pub mod rebalance;
 pub mod service;
 pub mod standalone;

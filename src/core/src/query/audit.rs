@@ -4,6 +4,7 @@ use super::Query;
 use super::view::LogStatus;
 use crate::entries;
 use crate::io::{Reply, RequestError};
+use peer_api_types::QueuedRequest;
 use peer_model::audit::AuditEntry;
 use peer_model::backup::Backup;
 use peer_model::ids::CommandId;
@@ -20,6 +21,11 @@ impl Query<'_> {
     /// Returns the reply to a command, if this node has applied it recently.
     pub fn command_reply(&self, command: CommandId) -> Option<Reply> {
         entries::decode_reply(self.cluster.log.reply(command)?, &self.cluster.keys)
+    }
+
+    /// Returns the requests in this node's queue and their outcomes, oldest first.
+    pub fn queued_requests(&self) -> Vec<QueuedRequest> {
+        self.queue.list(self.cluster)
     }
 
     /// Returns the state of this node's command log.

@@ -25,6 +25,7 @@ use crate::cluster::sealing;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events::ChangeTracker;
 use crate::outbox::Outbox;
+use crate::requests::queue::RequestQueue;
 use crate::routing::Routes;
 use peer_executor::Executor;
 use peer_model::ids::ID_TEXT_LEN;
@@ -41,6 +42,7 @@ pub struct Query<'a> {
     pub(crate) executor: &'a Executor,
     pub(crate) disk_space: Option<peer_model::disk::DiskSpace>,
     pub(crate) outbox: &'a Outbox,
+    pub(crate) queue: &'a RequestQueue,
     pub(crate) changes: &'a ChangeTracker,
     /// The time of the core's latest event.
     pub(crate) now: Now,

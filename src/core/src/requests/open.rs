@@ -3,7 +3,7 @@
 //! A request that changes the cluster passes three stages:
 //!
 //! 1. A *barrier* shows that there is a leader with a quorum. If it fails, the request was never
-//!    sent, so the refusal is certain.
+//!    sent, so the refusal is certain. If the client permits it, the request is queued instead.
 //! 2. The log forwards the request as a *command*, and repeats it until a leader has decided it.
 //!    Without a decision in time, the outcome is unknown.
 //! 3. This node has applied the decision. If the cluster has a single voter, the reply also waits
@@ -12,6 +12,7 @@
 //! Invariant: once a command may have been sent, the reply is the leader's or "outcome unknown".
 
 use super::Description;
+use super::queue::{self, RequestQueue};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::{self, Command};
 use crate::io::{
@@ -42,6 +43,8 @@ pub struct OpenRequests {
     requests: BTreeMap<RequestId, OpenRequest>,
     /// When a barrier last passed.
     barrier_passed_at: Option<MonoTime>,
+    /// The requests that wait for a quorum. Their clients already have a reply.
+    pub queue: RequestQueue,
 }
 
 struct OpenRequest {
@@ -67,7 +70,12 @@ enum Stage {
         persist: PersistId,
     },
     /// Waits for this node's disk. The request changes no ordered record.
-    Local { persist: PersistId },
+    Local {
+        persist: PersistId,
+        warnings: Vec<Warning>,
+    },
+    /// Waits until the queue has the request on disk.
+    Queueing { persist: PersistId, ticket: Ticket },
     /// A forced recovery fetches the logs of the reachable nodes.
     CollectingLogs(Recovery),
     /// A forced recovery waits for this node's election.
@@ -78,6 +86,8 @@ enum Stage {
 enum AfterBarrier {
     Reply,
     Submit(Submission),
+    /// The item is queued if the barrier fails.
+    SubmitOrQueue(Submission, Box<queue::Item>),
     /// A forced recovery starts only if the barrier fails.
     Recover(Recovery),
 }
@@ -186,6 +196,51 @@ impl OpenRequests {
         }
     }
 
+    /// Starts a command that is queued as `item` if there is no quorum.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command must wait behind earlier ones, and the queue refuses it.
+    pub fn start_queueable(
+        &mut self,
+        id: RequestId,
+        submission: Submission,
+        item: queue::Item,
+        cluster: &mut ClusterState,
+        outbox: &mut Outbox,
+        now: MonoTime,
+    ) -> Result<(), RequestError> {
+        // The command must not overtake the earlier ones if the quorum returns just now.
+        if self.queue.has_open_requests() {
+            let command = self.queue.add(item, outbox)?;
+            self.confirm_queued(id, command, cluster, outbox, now);
+            return Ok(());
+        }
+
+        let next = AfterBarrier::SubmitOrQueue(submission, Box::new(item));
+        self.await_barrier(id, next, COMMIT_TIMEOUT, cluster, now);
+        Ok(())
+    }
+
+    /// Replies that `command` is queued, once the queue is on disk.
+    pub fn confirm_queued(
+        &mut self,
+        id: RequestId,
+        command: CommandId,
+        cluster: &ClusterState,
+        outbox: &Outbox,
+        now: MonoTime,
+    ) {
+        let stage = Stage::Queueing {
+            persist: outbox.last_persist(),
+            ticket: Ticket {
+                command,
+                since: Some(cluster.log.applied().index),
+            },
+        };
+        self.enter(id, stage, now + DISK_TIMEOUT);
+    }
+
     /// Starts a forced recovery, unless a barrier shows that the cluster has a quorum.
     pub fn start_recovery(
         &mut self,
@@ -199,8 +254,14 @@ impl OpenRequests {
     }
 
     /// Replies to a request once the write `persist` is durable on this node.
-    pub fn start_local(&mut self, id: RequestId, persist: PersistId, now: MonoTime) {
-        self.enter(id, Stage::Local { persist }, now + DISK_TIMEOUT);
+    pub fn start_local(
+        &mut self,
+        id: RequestId,
+        persist: PersistId,
+        warnings: Vec<Warning>,
+        now: MonoTime,
+    ) {
+        self.enter(id, Stage::Local { persist, warnings }, now + DISK_TIMEOUT);
     }
 
     fn enter(&mut self, id: RequestId, stage: Stage, deadline: MonoTime) {
@@ -270,7 +331,9 @@ impl OpenRequests {
 
         match next {
             AfterBarrier::Reply => reply(id, Ok(empty_receipt(cluster, Vec::new())), outbox),
-            AfterBarrier::Submit(submission) => self.submit(id, submission, cluster, now),
+            AfterBarrier::Submit(submission) | AfterBarrier::SubmitOrQueue(submission, _) => {
+                self.submit(id, submission, cluster, now)
+            }
             AfterBarrier::Recover(_) => {
                 let text = "the cluster has a quorum and accepts changes: nothing was changed";
                 let warnings = vec![Warning::new(WarningCode::NothingToRecover, text)];
@@ -353,7 +416,7 @@ impl OpenRequests {
         request: OpenRequest,
         cluster: &mut ClusterState,
         routes: &Routes,
-        outbox: &Outbox,
+        outbox: &mut Outbox,
         now: Now,
     ) -> Option<Reply> {
         cluster.log.cancel(id.0);
@@ -383,12 +446,19 @@ impl OpenRequests {
                 }
                 Ok(receipt)
             }
-            Stage::Local { persist } if outbox.is_durable(persist) => {
-                Ok(empty_receipt(cluster, Vec::new()))
+            Stage::Local { persist, warnings } if outbox.is_durable(persist) => {
+                Ok(empty_receipt(cluster, warnings))
             }
             Stage::Local { .. } => Err(RequestError::DiskFailing {
                 reason: outbox.disk_error().unwrap_or("timed out").to_owned(),
             }),
+            Stage::Queueing { persist, ticket } if outbox.is_durable(persist) => {
+                Err(RequestError::Queued {
+                    command: ticket.command,
+                })
+            }
+            // The request stays in the queue, but a crash would lose it.
+            Stage::Queueing { ticket, .. } => Err(RequestError::OutcomeUnknown { ticket }),
             Stage::CollectingLogs(recovery) => {
                 self.force_recovery(id, recovery, cluster, now);
                 return None;
@@ -412,7 +482,7 @@ impl OpenRequests {
         id: RequestId,
         next: AfterBarrier,
         cluster: &mut ClusterState,
-        outbox: &Outbox,
+        outbox: &mut Outbox,
         now: MonoTime,
     ) -> Option<Reply> {
         match next {
@@ -420,7 +490,16 @@ impl OpenRequests {
             AfterBarrier::Submit(Submission { ticket, .. }) if ticket.since.is_some() => {
                 Some(Err(RequestError::OutcomeUnknown { ticket }))
             }
-            AfterBarrier::Reply | AfterBarrier::Submit(_) => {
+            AfterBarrier::SubmitOrQueue(_, item) if outbox.disk_error().is_none() => {
+                match self.queue.add(*item, outbox) {
+                    Ok(command) => {
+                        self.confirm_queued(id, command, cluster, outbox, now);
+                        None
+                    }
+                    Err(error) => Some(Err(error.into())),
+                }
+            }
+            AfterBarrier::Reply | AfterBarrier::Submit(_) | AfterBarrier::SubmitOrQueue(..) => {
                 Some(Err(barrier_error(cluster, outbox)))
             }
             AfterBarrier::Recover(recovery) => {
@@ -491,7 +570,9 @@ impl Stage {
             Stage::Applied { index, persist, .. } => {
                 !lacks_second_copy(*index, *persist, cluster, outbox)
             }
-            Stage::Local { persist } => outbox.is_durable(*persist),
+            Stage::Local { persist, .. } | Stage::Queueing { persist, .. } => {
+                outbox.is_durable(*persist)
+            }
             Stage::CollectingLogs(_) => !cluster.log.is_collecting(),
             Stage::Electing(_) => cluster.log.is_leading(),
         }

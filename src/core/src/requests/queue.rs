@@ -1,0 +1,557 @@
+//! The queue of requests that wait on this node for a quorum.
+//!
+//! A client can permit that its request is stored instead of being refused. Nothing else sees a
+//! queued request. When a barrier passes, this node sends the oldest one as an ordinary command,
+//! with its original id and version, and then keeps the outcome.
+//!
+//! # Invariants
+//!
+//! - A request is sealed under the cluster key, and is on disk before the client's reply.
+//! - Before a request is first sent, the disk records that, with the index from which the log may
+//!   contain it. A restart therefore cannot apply it twice, or report it as expired.
+//! - At most one request is sent and undecided, so requests take effect in order.
+
+use super::describe::{self, printable};
+use crate::cluster::ClusterState;
+use crate::disk;
+use crate::entries::{self, Command};
+use crate::io::{PersistId, QueueError, Reply, Request, RequestError, Warning, WarningCode};
+use crate::outbox::Outbox;
+use peer_api_types::{QueueState, QueuedRequest};
+use peer_log::Outcome;
+use peer_model::ids::{CommandId, ObjectId, ServiceId};
+use peer_model::limits::{
+    MAX_ERROR_CHARS, MAX_MESSAGE_BYTES, MAX_QUEUE_BYTES, MAX_QUEUED_REQUESTS, QUEUE_LIFETIME,
+};
+use peer_model::object::{ObjectKind, parse_object_meta};
+use peer_model::record::Key;
+use peer_model::sealed::Sealed;
+use peer_model::spec;
+use peer_model::time::{Now, WallTime};
+use peer_model::wire::codec;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The queue's token in the log. Drivers count their request ids up from zero.
+pub const TOKEN: u64 = u64::MAX;
+/// An item's disk key is this prefix and its number.
+const DISK_PREFIX: &[u8] = b"queue/";
+/// How long after its arrival the outcome of a request is kept.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// The queued requests of this node, and the outcomes of earlier ones.
+#[derive(Default)]
+pub struct RequestQueue {
+    /// The items by their number, which increases in the order of arrival.
+    items: BTreeMap<u64, Item>,
+    replay: Replay,
+}
+
+/// The progress of sending the oldest open request.
+#[derive(Default, Clone, Copy)]
+enum Replay {
+    #[default]
+    Idle,
+    /// Waits for a leader with a quorum.
+    Barrier,
+    /// Waits until the disk records that the item `number` is sent.
+    Saving { number: u64, persist: PersistId },
+    /// Waits for the leader's decision of the item `number`.
+    Submitted { number: u64 },
+}
+
+/// One request, as it is stored on disk.
+#[derive(Serialize, Deserialize)]
+pub struct Item {
+    command: CommandId,
+    queued_at: WallTime,
+    client: String,
+    action: String,
+    subject: Subject,
+    state: State,
+}
+
+/// The objects that a request changes.
+#[derive(Serialize, Deserialize)]
+struct Subject {
+    /// The name that the list shows.
+    name: String,
+    keys: BTreeSet<Key>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum State {
+    /// The request has never been sent. `request` is the encoded [`Command`].
+    Waiting {
+        request: Sealed,
+    },
+    /// The request may have been sent. No entry up to the index `since` decides it.
+    Sent {
+        request: Sealed,
+        since: u64,
+    },
+    Applied,
+    /// The error's text is sealed, because it may quote a service's environment.
+    Refused {
+        reason: Option<Sealed>,
+    },
+    Expired,
+    Unknown,
+}
+
+impl Item {
+    /// Seals a command for the queue.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this kind of request cannot be queued, or if it names no valid object.
+    pub fn new(
+        command: &Command,
+        id: CommandId,
+        cluster: &mut ClusterState,
+        now: WallTime,
+    ) -> Result<Self, RequestError> {
+        let subject = Subject::of(&command.request, cluster)?;
+        let request = cluster.keys.seal(&context(id), &codec::encode(command))?;
+        let client = command.actor.as_ref().map(|actor| printable(&actor.client));
+
+        Ok(Self {
+            command: id,
+            queued_at: now,
+            client: client.unwrap_or_default(),
+            action: describe::action(&command.request, cluster).unwrap_or_default(),
+            subject,
+            state: State::Waiting { request },
+        })
+    }
+
+    /// Returns the sealed request while it has no outcome.
+    fn open_request(&self) -> Option<&Sealed> {
+        match &self.state {
+            State::Waiting { request } | State::Sent { request, .. } => Some(request),
+            _ => None,
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.open_request().is_some()
+    }
+
+    fn size(&self) -> usize {
+        self.open_request().map_or(0, |request| request.0.len())
+    }
+
+    /// Returns the state that follows from the log's replies or from the time, if it is a new one.
+    fn next_state(&self, cluster: &mut ClusterState, now: WallTime) -> Option<State> {
+        let is_undecided = self.is_open() || matches!(self.state, State::Unknown);
+        if !is_undecided {
+            return None;
+        }
+
+        // The decision can arrive after this node has stopped waiting for it, or has restarted.
+        let stored = cluster.log.reply(self.command);
+        if let Some(reply) = stored.and_then(|bytes| entries::decode_reply(bytes, &cluster.keys)) {
+            return Some(State::decided(self.command, reply, cluster));
+        }
+
+        match self.state {
+            _ if now.since(self.queued_at) < QUEUE_LIFETIME => None,
+            State::Waiting { .. } => Some(State::Expired),
+            State::Sent { .. } => Some(State::Unknown),
+            _ => None,
+        }
+    }
+
+    fn view(&self, cluster: &ClusterState) -> QueuedRequest {
+        let state = match self.state {
+            State::Waiting { .. } => QueueState::Waiting,
+            State::Sent { .. } => QueueState::Sent,
+            State::Applied => QueueState::Applied,
+            State::Refused { .. } => QueueState::Refused,
+            State::Expired => QueueState::Expired,
+            State::Unknown => QueueState::Unknown,
+        };
+        let reason = match &self.state {
+            State::Refused { reason } => reason.as_ref(),
+            _ => None,
+        };
+        let error = reason
+            .and_then(|text| {
+                cluster
+                    .keys
+                    .keyring()
+                    .open(&context(self.command), text)
+                    .ok()
+            })
+            .and_then(|text| String::from_utf8(text).ok());
+
+        QueuedRequest {
+            id: self.command.to_string(),
+            created_at: self.queued_at.rfc3339(),
+            client: self.client.clone(),
+            action: self.action.clone(),
+            object: self.subject.name.clone(),
+            state,
+            error,
+        }
+    }
+}
+
+impl State {
+    fn decided(command: CommandId, reply: Reply, cluster: &mut ClusterState) -> Self {
+        let Err(error) = reply else {
+            return Self::Applied;
+        };
+
+        let text: String = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
+        Self::Refused {
+            reason: cluster.keys.seal(&context(command), text.as_bytes()).ok(),
+        }
+    }
+}
+
+impl Subject {
+    /// Returns the subject of a request. Fails if the request cannot be queued.
+    ///
+    /// A change of nodes, tokens or keys decides which machines and clients are trusted. An
+    /// operator must know when that takes effect.
+    fn of(request: &Request, cluster: &ClusterState) -> Result<Self, RequestError> {
+        match request {
+            Request::CreateService { spec_json, .. } => {
+                let name = spec::parse(spec_json)?.name;
+                let id = ServiceId::from_name(cluster.id, &name);
+                Ok(Self::new(&name, Key::Service(id)))
+            }
+            Request::UpdateService { id, .. }
+            | Request::RollbackService { id, .. }
+            | Request::RemoveService { id } => {
+                let service = cluster.store.service(*id);
+                let name = service.map_or_else(|| id.to_string(), |service| service.name.clone());
+                Ok(Self::new(&name, Key::Service(*id)))
+            }
+            Request::CreateObject {
+                kind, spec_json, ..
+            } => Self::of_new_object(*kind, spec_json, cluster),
+            Request::RotateObject {
+                kind,
+                old,
+                spec_json,
+                ..
+            } => {
+                let mut subject = Self::of_new_object(*kind, spec_json, cluster)?;
+                let replaced = old.iter().map(|id| Key::Object(*kind, *id));
+                subject.keys.extend(replaced);
+                Ok(subject)
+            }
+            Request::UpdateObject { kind, id, .. } | Request::RemoveObject { kind, id } => {
+                let object = cluster.store.object(*kind, *id);
+                let name = object.map_or_else(|| id.to_string(), |object| object.name.clone());
+                Ok(Self::new(&name, Key::Object(*kind, *id)))
+            }
+            _ => Err(QueueError::NotQueueable.into()),
+        }
+    }
+
+    fn of_new_object(
+        kind: ObjectKind,
+        spec_json: &str,
+        cluster: &ClusterState,
+    ) -> Result<Self, RequestError> {
+        let name = parse_object_meta(spec_json)?.name;
+        let id = ObjectId::from_name(cluster.id, kind, &name);
+        Ok(Self::new(&name, Key::Object(kind, id)))
+    }
+
+    fn new(name: &str, key: Key) -> Self {
+        Self {
+            name: printable(name),
+            keys: BTreeSet::from([key]),
+        }
+    }
+}
+
+impl RequestQueue {
+    /// Reads the queue from the disk's contents.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an item cannot be decoded.
+    pub fn load(durable: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, codec::CodecError> {
+        let mut queue = Self::default();
+        for (key, value) in durable {
+            if let Some(suffix) = key.strip_prefix(DISK_PREFIX)
+                && let Ok(number) = suffix.try_into()
+            {
+                let item = codec::decode(value, MAX_MESSAGE_BYTES)?;
+                queue.items.insert(u64::from_be_bytes(number), item);
+            }
+        }
+
+        Ok(queue)
+    }
+
+    /// Returns all requests, oldest first.
+    pub fn list(&self, cluster: &ClusterState) -> Vec<QueuedRequest> {
+        self.items.values().map(|item| item.view(cluster)).collect()
+    }
+
+    /// Returns true if a request has no outcome yet.
+    pub fn has_open_requests(&self) -> bool {
+        self.open_items().next().is_some()
+    }
+
+    /// Returns true if the command is in the queue and has no outcome yet.
+    pub fn is_open(&self, command: CommandId) -> bool {
+        self.open_items().any(|item| item.command == command)
+    }
+
+    fn open_items(&self) -> impl Iterator<Item = &Item> {
+        self.items.values().filter(|item| item.is_open())
+    }
+
+    fn number_of(&self, command: CommandId) -> Option<u64> {
+        let mut items = self.items.iter();
+        items.find_map(|(number, item)| (item.command == command).then_some(*number))
+    }
+
+    /// Adds a request and issues its disk write. Returns the request's id.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the queue is full, or has an open request for one of the same objects.
+    pub fn add(&mut self, item: Item, outbox: &mut Outbox) -> Result<CommandId, QueueError> {
+        let command = item.command;
+        if self.is_open(command) {
+            return Ok(command);
+        }
+        self.check_room_for(&item)?;
+
+        // An outcome makes room: that of an earlier attempt with this id, or else the oldest.
+        if let Some(number) = self.number_of(command) {
+            self.delete(number, outbox);
+        }
+        if self.items.len() >= MAX_QUEUED_REQUESTS
+            && let Some((&number, _)) = self.items.iter().find(|(_, item)| !item.is_open())
+        {
+            self.delete(number, outbox);
+        }
+
+        let number = self.items.last_key_value().map_or(0, |(last, _)| last + 1);
+        outbox.persist(vec![disk::put(&disk_key(number), &item)]);
+        self.items.insert(number, item);
+        Ok(command)
+    }
+
+    fn check_room_for(&self, new: &Item) -> Result<(), QueueError> {
+        // The client has based the second request on a state without the first one.
+        let same_object = self
+            .open_items()
+            .find(|item| !item.subject.keys.is_disjoint(&new.subject.keys));
+        if let Some(earlier) = same_object {
+            return Err(QueueError::ObjectQueued {
+                name: earlier.subject.name.clone(),
+                command: earlier.command,
+            });
+        }
+
+        let bytes = self.open_items().map(Item::size).sum::<usize>() + new.size();
+        if self.open_items().count() >= MAX_QUEUED_REQUESTS || bytes > MAX_QUEUE_BYTES {
+            return Err(QueueError::Full);
+        }
+
+        Ok(())
+    }
+
+    /// Cancels a waiting request or deletes an outcome, and issues the disk write. Returns a
+    /// warning if the removal does not mean that the request had no effect.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no such request, or if it was sent and has no outcome yet.
+    pub fn remove(
+        &mut self,
+        command: CommandId,
+        outbox: &mut Outbox,
+    ) -> Result<Option<Warning>, QueueError> {
+        let Some(number) = self.number_of(command) else {
+            return Err(QueueError::NotFound(command));
+        };
+
+        let text = match self.items.get(&number).map(|item| &item.state) {
+            Some(State::Sent { .. }) => return Err(QueueError::AlreadySent(command)),
+            Some(State::Applied) => Some("was already applied, and stays in effect"),
+            Some(State::Unknown) => Some("was sent and may have taken effect: check `peer audit`"),
+            _ => None,
+        };
+
+        self.delete(number, outbox);
+        Ok(
+            text.map(|text| {
+                Warning::new(WarningCode::General, format!("request {command} {text}"))
+            }),
+        )
+    }
+
+    fn delete(&mut self, number: u64, outbox: &mut Outbox) {
+        self.items.remove(&number);
+        outbox.persist(vec![(disk_key(number), None)]);
+    }
+
+    fn set_state(&mut self, number: u64, state: State, outbox: &mut Outbox) {
+        if let Some(item) = self.items.get_mut(&number) {
+            item.state = state;
+            outbox.persist(vec![disk::put(&disk_key(number), item)]);
+        }
+    }
+
+    /// Records outcomes and continues the replay. Returns true if it made progress.
+    ///
+    /// The queue needs no timer: the core's periodic work runs this often enough for the expiry.
+    pub fn step(&mut self, cluster: &mut ClusterState, outbox: &mut Outbox, now: Now) -> bool {
+        let has_changed = self.update_states(cluster, outbox, now.wall);
+
+        match self.replay {
+            Replay::Idle if self.has_open_requests() => {
+                cluster.log.barrier(TOKEN, now.mono);
+                self.replay = Replay::Barrier;
+            }
+            _ if self.is_replay_obsolete() => {
+                cluster.log.cancel(TOKEN);
+                self.replay = Replay::Idle;
+            }
+            Replay::Saving { number, persist } if outbox.is_durable(persist) => {
+                self.submit(number, cluster, outbox, now);
+            }
+            _ => return has_changed,
+        }
+        true
+    }
+
+    /// Returns true if the replay waits for a request that has ended in another way.
+    fn is_replay_obsolete(&self) -> bool {
+        match self.replay {
+            Replay::Idle => false,
+            Replay::Barrier => !self.has_open_requests(),
+            Replay::Saving { number, .. } | Replay::Submitted { number } => {
+                !self.items.get(&number).is_some_and(Item::is_open)
+            }
+        }
+    }
+
+    /// Ends the requests that are decided or too old, and deletes old outcomes. Returns true if
+    /// there were any.
+    fn update_states(
+        &mut self,
+        cluster: &mut ClusterState,
+        outbox: &mut Outbox,
+        now: WallTime,
+    ) -> bool {
+        let mut ended = Vec::new();
+        let mut outdated = Vec::new();
+        for (number, item) in &self.items {
+            if let Some(state) = item.next_state(cluster, now) {
+                ended.push((*number, state));
+            } else if now.since(item.queued_at) >= RETENTION {
+                outdated.push(*number);
+            }
+        }
+        let has_changed = !ended.is_empty() || !outdated.is_empty();
+
+        for (number, state) in ended {
+            self.set_state(number, state, outbox);
+        }
+        for number in outdated {
+            self.delete(number, outbox);
+        }
+        has_changed
+    }
+
+    /// Marks the oldest open request as sent, because the cluster has a quorum.
+    pub fn handle_barrier_passed(
+        &mut self,
+        cluster: &mut ClusterState,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        if !matches!(self.replay, Replay::Barrier) {
+            return;
+        }
+
+        // The machine may have been suspended until a moment ago.
+        self.update_states(cluster, outbox, now.wall);
+        let Some((&number, item)) = self.items.iter().find(|(_, item)| item.is_open()) else {
+            self.replay = Replay::Idle;
+            return;
+        };
+
+        // A request that was sent before a restart keeps its index.
+        if let State::Waiting { request } = &item.state {
+            let state = State::Sent {
+                request: request.clone(),
+                since: cluster.log.applied().index,
+            };
+            self.set_state(number, state, outbox);
+        }
+        self.replay = Replay::Saving {
+            number,
+            persist: outbox.last_persist(),
+        };
+    }
+
+    fn submit(&mut self, number: u64, cluster: &mut ClusterState, outbox: &mut Outbox, now: Now) {
+        self.replay = Replay::Idle;
+        let Some(Item {
+            command,
+            state: State::Sent { request, since },
+            ..
+        }) = self.items.get(&number)
+        else {
+            return;
+        };
+
+        match cluster.keys.keyring().open(&context(*command), request) {
+            Ok(bytes) => {
+                cluster.log.submit(TOKEN, *command, *since, bytes, now.mono);
+                self.replay = Replay::Submitted { number };
+            }
+            // This node was demoted, and an earlier run may have sent the request.
+            Err(_) => self.set_state(number, State::Unknown, outbox),
+        }
+    }
+
+    /// Records the outcome of the request that was sent.
+    pub fn handle_outcome(
+        &mut self,
+        outcome: Outcome,
+        cluster: &mut ClusterState,
+        outbox: &mut Outbox,
+    ) {
+        let Replay::Submitted { number } = self.replay else {
+            return;
+        };
+        self.replay = Replay::Idle;
+
+        let Some(item) = self.items.get(&number).filter(|item| item.is_open()) else {
+            return;
+        };
+        let reply = match outcome {
+            Outcome::Decided { reply, .. } => entries::decode_reply(&reply, &cluster.keys),
+            Outcome::Forgotten => None,
+        };
+        let state = match reply {
+            Some(reply) => State::decided(item.command, reply, cluster),
+            None => State::Unknown,
+        };
+        self.set_state(number, state, outbox);
+    }
+}
+
+/// Returns the context that binds a sealed value to one request.
+fn context(command: CommandId) -> Vec<u8> {
+    [&b"queued request"[..], &command.as_u128().to_be_bytes()].concat()
+}
+
+fn disk_key(number: u64) -> Vec<u8> {
+    [DISK_PREFIX, &number.to_be_bytes()].concat()
+}
