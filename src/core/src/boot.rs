@@ -20,6 +20,7 @@ use crate::outbox::{Outbox, Writes};
 use crate::planning::ProvisionalReplicas;
 use crate::replication::{AntiEntropy, Pusher, Resync};
 use crate::requests::OpenRequests;
+use crate::requests::queue::RequestQueue;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
 use crate::{Core, disk, entries};
@@ -105,9 +106,14 @@ impl Core {
 
         let log = Log::load(boot.node, boot.boot_id ^ 3, &boot.durable)?;
         let discarded = read_value(&boot, disk::DISCARDED, "discarded changes")?;
+        let queue = RequestQueue::load(&boot.durable).map_err(|reason| BootError::Value {
+            name: "queue",
+            reason,
+        })?;
 
         let mut core = Self::new(&boot, &state, store, log, now);
         core.cluster.discarded = discarded.unwrap_or_default();
+        core.requests.queue = queue;
 
         // The voter set may change only after a leader has caught up with a majority of the voters.
         core.cluster.lease.forbid_changes();

@@ -12,6 +12,7 @@
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{Effect, Notice, RequestId};
 use crate::outbox::Writes;
+use crate::requests::queue;
 use crate::{Core, disk, entries, replication};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
@@ -175,20 +176,27 @@ impl Core {
                 cluster.log.provide_snapshot(pages, now.mono);
             }
             Output::Install { pages, writes, .. } => self.install_snapshot(pages, writes, now),
+            Output::BarrierPassed {
+                token: queue::TOKEN,
+            } => requests.queue.handle_barrier_passed(cluster, outbox, now),
             Output::BarrierPassed { token } => {
                 requests.handle_barrier_passed(RequestId(token), cluster, outbox, now.mono)
             }
             Output::Finished { token, outcome } => {
                 // The reply may be sealed under a key that has only just been applied.
                 self.refresh_keyring();
-                let id = RequestId(token);
-                self.requests.handle_outcome(
-                    id,
-                    outcome,
-                    &self.cluster,
-                    &mut self.outbox,
-                    now.mono,
-                );
+
+                let Self {
+                    cluster,
+                    requests,
+                    outbox,
+                    ..
+                } = self;
+                if token == queue::TOKEN {
+                    requests.queue.handle_outcome(outcome, cluster, outbox);
+                } else {
+                    requests.handle_outcome(RequestId(token), outcome, cluster, outbox, now.mono);
+                }
             }
         }
     }
