@@ -47,7 +47,8 @@ impl fmt::Display for WalkReport {
         let secs = elapsed.as_secs_f64();
         write!(
             f,
-            "{scenario}: {walks} random walks, {steps} steps, {terms} terms, {secs:.1} s, not exhaustive"
+            "{scenario}: {walks} random walks, {steps} steps, {terms} terms, {secs:.1} s, \
+             not exhaustive"
         )?;
 
         if let Some((seed, invariant, trace)) = violation {

@@ -314,8 +314,8 @@ impl LeaseModel {
         }
     }
 
-    /// Returns messages that stand in for the command log, which may bring a voter set that `leader`
-    /// has committed to any node at any time.
+    /// Returns messages that stand in for the command log, which may bring a voter set that
+    /// `leader` has committed to any node at any time.
     fn replicate_voter_set(&self, leader: usize, voter_set: &VoterSet) -> Vec<Envelope> {
         if !self.scenario.allow_reconfig {
             return Vec::new();

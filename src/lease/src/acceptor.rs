@@ -158,8 +158,8 @@ impl Lease {
 
     /// Handles `Renew`, the compact form of `Propose`, which carries only the id of the voter set.
     ///
-    /// Ignores the message if this node has a different voter set of the same epoch. The leader then
-    /// gets no response and resends the full proposal.
+    /// Ignores the message if this node has a different voter set of the same epoch. The leader
+    /// then gets no response and resends the full proposal.
     pub(super) fn on_renew(
         &mut self,
         term: Term,

@@ -619,7 +619,8 @@ impl Lease {
         }
     }
 
-    /// Adopts a voter set from the command log or from a message, if it is newer than the local one.
+    /// Adopts a voter set from the command log or from a message, if it is newer than the local
+    /// one.
     ///
     /// Adopting it ends this node's campaign or leadership (R7).
     pub fn learn_voter_set(&mut self, voter_set: VoterSet, now: MonoTime) {
@@ -760,9 +761,9 @@ impl Lease {
     /// permanently lost. The new set's higher epoch supersedes any set that the lost voters still
     /// have. R8 then adds voters.
     ///
-    /// Forced recoveries on two nodes produce different epochs, and the higher one wins when the two
-    /// sides communicate. If the old majority is still running behind a partition, there are two
-    /// leaders until it heals. The operator accepts that risk.
+    /// Forced recoveries on two nodes produce different epochs, and the higher one wins when the
+    /// two sides communicate. If the old majority is still running behind a partition, there are
+    /// two leaders until it heals. The operator accepts that risk.
     pub fn force_recover(&mut self, now: MonoTime) {
         self.step_down(now);
         self.recovery = None;

@@ -1,7 +1,8 @@
 //! The lease's view of the cluster's members.
 //!
-//! A node is *removed* if an operator's removal is known. To *demote* a node is to make it a worker.
-//! A voter is retired before either happens, so only an outdated voter set lists such a node.
+//! A node is *removed* if an operator's removal is known. To *demote* a node is to make it a
+//! worker. A voter is retired before either happens, so only an outdated voter set lists such a
+//! node.
 //!
 //! The [crate's documentation](crate#terms) defines *voter*, *worker* and *generation*.
 

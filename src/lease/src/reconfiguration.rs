@@ -240,8 +240,8 @@ impl ReconfigPlanner<'_> {
     }
 
     /// Returns the cluster size that determines the number of voters. It includes nodes that are
-    /// suspect, briefly stopped or only recently down, and voters that are not known members yet. It
-    /// excludes a retiring node.
+    /// suspect, briefly stopped or only recently down, and voters that are not known members yet.
+    /// It excludes a retiring node.
     fn stable_cluster_size(&self) -> usize {
         let members = self.members.all().filter(|node| !self.is_dead(*node));
         let unknown_voters = self
@@ -598,8 +598,8 @@ impl Lease {
         has_proposed
     }
 
-    /// Releases the lease of a retiring leader once another voter can be elected. Returns true if it
-    /// did.
+    /// Releases the lease of a retiring leader once another voter can be elected. Returns true if
+    /// it did.
     fn hand_over_if_retiring(&mut self, now: MonoTime) -> bool {
         let planner = self.reconfig_planner(now);
         if !planner.is_some_and(|planner| planner.can_hand_over()) {

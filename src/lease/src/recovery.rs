@@ -23,12 +23,12 @@
 //! its own promise, or its disk is known to be restored, it also makes no promise until every grant
 //! that it may have forgotten has expired.
 //!
-//! A restored disk may also lack log entries that this voter acknowledged. The voter therefore keeps
-//! a *log floor*, and promises no candidate whose log is behind it, including itself. The floor is
-//! the highest reported applied position. That entry is committed, so every majority has a voter
-//! that reaches the floor, and an ordinary restart cannot prevent an election. If the disk is known
-//! to be restored, the floor also covers the other voters' uncommitted entries, because they may
-//! have been committed with this voter's lost copy.
+//! A restored disk may also lack log entries that this voter acknowledged. The voter therefore
+//! keeps a *log floor*, and promises no candidate whose log is behind it, including itself. The
+//! floor is the highest reported applied position. That entry is committed, so every majority has a
+//! voter that reaches the floor, and an ordinary restart cannot prevent an election. If the disk is
+//! known to be restored, the floor also covers the other voters' uncommitted entries, because they
+//! may have been committed with this voter's lost copy.
 //!
 //! A change of the voter set needs only a majority of the new set. A sole voter, or one of two that
 //! has removed the other, can therefore have changed the set without any other voter that the disk

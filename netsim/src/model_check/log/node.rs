@@ -420,8 +420,8 @@ impl Node {
     }
 }
 
-/// Returns the snapshot of the state after `applied` entries. It has two pages only in the scenarios
-/// that are about snapshots.
+/// Returns the snapshot of the state after `applied` entries. It has two pages only in the
+/// scenarios that are about snapshots.
 fn snapshot(applied: u64, scenario: &Scenario) -> Vec<Vec<u8>> {
     let pages = if scenario.forces_snapshots { 2 } else { 1 };
     vec![applied.to_le_bytes().to_vec(); pages]
