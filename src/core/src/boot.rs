@@ -257,7 +257,11 @@ impl Core {
         first_boot: FirstBoot,
         now: Now,
     ) -> BTreeMap<Key, Value> {
-        let mut values = BTreeMap::from_iter(self.cluster.keys.create_first_key());
+        let first_key = self
+            .cluster
+            .keys
+            .create_first_key(&first_boot.initial_values);
+        let mut values = BTreeMap::from_iter(first_key);
         values.insert(Key::Cluster, Value::Cluster(ClusterSettings::new(now.wall)));
         values.insert(
             Key::NetworkSettings,

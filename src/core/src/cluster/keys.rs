@@ -60,10 +60,21 @@ impl ClusterKeys {
     }
 
     /// Creates the first key of a new cluster, and returns it with the first metrics token.
-    pub fn create_first_key(&mut self) -> Vec<(Key, Value)> {
+    pub fn create_first_key(&mut self, initial_values: &[(Key, Value)]) -> Vec<(Key, Value)> {
         let secret = ClusterSecret::new(self.rng.random());
-        let founder = BTreeMap::from([(self.me, encryption_public_key(&self.encryption_key))]);
-        let key = self.key_record(&secret, 1, &founder);
+
+        // The first entry may also admit other nodes.
+        let own_key = encryption_public_key(&self.encryption_key);
+        let mut recipients = BTreeMap::from([(self.me, own_key)]);
+        for (_, value) in initial_values {
+            if let Value::Admission(admission) = value
+                && admission.role == Role::Full
+            {
+                recipients.insert(admission.node, admission.keys.encryption);
+            }
+        }
+
+        let key = self.key_record(&secret, 1, &recipients);
         self.keyring.insert(secret);
         self.keyring.set_current(Some(key.id));
 
@@ -123,6 +134,18 @@ impl ClusterKeys {
     /// Fails if this node lacks the current key.
     pub fn seal(&mut self, context: &[u8], plaintext: &[u8]) -> Result<Sealed, RequestError> {
         Ok(self.keyring.seal(context, plaintext, self.rng.random())?)
+    }
+
+    /// Seals all further values under `key`, which is not committed yet. The caller must
+    /// [restore](Self::restore) the keyring afterwards.
+    pub fn seal_with(&mut self, key: &ClusterKey, store: &Store) {
+        self.open_grant(key, store);
+        self.keyring.set_current(Some(key.id));
+    }
+
+    /// Returns to an earlier result of [`Self::keyring`].
+    pub fn restore(&mut self, keyring: Keyring) {
+        self.keyring = keyring;
     }
 
     /// Returns true if a change of this record can change the keyring.
