@@ -329,8 +329,15 @@ impl Core {
 
         // The merge consumes the page, and only a worker needs the sender's versions afterwards.
         let sender_versions = is_worker.then(|| (page.scope.clone(), page.up_to.clone()));
+        let rejected_before = cluster.store.rejected_count();
         let is_complete = cluster.store.handle_delta(from, page, now);
-        if !is_complete || !is_from_full_node {
+        if !is_from_full_node {
+            return;
+        }
+        if !is_complete {
+            if cluster.store.rejected_count() != rejected_before {
+                self.leader.delta_rejected(from, nonce, now.mono);
+            }
             return;
         }
 

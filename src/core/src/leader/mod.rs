@@ -294,6 +294,13 @@ impl Leader {
         }
     }
 
+    /// Like [`Leader::delta_merged`], for a response of which the store has rejected a part.
+    pub fn delta_rejected(&mut self, from: NodeId, nonce: u64, now: MonoTime) {
+        if let Some(state) = &mut self.state {
+            state.voter_sync.delta_rejected(from, nonce, now);
+        }
+    }
+
     /// Blocks further changes of the voter set until a majority has all current records. Called
     /// whenever a voter set is committed, including the first one of a term.
     pub fn reset_baseline(&mut self, store: &Store, lease: &mut Lease) {

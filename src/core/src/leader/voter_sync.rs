@@ -7,6 +7,7 @@
 use crate::cluster::ClusterState;
 use crate::consensus;
 use peer_model::ids::NodeId;
+use peer_model::probes;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::VersionVector;
@@ -17,10 +18,15 @@ use std::time::Duration;
 /// How long a new leader waits before it repeats its catch-up request to a voter.
 const CATCH_UP_RETRY: Duration = Duration::from_millis(400);
 
+/// How long a new leader waits for complete responses. A leader whose own clock is wrong has given
+/// up the lease by then (R9).
+const COMPLETE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// The progress of the synchronization in both directions.
 pub struct VoterSync {
     /// Distinguishes responses to this term's catch-up request from delayed older responses.
     nonce: u64,
+    started_at: MonoTime,
     caught_up_with: BTreeSet<NodeId>,
     /// When to send the next catch-up request. `None` once the leader has caught up.
     catch_up_at: Option<MonoTime>,
@@ -36,6 +42,7 @@ impl VoterSync {
     pub fn new(nonce: u64, now: MonoTime) -> Self {
         Self {
             nonce,
+            started_at: now,
             caught_up_with: BTreeSet::new(),
             catch_up_at: Some(now),
             baseline: None,
@@ -56,6 +63,18 @@ impl VoterSync {
     pub fn delta_merged(&mut self, from: NodeId, nonce: u64) {
         if nonce == self.nonce {
             self.caught_up_with.insert(from);
+        }
+    }
+
+    /// Handles a response of which the store has rejected a part, because it is too far ahead.
+    ///
+    /// A voter whose clock was days ahead never sends another kind of response. If the majority
+    /// depends on such a voter, the leader must eventually count it. Otherwise it would decide
+    /// nothing, and could not even remove that voter.
+    pub fn delta_rejected(&mut self, from: NodeId, nonce: u64, now: MonoTime) {
+        if !self.is_caught_up() && now.since(self.started_at) >= COMPLETE_RESPONSE_TIMEOUT {
+            probes::hit("a leader counted a response with rejected records");
+            self.delta_merged(from, nonce);
         }
     }
 
