@@ -60,7 +60,7 @@
 //! | [`consensus`], `entries` | The link between the lease and the log, and the log's contents |
 //! | `worker_filter` | What is accepted from a node with the worker role |
 //! | `replication` | When and where records are sent |
-//! | `requests` | Validation of operator requests, the wait for their replies, and the audit log |
+//! | `requests` | Validation of operator requests, the wait for replies, the queue, the audit log |
 //! | `backup` | The contents of a backup, and the records that restore it |
 //! | `leader` | Catching up, deciding commands, planning and granting run permits |
 //! | `planning` | The orchestrator's input, and provisional replicas while there is no leader |
@@ -74,6 +74,7 @@
 
 mod autolock;
 mod backup;
+mod batch;
 mod boot;
 mod canary;
 mod cluster;
@@ -120,8 +121,8 @@ use peer_model::ids::{CommandId, TaskId};
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::{MonoTime, Now};
 use rand::rngs::ChaCha8Rng;
-use requests::Description;
 use requests::open::{self, Recovery, Submission};
+use requests::{Description, queue};
 
 /// The state machine of one node. A driver feeds it [`Event`]s and carries out its [`Effect`]s.
 pub struct Core {
@@ -175,6 +176,7 @@ impl Core {
             executor: &self.local.executor,
             disk_space: self.disk_monitor.latest(),
             outbox: &self.outbox,
+            queue: &self.requests.queue,
             changes: &self.changes,
             now: self.last_now,
         }
@@ -444,6 +446,10 @@ impl Core {
         progressed |= self
             .requests
             .step(&mut self.cluster, &self.routes, &mut self.outbox, now);
+        progressed |= self
+            .requests
+            .queue
+            .step(&mut self.cluster, &mut self.outbox, now);
         progressed
     }
 
@@ -612,7 +618,9 @@ impl Core {
         options: RequestOptions,
         now: Now,
     ) -> Result<(), RequestError> {
-        requests::check_origin(&request, self.cluster.me(), &self.cluster)?;
+        if let Err(error) = requests::check_origin(&request, self.cluster.me(), &self.cluster) {
+            return Err(local_refusal(error, options.ticket));
+        }
 
         match request {
             Request::Barrier(kind) => {
@@ -641,13 +649,8 @@ impl Core {
             return Ok(());
         };
 
-        match ticket {
-            // An earlier attempt may still take effect, so a refusal would not be true.
-            Some(ticket) if ticket.since.is_some() => Err(RequestError::OutcomeUnknown { ticket }),
-            _ => Err(RequestError::DiskFailing {
-                reason: reason.to_owned(),
-            }),
-        }
+        let reason = reason.to_owned();
+        Err(local_refusal(RequestError::DiskFailing { reason }, ticket))
     }
 
     /// Starts a request that changes the cluster, or this node's disk.
@@ -658,13 +661,18 @@ impl Core {
         options: RequestOptions,
         now: Now,
     ) -> Result<(), RequestError> {
-        let RequestOptions { actor, ticket, .. } = options;
+        let RequestOptions {
+            actor,
+            ticket,
+            queue,
+        } = options;
         let ticket = ticket.unwrap_or_else(|| Ticket {
             command: CommandId::from_u128(self.cluster.keys.random()),
             since: None,
         });
         let describe = |request, cluster| Description::new(request, actor.clone()?, cluster);
 
+        let mut warnings = Vec::new();
         match &request {
             Request::Recover => {
                 // This node has no state to recover the cluster from.
@@ -682,6 +690,9 @@ impl Core {
                 return Ok(());
             }
             Request::Abandon => self.end_membership_without_entry(now),
+            Request::RemoveQueued(command) => {
+                warnings.extend(self.requests.queue.remove(*command, &mut self.outbox)?);
+            }
             Request::RecordBackup => {
                 if let Some(description) = describe(&request, &self.cluster) {
                     description.record_access("", &mut self.cluster, now);
@@ -701,17 +712,49 @@ impl Core {
             }
             _ => {
                 let command = entries::Command { request, actor };
-                let submission = Submission::new(&command, ticket, &self.cluster)?;
-                self.requests
-                    .start_command(id, submission, &mut self.cluster, now.mono);
-                return Ok(());
+                return self.start_command(id, &command, ticket, queue, now);
             }
         }
 
         // The disk write that the reply must wait for is among the store's outputs.
         self.drain_store(now);
         self.requests
-            .start_local(id, self.outbox.last_persist(), now.mono);
+            .start_local(id, self.outbox.last_persist(), warnings, now.mono);
+        Ok(())
+    }
+
+    /// Starts a request that the leader decides. If `may_queue` is set, it is queued if there is no
+    /// quorum.
+    fn start_command(
+        &mut self,
+        id: RequestId,
+        command: &entries::Command,
+        ticket: Ticket,
+        may_queue: bool,
+        now: Now,
+    ) -> Result<(), RequestError> {
+        let Self {
+            cluster,
+            requests,
+            outbox,
+            ..
+        } = self;
+
+        // The client has missed the reply to its first attempt.
+        if requests.queue.is_open(ticket.command) {
+            requests.confirm_queued(id, ticket.command, cluster, outbox, now.mono);
+            return Ok(());
+        }
+
+        let submission = Submission::new(command, ticket, cluster)?;
+
+        // A retry is not queued, because its first attempt may have been sent.
+        if may_queue && ticket.since.is_none() {
+            let item = queue::Item::new(command, ticket.command, cluster, now.wall)?;
+            return requests.start_queueable(id, submission, item, cluster, outbox, now.mono);
+        }
+
+        requests.start_command(id, submission, cluster, now.mono);
         Ok(())
     }
 
@@ -764,5 +807,14 @@ impl Core {
                 self.routes.set_network_failure(failure, &mut self.outbox)
             }
         }
+    }
+}
+
+/// Returns the reply to a request that this node does not forward because of `error`. An earlier
+/// attempt of a retried request may still take effect, so a refusal would not be true.
+fn local_refusal(error: RequestError, ticket: Option<Ticket>) -> RequestError {
+    match ticket {
+        Some(ticket) if ticket.since.is_some() => RequestError::OutcomeUnknown { ticket },
+        _ => error,
     }
 }
