@@ -7,6 +7,7 @@ pub mod lease;
 pub mod members;
 pub mod node_state;
 pub mod records;
+pub mod references;
 pub mod replay;
 pub mod rollout;
 pub mod tasks;

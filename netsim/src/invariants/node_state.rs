@@ -1,9 +1,10 @@
 //! The state of one node, reconstructed from its trace: its records, lease and routes.
 
-use super::records::{Version, version};
+use super::references::OrderedState;
 use peer_core::trace::{TraceEntry, TraceEvent};
+use peer_model::command_log::LogPosition;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::record::{Key, RevisionId, Term, Value};
+use peer_model::record::{Key, RevisionId, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
 use peer_model::task::{Slot, Task, TaskPhase, TaskStatus};
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredRecord {
     /// The record's version.
-    pub version: Version,
+    pub version: Stamp,
     /// Whether the record is a deletion marker.
     pub tombstone: bool,
     /// The record's value. `None` for a tombstone, or if the trace omits the value.
@@ -38,6 +39,8 @@ pub struct NodeState {
     pub id: Option<NodeId>,
     /// The node's replica of the store.
     pub records: BTreeMap<Key, StoredRecord>,
+    /// The last entry of the command log that the node has applied.
+    pub applied: Option<LogPosition>,
     /// The lease, if this node last reported holding it. It may have expired since.
     pub lease: Option<LeaseState>,
     /// The tasks to which this node routes traffic.
@@ -81,7 +84,7 @@ impl NodeState {
                 ..
             } => {
                 let record = StoredRecord {
-                    version: version(value.as_deref(), *stamp),
+                    version: *stamp,
                     tombstone: *tombstone,
                     value: value.clone(),
                 };
@@ -90,17 +93,26 @@ impl NodeState {
             TraceEvent::RecordPurged { key } => {
                 self.records.remove(key);
             }
+            TraceEvent::Applied { position } => self.applied = Some(*position),
             TraceEvent::RoutesApplied { tasks } => self.routed.clone_from(tasks),
             TraceEvent::SizeLimitReached => self.is_truncated = true,
-            TraceEvent::WriteAccepted { .. }
-            | TraceEvent::WriteConflict { .. }
-            | TraceEvent::StopRequested { .. } => {}
+            TraceEvent::WriteAccepted { .. } | TraceEvent::StopRequested { .. } => {}
         }
     }
 
     /// Returns the value of the record with this key.
     pub(super) fn value(&self, key: &Key) -> Option<&Value> {
         self.records.get(key)?.value.as_deref()
+    }
+
+    /// Returns the ordered records.
+    pub(super) fn ordered_state(&self) -> OrderedState<'_> {
+        let records = self
+            .records
+            .iter()
+            .filter(|(key, _)| key.is_ordered())
+            .map(|(key, stored)| (key, stored.value.as_deref()));
+        OrderedState(records.collect())
     }
 
     fn values(&self) -> impl Iterator<Item = &Value> {
@@ -189,7 +201,7 @@ impl NodeState {
     }
 
     /// Returns the version of a record, and whether it is a tombstone.
-    fn version_of(&self, key: &Key) -> Option<(Version, bool)> {
+    fn version_of(&self, key: &Key) -> Option<(Stamp, bool)> {
         let stored = self.records.get(key)?;
         Some((stored.version, stored.tombstone))
     }

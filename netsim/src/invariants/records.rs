@@ -1,7 +1,6 @@
-//! Invariants of the replicated store.
+//! Invariants of the merged records. Those of the command log cover the ordered ones.
 //!
-//! - S2: the version of a key on a node never decreases, unless its tombstone was released.
-//! - S3: an acknowledged write is present, or a later write has replaced it.
+//! - S2: the version of a key on a node never decreases.
 //! - S4: a deleted record never reappears, and its tombstone is not collected early.
 //! - S6: hybrid logical clock (HLC) timestamps are bounded by the node's wall clock.
 //! - P3: a task's status only moves forward.
@@ -10,25 +9,9 @@ use super::Violation;
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
 use peer_model::invariants::status_moves_forward;
-use peer_model::record::{Hlc, Key, Record, Stamp, Value};
+use peer_model::record::{Key, Record, Stamp};
 use peer_model::task::TaskStatus;
 use peer_model::time::WallTime;
-
-/// A record's version in the store's order. The flag marks a node removal, which is final and so
-/// outranks every timestamp.
-pub type Version = (bool, Stamp);
-
-/// Returns the version of a record with this value and stamp.
-pub fn version(value: Option<&Value>, stamp: Stamp) -> Version {
-    let is_removal = matches!(value, Some(Value::NodeSpec(spec)) if spec.removed);
-    (is_removal, stamp)
-}
-
-/// Returns the version of a record. Unlike [`version`], it also recognizes the tombstones of a
-/// removed node as final.
-pub fn version_of(record: &Record) -> Version {
-    (record.is_final(), record.stamp)
-}
 
 /// The latest version of each key seen on one node: either in memory during one generation, or on
 /// its disk.
@@ -39,7 +22,7 @@ pub struct VersionHistory {
 
 #[derive(Debug)]
 struct KeyState {
-    version: Version,
+    version: Stamp,
     /// Whether this version is a tombstone. It may be collected, but older versions must not
     /// reappear.
     tombstone: bool,
@@ -49,7 +32,7 @@ struct KeyState {
 
 impl VersionHistory {
     /// Records the node's current version of `key`, and checks that it has not decreased (S2, S4).
-    pub fn observe(&mut self, key: &Key, current: Version, tombstone: bool) -> Option<Violation> {
+    pub fn observe(&mut self, key: &Key, current: Stamp, tombstone: bool) -> Option<Violation> {
         let new_state = KeyState {
             version: current,
             tombstone,
@@ -71,21 +54,9 @@ impl VersionHistory {
         None
     }
 
-    /// Like [`VersionHistory::observe`], for a whole record. `is_released` returns true if a
-    /// release allows the record to follow a version with the given stamp.
-    pub fn observe_record(
-        &mut self,
-        record: &Record,
-        is_released: impl Fn(Stamp) -> bool,
-    ) -> Option<Violation> {
-        let version = version_of(record);
-        if let Some(state) = self.keys.get_mut(&record.key)
-            && is_released(state.stamp())
-        {
-            state.version = version;
-        }
-
-        self.observe(&record.key, version, record.value.is_none())
+    /// Like [`VersionHistory::observe`], for a whole record.
+    pub fn observe_record(&mut self, record: &Record) -> Option<Violation> {
+        self.observe(&record.key, record.stamp, record.value.is_none())
     }
 
     /// Checks that `key`, which the node no longer has, was allowed to disappear. See
@@ -146,11 +117,6 @@ impl VersionHistory {
 }
 
 impl KeyState {
-    fn stamp(&self) -> Stamp {
-        let (_is_final, stamp) = self.version;
-        stamp
-    }
-
     /// Checks that `key` was allowed to disappear, and records that it has.
     fn mark_collected(
         &mut self,
@@ -158,7 +124,7 @@ impl KeyState {
         last_deletion: Option<Stamp>,
         may_collect: impl Fn(Stamp) -> bool,
     ) -> Option<Violation> {
-        let Some(deleted_at) = last_deletion.filter(|stamp| *stamp >= self.stamp()) else {
+        let Some(deleted_at) = last_deletion.filter(|stamp| *stamp >= self.version) else {
             let text = format!(
                 "{key:?} disappeared without a deletion: last version {:?}, last deletion \
                  {last_deletion:?}",
@@ -170,7 +136,7 @@ impl KeyState {
         // If the node had a tombstone, check the age of that one. A later tombstone may not have
         // reached this node yet.
         let stamp = if self.tombstone {
-            self.stamp()
+            self.version
         } else {
             deleted_at
         };
@@ -180,7 +146,7 @@ impl KeyState {
         }
 
         *self = KeyState {
-            version: self.version.max((false, stamp)),
+            version: self.version.max(stamp),
             tombstone: true,
             collected: true,
         };
@@ -216,26 +182,18 @@ pub fn check_status_progress(old: &TaskStatus, new: &TaskStatus) -> Option<Viola
     Some(Violation::new("P3", text))
 }
 
-/// Returns whether the `stored` version is the write acknowledged as `index`, or a later one.
-pub fn covers(stored: Option<Version>, index: Hlc) -> bool {
-    stored.is_some_and(|(removed, stamp)| removed || stamp.hlc >= index)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use peer_model::ids::{NodeId, ServiceId};
-    use peer_model::record::Term;
+    use peer_model::record::{Hlc, Term};
 
-    fn version_at(hlc: u64) -> Version {
-        (
-            false,
-            Stamp {
-                term: Term::ZERO,
-                hlc: Hlc(hlc),
-                author: NodeId::from_u128(1),
-            },
-        )
+    fn version_at(hlc: u64) -> Stamp {
+        Stamp {
+            term: Term::ZERO,
+            hlc: Hlc(hlc),
+            author: NodeId::from_u128(1),
+        }
     }
 
     #[test]
@@ -243,7 +201,7 @@ mod tests {
         let violation = |ms, limit| {
             let stamp = Stamp {
                 hlc: Hlc::new(WallTime(ms), 7),
-                ..version_at(0).1
+                ..version_at(0)
             };
             check_timestamp_bound(&Key::Cluster, stamp, WallTime(limit)).map(|v| v.invariant)
         };
@@ -253,9 +211,9 @@ mod tests {
 
     #[test]
     fn deleted_key_must_not_reappear_after_tombstone_collection() {
-        let key = Key::Service(ServiceId::from_u128(1));
+        let key = Key::Rollout(ServiceId::from_u128(1));
         let invariant_id = |violation: Option<Violation>| violation.map(|v| v.invariant);
-        let last_deletion = |_: &Key| Some(version_at(2).1);
+        let last_deletion = |_: &Key| Some(version_at(2));
         let mut versions = VersionHistory::default();
         assert_eq!(
             invariant_id(versions.observe(&key, version_at(1), false)),
@@ -294,13 +252,13 @@ mod tests {
 
     #[test]
     fn tombstone_collection_is_checked_against_its_own_age() {
-        let key = Key::Service(ServiceId::from_u128(1));
+        let key = Key::Rollout(ServiceId::from_u128(1));
         let is_old = |stamp: Stamp| stamp.hlc <= Hlc(1);
         let mut versions = VersionHistory::default();
         assert!(versions.observe(&key, version_at(1), true).is_none());
         assert!(
             versions
-                .check_missing_key(&key, Some(version_at(3).1), is_old)
+                .check_missing_key(&key, Some(version_at(3)), is_old)
                 .is_none()
         );
         assert!(
@@ -309,7 +267,7 @@ mod tests {
         );
         assert!(
             versions
-                .check_missing_key(&key, Some(version_at(3).1), is_old)
+                .check_missing_key(&key, Some(version_at(3)), is_old)
                 .is_some(),
             "the later tombstone is too young to collect"
         );

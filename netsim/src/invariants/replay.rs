@@ -2,15 +2,17 @@
 //! invariants.
 
 use super::node_state::NodeState;
-use super::records::{self, VersionHistory, check_status_progress, covers};
+use super::records::{VersionHistory, check_status_progress};
 use super::rollout::{DisruptionBudgets, is_replaced};
 use super::tasks::uses_paused_revision;
 use super::{Violation, lease::LeaderHistory};
 use peer_core::trace::{TraceEntry, TraceEvent};
+use peer_model::command_log::LogPosition;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::record::{Hlc, Key, Stamp, Term, Value};
+use peer_model::record::{Key, Stamp, Term, Value};
 use peer_model::spec;
 use peer_model::task::{Slot, Task};
+use peer_model::voter_set::Epoch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -18,13 +20,6 @@ use std::ops::Range;
 const MAX_VIOLATIONS: usize = 50;
 /// How often finished disruptions are removed from the budgets.
 const PRUNE_INTERVAL_US: u64 = 1_000_000;
-
-/// The author and the timestamp of a write, which together identify it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct WriteId {
-    author: NodeId,
-    hlc: Hlc,
-}
 
 /// The result of replaying the traces of all nodes.
 #[derive(Debug, Default)]
@@ -48,12 +43,10 @@ pub struct Replay {
     /// Tasks that are being stopped permanently. They no longer serve, even if their status is
     /// still `running`.
     stopping: BTreeSet<TaskId>,
-    /// The keys that each write changed.
-    written: BTreeMap<WriteId, BTreeSet<Key>>,
-    /// The writes that must not be lost.
-    acknowledged: BTreeSet<WriteId>,
-    /// The pending writes that their nodes reported as lost.
-    conflicts: BTreeSet<WriteId>,
+    /// The entry that the nodes have applied at each index of each epoch.
+    entries: BTreeMap<(Epoch, u64), LogPosition>,
+    /// The position that the replying node had applied, for each acknowledged request.
+    acknowledged: Vec<LogPosition>,
     /// The start of each term: wall-clock milliseconds, the leader's node index, and the term.
     pub terms: Vec<(u64, usize, Term)>,
     /// Number of running tasks that were stopped deliberately during fault-free periods.
@@ -100,7 +93,7 @@ impl Replay {
         replay
     }
 
-    /// Returns the number of writes that were acknowledged or accepted as pending.
+    /// Returns the number of requests that were acknowledged.
     pub fn acknowledged(&self) -> usize {
         self.acknowledged.len()
     }
@@ -146,34 +139,18 @@ impl Replay {
             TraceEvent::Record {
                 key,
                 stamp,
-                write,
                 tombstone,
                 value,
-            } => {
-                let write = WriteId {
-                    author: write.author,
-                    hlc: write.hlc,
-                };
-                self.written.entry(write).or_default().insert(key.clone());
-                self.check_record(node, key, *stamp, *tombstone, value.as_deref())
-            }
+            } => self.check_record(node, key, *stamp, *tombstone, value.as_deref()),
+            // The deletion of an ordered record leaves nothing behind.
+            TraceEvent::RecordPurged { key } if key.is_ordered() => None,
             TraceEvent::RecordPurged { key } => {
                 let text = format!("{key:?} disappeared without leaving a tombstone");
                 Some(Violation::new("S2", text).on_node(node))
             }
-            TraceEvent::WriteAccepted { index, pending } => {
-                // A pending write is only on the disk of the node that accepted it, so a disk
-                // rollback may lose it.
-                let may_be_lost = *pending && self.restored.contains(&node);
-                if !may_be_lost && let Some(write) = self.write_of(node, *index) {
-                    self.acknowledged.insert(write);
-                }
-                None
-            }
-            TraceEvent::WriteConflict { index } => {
-                if let Some(write) = self.write_of(node, *index) {
-                    self.conflicts.insert(write);
-                }
+            TraceEvent::Applied { position } => self.check_applied(node, *position),
+            TraceEvent::WriteAccepted { .. } => {
+                self.acknowledged.extend(self.nodes[node].applied);
                 None
             }
             TraceEvent::StopRequested { task } => {
@@ -194,11 +171,23 @@ impl Replay {
         }
     }
 
-    /// Returns the id of the write that `node` made at `hlc`, or `None` before the node's first
-    /// boot.
-    fn write_of(&self, node: usize, hlc: Hlc) -> Option<WriteId> {
-        let author = self.nodes[node].id?;
-        Some(WriteId { author, hlc })
+    /// Checks S7 and S8 when `node` has applied the entries up to `position`, and their records.
+    fn check_applied(&mut self, node: usize, position: LogPosition) -> Option<Violation> {
+        let place = (position.term.epoch, position.index);
+        let first = *self.entries.entry(place).or_insert(position);
+        if first != position {
+            let text = format!("n{node} applied {position:?}, but another node applied {first:?}");
+            return Some(Violation::new("S7", text));
+        }
+
+        let state = &self.nodes[node];
+        if let Some(previous) = state.applied.filter(|previous| *previous > position) {
+            let text = format!("n{node} went back from {previous:?} to {position:?}");
+            return Some(Violation::new("S7", text));
+        }
+
+        let violation = state.ordered_state().check_references()?;
+        Some(violation.on_node(node))
     }
 
     /// Checks L4 when `node` boots as `id`: its disk has the highest promise that it has sent.
@@ -257,8 +246,12 @@ impl Replay {
                 .add_revision(revision.service, revision.id, &revision.spec_json);
         }
 
-        let version = records::version(value, stamp);
-        let version_violation = self.versions[node].observe(key, version, tombstone);
+        // The position in the command log orders these records, and not their stamps.
+        if key.is_ordered() {
+            return None;
+        }
+
+        let version_violation = self.versions[node].observe(key, stamp, tombstone);
 
         let value_violation = match (value, self.nodes[node].value(key)) {
             (Some(Value::TaskStatus(new)), Some(Value::TaskStatus(old))) => {
@@ -398,25 +391,18 @@ impl Replay {
         violations
     }
 
-    /// Checks S3 on one node. A pending write that was reported as lost may be missing.
-    fn check_acknowledged_writes(&self, node: usize) -> Vec<Violation> {
-        let mut violations = Vec::new();
-        for write in self.acknowledged.difference(&self.conflicts) {
-            for key in self.written.get(write).into_iter().flatten() {
-                let stored = self.nodes[node]
-                    .records
-                    .get(key)
-                    .map(|stored| stored.version);
-                if !covers(stored, write.hlc) {
-                    let text = format!(
-                        "n{node} has {stored:?} of {key:?}, but {:?} was acknowledged",
-                        write.hlc
-                    );
-                    violations.push(Violation::new("S3", text));
-                }
-            }
-        }
-        violations
+    /// Checks S3 on one node: its log includes every acknowledged entry. A forced recovery may lose
+    /// entries, so only those of the node's final epoch count.
+    fn check_acknowledged_writes(&self, node: usize) -> Option<Violation> {
+        let applied = self.nodes[node].applied.unwrap_or(LogPosition::START);
+        let lost = self
+            .acknowledged
+            .iter()
+            .filter(|position| position.term.epoch >= applied.term.epoch)
+            .find(|position| position.index > applied.index || position.term > applied.term)?;
+
+        let text = format!("n{node} ends at {applied:?}, but {lost:?} was acknowledged");
+        Some(Violation::new("S3", text))
     }
 }
 

@@ -2,7 +2,8 @@
 //! correct variant must not.
 
 use super::*;
-use peer_model::node::{Availability, NodeSpec};
+use peer_model::command_log::LeaderTerm;
+use peer_model::record::Hlc;
 use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::service::{Revision, Service};
@@ -182,14 +183,9 @@ impl TraceBuilder {
 }
 
 fn record(key: Key, stamp: Stamp, value: Option<Value>) -> TraceEvent {
-    let write = peer_model::lineage::WriteId {
-        hlc: stamp.hlc,
-        author: stamp.author,
-    };
     TraceEvent::Record {
         key,
         stamp,
-        write,
         tombstone: value.is_none(),
         value: value.map(Box::new),
     }
@@ -284,28 +280,44 @@ fn promise_missing_after_restart_violates_l4() {
     );
 }
 
-fn node_spec(availability: Availability) -> Option<Value> {
-    Some(Value::NodeSpec(NodeSpec {
-        availability,
-        ..NodeSpec::new(node(0))
-    }))
+fn merged_key() -> Key {
+    Key::TaskStatus(id(1))
+}
+
+fn merged_value() -> Option<Value> {
+    Some(Value::TaskStatus(TaskStatus::new(
+        id(1),
+        node(0),
+        WallTime(0),
+    )))
+}
+
+/// Returns the event for the entry `index` that the leader of `round` has appended.
+fn applied(round: u64, index: u64) -> TraceEvent {
+    let term = LeaderTerm {
+        epoch: Epoch::FIRST,
+        ballot: term(round, 0),
+    };
+    TraceEvent::Applied {
+        position: LogPosition { term, index },
+    }
 }
 
 #[test]
 fn older_or_deleted_version_reappearing_is_a_violation() {
-    let key = Key::NodeSpec(node(0));
+    let key = merged_key();
     let mut builder = TraceBuilder::new();
-    builder.write_on_all_nodes(key.clone(), stamp(5, 0), node_spec(Availability::Drain));
+    builder.write_on_all_nodes(key.clone(), stamp(5, 0), merged_value());
     assert_eq!(builder.violations(), [""; 0]);
-    builder.write_on_all_nodes(key.clone(), stamp(4, 0), node_spec(Availability::Active));
+    builder.write_on_all_nodes(key.clone(), stamp(4, 0), merged_value());
     assert_eq!(builder.violations(), ["S2"]);
 
     let mut builder = TraceBuilder::new();
     builder.write_on_all_nodes(key.clone(), stamp(5, 0), None);
-    builder.write_on_all_nodes(key.clone(), stamp(6, 0), node_spec(Availability::Active));
+    builder.write_on_all_nodes(key.clone(), stamp(6, 0), merged_value());
     assert_eq!(builder.violations(), [""; 0], "created again");
     builder.write_on_all_nodes(key.clone(), stamp(7, 0), None);
-    builder.write_on_all_nodes(key.clone(), stamp(6, 0), node_spec(Availability::Active));
+    builder.write_on_all_nodes(key.clone(), stamp(6, 0), merged_value());
     assert_eq!(builder.violations(), ["S4"]);
 
     let mut builder = TraceBuilder::new();
@@ -318,81 +330,65 @@ fn older_or_deleted_version_reappearing_is_a_violation() {
 
 #[test]
 fn unacknowledged_write_may_be_lost_in_crash() {
-    let key = Key::NodeSpec(node(0));
+    let key = merged_key();
     let mut builder = TraceBuilder::new();
-    builder.push(
-        0,
-        vec![record(
-            key.clone(),
-            stamp(5, 0),
-            node_spec(Availability::Drain),
-        )],
-    );
-    builder.boot(0, Term::ZERO).write_on_all_nodes(
-        key,
-        stamp(4, 0),
-        node_spec(Availability::Active),
-    );
+    builder.push(0, vec![record(key.clone(), stamp(5, 0), merged_value())]);
+    builder
+        .boot(0, Term::ZERO)
+        .write_on_all_nodes(key, stamp(4, 0), merged_value());
     assert_eq!(builder.violations(), [""; 0]);
 }
 
 #[test]
 fn lost_acknowledged_write_violates_s3() {
-    let key = Key::NodeSpec(node(0));
-    let accepted = |pending| {
-        vec![TraceEvent::WriteAccepted {
-            index: Hlc(5),
-            pending,
-        }]
-    };
-    let lose = |pending| {
-        let mut builder = TraceBuilder::new();
-        builder
-            .push(
-                0,
-                vec![record(
-                    key.clone(),
-                    stamp(5, 0),
-                    node_spec(Availability::Drain),
-                )],
-            )
-            .push(0, accepted(pending));
-        // The accepting node loses the write, and no other node has it.
-        builder
-            .boot(0, Term::ZERO)
-            .write_on_all_nodes(key.clone(), stamp(4, 0), node_spec(Availability::Active))
-            .violations()
-    };
-    assert_eq!(lose(false), ["S3"]);
-    assert_eq!(
-        lose(true),
-        ["S3"],
-        "a pending write must survive on the accepting node's disk"
+    let mut builder = TraceBuilder::new();
+    builder.push(
+        0,
+        vec![applied(1, 5), TraceEvent::WriteAccepted { index: Hlc(5) }],
     );
+    builder.boot(0, Term::ZERO);
+    for n in 0..2 {
+        builder.push(n, vec![applied(1, 4)]);
+    }
+    assert_eq!(builder.violations(), ["S3"]);
+
+    for n in 0..2 {
+        builder.push(n, vec![applied(2, 6)]);
+    }
+    assert_eq!(builder.violations(), [""; 0]);
+}
+
+#[test]
+fn different_entries_at_one_index_violate_s7() {
     let mut builder = TraceBuilder::new();
     builder
-        .write_on_all_nodes(key.clone(), stamp(5, 0), node_spec(Availability::Drain))
-        .push(0, accepted(false));
-    assert_eq!(
-        builder
-            .write_on_all_nodes(key, stamp(6, 1), None)
-            .violations(),
-        [""; 0],
-        "superseded"
-    );
+        .push(0, vec![applied(1, 5)])
+        .push(1, vec![applied(1, 5)]);
+    assert_eq!(builder.violations(), [""; 0]);
+
+    builder
+        .push(0, vec![applied(1, 6)])
+        .push(1, vec![applied(2, 6)]);
+    assert_eq!(builder.violations(), ["S7"]);
+}
+
+#[test]
+fn service_without_its_revision_violates_s8() {
+    let mut builder = TraceBuilder::new();
+    builder.service("").push(0, vec![applied(1, 1)]);
+    assert_eq!(builder.violations(), [""; 0]);
+
+    for n in 0..2 {
+        let key = Key::Revision(service(), revision(2));
+        builder.push(n, vec![TraceEvent::RecordPurged { key }, applied(1, 2)]);
+    }
+    assert_eq!(builder.violations(), ["S8"]);
 }
 
 #[test]
 fn diverged_replicas_violate_s1() {
     let mut builder = TraceBuilder::new();
-    builder.push(
-        0,
-        vec![record(
-            Key::NodeSpec(node(0)),
-            stamp(5, 0),
-            node_spec(Availability::Drain),
-        )],
-    );
+    builder.push(0, vec![record(merged_key(), stamp(5, 0), merged_value())]);
     assert_eq!(builder.violations(), ["S1"]);
 }
 
