@@ -5,6 +5,7 @@ use super::coverage::Coverage;
 use super::event::SimEvent;
 use super::event_queue::EventQueue;
 use super::exemptions::Exemption;
+use super::net::Transfer;
 use super::trace::{TimelineEvent, Trace};
 use crate::invariants::Violation;
 use std::collections::BTreeSet;
@@ -66,13 +67,30 @@ impl Context {
     /// Drops the in-flight messages of a replaced machine, so that they are not attributed to its
     /// replacement.
     pub fn drop_in_flight_messages(&mut self, sender: usize) {
-        let dropped = self
-            .queue
-            .cancel(|event| matches!(*event, SimEvent::Deliver { from, .. } if from == sender));
-        if dropped > 0 {
+        let dropped = self.queue.cancel(|event| match event {
+            SimEvent::Deliver { from, .. } => *from == sender,
+            SimEvent::Transferred(transfer) => transfer.sender() == sender,
+            _ => false,
+        });
+        if !dropped.is_empty() {
             self.coverage
                 .hit("a message of a replaced machine was dropped");
         }
+    }
+
+    /// Removes and returns the messages that wait for a link with a bandwidth limit.
+    pub fn take_transfers(&mut self) -> Vec<Transfer> {
+        let events = self
+            .queue
+            .cancel(|event| matches!(event, SimEvent::Transferred(_)));
+
+        let mut transfers = Vec::new();
+        for event in events {
+            if let SimEvent::Transferred(transfer) = event {
+                transfers.push(*transfer);
+            }
+        }
+        transfers
     }
 
     /// Removes the next event and advances the time to it, unless it is due after `end`.

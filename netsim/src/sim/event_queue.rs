@@ -93,13 +93,12 @@ impl<E> EventQueue<E> {
         }
     }
 
-    /// Cancels every queued event for which `should_cancel` returns true. Returns their number.
-    pub fn cancel(&mut self, should_cancel: impl Fn(&E) -> bool) -> usize {
-        let mut cancelled = 0;
+    /// Removes and returns every queued event for which `should_cancel` returns true.
+    pub fn cancel(&mut self, should_cancel: impl Fn(&E) -> bool) -> Vec<E> {
+        let mut cancelled = Vec::new();
         for slot in &mut self.events {
             if slot.as_ref().is_some_and(&should_cancel) {
-                *slot = None;
-                cancelled += 1;
+                cancelled.extend(slot.take());
             }
         }
         cancelled

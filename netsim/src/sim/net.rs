@@ -65,6 +65,53 @@ impl Connection {
     }
 }
 
+/// A reliable message that waits for a link with a bandwidth limit.
+#[derive(Debug)]
+pub struct Transfer {
+    connection: Connection,
+    bytes: Vec<u8>,
+    /// The true time at which the message was queued.
+    queued_at: u64,
+    /// The time from the end of the transfer until the message arrives.
+    delay: u64,
+}
+
+impl Transfer {
+    /// Returns the index of the sending node.
+    pub fn sender(&self) -> usize {
+        self.connection.from
+    }
+
+    /// Schedules the arrival of the message, unless its transfer has taken so long that the agent's
+    /// transport would have reset the stream.
+    pub fn finish(self, ctx: &mut Context) {
+        let took_us = ctx.now - self.queued_at;
+        if u128::from(took_us) > MAX_MESSAGE_DELAY.as_micros() {
+            let Connection { from, to, .. } = self.connection;
+            let size = self.bytes.len();
+            ctx.log(Some(from), || {
+                format!("abandoned a message to n{to}: {size} bytes needed {took_us} us")
+            });
+            return;
+        }
+
+        self.connection.deliver_in(ctx, self.delay, self.bytes);
+    }
+}
+
+/// The combined effect of the active faults that degrade all links.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Degradation {
+    /// The packet loss rate in permille, or `None` for that of the plan's conditions.
+    pub loss_permille: Option<u32>,
+    /// Extra one-way latency.
+    pub extra_us: u64,
+    /// The bandwidth limit of each link.
+    pub bytes_per_s: Option<u64>,
+    /// Probability in permille that a message is delivered again later.
+    pub redeliver_permille: u32,
+}
+
 /// A period in which all traffic to and from a node is held back.
 #[derive(Debug, Clone)]
 pub struct NetworkStall {
@@ -130,14 +177,7 @@ pub struct Net {
     conditions: Conditions,
     /// False in benchmarks, where a list of all members for each node would not fit in memory.
     pub checks_credentials: bool,
-    /// Current packet loss rate in permille.
-    pub loss_permille: u32,
-    /// Extra one-way latency from a fault.
-    pub extra_us: u64,
-    /// Bandwidth limit of each link, or 0 for no limit.
-    pub bytes_per_s: u64,
-    /// Probability in permille that a message is delivered again later.
-    pub redeliver_permille: u32,
+    degradation: Degradation,
     /// The past, active and future network stalls.
     pub stalls: Vec<NetworkStall>,
     /// Total number of handshakes started.
@@ -162,10 +202,7 @@ impl Net {
             rng: Rng::for_purpose(plan.seed, "net"),
             conditions: plan.conditions.clone(),
             checks_credentials: true,
-            loss_permille: plan.conditions.loss_permille,
-            extra_us: 0,
-            bytes_per_s: 0,
-            redeliver_permille: 0,
+            degradation: Degradation::default(),
             stalls: Vec::new(),
             dials: 0,
             sent: 0,
@@ -174,18 +211,23 @@ impl Net {
         }
     }
 
-    /// Resets the packet loss rate to that of the plan's conditions.
-    pub fn end_packet_loss(&mut self) {
-        self.loss_permille = self.conditions.loss_permille;
-    }
+    /// Replaces the degradation of all links. A new bandwidth limit also applies to the messages
+    /// that are waiting for a link.
+    pub fn degrade(&mut self, ctx: &mut Context, degradation: Degradation) {
+        let previous = std::mem::replace(&mut self.degradation, degradation);
+        if previous.bytes_per_s == degradation.bytes_per_s {
+            return;
+        }
 
-    /// Ends all network faults except partitions.
-    pub fn end_degradations(&mut self) {
-        self.end_packet_loss();
-        self.extra_us = 0;
-        self.bytes_per_s = 0;
-        self.redeliver_permille = 0;
-        self.stalls.clear();
+        for link in self.links.iter_mut().flatten() {
+            link.free_at = 0;
+        }
+
+        let mut transfers = ctx.take_transfers();
+        transfers.sort_by_key(|transfer| transfer.queued_at);
+        for transfer in transfers {
+            self.queue_transfer(ctx, transfer);
+        }
     }
 
     fn link(&mut self, from: usize, to: usize) -> &mut Link {
@@ -233,29 +275,22 @@ impl Net {
             .max()
     }
 
-    /// Returns the delay that the bandwidth limit adds to a message, or `None` if a datagram is
-    /// dropped because the queue is too long.
-    fn bandwidth_delay(
-        &mut self,
-        from: usize,
-        to: usize,
-        datagram: bool,
-        bytes: usize,
-        now: u64,
-    ) -> Option<u64> {
-        if self.bytes_per_s == 0 {
-            return Some(0);
-        }
+    /// Queues `bytes` on a link, and returns the delay that the bandwidth limit adds to them.
+    fn reserve_bandwidth(&mut self, from: usize, to: usize, bytes: usize, now: u64) -> u64 {
+        let Some(bytes_per_s) = self.degradation.bytes_per_s else {
+            return 0;
+        };
 
-        let delay = bytes as u64 * SECOND / self.bytes_per_s;
         let link = self.link(from, to);
-        let queue_delay = link.free_at.saturating_sub(now);
-        if datagram && queue_delay > MAX_QUEUE_DELAY_US {
-            return None;
-        }
+        link.free_at = link.free_at.max(now) + bytes as u64 * SECOND / bytes_per_s;
+        link.free_at - now
+    }
 
-        link.free_at = now + queue_delay + delay;
-        Some(queue_delay + delay)
+    /// Schedules the end of a transfer, after everything that is queued on its link.
+    fn queue_transfer(&mut self, ctx: &mut Context, transfer: Transfer) {
+        let Connection { from, to, .. } = transfer.connection;
+        let wait_us = self.reserve_bandwidth(from, to, transfer.bytes.len(), ctx.now);
+        ctx.schedule_in(wait_us, SimEvent::Transferred(Box::new(transfer)));
     }
 
     /// Returns whether a partition blocks either direction between two nodes.
@@ -266,11 +301,14 @@ impl Net {
     /// Returns a random one-way latency in microseconds.
     pub fn latency(&mut self) -> u64 {
         let conditions = &self.conditions;
-        conditions.min_latency_us + self.rng.exponential(conditions.jitter_us) + self.extra_us
+        let jitter_us = self.rng.exponential(conditions.jitter_us);
+        conditions.min_latency_us + jitter_us + self.degradation.extra_us
     }
 
     fn is_packet_lost(&mut self) -> bool {
-        self.rng.permille(self.loss_permille)
+        let baseline = self.conditions.loss_permille;
+        self.rng
+            .permille(self.degradation.loss_permille.unwrap_or(baseline))
     }
 
     /// Sends a reliable message.
@@ -527,17 +565,21 @@ impl Net {
             return;
         }
 
-        let mut delay = self.latency();
-        let Some(queued) = self.bandwidth_delay(from, to, datagram, bytes.len(), ctx.now) else {
+        let backlog_us = self.link(from, to).free_at.saturating_sub(ctx.now);
+        if datagram && backlog_us > MAX_QUEUE_DELAY_US {
             ctx.coverage.hit("a bandwidth limit dropped a datagram");
             return;
-        };
-        delay += queued;
+        }
+
+        let mut delay = self.latency();
+        if datagram {
+            delay += self.reserve_bandwidth(from, to, bytes.len(), ctx.now);
+        }
         if let Some(until) = self.stalled_until(from, to, ctx.now) {
             delay += until - ctx.now;
         }
 
-        if self.rng.permille(self.redeliver_permille) {
+        if self.rng.permille(self.degradation.redeliver_permille) {
             let later = delay + self.rng.below(MAX_REDELIVERY_DELAY_US);
             ctx.coverage.hit("a message was redelivered later");
             connection.deliver_in(ctx, later, bytes.clone());
@@ -555,12 +597,14 @@ impl Net {
             delay += self.reliable_transfer_time(bytes.len());
         }
 
-        // The agent's transport resets the stream of a message that takes this long.
-        if u128::from(queued) > MAX_MESSAGE_DELAY.as_micros() {
-            ctx.log(Some(from), || {
-                let size = bytes.len();
-                format!("abandons a message to n{to}: {size} bytes need {queued} us")
-            });
+        if !datagram && self.degradation.bytes_per_s.is_some() {
+            let transfer = Transfer {
+                connection,
+                bytes,
+                queued_at: ctx.now,
+                delay,
+            };
+            self.queue_transfer(ctx, transfer);
             return;
         }
 
@@ -730,5 +774,44 @@ fn timeline_label(bytes: &[u8]) -> Option<&'static str> {
         Message::Lease(LeaseMessage::Release { .. }) => Some("release"),
         Message::Leaving => Some("leaving"),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::generate::{Profile, RunSize, generate_plan};
+
+    #[test]
+    fn end_of_bandwidth_limit_releases_backlog() {
+        let mut ctx = Context::default();
+        let mut net = Net::new(&generate_plan(1, Profile::Calm, RunSize::default()));
+        let limit = Degradation {
+            bytes_per_s: Some(1_000),
+            ..Degradation::default()
+        };
+        net.degrade(&mut ctx, limit);
+
+        let transfer = Transfer {
+            connection: Connection {
+                from: 0,
+                to: 1,
+                generation: 1,
+            },
+            bytes: vec![0; 20_000],
+            queued_at: 0,
+            delay: 0,
+        };
+        net.queue_transfer(&mut ctx, transfer);
+        assert!(ctx.next_event(19 * SECOND).is_none());
+
+        ctx.now = SECOND;
+        net.degrade(&mut ctx, Degradation::default());
+        let event = ctx.next_event(SECOND);
+        assert!(matches!(event, Some(SimEvent::Transferred(_))), "{event:?}");
+
+        // The next limit starts with an empty queue.
+        net.degrade(&mut ctx, limit);
+        assert_eq!(net.reserve_bandwidth(0, 1, 1_000, ctx.now), SECOND);
     }
 }

@@ -4,6 +4,7 @@ use crate::rng::Rng;
 use crate::sim::clock::{MS, SECOND};
 use crate::sim::event::SimEvent;
 use crate::sim::metrics::DownNotice;
+use crate::sim::net::Degradation;
 use crate::sim::node::{Nodes, ProcessEnd};
 use crate::sim::plan::{Change, Conditions, Op, Plan, ServiceParams};
 use crate::sim::world::World;
@@ -238,7 +239,12 @@ impl BenchCluster {
 
     /// Sets the packet loss rate of all links.
     pub fn set_packet_loss(&mut self, permille: u32) {
-        self.world.cluster.net.loss_permille = permille;
+        let degradation = Degradation {
+            loss_permille: Some(permille),
+            ..Degradation::default()
+        };
+        let World { ctx, cluster, .. } = &mut self.world;
+        cluster.net.degrade(ctx, degradation);
     }
 
     // One measurement per table row.
