@@ -1,10 +1,11 @@
 //! Simulated clocks of one node.
 //!
 //! Both clocks drift at a fixed rate. The wall clock also has an offset and can jump. The monotonic
-//! clock restarts when the machine reboots.
+//! clock restarts when the machine reboots. Both stand still while a hypervisor pauses the machine.
 
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::time::{MonoTime, Now, WallTime};
+use std::time::Duration;
 
 /// One millisecond in microseconds.
 pub const MS: u64 = 1_000;
@@ -27,6 +28,8 @@ pub struct Clock {
     /// True time at which the monotonic clock stopped. Only an injected bug sets this: `Instant`
     /// stops during suspend, but `CLOCK_BOOTTIME` does not.
     stopped_since: Option<u64>,
+    /// True time at which the latest pause of the machine ends, if there was one since it booted.
+    resumes_at: Option<u64>,
 }
 
 impl Clock {
@@ -38,6 +41,7 @@ impl Clock {
             wall_offset_ms,
             max_offset_ms: wall_offset_ms,
             stopped_since: None,
+            resumes_at: None,
         }
     }
 
@@ -45,6 +49,31 @@ impl Clock {
     pub fn reboot(&mut self, now: u64) {
         self.booted_at = now;
         self.stopped_since = None;
+        self.resumes_at = None;
+    }
+
+    /// Stops both clocks from `now` until the true time `until`. They never make up for that time.
+    pub fn stop(&mut self, now: u64, until: u64) {
+        let from = self.resumes_at.map_or(now, |at| at.max(now));
+        if until <= from {
+            return;
+        }
+
+        self.booted_at += until - from;
+        self.wall_offset_ms -= ((until - from) / MS) as i64;
+        self.resumes_at = Some(until);
+    }
+
+    /// Returns whether the clocks stand still at the true time `now`.
+    pub fn is_stopped(&self, now: u64) -> bool {
+        self.resumes_at.is_some_and(|at| at > now)
+    }
+
+    /// Returns whether a timer of this `duration` that expires at `expiry` was started before the
+    /// end of a pause. Such a timer runs for longer than other nodes assume.
+    pub fn spans_pause(&self, expiry: MonoTime, duration: Duration) -> bool {
+        self.resumes_at
+            .is_some_and(|at| expiry <= self.now(at).mono + duration)
     }
 
     /// Starts a machine suspend. The clocks keep running unless the matching bug is injected.
@@ -74,6 +103,8 @@ impl Clock {
 
     /// Returns what the node's clocks show at the given true time.
     pub fn now(&self, true_us: u64) -> Now {
+        // During a pause, the clocks show the time with which they will continue.
+        let true_us = true_us.max(self.resumes_at.unwrap_or(0));
         let counted_until = self
             .stopped_since
             .map_or(true_us, |since| since.min(true_us));
@@ -121,6 +152,22 @@ impl Clock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stopped_clocks_continue_where_they_stopped() {
+        let mut clock = Clock::new(0, 0);
+        let before = clock.now(10 * SECOND);
+        clock.stop(10 * SECOND, 15 * SECOND);
+        clock.stop(12 * SECOND, 20 * SECOND);
+
+        assert_eq!(clock.now(13 * SECOND), before);
+        assert_eq!(clock.now(20 * SECOND), before);
+        assert_eq!(clock.now(21 * SECOND).mono, MonoTime(11 * SECOND));
+
+        let lease = Duration::from_secs(3);
+        assert!(clock.spans_pause(MonoTime(13 * SECOND), lease));
+        assert!(!clock.spans_pause(MonoTime(13 * SECOND + 1), lease));
+    }
 
     #[test]
     fn deadline_in_true_time_is_never_early() {

@@ -36,8 +36,6 @@ macro_rules! exemptions {
 exemptions! {
     /// A machine is not destroyed if the quorum needs it.
     QuorumLoss = "quorum-loss",
-    /// Operators do not remove a node during another voter's failure or a change of the voter set.
-    RemovalDuringFailure = "removal-during-failure",
     /// A disk is not restored if too few voters remain for the node to recover its promises.
     RestoreWithoutVoters = "restore-without-voters",
     /// A restored node does not start while it is cut off from the nodes with later state.
@@ -48,14 +46,14 @@ exemptions! {
     LostMachinesAfterRestore = "lost-machines-after-restore",
     /// Operators power off a removed node that has no member left to contact.
     StrandedNode = "stranded-node",
-    /// Operators create a network again that was removed while a service started to use it.
-    RemovedNetworkInUse = "removed-network-in-use",
     /// A fault and a planned stop together may exceed the disruption budget.
     BudgetDuringFault = "budget-during-fault",
     /// A cancelled replacement may start serving before its node stops it.
     CancelledReplacement = "cancelled-replacement",
     /// A node whose agent or engine is down cannot stop an at-most-once task.
     FencingWithoutAgent = "fencing-without-agent",
+    /// A machine whose clocks stood still relies on its lease and its run permits for too long.
+    StoppedClocks = "stopped-clocks",
     /// The decisions of two leaders may overcommit a node.
     OvercommittedNode = "overcommitted-node",
     /// A canary task that only a deposed leader knew counts as stable until the next leader stops

@@ -7,9 +7,10 @@ use super::context::Context;
 use super::engine::Outage;
 use super::event::SimEvent;
 use super::exemptions::Exemption;
-use super::net::NetworkStall;
+use super::net::{Degradation, NetworkStall};
 use super::node::{Node, Nodes, ProcessEnd};
 use super::plan::{Fault, Plan, PlannedFault};
+use super::recovery::Recovery;
 use super::releases::NEXT_RELEASE;
 use super::trace::TimelineEvent;
 use peer_core::Core;
@@ -20,7 +21,7 @@ use peer_model::record::{Key, Value};
 use peer_model::trust::Role;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::version::VersionRange;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The (sender, receiver) pairs of nodes between which a partition blocks the traffic.
 type Cuts = Vec<(usize, usize)>;
@@ -31,6 +32,10 @@ pub struct FaultInjector {
     keep_nodes_down: bool,
     /// The active partitions by fault index.
     cuts: BTreeMap<usize, Cuts>,
+    /// The indexes of the active faults that degrade all links.
+    degradations: BTreeSet<usize>,
+    /// The recovery from the loss of the quorum, while it is in progress.
+    recovery: Option<Recovery>,
 }
 
 impl FaultInjector {
@@ -44,6 +49,8 @@ impl FaultInjector {
             faults: plan.faults.clone(),
             keep_nodes_down: plan.conditions.keep_nodes_down,
             cuts: BTreeMap::new(),
+            degradations: BTreeSet::new(),
+            recovery: None,
         }
     }
 
@@ -66,11 +73,20 @@ impl FaultInjector {
             Fault::PacketLoss { .. }
             | Fault::Latency { .. }
             | Fault::BandwidthLimit { .. }
-            | Fault::Redeliver { .. }
-            | Fault::NetworkStall { .. }
-            | Fault::StaggeredStalls { .. } => {
-                start_network_fault(ctx, cluster, fault_index, &fault)
+            | Fault::Redeliver { .. } => {
+                self.degradations.insert(fault_index);
+                cluster.net.degrade(ctx, self.degradation());
+                schedule_end(ctx, fault_index, &fault);
             }
+            Fault::NetworkStall { .. } | Fault::StaggeredStalls { .. } => {
+                start_stalls(ctx, cluster, &fault)
+            }
+            Fault::DestroyQuorum { survivor, down_ms } => {
+                if self.recovery.is_none() {
+                    self.recovery = Recovery::destroy_quorum(ctx, cluster, survivor, down_ms * MS);
+                }
+            }
+            Fault::VmPause { .. } => self.start_vm_pause(ctx, cluster, fault_index, &fault),
             Fault::Crash { .. }
             | Fault::CrashLeader { .. }
             | Fault::PowerOffOthers { .. }
@@ -128,6 +144,75 @@ impl FaultInjector {
         }
     }
 
+    /// Pauses a machine as a hypervisor does: its process and its engine stop, its clocks stand
+    /// still, and its packets are dropped.
+    fn start_vm_pause(
+        &mut self,
+        ctx: &mut Context,
+        cluster: &mut Cluster,
+        fault_index: usize,
+        fault: &Fault,
+    ) {
+        let Fault::VmPause { node, pause_ms, .. } = fault else {
+            unreachable!("not a pause of a machine: {fault:?}");
+        };
+        let count = cluster.nodes.len();
+        let named = node.map(|node| node % count);
+        let Some(n) = named.or_else(|| cluster.nodes.leader(ctx.now)) else {
+            return;
+        };
+
+        ctx.coverage.hit("a machine was paused with its clocks");
+        let until = ctx.now + pause_ms * MS;
+        cluster.nodes[n].pause(until);
+        cluster.nodes[n].clock.stop(ctx.now, until);
+        hang_engine(ctx, cluster, n, pause_ms * MS);
+
+        let cuts = directed_cuts((0..count).map(|other| (n, other)).collect(), true);
+        for (from, to) in &cuts {
+            cluster.net.cut(ctx, *from, *to);
+        }
+        self.cuts.insert(fault_index, cuts);
+        schedule_end(ctx, fault_index, fault);
+    }
+
+    /// Continues the recovery from a lost quorum. Must be called once per second.
+    pub fn advance_recovery(&mut self, ctx: &mut Context, cluster: &mut Cluster) {
+        let Some(recovery) = &mut self.recovery else {
+            return;
+        };
+
+        let has_succeeded = recovery.advance(ctx, cluster);
+        if has_succeeded {
+            self.recovery = None;
+        }
+    }
+
+    /// Returns the combined effect of the active degradations. The worst of each kind applies.
+    fn degradation(&self) -> Degradation {
+        let mut worst = Degradation::default();
+        for fault_index in &self.degradations {
+            match self.faults[*fault_index].fault {
+                Fault::PacketLoss { permille, .. } => {
+                    worst.loss_permille = worst.loss_permille.max(Some(permille));
+                }
+                Fault::Latency { extra_ms, .. } => {
+                    worst.extra_us = worst.extra_us.max(extra_ms * MS);
+                }
+                Fault::BandwidthLimit { bytes_per_s, .. } => {
+                    let lowest = worst.bytes_per_s.unwrap_or(u64::MAX).min(bytes_per_s);
+                    worst.bytes_per_s = Some(lowest.max(1_000));
+                }
+                Fault::Redeliver { permille, .. } => {
+                    worst.redeliver_permille = worst.redeliver_permille.max(permille);
+                }
+                _ => {}
+            }
+        }
+
+        worst
+    }
+
     /// Ends the planned fault with this index.
     pub fn end(&mut self, ctx: &mut Context, cluster: &mut Cluster, fault_index: usize) {
         match &self.faults[fault_index].fault {
@@ -142,13 +227,15 @@ impl FaultInjector {
             Fault::Partition { .. }
             | Fault::RingPartition { .. }
             | Fault::IsolateLeader { .. }
-            | Fault::IsolateLeaderCrashOthers { .. } => {
-                self.reconnect_pairs(ctx, cluster, fault_index)
+            | Fault::IsolateLeaderCrashOthers { .. }
+            | Fault::VmPause { .. } => self.reconnect_pairs(ctx, cluster, fault_index),
+            Fault::PacketLoss { .. }
+            | Fault::Latency { .. }
+            | Fault::BandwidthLimit { .. }
+            | Fault::Redeliver { .. } => {
+                self.degradations.remove(&fault_index);
+                cluster.net.degrade(ctx, self.degradation());
             }
-            Fault::PacketLoss { .. } => cluster.net.end_packet_loss(),
-            Fault::Latency { .. } => cluster.net.extra_us = 0,
-            Fault::BandwidthLimit { .. } => cluster.net.bytes_per_s = 0,
-            Fault::Redeliver { .. } => cluster.net.redeliver_permille = 0,
             Fault::Suspend { node, .. } => {
                 let node = node % cluster.nodes.len();
                 cluster.nodes[node].clock.resume(ctx.now);
@@ -172,7 +259,9 @@ impl FaultInjector {
         for fault_index in self.cuts.keys().copied().collect::<Vec<_>>() {
             self.reconnect_pairs(ctx, cluster, fault_index);
         }
-        cluster.net.end_degradations();
+        self.degradations.clear();
+        cluster.net.degrade(ctx, Degradation::default());
+        cluster.net.stalls.clear();
 
         // Let pauses run to their end, so that the deferred events keep their order.
         for node in cluster.nodes.iter_mut() {
@@ -300,32 +389,11 @@ fn directed_cuts(pairs: Vec<(usize, usize)>, bidirectional: bool) -> Cuts {
     cuts
 }
 
-/// Starts a fault that degrades the network without partitioning it.
-fn start_network_fault(
-    ctx: &mut Context,
-    cluster: &mut Cluster,
-    fault_index: usize,
-    fault: &Fault,
-) {
+/// Starts a fault that holds back the traffic of some nodes.
+fn start_stalls(ctx: &Context, cluster: &mut Cluster, fault: &Fault) {
     let Cluster { nodes, net, .. } = cluster;
 
     match fault {
-        Fault::PacketLoss { permille, .. } => {
-            net.loss_permille = *permille;
-            schedule_end(ctx, fault_index, fault);
-        }
-        Fault::Latency { extra_ms, .. } => {
-            net.extra_us = extra_ms * MS;
-            schedule_end(ctx, fault_index, fault);
-        }
-        Fault::BandwidthLimit { bytes_per_s, .. } => {
-            net.bytes_per_s = (*bytes_per_s).max(1_000);
-            schedule_end(ctx, fault_index, fault);
-        }
-        Fault::Redeliver { permille, .. } => {
-            net.redeliver_permille = *permille;
-            schedule_end(ctx, fault_index, fault);
-        }
         Fault::NetworkStall { node, duration_ms } => {
             net.stalls.push(NetworkStall {
                 node: node % nodes.len(),
@@ -340,7 +408,7 @@ fn start_network_fault(
                 });
             }
         }
-        _ => unreachable!("not a network fault: {fault:?}"),
+        _ => unreachable!("not a stall: {fault:?}"),
     }
 }
 
@@ -506,6 +574,7 @@ fn affected_nodes(nodes: &Nodes, fault: &Fault, now: u64) -> Vec<usize> {
         | Fault::Latency { .. }
         | Fault::BandwidthLimit { .. }
         | Fault::RingPartition { .. }
+        | Fault::DestroyQuorum { .. }
         | Fault::Redeliver { .. } => Vec::new(),
         // This fault names the survivors.
         Fault::PowerOffOthers { .. } => (0..count).filter(|n| !named.contains(n)).collect(),
@@ -623,8 +692,17 @@ fn end_large_clock_jump(
     if cluster.nodes[n].writes_rejected && ctx.is_exempt(Exemption::ClockWasAhead) {
         replace_machine(ctx, cluster, n, SECOND);
 
-        // The machine was not replaced, because the quorum still needs it.
+        // The machine was not replaced, because the quorum still needs it. Its removal first moves
+        // it out of the voter set.
         if cluster.nodes[n].writes_rejected {
+            if let Some(leader) = cluster.nodes.leader(ctx.now)
+                && cluster.nodes[leader].is_awake(ctx.now)
+            {
+                let id = cluster.nodes[n].id;
+                ctx.log(Some(leader), || format!("operator: removes n{n}"));
+                cluster.request(ctx, leader, Request::RemoveNode { id, force: true });
+            }
+
             ctx.mark_disturbed(SECOND);
             ctx.schedule_in(SECOND, SimEvent::EndFault(fault_index));
         }
@@ -681,7 +759,7 @@ fn restart(ctx: &mut Context, cluster: &mut Cluster, node: usize, duration_us: u
     // Allow at least one second for the graceful shutdown.
     let restart_at = ctx.now + duration_us.max(SECOND);
     cluster.nodes[node].restart_at = Some(restart_at);
-    cluster.request(ctx, node, Request::Stop, None);
+    cluster.request(ctx, node, Request::Stop);
     ctx.schedule_at(restart_at, SimEvent::Start { node });
 }
 
@@ -730,7 +808,7 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
     }
 
     for id in remaining {
-        cluster.request(ctx, node, Request::RemoveNode { id, force: true }, None);
+        cluster.request(ctx, node, Request::RemoveNode { id, force: true });
     }
 }
 
@@ -891,6 +969,31 @@ fn is_worker_anywhere(cluster: &Cluster, id: NodeId) -> bool {
 mod tests {
     use super::*;
     use crate::sim::generate::{Profile, RunSize, generate_plan};
+
+    #[test]
+    fn end_of_network_fault_keeps_overlapping_fault_of_its_kind() {
+        let mut plan = generate_plan(1, Profile::Calm, RunSize::default());
+        for extra_ms in [700, 300] {
+            let fault = Fault::Latency {
+                extra_ms,
+                duration_ms: 1_000,
+            };
+            plan.faults.push(PlannedFault { at_ms: 0, fault });
+        }
+        let mut ctx = Context::default();
+        let mut cluster = Cluster::new(&plan);
+        let mut faults = FaultInjector::new(&mut ctx, &plan);
+
+        faults.start(&mut ctx, &mut cluster, 0);
+        faults.start(&mut ctx, &mut cluster, 1);
+        assert_eq!(cluster.net.latency() / (100 * MS), 7);
+
+        faults.end(&mut ctx, &mut cluster, 0);
+        assert_eq!(cluster.net.latency() / (100 * MS), 3);
+
+        faults.end(&mut ctx, &mut cluster, 1);
+        assert_eq!(cluster.net.latency() / (100 * MS), 0);
+    }
 
     /// No node has a voter set on disk or in memory, so only the committed set can need a node.
     #[test]

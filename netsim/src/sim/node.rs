@@ -116,8 +116,6 @@ pub struct Node {
     pub writes_rejected: bool,
     /// Whether the node's disk has ever been restored from a snapshot.
     pub was_restored: bool,
-    /// Whether the node has discarded records as a worker, because no full node had them.
-    pub has_discarded_records: bool,
     /// Whether the next start is the first one from a restored disk.
     pub starts_from_snapshot: bool,
     /// When a disk write last failed.
@@ -177,7 +175,6 @@ impl Node {
             clock_jump_ms: 0,
             writes_rejected: false,
             was_restored: false,
-            has_discarded_records: false,
             starts_from_snapshot: false,
             write_failed_at: 0,
             short_of_space_until: None,
@@ -382,18 +379,16 @@ impl Nodes {
         }
     }
 
-    /// Returns whether the pending writes of a node must survive: it is running, has its original
-    /// disk, its writes are not rejected, and it has not withdrawn writes after a demotion.
+    /// Returns whether a node is a running member that has its original disk, and whose writes are
+    /// not rejected.
     pub fn is_intact(&self, id: NodeId) -> bool {
         let Some(n) = self.index_of(id) else {
             return false;
         };
 
         let node = &self[n];
-        let is_running_member = node.id == id && node.core.is_some() && !node.gone;
-        let may_lose_writes =
-            node.was_restored || node.writes_rejected || node.has_discarded_records;
-        is_running_member && !may_lose_writes
+        let is_running_member = node.core.is_some() && !node.gone;
+        is_running_member && !node.was_restored && !node.writes_rejected
     }
 
     /// Returns whether the machine of a node was replaced, or is outside the cluster.
@@ -421,10 +416,14 @@ impl Nodes {
             .filter_map(|(n, node)| Some((n, node.core.as_ref()?)))
     }
 
-    /// Returns the node that holds the lease according to its own clock.
+    /// Returns the node that holds the lease according to its own clock. After a pause that stopped
+    /// its clocks, a deposed leader does so too, so the highest term counts.
     pub fn leader(&self, now: u64) -> Option<usize> {
         self.iter()
-            .position(|node| !node.gone && node.held_term(now).is_some())
+            .filter(|node| !node.gone && !node.clock.is_stopped(now))
+            .filter_map(|node| Some((node.held_term(now)?, node.index)))
+            .max()
+            .map(|(_, n)| n)
     }
 
     /// Like [`Nodes::leader`], but also returns the leader's core.
@@ -464,7 +463,6 @@ impl Nodes {
 
         node.writes_rejected = false;
         node.was_restored = false;
-        node.has_discarded_records = false;
         node.starts_from_snapshot = false;
 
         node.disk.wipe();

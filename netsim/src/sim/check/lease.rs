@@ -3,20 +3,25 @@
 //! - L1 to L3: see [`crate::invariants::lease`].
 //! - L4: a voter sends a promise only after it is on disk.
 //! - L5 (safety part): the leader does not lose the lease during a fault-free period.
-//! - L7: three voters become fewer only if an operator removed or demoted one of them.
+//! - L7: three voters become fewer only if an operator removed or demoted one of them, or has
+//!   recovered the cluster.
 
 use crate::invariants::lease::{GrantHistory, LeaderHistory};
 use crate::sim::context::Context;
-use crate::sim::node::Nodes;
+use crate::sim::exemptions::Exemption;
+use crate::sim::node::{Node, Nodes};
 use crate::sim::trace::TimelineEvent;
 use peer_core::inspect::PersistedState;
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// The history of leaders and grants. Vectors are indexed by node.
 #[derive(Debug)]
 pub struct LeaseChecker {
+    /// How long a leader relies on a grant.
+    hold_duration: Duration,
     leaders: LeaderHistory,
     grants: Vec<GrantHistory>,
     /// The term in which each node held the lease after its last event.
@@ -25,9 +30,10 @@ pub struct LeaseChecker {
 
 impl LeaseChecker {
     /// Creates the checker for a cluster of `nodes` nodes.
-    pub fn new(nodes: usize) -> Self {
+    pub fn new(nodes: usize, hold_duration: Duration) -> Self {
         let grants = (0..nodes).map(|_| GrantHistory::default()).collect();
         Self {
+            hold_duration,
             leaders: LeaderHistory::default(),
             grants,
             terms: vec![None; nodes],
@@ -75,14 +81,37 @@ impl LeaseChecker {
             ctx.coverage.hit("a node acquired the lease");
         }
 
+        // The responses that complete an election may have waited for the end of a pause.
+        let is_deposed = self.leaders.last().is_some_and(|(last, _)| last > term);
+        if is_deposed && self.is_lease_exempt(ctx, &nodes[n]) {
+            return;
+        }
+
         // Include every node whose lease is valid by its own clock at this instant, even a paused
         // node.
-        let others: Vec<(usize, Term)> = nodes
-            .running_cores()
-            .filter_map(|(other, _)| Some((other, nodes[other].held_term(ctx.now)?)))
-            .collect();
+        let mut others = Vec::new();
+        for (other, _) in nodes.running_cores().filter(|(other, _)| *other != n) {
+            if let Some(other_term) = nodes[other].held_term(ctx.now)
+                && !self.is_lease_exempt(ctx, &nodes[other])
+            {
+                others.push((other, other_term));
+            }
+        }
+
         let violation = self.leaders.check_acquired(n, term, others);
         ctx.report(violation);
+    }
+
+    /// Returns whether a node's lease rests on grants that it requested before its clocks stood
+    /// still. A lease that it has renewed since is not exempt.
+    fn is_lease_exempt(&self, ctx: &mut Context, node: &Node) -> bool {
+        let now = node.clock.now(ctx.now).mono;
+        let core = node.core.as_ref();
+        let Some((_, until)) = core.and_then(|core| core.inspect().lease().held_until(now)) else {
+            return false;
+        };
+
+        node.clock.spans_pause(until, self.hold_duration) && ctx.is_exempt(Exemption::StoppedClocks)
     }
 
     /// Checks L3 for the grant and the promise that node `n` has now.
@@ -165,6 +194,11 @@ pub fn check_voter_count(
     let Some(core) = nodes[n].core.as_ref() else {
         return;
     };
+
+    // A forced recovery starts with a single voter.
+    if core.inspect().lease().voter_set().id.version == 0 && new == [nodes[n].id] {
+        return;
+    }
 
     let has_left = |voter: &NodeId| core.query().is_removed(*voter) || demoted.contains(voter);
     if old.len() >= 3 && new.len() < 3 && !old.iter().any(has_left) {

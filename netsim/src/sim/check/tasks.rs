@@ -24,6 +24,7 @@ use crate::sim::engine::Container;
 use crate::sim::exemptions::Exemption;
 use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
+use peer_core::io::Timing;
 use peer_core::view::NodeView;
 use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
@@ -247,9 +248,28 @@ fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
             if !can_fence && ctx.is_exempt(Exemption::FencingWithoutAgent) {
                 continue;
             }
+
+            let is_stale = may_have_stale_permit(&nodes[n], started, ctx.now)
+                || may_have_stale_permit(node, other, ctx.now);
+            if is_stale && ctx.is_exempt(Exemption::StoppedClocks) {
+                continue;
+            }
+
             ctx.report(check_at_most_once(task, n, [(other.plan.task, node.index)]));
         }
     }
+}
+
+/// Returns whether a container may run under a permit from before its node's clocks stood still, or
+/// under one that the node granted itself with a lease from that time.
+fn may_have_stale_permit(node: &Node, container: &Container, now: u64) -> bool {
+    let Some(permit) = container.plan.spec.container.stop_after_disconnect else {
+        return false;
+    };
+
+    let lease = Timing::default().lease_hold_duration;
+    node.clock
+        .spans_pause(node.clock.now(now).mono, lease + permit)
 }
 
 fn is_running_at_most_once(container: &Container) -> bool {

@@ -39,10 +39,11 @@ enum FaultKind {
     Suspend,
     ReplaceMachine,
     Redeliver,
+    VmPause,
 }
 
 /// All kinds. Changing their order changes the plan of every seed.
-const FAULT_KINDS: [FaultKind; 27] = [
+const FAULT_KINDS: [FaultKind; 28] = [
     FaultKind::Crash,
     FaultKind::PowerLoss,
     FaultKind::CrashLeader,
@@ -70,6 +71,7 @@ const FAULT_KINDS: [FaultKind; 27] = [
     FaultKind::Suspend,
     FaultKind::ReplaceMachine,
     FaultKind::Redeliver,
+    FaultKind::VmPause,
 ];
 
 /// Adds faults of the profile's kinds at random intervals.
@@ -266,6 +268,11 @@ fn random_fault(kind: FaultKind, nodes: usize, rng: &mut Rng) -> Fault {
             permille: rng.between(10, 300) as u32,
             duration_ms: long,
         },
+        FaultKind::VmPause => Fault::VmPause {
+            node: rng.permille(500).then_some(node),
+            pause_ms: short_or_long,
+            offline_ms: choose(rng, &[0, 0, 500, 3_000]),
+        },
     }
 }
 
@@ -320,7 +327,7 @@ struct RareFault {
     fault: fn(&Plan, &mut Rng) -> Option<PlannedFault>,
 }
 
-const RARE_FAULTS: [RareFault; 7] = [
+const RARE_FAULTS: [RareFault; 8] = [
     RareFault {
         purpose: "wall leap",
         permille: [60, 150, 300, 150],
@@ -340,6 +347,11 @@ const RARE_FAULTS: [RareFault; 7] = [
         purpose: "cut at work",
         permille: [60, 150, 300, 150],
         fault: isolate_leader_during_update,
+    },
+    RareFault {
+        purpose: "paused before update",
+        permille: [60, 150, 300, 150],
+        fault: pause_leader_before_update,
     },
     RareFault {
         purpose: "second clock",
@@ -362,6 +374,34 @@ const RARE_FAULTS: [RareFault; 7] = [
 pub fn add_rare_faults(plan: &mut Plan, profile: Profile) {
     for rare in RARE_FAULTS {
         rare.add_to(plan, profile);
+    }
+}
+
+/// Replaces all faults of some plans of the profile `one` with the destruction of the quorum. The
+/// operator's procedure requires that the survivors can reach each other.
+pub fn add_forced_recovery(plan: &mut Plan, profile: Profile) {
+    let mut rng = stream(plan, "forced recovery");
+    if profile != Profile::One || !rng.permille(120) {
+        return;
+    }
+
+    plan.faults.clear();
+    for period_ms in (20_000..plan.secs * 1_000).step_by(100_000) {
+        // An entry is most likely in flight just after a request.
+        let earliest_ms = period_ms + rng.below(20_000);
+        let next_op_ms = plan
+            .ops
+            .iter()
+            .map(|op| op.at_ms)
+            .filter(|at| *at >= earliest_ms)
+            .min();
+        let at_ms = next_op_ms.unwrap_or(earliest_ms) + rng.below(30);
+
+        let fault = Fault::DestroyQuorum {
+            survivor: rng.index(plan.nodes),
+            down_ms: rng.between(1_000, 20_000),
+        };
+        plan.faults.push(PlannedFault { at_ms, fault });
     }
 }
 
@@ -456,15 +496,33 @@ fn disk_pressure_during_request(plan: &Plan, rng: &mut Rng) -> Option<PlannedFau
 /// Isolates the leader just after a service update, so that the next leader plans the same update
 /// again.
 fn isolate_leader_during_update(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
-    let changes: Vec<&PlannedOp> = plan
-        .ops
-        .iter()
-        .filter(|op| matches!(op.op, Op::Update { .. }))
-        .collect();
-    let at_ms = rng.pick(&changes)?.at_ms + rng.between(0, 20);
+    let at_ms = random_update(plan, rng)?.at_ms + rng.between(0, 20);
     let fault = Fault::IsolateLeader {
         duration_ms: rng.between(6_000, 20_000),
         bidirectional: true,
     };
     Some(PlannedFault { at_ms, fault })
+}
+
+/// Pauses the leader's machine so long before a service update that the next leader decides it. The
+/// paused leader then receives a rival update, while its lease is valid by its own clock.
+fn pause_leader_before_update(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let lead_ms = rng.between(1_000, 6_000);
+    let at_ms = random_update(plan, rng)?.at_ms.saturating_sub(lead_ms);
+    let fault = Fault::VmPause {
+        node: None,
+        pause_ms: rng.between(6_500, 12_000),
+        offline_ms: choose(rng, &[0, 0, 500, 3_000]),
+    };
+    Some(PlannedFault { at_ms, fault })
+}
+
+/// Returns one of the plan's service updates.
+fn random_update<'a>(plan: &'a Plan, rng: &mut Rng) -> Option<&'a PlannedOp> {
+    let updates: Vec<&PlannedOp> = plan
+        .ops
+        .iter()
+        .filter(|op| matches!(op.op, Op::Update { .. }))
+        .collect();
+    rng.pick(&updates).copied()
 }

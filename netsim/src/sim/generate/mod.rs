@@ -112,6 +112,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     releases::add_mixed_releases(&mut plan, profile);
     trust::add_trust_operations(&mut plan, profile);
     canary::add_canary_releases(&mut plan, profile);
+    faults::add_forced_recovery(&mut plan, profile);
 
     plan.faults.sort_by_key(|fault| fault.at_ms);
     plan

@@ -271,11 +271,30 @@ pub enum Fault {
         /// How long the fault lasts.
         duration_ms: u64,
     },
+    /// Pauses the whole machine as a hypervisor does. Its clocks stand still, so it cannot detect
+    /// the pause, and its packets are dropped.
+    VmPause {
+        /// Index of the affected node, or `None` for the current leader.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        node: Option<usize>,
+        /// How long the machine is paused.
+        pause_ms: u64,
+        /// How much longer its packets are dropped. Until then, it runs with its outdated state.
+        offline_ms: u64,
+    },
     /// Destroys a machine and its disk. A new machine joins in its place under a new node id.
     ReplaceMachine {
         /// Index of the affected node.
         node: usize,
         /// Downtime before the next start.
+        down_ms: u64,
+    },
+    /// Destroys a majority of the voters. An operator then runs `peer cluster recover`, and new
+    /// machines join.
+    DestroyQuorum {
+        /// Index of the node on which the operator recovers the cluster.
+        survivor: usize,
+        /// Time until the operator does so.
         down_ms: u64,
     },
 }
@@ -314,6 +333,7 @@ impl Fault {
                 | BandwidthLimit { .. }
                 | RingPartition { .. }
                 | Suspend { .. }
+                | VmPause { .. }
         )
     }
 
@@ -325,6 +345,7 @@ impl Fault {
             Partition { from, to, .. } => from.iter().chain(to).copied().collect(),
             StaggeredStalls { stalls } => stalls.iter().map(|stall| stall.node).collect(),
             PowerOffOthers { survivors, .. } => survivors.clone(),
+            VmPause { node, .. } => node.iter().copied().collect(),
             Crash { node, .. }
             | Restart { node, .. }
             | Upgrade { node, .. }
@@ -358,6 +379,7 @@ impl Fault {
             | Latency { .. }
             | BandwidthLimit { .. }
             | RingPartition { .. }
+            | DestroyQuorum { .. }
             | Redeliver { .. } => Vec::new(),
         }
     }
@@ -373,6 +395,7 @@ impl Fault {
             | Upgrade { down_ms, .. }
             | Downgrade { down_ms, .. }
             | DiskRollback { down_ms, .. }
+            | DestroyQuorum { down_ms, .. }
             | ReplaceMachine { down_ms, .. } => *down_ms,
             IsolateLeaderCrashOthers { duration_ms, .. }
             | Partition { duration_ms, .. }
@@ -398,6 +421,11 @@ impl Fault {
             | RingPartition { duration_ms, .. }
             | Redeliver { duration_ms, .. }
             | Suspend { duration_ms, .. } => *duration_ms,
+            VmPause {
+                pause_ms,
+                offline_ms,
+                ..
+            } => pause_ms + offline_ms,
             ClockJump { .. } | KillContainer { .. } => 0,
             StaggeredStalls { stalls } => {
                 stalls.iter().map(|stall| stall.until_ms).max().unwrap_or(0)
