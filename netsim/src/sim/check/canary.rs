@@ -5,14 +5,13 @@
 //!   slots, and at most the canary slots that the step needs.
 //! - C5: a release that was aborted, rejected or superseded gets no further task, unless an
 //!   operator deploys its revision again.
-//! - C6: no leader continues or promotes a release after its abort was acknowledged.
+//! - C6: no leader continues or promotes a release after its abort was committed.
 
 use crate::sim::context::Context;
 use crate::sim::node::Node;
 use peer_core::Core;
 use peer_model::canary::{Canary, CanaryOutcome, CanaryPhase};
 use peer_model::ids::{ServiceId, TaskId};
-use peer_model::lineage::WriteId;
 use peer_model::record::{Record, RevisionId, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
@@ -29,8 +28,8 @@ struct Release {
     stamp: Stamp,
     /// Whether any leader has promoted it.
     was_promoted: bool,
-    /// Whether an operator has received the acknowledgement of an abort.
-    has_acknowledged_abort: bool,
+    /// The term in which the first abort of the release was decided, once that is committed.
+    aborted_in: Option<Term>,
 }
 
 impl Release {
@@ -77,8 +76,6 @@ pub struct CanaryChecker {
     scaled_from: BTreeMap<RevisionId, RevisionId>,
     /// The revisions to which an operator has rolled back.
     redeployed: BTreeSet<RevisionId>,
-    /// The release that each abort names.
-    aborts: BTreeMap<WriteId, RevisionId>,
     known_tasks: BTreeSet<TaskId>,
     canary_tasks: BTreeMap<TaskId, CanaryTask>,
 }
@@ -103,16 +100,18 @@ impl CanaryChecker {
             .is_some_and(|task| task.known_in < term)
     }
 
-    /// Records that an operator's write was acknowledged.
-    pub fn record_acknowledgement(&mut self, ctx: &mut Context, write: WriteId) {
-        if let Some(release) = self
-            .aborts
-            .get(&write)
-            .and_then(|id| self.releases.get_mut(id))
-        {
-            ctx.coverage
-                .hit("the abort of a canary release was acknowledged");
-            release.has_acknowledged_abort = true;
+    /// Records a change of an entry that `core` has just committed.
+    pub fn record_committed(&mut self, ctx: &mut Context, core: &Core, record: &Record) {
+        match &record.value {
+            Some(Value::Service(service)) => self.record_service(core, service),
+            Some(Value::CanaryCommand(command)) if command.abort => {
+                if let Some(release) = self.releases.get_mut(&command.canary) {
+                    ctx.coverage
+                        .hit("the abort of a canary release was committed");
+                    release.aborted_in.get_or_insert(record.stamp.term);
+                }
+            }
+            _ => {}
         }
     }
 
@@ -129,18 +128,11 @@ impl CanaryChecker {
         // Process the releases before the tasks, whose checks depend on them.
         let mut planned = BTreeSet::new();
         for record in records {
-            match &record.value {
-                Some(Value::Service(service)) => self.record_service(core, service),
-                Some(Value::CanaryCommand(command)) if command.abort => {
-                    self.aborts.insert(record.write_id(), command.canary);
-                }
-                Some(Value::Rollout(rollout)) => {
-                    if let Some(canary) = &rollout.canary {
-                        self.check_release(ctx, n, core, record.stamp, rollout, canary);
-                        planned.insert(rollout.service);
-                    }
-                }
-                _ => {}
+            if let Some(Value::Rollout(rollout)) = &record.value
+                && let Some(canary) = &rollout.canary
+            {
+                self.check_release(ctx, n, core, record.stamp, rollout, canary);
+                planned.insert(rollout.service);
             }
         }
 
@@ -209,10 +201,10 @@ impl CanaryChecker {
 
         let is_promoted = new.phase == CanaryPhase::Promoted;
         let is_promotion = is_promoted && old.is_none_or(|old| old.phase != new.phase);
-        let has_acknowledged_abort = known.is_some_and(|release| release.has_acknowledged_abort);
-        if has_acknowledged_abort && (new.phase.is_active() || is_promotion) {
+        let is_aborted = known.is_some_and(|release| release.aborted_in.is_some());
+        if is_aborted && (new.phase.is_active() || is_promotion) {
             ctx.report_violation("C6", || {
-                format!("n{n} wrote {new:?} after its abort was acknowledged")
+                format!("n{n} wrote {new:?} after its abort was committed")
             });
         }
 
@@ -220,7 +212,7 @@ impl CanaryChecker {
             latest: new.clone(),
             stamp,
             was_promoted: false,
-            has_acknowledged_abort: false,
+            aborted_in: None,
         });
         release.was_promoted |= is_promoted;
         if release.stamp < stamp {

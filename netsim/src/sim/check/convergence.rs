@@ -2,10 +2,9 @@
 //!
 //! - L5: the cluster has a leader.
 //! - M4, M5: every node sees stopped nodes as down and running nodes as alive.
-//! - S1: all nodes have the same records.
+//! - S1: all nodes have applied the same entries, and have the same records.
 //! - P7: after that, no record or container changes.
 //! - S3: no acknowledged write is lost.
-//! - S7: the final records agree with the responses that operators received.
 //!
 //! The conditions for services, drains and routes are in `desired_state`. Those for the cluster
 //! network are in `addresses` and `network`, and those for workers and keys are in `keys`.
@@ -44,6 +43,7 @@ const COLLECTION_DELAY: Duration = Duration::from_secs(20);
 #[derive(Debug, PartialEq, Eq)]
 struct Activity {
     writes: u64,
+    applied_index: u64,
     engine_operations: u64,
 }
 
@@ -145,11 +145,14 @@ impl ConvergenceChecker {
 
         // The state is final, so it can be compared with the responses to the operators.
         self.converged_at = Some(converged_at);
-        if let Some(lost) = check.records.find_lost_write(nodes) {
-            ctx.report_violation("S3", || lost);
-        }
-        if let Some(lost) = check.history.find_lost_update(nodes) {
-            ctx.report_violation("S7", || lost);
+        for (n, core) in nodes.running_cores() {
+            let applied = core.inspect().log().applied();
+            let acknowledged = check.history.acknowledged();
+            if Some(applied) < acknowledged {
+                ctx.report_violation("S3", || {
+                    format!("n{n} ends at {applied:?}, but {acknowledged:?} was acknowledged")
+                });
+            }
         }
     }
 
@@ -218,6 +221,16 @@ impl ConvergenceChecker {
     /// writes, recent writes may still be in transit, so only older ones are compared.
     fn find_divergence(&self, nodes: &Nodes, now: u64, live: &[(usize, &Core)]) -> Option<String> {
         let (first, first_core) = live.first()?;
+        let first_applied = first_core.inspect().log().applied();
+        for (n, core) in live {
+            let applied = core.inspect().log().applied();
+            if applied != first_applied {
+                return Some(format!(
+                    "n{first} is at {first_applied:?}, and n{n} at {applied:?}"
+                ));
+            }
+        }
+
         let first_vector = version_vector(first_core);
         let are_vectors_equal = live
             .iter()
@@ -285,9 +298,9 @@ impl ConvergenceChecker {
         let mut disputed = BTreeSet::new();
         for (n, core) in live {
             let own_time = nodes[*n].clock.now(now).wall;
-            for record in core.inspect().store().records() {
+            for record in unordered_records(core) {
                 let (log, _) = record.position();
-                let written_at = record.latest_timestamp().wall();
+                let written_at = record.stamp.hlc.wall();
                 if record.value.is_some() || latest.since(written_at) < retention {
                     unexpired.insert(log);
                 } else if own_time.since(written_at) < retention + COLLECTION_DELAY {
@@ -352,6 +365,11 @@ fn latest_wall_time(nodes: &Nodes, now: u64) -> WallTime {
         .unwrap_or(WallTime(0))
 }
 
+fn unordered_records(core: &Core) -> impl Iterator<Item = &Record> {
+    let records = core.inspect().store().records();
+    records.filter(|record| !record.key.is_ordered())
+}
+
 fn version_vector(core: &Core) -> &VersionVector {
     core.inspect().store().version_vector()
 }
@@ -386,6 +404,10 @@ fn activity_of(nodes: &Nodes) -> Vec<Activity> {
                 .core
                 .as_ref()
                 .map_or(0, |core| core.inspect().store().own_seq()),
+            applied_index: node
+                .core
+                .as_ref()
+                .map_or(0, |core| core.inspect().log().applied().index),
             engine_operations: node.engine.operations,
         })
         .collect()
@@ -464,7 +486,7 @@ fn describe_remaining_records(
             let (record_log, number) = record.position();
             record_log == log && number > above
         };
-        let records = core.inspect().store().records();
+        let records = unordered_records(core);
         for record in records.filter(is_remaining).take(3) {
             let suffix = if record.value.is_some() {
                 ""

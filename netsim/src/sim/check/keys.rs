@@ -282,9 +282,8 @@ impl KeyChecker {
     /// Describes why a removed or demoted node may have the current cluster key (K3).
     fn exposed_key(&self, nodes: &Nodes, leader: &Core) -> Option<String> {
         let query = leader.query();
-        let key = match leader.inspect().current_key() {
-            Some(key) if !query.is_key_rotation_due() => key,
-            _ => return Some("the cluster key has not been replaced".to_owned()),
+        let Some(key) = leader.inspect().current_key() else {
+            return Some("the cluster has no current key".to_owned());
         };
 
         let had_in_memory = self.holders.get(&key.id).into_iter().flatten().copied();
@@ -341,7 +340,7 @@ pub fn check_container(ctx: &mut Context, node: &Node, plan: &ContainerPlan) {
         .all(|entry| entry.contains(PLAINTEXT_MARKER));
     let has_files = plan.files.iter().all(|file| match &file.content {
         FileContent::Plain(content) => *content == secret_content(&file.file.name),
-        // The secret was lost together with the node that had accepted it, or has not arrived.
+        // The secret was removed after the service had stopped using it.
         content => *content == FileContent::Removed,
     });
     if !has_env || !has_files {

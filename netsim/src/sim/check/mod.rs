@@ -18,6 +18,7 @@ pub mod history;
 pub mod keys;
 pub mod lease;
 mod limits;
+mod log;
 pub mod membership;
 pub mod mesh;
 mod network;
@@ -41,10 +42,12 @@ use history::HistoryChecker;
 use keys::KeyChecker;
 use lease::LeaseChecker;
 use limits::IdChecker;
+use log::LogChecker;
 use membership::MembershipChecker;
-use peer_core::Core;
-use peer_core::io::{PersistId, Timing};
-use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_core::io::{PersistId, Reply, Timing};
+use peer_core::{Core, decode_changes};
+use peer_model::command_log::Entry;
+use peer_model::ids::{CommandId, NodeId, ServiceId, TaskId};
 use peer_model::record::{Record, Term, Value};
 use peer_model::task::{Task, TaskPhase};
 use rebalance::RebalanceChecker;
@@ -76,6 +79,8 @@ pub struct Checkers {
     pub membership: MembershipChecker,
     /// Checks the stores.
     pub records: RecordChecker,
+    /// Checks the command log.
+    log: LogChecker,
     /// Checks the responses to operators.
     pub history: HistoryChecker,
     /// Checks the disruption budgets.
@@ -106,7 +111,8 @@ pub struct Checkers {
     progress: Vec<Progress>,
     /// The node that the periodic checks examine next.
     next_node: usize,
-    /// Whether to skip the periodic checks and the disk checks. Scale benchmarks set this.
+    /// Whether to skip the periodic checks, and those of the disks and the command log. Scale
+    /// benchmarks set this.
     pub skip_expensive: bool,
 }
 
@@ -115,9 +121,10 @@ impl Checkers {
     pub fn new(nodes: usize, timing: &Timing) -> Self {
         Self {
             disks: (0..nodes).map(|_| DiskModel::default()).collect(),
-            lease: LeaseChecker::new(nodes),
+            lease: LeaseChecker::new(nodes, timing.lease_hold_duration),
             membership: MembershipChecker::new(nodes),
             records: RecordChecker::new(nodes, timing.tombstone_retention),
+            log: LogChecker::new(nodes),
             history: HistoryChecker::default(),
             budgets: BudgetChecker::default(),
             ids: IdChecker::new(nodes),
@@ -158,6 +165,7 @@ impl Checkers {
         self.lease.on_process_end(n);
         self.membership.on_process_end(node);
         self.records.on_process_end(n);
+        self.log.on_process_end(n);
         self.tasks.on_process_end(n);
         self.ids.on_process_end(n);
         self.progress[n] = Progress::default();
@@ -206,6 +214,72 @@ impl Checkers {
         limits::check_message_size(ctx, n, datagram, bytes.len());
     }
 
+    /// Checks the entries that node `n` has applied or appended during an event.
+    pub fn check_log(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
+        let node = &nodes[n];
+        let Some(core) = node.core.as_ref().filter(|_| !self.skip_expensive) else {
+            return;
+        };
+
+        for entry in self.log.check_applied(ctx, nodes, n, core) {
+            self.check_committed(ctx, nodes, n, core, &entry);
+        }
+
+        // A decision is judged by the state of the leader that makes it.
+        let Some(entry) = self.log.take_appended(node, core) else {
+            return;
+        };
+        self.tokens
+            .record_decision(entry.position, node.clock.now(ctx.now).wall);
+        for record in decode_changes(&entry) {
+            self.releases.check_record(ctx, node, &record);
+            if let Some(Value::Rebalance(rebalance)) = &record.value {
+                self.rebalance.check_record(ctx, n, core, rebalance);
+            }
+        }
+    }
+
+    /// Checks an entry that node `n` is the first to apply.
+    fn check_committed(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        n: usize,
+        core: &Core,
+        entry: &Entry,
+    ) {
+        if let Some(request) = self.history.check_entry(ctx, &self.log, core, entry) {
+            let cluster = core.inspect().cluster_id();
+            self.tokens
+                .check_request(ctx, cluster, entry.position, request);
+        }
+
+        for record in decode_changes(entry) {
+            ctx.log_verbose(Some(n), || describe_write(nodes, &record));
+            self.records.record_committed(&record);
+            self.releases.record_committed(&record);
+            self.keys.check_record(ctx, n, &record);
+            self.canaries.record_committed(ctx, core, &record);
+        }
+    }
+
+    /// Checks the reply of node `n` to an attempt of the request `id`.
+    pub fn check_reply(
+        &mut self,
+        ctx: &mut Context,
+        n: usize,
+        core: &Core,
+        id: CommandId,
+        reply: &Reply,
+    ) {
+        if let Err(error) = reply {
+            self.releases.check_refusal(ctx, n, error);
+        }
+        if !self.skip_expensive {
+            self.history.check_reply(ctx, &self.log, n, core, id, reply);
+        }
+    }
+
     /// Checks node `n` after it has handled an event.
     pub fn after_event(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
         let term_before = self.lease.term(n);
@@ -216,10 +290,6 @@ impl Checkers {
         };
 
         self.membership.record_generation(n, core);
-        if self.lease.term(n).is_some() {
-            self.records
-                .record_leader_voters(ctx.now, core.inspect().lease().voter_set());
-        }
 
         let changes = core.change_count();
         if changes == self.progress[n].changes {
@@ -255,21 +325,13 @@ impl Checkers {
 
         for record in &new_records {
             self.records.record_write(ctx, nodes, record);
-            self.history.record_write(record);
             self.releases.check_record(ctx, &nodes[n], record);
-            self.tokens.check_record(ctx, &nodes[n], record);
             self.keys.check_record(ctx, n, record);
             ctx.log_verbose(Some(n), || describe_write(nodes, record));
             self.analysis.check_record(ctx, n, core, record);
 
-            match &record.value {
-                Some(Value::Task(task)) => {
-                    self.budgets.record_cancelled_replacement(nodes, n, task)
-                }
-                Some(Value::Rebalance(rebalance)) => {
-                    self.rebalance.check_record(ctx, n, core, rebalance)
-                }
-                _ => {}
+            if let Some(Value::Task(task)) = &record.value {
+                self.budgets.record_cancelled_replacement(nodes, n, task);
             }
         }
 
@@ -295,6 +357,9 @@ impl Checkers {
         self.next_node = (n + 1) % nodes.len();
 
         self.records.check_versions(ctx, nodes, n);
+        if let Some(core) = &nodes[n].core {
+            self.log.check_records(ctx, n, core);
+        }
         self.membership.check_generations(ctx, nodes, n);
         limits::check_sizes(ctx, nodes, n);
         self.check_disk(ctx, nodes, n);

@@ -1,30 +1,24 @@
-//! Store checks.
+//! Checks of the merged records. `log` checks the ordered ones.
 //!
 //! - S2: the version of a key on a node never decreases, and a node's version vector covers only
 //!   writes that it has.
-//! - S3: an acknowledged write is on the disks of a majority of the voters. At the end, every node
-//!   has it or a later write.
 //! - S4: a deleted record never reappears.
 //! - S5: a disk never loses a durable write, and a restarted agent loads everything on its disk.
 //! - S6: hybrid logical clock (HLC) timestamps are bounded.
 
 use crate::invariants::Violation;
-use crate::invariants::records::{
-    VersionHistory, check_status_progress, check_timestamp_bound, covers, version_of,
-};
+use crate::invariants::records::{VersionHistory, check_status_progress, check_timestamp_bound};
 use crate::sim::context::Context;
 use crate::sim::exemptions::Exemption;
 use crate::sim::node::{Node, Nodes};
-use crate::sim::requests::PendingRequest;
 use peer_core::Core;
 use peer_core::inspect::{PersistedState, key_on_disk};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::MAX_CLOCK_DRIFT;
-use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
+use peer_model::record::{Key, Record, Stamp, Value};
 use peer_model::task::TaskStatus;
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
-use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::VersionVector;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,22 +35,12 @@ struct Tombstones {
     /// Deletions that the other nodes reject because the author's clock was far ahead. Only the
     /// author has them.
     rejected: BTreeMap<(NodeId, Key), Stamp>,
-    /// The latest release of each key.
-    released: BTreeMap<Key, Stamp>,
 }
 
 impl Tombstones {
     /// Records a deletion. `is_rejected` is true if the other nodes reject its stamp.
     fn insert(&mut self, record: &Record, is_rejected: bool) {
-        let mut stamp = record.stamp;
-        // A final tombstone deletes the versions of all terms.
-        if record.is_final() {
-            stamp.term = Term {
-                round: u64::MAX,
-                ..Term::ZERO
-            };
-        }
-
+        let stamp = record.stamp;
         let key = record.key.clone();
         let last = if is_rejected {
             self.rejected.entry((stamp.author, key)).or_insert(stamp)
@@ -64,25 +48,6 @@ impl Tombstones {
             self.accepted.entry(key).or_insert(stamp)
         };
         *last = stamp.max(*last);
-    }
-
-    fn insert_release(&mut self, record: &Record) {
-        let last = self
-            .released
-            .entry(record.key.clone())
-            .or_insert(record.stamp);
-        *last = record.stamp.max(*last);
-    }
-
-    /// Returns whether a release has ended the history that includes the version `old`, and
-    /// `record` is that release or starts a new history.
-    fn is_released(&self, old: Stamp, record: &Record) -> bool {
-        let release = match self.released.get(&record.key) {
-            Some(_) if record.is_release() => record.stamp,
-            Some(latest) if record.is_initial_proposal() => *latest,
-            _ => return false,
-        };
-        (old.term, old.hlc) <= (release.term, release.hlc)
     }
 
     /// Returns the latest deletion of `key` that `node` can have received.
@@ -102,16 +67,6 @@ impl Tombstones {
 struct Write {
     key: Key,
     stamp: Stamp,
-    /// Whether it wins against every write that is not final, as the removal of a node does.
-    is_final: bool,
-}
-
-/// A write that an operator has seen accepted.
-#[derive(Debug)]
-struct AcceptedWrite {
-    key: Key,
-    /// The version in the response.
-    index: Hlc,
 }
 
 /// The history of all writes, and of each node's records. Per-node vectors are indexed by node.
@@ -137,12 +92,6 @@ pub struct RecordChecker {
     tombstones: Tombstones,
     /// The latest status that each task's node wrote, excluding writes lost in a crash.
     task_statuses: BTreeMap<TaskId, TaskStatus>,
-    /// Writes that were acknowledged to an operator as committed.
-    committed_writes: Vec<AcceptedWrite>,
-    /// Writes that need no order and were accepted as pending, each with the accepting node.
-    pending_unordered: Vec<(NodeId, AcceptedWrite)>,
-    /// The voter sets that leaders have used, each with the last time at which one did.
-    leader_voters: Vec<(VoterSet, u64)>,
 }
 
 impl RecordChecker {
@@ -160,9 +109,6 @@ impl RecordChecker {
             workers: BTreeSet::new(),
             tombstones: Tombstones::default(),
             task_statuses: BTreeMap::new(),
-            committed_writes: Vec::new(),
-            pending_unordered: Vec::new(),
-            leader_voters: Vec::new(),
         }
     }
 
@@ -179,8 +125,7 @@ impl RecordChecker {
         self.durable[n].clear();
     }
 
-    /// Restarts the history of a worker that has discarded records which no full node has. S3 and
-    /// S7 still check that it has every acknowledged write in the end.
+    /// Restarts the history of a worker that has discarded records which no full node has.
     pub fn on_records_discarded(&mut self, ctx: &mut Context, node: &Node) {
         let Some(core) = &node.core else {
             return;
@@ -229,7 +174,7 @@ impl RecordChecker {
 
         // The history has more keys than the store only if records have disappeared.
         let store = core.inspect().store();
-        if violation.is_none() && self.versions[n].len() > store.len() {
+        if violation.is_none() && self.versions[n].len() > self.records[n].len() {
             ctx.coverage.hit("a tombstone was collected");
             let may_collect = self.may_collect(ctx, nodes, n);
             violation = self.versions[n].check_missing_keys(
@@ -258,7 +203,10 @@ impl RecordChecker {
         let previous = std::mem::replace(checked, Vec::with_capacity(store.len()));
         let mut previous = previous.into_iter().peekable();
 
-        for record in store.shared_records() {
+        for record in store
+            .shared_records()
+            .filter(|record| !record.key.is_ordered())
+        {
             // Skip the previous records that were replaced or removed.
             while previous
                 .peek()
@@ -273,7 +221,7 @@ impl RecordChecker {
 
             checked.push(record.clone());
             let violation = self.versions[n]
-                .observe_record(record, |old| self.tombstones.is_released(old, record))
+                .observe_record(record)
                 .or_else(|| check_timestamp_bound(&record.key, record.stamp, max_timestamp));
             if violation.is_some() {
                 return violation;
@@ -318,7 +266,7 @@ impl RecordChecker {
             for ((_, seq), write) in self.written.range(first..=last) {
                 let Write { key, stamp, .. } = write;
                 let record = store.record(key);
-                let stored = record.map(|record| version_of(record).1);
+                let stored = record.map(|record| record.stamp);
                 overridden |=
                     stored.is_some_and(|stored| stored.term > stamp.term && stored.hlc < stamp.hlc);
 
@@ -351,8 +299,7 @@ impl RecordChecker {
             return deletion.is_some_and(|deletion| deletion >= write.stamp);
         };
 
-        version_of(record) >= (write.is_final, write.stamp)
-            || self.tombstones.is_released(write.stamp, record)
+        record.stamp >= write.stamp
     }
 
     /// Returns whether `author` is a worker, and another node has superseded its write. A worker
@@ -368,12 +315,20 @@ impl RecordChecker {
         })
     }
 
+    /// Records a change of a committed entry.
+    pub fn record_committed(&mut self, record: &Record) {
+        if let Some(Value::Admission(admission)) = &record.value
+            && admission.role == Role::Worker
+        {
+            self.workers.insert(admission.node);
+        }
+    }
+
     /// Records a new write by a node, and checks P3 if it is a task status.
     pub fn record_write(&mut self, ctx: &mut Context, nodes: &Nodes, record: &Record) {
         let write = Write {
             key: record.key.clone(),
             stamp: record.stamp,
-            is_final: record.is_final(),
         };
         self.written
             .insert((record.stamp.author, record.seq), write);
@@ -382,14 +337,8 @@ impl RecordChecker {
             let is_rejected = is_stamp_rejected(ctx, nodes, record.stamp);
             self.tombstones.insert(record, is_rejected);
         }
-        if record.is_release() {
-            self.tombstones.insert_release(record);
-        }
 
         match (&record.key, &record.value) {
-            (_, Some(Value::Admission(admission))) if admission.role == Role::Worker => {
-                self.workers.insert(admission.node);
-            }
             (_, Some(Value::TaskStatus(status))) => self.check_status(ctx, nodes, status),
             // The status was deleted. The task's node may publish it again, which starts a new
             // history.
@@ -433,7 +382,8 @@ impl RecordChecker {
             None => self.check_whole_disk(ctx, nodes, n),
             Some(touched) => {
                 let mut first_violation = None;
-                for key in touched.iter().filter_map(|entry| key_on_disk(entry)) {
+                let keys = touched.iter().filter_map(|entry| key_on_disk(entry));
+                for key in keys.filter(|key| !key.is_ordered()) {
                     let violation = self.check_key_on_disk(ctx, nodes, n, &key);
                     first_violation = first_violation.or(violation);
                 }
@@ -452,9 +402,8 @@ impl RecordChecker {
         let durable = &mut self.durable[n];
 
         let mut first_violation = None;
-        for record in image.records() {
-            let violation =
-                durable.observe_record(&record, |old| self.tombstones.is_released(old, &record));
+        for record in image.records().filter(|record| !record.key.is_ordered()) {
+            let violation = durable.observe_record(&record);
             first_violation = first_violation.or(violation);
         }
         if first_violation.is_some() {
@@ -476,8 +425,7 @@ impl RecordChecker {
         key: &Key,
     ) -> Option<Violation> {
         if let Some(record) = nodes[n].disk.image().record(key) {
-            return self.durable[n]
-                .observe_record(&record, |old| self.tombstones.is_released(old, &record));
+            return self.durable[n].observe_record(&record);
         }
 
         if matches!(key, Key::Unknown(_)) {
@@ -504,112 +452,6 @@ impl RecordChecker {
             }
         }
     }
-
-    /// Records the voter set of a node that holds the lease at the true time `now`.
-    pub fn record_leader_voters(&mut self, now: u64, voter_set: &VoterSet) {
-        match self.leader_voters.last_mut() {
-            Some((last, used_at)) if last.id == voter_set.id => *used_at = now,
-            _ => self.leader_voters.push((voter_set.clone(), now)),
-        }
-    }
-
-    /// Checks S3 for a write that was acknowledged: a majority of the voters must have it on disk.
-    /// The voter set may have changed while the request was waiting.
-    pub fn check_committed_write(
-        &mut self,
-        ctx: &mut Context,
-        nodes: &Nodes,
-        request: &PendingRequest,
-        index: Hlc,
-    ) {
-        let n = request.node;
-        let key = &request.key;
-        let Some(core) = nodes[n].core.as_ref() else {
-            return;
-        };
-
-        let mut voter_sets = self
-            .leader_voters
-            .iter()
-            .filter(|(_, used_at)| *used_at >= request.sent_at)
-            .map(|(set, _)| set)
-            .chain([core.inspect().lease().voter_set()]);
-        let has_write = |voter: &&NodeId| may_have_stored(nodes, **voter, request, index);
-        let has_majority =
-            voter_sets.any(|set| set.is_majority(set.voters.iter().filter(has_write)));
-        if !has_majority {
-            ctx.report_violation("S3", || {
-                format!("n{n} acknowledged {key:?}, but no majority of the voters has it on disk")
-            });
-        }
-
-        self.committed_writes.push(AcceptedWrite {
-            key: key.clone(),
-            index,
-        });
-    }
-
-    /// Checks S3 for a write that needs no order, such as the removal of a node, that node `n`
-    /// accepted without a quorum. It must be on that node's disk, from where it replicates later.
-    pub fn check_pending_unordered(
-        &mut self,
-        ctx: &mut Context,
-        nodes: &Nodes,
-        n: usize,
-        key: Key,
-        index: Hlc,
-    ) {
-        let stored = nodes[n].disk.image().record(&key);
-        if !covers(stored.as_ref().map(version_of), index) {
-            ctx.report_violation("S3", || {
-                format!("n{n} accepted {key:?} as pending, but it is not on its disk")
-            });
-        }
-
-        self.pending_unordered
-            .push((nodes[n].id, AcceptedWrite { key, index }));
-    }
-
-    /// Describes an acknowledged write for which a running node has neither that version nor a
-    /// later one.
-    pub fn find_lost_write(&self, nodes: &Nodes) -> Option<String> {
-        for (n, core) in nodes.running_cores() {
-            let pending = self
-                .pending_unordered
-                .iter()
-                .filter(|(id, _)| nodes.is_intact(*id))
-                .map(|(_, write)| write);
-            for AcceptedWrite { key, index } in self.committed_writes.iter().chain(pending) {
-                let stored = core.inspect().store().record(key);
-                let deletion = self.tombstones.last(key, nodes[n].id);
-                let was_collected =
-                    stored.is_none() && deletion.is_some_and(|deletion| deletion.hlc >= *index);
-                if !was_collected && !covers(stored.map(version_of), *index) {
-                    let stored_hlc = stored.map(|record| record.stamp.hlc);
-                    return Some(format!(
-                        "n{n} has {stored_hlc:?} of {key:?}, but {index:?} was acknowledged"
-                    ));
-                }
-            }
-        }
-
-        None
-    }
-}
-
-/// Returns whether a voter has the write of `request` on its disk, or may have had it.
-fn may_have_stored(nodes: &Nodes, voter: NodeId, request: &PendingRequest, index: Hlc) -> bool {
-    // A disk that was destroyed or restored since the request may have had the write.
-    let Some(n) = nodes.index_of(voter) else {
-        return true;
-    };
-    let node = &nodes[n];
-    if node.was_restored && (node.starts_from_snapshot || node.started_at >= request.sent_at) {
-        return true;
-    }
-
-    let stored = node.disk.image().record(&request.key);
-    covers(stored.as_ref().map(version_of), index)
 }
 
 /// Returns the latest timestamp that node `n` may store: the most it may accept from a peer,
@@ -644,8 +486,8 @@ pub fn check_loaded_records(ctx: &mut Context, nodes: &Nodes, n: usize) {
     };
 
     let missing = nodes[n].disk.image().records().find(|on_disk| {
-        let loaded = core.inspect().store().record(&on_disk.key).map(version_of);
-        loaded.is_none_or(|loaded| loaded < version_of(on_disk))
+        let loaded = core.inspect().store().record(&on_disk.key);
+        loaded.is_none_or(|loaded| loaded.stamp < on_disk.stamp)
     });
 
     if let Some(record) = missing {

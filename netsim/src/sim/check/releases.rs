@@ -13,8 +13,7 @@ use crate::sim::releases::NEXT_RELEASE;
 use peer_core::inspect::PersistedState;
 use peer_core::io::{Notice, RequestError};
 use peer_model::ids::NodeId;
-use peer_model::lineage::WriteId;
-use peer_model::record::{Key, Record, Value};
+use peer_model::record::{Key, Record, Stamp, Value};
 use peer_model::wire::envelope::RawValue;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,12 +22,14 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct ReleaseChecker {
     /// Every node that has started, and whether it has ever run the next release.
     was_upgraded: BTreeMap<NodeId, bool>,
-    /// The nodes for which any node has written a removal.
+    /// The nodes whose removal is committed.
     removed: BTreeSet<NodeId>,
     /// The members that each node has reported as up since its last start.
     reported_up: BTreeMap<NodeId, BTreeSet<NodeId>>,
     /// The value of each write of an unknown record.
-    values: BTreeMap<(Key, WriteId), RawValue>,
+    values: BTreeMap<(Key, Stamp), RawValue>,
+    /// Whether the cluster has converged with all members upgraded.
+    pub must_accept_feature: bool,
 }
 
 impl ReleaseChecker {
@@ -56,25 +57,23 @@ impl ReleaseChecker {
         }
     }
 
-    /// Checks a record that a node has just written.
-    pub fn check_record(&mut self, ctx: &mut Context, node: &Node, record: &Record) {
+    /// Records a change of a committed entry.
+    pub fn record_committed(&mut self, record: &Record) {
         if let Some(Value::NodeSpec(spec)) = &record.value
             && spec.removed
         {
             self.removed.insert(spec.id);
         }
+    }
 
+    /// Checks a record that a node has just written, or has appended to the log as the leader.
+    pub fn check_record(&mut self, ctx: &mut Context, node: &Node, record: &Record) {
         let Some(Value::Unknown(value)) = &record.value else {
             return;
         };
-        if record.is_confirmed() && !node.runs_next_release() {
+        if record.key.is_ordered() && !node.runs_next_release() {
             ctx.coverage
-                .hit("an older leader confirmed an unknown record");
-        }
-
-        if self.values.contains_key(&write_of(record)) {
-            self.check_unchanged(ctx, node, record, value);
-            return;
+                .hit("an older leader decided an unknown record");
         }
 
         self.values.insert(write_of(record), value.as_ref().clone());
@@ -127,7 +126,6 @@ impl ReleaseChecker {
     pub fn is_upgrade_complete(&self, nodes: &Nodes) -> bool {
         let is_upgraded =
             |node: &Node| node.core.is_some() && !node.gone && node.runs_next_release();
-        // A removal may have been lost together with the node that wrote it.
         let is_removed = |id: NodeId| {
             nodes
                 .running_cores()
@@ -137,6 +135,25 @@ impl ReleaseChecker {
         self.was_upgraded.keys().all(|id| {
             nodes.index_of(*id).is_some_and(|n| is_upgraded(&nodes[n])) || is_removed(*id)
         })
+    }
+
+    /// Checks that node `n` requires an upgrade only for the new feature, and names a node to
+    /// upgrade.
+    pub fn check_refusal(&self, ctx: &mut Context, n: usize, error: &RequestError) {
+        let RequestError::UpgradeRequired { since, nodes, .. } = error else {
+            return;
+        };
+
+        let is_new = *since == NEXT_RELEASE.max;
+        if is_new {
+            ctx.coverage.hit("a new feature was refused");
+        }
+
+        if nodes.is_empty() || !is_new || self.must_accept_feature {
+            ctx.report_violation("F1", || {
+                format!("n{n} refused a request without a valid reason: {error}")
+            });
+        }
     }
 
     /// Records the members that a node reports, and checks that it drops no message with a warning.
@@ -153,26 +170,7 @@ impl ReleaseChecker {
     }
 }
 
-/// Identifies the write that produced a record. It stays the same when the leader confirms it.
-fn write_of(record: &Record) -> (Key, WriteId) {
-    (record.key.clone(), record.write_id())
-}
-
-/// Checks that a node requires an upgrade only for the new feature, and names a node to upgrade.
-pub fn check_refusal(ctx: &mut Context, node: &Node, error: &RequestError) {
-    let RequestError::UpgradeRequired { feature, nodes } = error else {
-        return;
-    };
-
-    let n = node.index;
-    let is_new = feature.since == NEXT_RELEASE.max;
-    if is_new {
-        ctx.coverage.hit("a new feature was refused");
-    }
-
-    if nodes.is_empty() || !is_new {
-        ctx.report_violation("F1", || {
-            format!("n{n} refused a request without a valid reason: {error}")
-        });
-    }
+/// Identifies the write that produced a record.
+fn write_of(record: &Record) -> (Key, Stamp) {
+    (record.key.clone(), record.stamp)
 }

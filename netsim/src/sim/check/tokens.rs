@@ -2,14 +2,12 @@
 //! records of the tokens.
 //!
 //! - T1: a token admits no more nodes than its limit.
-//! - T2: a token admits no node after it has expired, or after its revocation or rotation was
-//!   acknowledged.
+//! - T2: a token admits no node after it has expired, or after the entry that revokes or rotates it.
 
 use crate::sim::context::Context;
-use crate::sim::node::Node;
-use peer_core::io::{Reply, Request, RequestId};
+use peer_core::io::Request;
+use peer_model::command_log::LogPosition;
 use peer_model::ids::{ClusterId, NodeId, TokenId};
-use peer_model::record::{Record, Value};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub struct TokenChecker {
     tokens: BTreeMap<TokenId, TokenHistory>,
-    /// The tokens that each open request invalidates.
-    invalidations: BTreeMap<RequestId, Vec<TokenId>>,
-    /// The latest request, if it is an admission that has not been written.
-    admission: Option<(NodeId, TokenId)>,
+    /// The leader's wall time when it appended each entry.
+    decided_at: BTreeMap<LogPosition, WallTime>,
 }
 
 /// The limits of one token, and the nodes that it has admitted.
@@ -38,15 +34,22 @@ impl TokenChecker {
         self.tokens.entry(id).or_default();
     }
 
-    /// Records a request that a node with the wall time `now` is about to receive.
-    pub fn record_request(
+    /// Records the wall time of the leader that has appended the entry at `position`.
+    pub fn record_decision(&mut self, position: LogPosition, now: WallTime) {
+        self.decided_at.insert(position, now);
+    }
+
+    /// Checks a request that the committed entry at `position` carries out.
+    pub fn check_request(
         &mut self,
-        id: RequestId,
-        request: &Request,
+        ctx: &mut Context,
         cluster: ClusterId,
-        now: WallTime,
+        position: LogPosition,
+        request: &Request,
     ) {
-        self.admission = None;
+        let Some(&now) = self.decided_at.get(&position) else {
+            return;
+        };
 
         match request {
             Request::CreateToken {
@@ -60,66 +63,42 @@ impl TokenChecker {
                 token.expires = token.expires.max(Some(expires));
                 token.max_uses = *max_uses;
             }
-            Request::RevokeToken { id: token } => {
-                self.invalidations.insert(id, vec![*token]);
+            Request::RevokeToken { id } => {
+                self.tokens.entry(*id).or_default().is_invalidated = true;
             }
             Request::RotateTokens => {
-                let all_tokens = self.tokens.keys().copied().collect();
-                self.invalidations.insert(id, all_tokens);
+                for token in self.tokens.values_mut() {
+                    token.is_invalidated = true;
+                }
             }
             Request::Admit(candidate) => {
-                self.admission = Some((candidate.node, TokenId::from_key(&candidate.token)))
+                self.check_admission(
+                    ctx,
+                    candidate.node,
+                    TokenId::from_key(&candidate.token),
+                    now,
+                );
             }
             _ => {}
         }
     }
 
-    /// Records the reply to a request.
-    pub fn record_reply(&mut self, id: RequestId, reply: &Reply) {
-        if reply.is_err() {
-            self.admission = None;
-        }
-
-        let Some(invalidated) = self.invalidations.remove(&id) else {
-            return;
-        };
-        let is_acknowledged = reply
-            .as_ref()
-            .is_ok_and(|receipt| receipt.pending().is_none());
-        if is_acknowledged {
-            for token in invalidated {
-                self.tokens.entry(token).or_default().is_invalidated = true;
-            }
-        }
-    }
-
-    /// Checks T1 and T2 if `record`, which `leader` has just written, results from the latest
-    /// request. Even an admission that is not committed yet can take effect later.
-    pub fn check_record(&mut self, ctx: &mut Context, leader: &Node, record: &Record) {
-        let Some(Value::Admission(admission)) = &record.value else {
-            return;
-        };
-        let Some((node, id)) = self.admission.filter(|(node, _)| *node == admission.node) else {
-            return;
-        };
-        self.admission = None;
-
-        let n = leader.index;
+    /// Checks T1 and T2 for an admission that the leader decided at its wall time `now`.
+    fn check_admission(&mut self, ctx: &mut Context, node: NodeId, id: TokenId, now: WallTime) {
         let token = self.tokens.entry(id).or_default();
         token.admitted.insert(node);
         if let Some(max_uses) = token.max_uses
             && token.admitted.len() > max_uses as usize
         {
             ctx.report_violation("T1", || {
-                format!("n{n} admitted more than {max_uses} nodes with token {id}")
+                format!("token {id} admitted more than {max_uses} nodes")
             });
         }
 
-        let now = leader.clock.now(ctx.now).wall;
         let has_expired = token.expires.is_some_and(|expires| expires <= now);
         if token.is_invalidated || has_expired {
             ctx.report_violation("T2", || {
-                format!("n{n} admitted a node with the invalid token {id}: {token:?}")
+                format!("the invalid token {id} admitted a node: {token:?}")
             });
         }
     }
