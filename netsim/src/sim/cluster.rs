@@ -17,7 +17,7 @@ use super::net::Net;
 use super::node::{Nodes, ProcessEnd};
 use super::notices;
 use super::plan::Plan;
-use super::requests::{PendingRequest, Requests};
+use super::requests::{Attempt, Requests};
 use super::trace::TimelineEvent;
 use crate::hash::Hash;
 use crate::rng::Rng;
@@ -26,10 +26,8 @@ use peer_core::inspect::PersistedState;
 use peer_core::io::{
     Boot, Effect, Event, FirstBoot, Notice, PersistId, Request, RequestId, Timing,
 };
-use peer_model::audit::Actor;
 use peer_model::engine::{EngineOp, OpError, OpId};
 use peer_model::ids::{ClusterId, NodeId, TaskId};
-use peer_model::lineage::WriteId;
 use peer_model::node::Availability;
 use peer_model::record::{Key, Value};
 use peer_model::trust::Role;
@@ -55,7 +53,8 @@ pub struct Cluster {
     pub net: Net,
     /// The safety checkers.
     pub check: Checkers,
-    requests: Requests,
+    /// The operators' requests.
+    pub requests: Requests,
     /// The joins in progress.
     pub joins: Joins,
     /// The most recently reported voter set.
@@ -96,7 +95,7 @@ impl Cluster {
             check: Checkers::new(nodes.len(), &timing),
             timing,
             nodes,
-            requests: Requests::default(),
+            requests: Requests::new(plan.seed),
             joins: Joins::new(plan.seed),
             voters: Vec::new(),
             rng,
@@ -370,7 +369,7 @@ impl Cluster {
             node.standalone.containers.clear();
         }
 
-        self.requests.abandon(n);
+        self.requests.abandon(ctx, n);
         self.check.after_stop(ctx, &mut self.nodes, n);
         self.net.close_links_of(ctx, n, end);
 
@@ -399,45 +398,21 @@ impl Cluster {
         self.check.on_machine_replaced(&self.nodes[n]);
     }
 
-    /// Returns the id that the next call of [`Cluster::request`] uses.
-    pub fn next_request_id(&self) -> RequestId {
-        self.requests.next_id()
+    /// Sends a request that is not an operation of the plan to node `n`.
+    pub fn request(&mut self, ctx: &mut Context, n: usize, request: Request) -> RequestId {
+        let attempt = self
+            .requests
+            .first_attempt(&mut self.check, n, request, None);
+        self.send_attempt(ctx, attempt)
     }
 
-    /// Sends an operator request to node `n`. The reply is checked if `pending` is given.
-    pub fn request(
-        &mut self,
-        ctx: &mut Context,
-        n: usize,
-        request: Request,
-        pending: Option<PendingRequest>,
-    ) {
-        let base = pending
-            .as_ref()
-            .and_then(|pending| self.current_version(n, &pending.key));
-        let id = self.requests.register(pending);
-
-        self.check.tokens.record_request(
-            id,
-            &request,
-            self.id,
-            self.nodes[n].clock.now(ctx.now).wall,
-        );
-        self.check.keys.record_request(&request);
-
-        let actor = Some(Actor {
-            client: "operator".to_owned(),
-            source: "simulator".to_owned(),
-        });
-        self.dispatch(ctx, n, Event::Request { id, actor, request });
-        self.requests.record_proposal(id, &self.nodes, base);
-    }
-
-    /// Returns the id of the write whose version of `key` node `n` has.
-    fn current_version(&self, n: usize, key: &Key) -> Option<WriteId> {
-        let core = self.nodes[n].core.as_ref()?;
-        let record = core.inspect().store().record(key)?;
-        Some(record.write_id())
+    /// Passes one attempt of a request to its node.
+    pub fn send_attempt(&mut self, ctx: &mut Context, attempt: Attempt) -> RequestId {
+        let id = self.requests.next_id();
+        let n = attempt.node;
+        let event = self.requests.begin(attempt);
+        self.dispatch(ctx, n, event);
+        id
     }
 
     /// Passes a message to this generation of node `to`. Drops it if the receiver has restarted or
@@ -483,6 +458,9 @@ impl Cluster {
 
     /// Executes the effects of node `n`'s core, sets its timer and runs the checks.
     fn after_event(&mut self, ctx: &mut Context, n: usize) {
+        // The checks of the replies need the entries that this event has committed.
+        self.check.check_log(ctx, &self.nodes, n);
+
         while let Some(effect) = self.nodes[n].core.as_mut().and_then(Core::poll_effect) {
             self.execute_effect(ctx, n, effect);
         }
@@ -621,14 +599,7 @@ impl Cluster {
                 self.voters = voters;
             }
             Notice::Warning(text) if text.starts_with("discarded records") => {
-                self.nodes[n].has_discarded_records = true;
                 self.check.records.on_records_discarded(ctx, &self.nodes[n]);
-            }
-            Notice::WriteConflict { index, .. } => {
-                self.check.history.record_conflict(WriteId {
-                    hlc: index,
-                    author: self.nodes[n].id,
-                });
             }
             _ => {}
         }

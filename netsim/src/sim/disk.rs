@@ -8,6 +8,7 @@ use foldhash::fast::FixedState;
 use indexmap::{IndexMap, IndexSet};
 use peer_core::inspect::PersistedState;
 use peer_core::io::PersistId;
+use peer_model::command_log::LogPosition;
 use peer_model::record::Record;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -36,6 +37,15 @@ impl DiskImage {
         self.0
             .keys()
             .filter_map(|entry| self.record(&peer_core::inspect::key_on_disk(entry)?))
+    }
+
+    /// Returns the position of the last entry of the command log, or `None` if it cannot be loaded.
+    pub fn last_log_position(&self) -> Option<LogPosition> {
+        let entries = self
+            .0
+            .iter()
+            .map(|(key, value)| (key.as_ref(), value.as_ref()));
+        peer_core::inspect::last_log_position(entries)
     }
 
     /// Returns the contents in the form that a core boots from.

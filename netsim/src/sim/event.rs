@@ -1,5 +1,7 @@
 //! The events in the simulator's queue.
 
+use super::net::Transfer;
+use super::requests::Attempt;
 use peer_core::io::{Event, PersistId};
 use peer_model::engine::EngineEvent;
 use peer_model::ids::{NodeId, TaskId};
@@ -33,6 +35,8 @@ pub enum SimEvent {
         /// The encoded message.
         bytes: Vec<u8>,
     },
+    /// A link with a bandwidth limit has sent a reliable message.
+    Transferred(Box<Transfer>),
     /// A handshake attempt completes.
     Dialed {
         /// The dialing node.
@@ -97,7 +101,8 @@ pub enum SimEvent {
         /// The affected node.
         node: usize,
     },
-    /// A report about the router, the traffic or the standalone containers reaches the agent.
+    /// A report about the router, the traffic or the standalone containers reaches the agent, or a
+    /// request that has waited for it.
     Report {
         /// The affected node.
         node: usize,
@@ -130,6 +135,8 @@ pub enum SimEvent {
     Op(usize),
     /// Sends the request of the planned operation with this index again.
     RetryOp(usize),
+    /// Repeats a request whose outcome is unknown, through another node.
+    RetryAttempt(Box<Attempt>),
     /// Starts the planned fault with this index.
     Fault(usize),
     /// Ends the planned fault with this index.

@@ -98,12 +98,10 @@ impl Identity {
             admitted: WallTime(0),
         };
 
-        let mut values = vec![(Key::Admission(node), Value::Admission(admission))];
-        if role == Role::Worker {
-            values.push((Key::NodeSpec(node), Value::NodeSpec(NodeSpec::new(node))));
-        }
-
-        values
+        vec![
+            (Key::Admission(node), Value::Admission(admission)),
+            (Key::NodeSpec(node), Value::NodeSpec(NodeSpec::new(node))),
+        ]
     }
 
     /// Returns the identity of a node that this node has admitted. `members` is this node's roster.

@@ -1,5 +1,5 @@
 //! Simulated joins. A joining machine takes the same steps as the agent's join service: the leader
-//! checks the token, commits its use if it has a limit, and then commits the admission.
+//! checks the token, and then commits the admission.
 //!
 //! The machine repeats a failed attempt with the same keys. If the token is refused, its operator
 //! runs the command again with the current standing token, which generates new keys.
@@ -58,15 +58,6 @@ impl Attempt {
     }
 }
 
-/// The two requests of a join, in the order in which they are sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    /// [`Request::UseToken`], which only a token with a limit needs.
-    UseToken,
-    /// [`Request::Admit`].
-    Admit,
-}
-
 /// A request that the leader's join service has passed to its core.
 #[derive(Debug)]
 struct OpenRequest {
@@ -74,7 +65,6 @@ struct OpenRequest {
     leader: AgentProcess,
     /// The token's role.
     role: Role,
-    step: Step,
     reply: Option<Reply>,
 }
 
@@ -165,7 +155,6 @@ fn finish_request(
     let OpenRequest {
         leader,
         role,
-        step,
         reply,
         ..
     } = request;
@@ -173,16 +162,12 @@ fn finish_request(
         && can_reach(ctx, cluster, &attempt, leader.node);
 
     match reply.filter(|_| is_connected) {
-        Some(Ok(receipt)) if receipt.pending().is_none() => match step {
-            Step::UseToken => send(ctx, cluster, node, attempt, leader.node, role, Step::Admit),
-            Step::Admit => complete(ctx, cluster, node, &attempt, leader.node, role),
-        },
-        Some(Err(error)) => handle_refusal(ctx, cluster, node, attempt, &error),
-        // The write is only pending, or the reply did not arrive.
-        Some(Ok(_)) | None => {
+        Some(Ok(_)) => complete(ctx, cluster, node, &attempt, leader.node, role),
+        Some(Err(RequestError::OutcomeUnknown { .. })) | None => {
             ctx.coverage.hit("a join was interrupted and repeated");
             cluster.joins.schedule(ctx, node, attempt, RETRY_DELAY_US);
         }
+        Some(Err(error)) => handle_refusal(ctx, cluster, node, attempt, &error),
     }
 }
 
@@ -219,7 +204,7 @@ fn can_reach(ctx: &Context, cluster: &Cluster, attempt: &Attempt, other: usize) 
     !is_cut && !cluster.nodes[other].is_paused(ctx.now)
 }
 
-/// Sends the first request of an attempt to a node that considers itself the leader.
+/// Sends the request of an attempt to a node that considers itself the leader.
 fn contact_leader(ctx: &mut Context, cluster: &mut Cluster, node: NodeId, mut attempt: Attempt) {
     let reachable = cluster
         .nodes
@@ -245,19 +230,12 @@ fn contact_leader(ctx: &mut Context, cluster: &mut Cluster, node: NodeId, mut at
     };
 
     match core.query().check_token(&token, node) {
-        Ok(valid) => {
-            let step = if valid.is_limited {
-                Step::UseToken
-            } else {
-                Step::Admit
-            };
-            send(ctx, cluster, node, attempt, leader, valid.role, step);
-        }
+        Ok(valid) => send(ctx, cluster, node, attempt, leader, valid.role),
         Err(error) => handle_refusal(ctx, cluster, node, attempt, &error),
     }
 }
 
-/// Sends the request of a step to the leader, and schedules its timeout.
+/// Sends the request for the admission to the leader, and schedules its timeout.
 fn send(
     ctx: &mut Context,
     cluster: &mut Cluster,
@@ -265,39 +243,35 @@ fn send(
     mut attempt: Attempt,
     leader: usize,
     role: Role,
-    step: Step,
 ) {
     let Some(token) = attempt.token else { return };
 
-    let request = match step {
-        Step::UseToken => Request::UseToken { token, node },
-        Step::Admit => Request::Admit(Box::new(Candidate {
-            node,
-            keys: Identity::new(node, role).keys(),
-            token,
-            hostname: attempt
-                .machine
-                .map_or_else(|| "absent".to_owned(), |n| format!("n{n}")),
-            source: Ipv4Addr::LOCALHOST.into(),
-            protocol: attempt
-                .machine
-                .map_or(NEXT_RELEASE, |n| cluster.nodes[n].installed_release),
-            availability: Availability::Active,
-        })),
-    };
+    let request = Request::Admit(Box::new(Candidate {
+        node,
+        keys: Identity::new(node, role).keys(),
+        token,
+        hostname: attempt
+            .machine
+            .map_or_else(|| "absent".to_owned(), |n| format!("n{n}")),
+        source: Ipv4Addr::LOCALHOST.into(),
+        protocol: attempt
+            .machine
+            .map_or(NEXT_RELEASE, |n| cluster.nodes[n].installed_release),
+        availability: Availability::Active,
+        labels: BTreeMap::new(),
+    }));
 
     // Store the attempt first, because the core may reply while it handles the request.
     attempt.request = Some(OpenRequest {
-        id: cluster.next_request_id(),
+        id: cluster.requests.next_id(),
         leader: cluster.nodes[leader].process(),
         role,
-        step,
         reply: None,
     });
     cluster
         .joins
         .schedule(ctx, node, attempt, REQUEST_TIMEOUT_US);
-    cluster.request(ctx, leader, request, None);
+    cluster.request(ctx, leader, request);
 }
 
 /// Starts again under a new node id if the token or the id was refused. Repeats the attempt after
@@ -361,6 +335,6 @@ pub fn remove_abandoned(ctx: &mut Context, cluster: &mut Cluster) {
         ctx.log(Some(leader), || {
             format!("operator: removes {id}, which never started")
         });
-        cluster.request(ctx, leader, Request::RemoveNode { id, force: false }, None);
+        cluster.request(ctx, leader, Request::RemoveNode { id, force: false });
     }
 }

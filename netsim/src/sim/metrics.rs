@@ -234,7 +234,6 @@ mod tests {
                 stamp,
                 seq: 1,
                 extension: None,
-                lineage: Default::default(),
             }
         };
         let first = intern_record(record(1));

@@ -10,8 +10,8 @@
 //! From the top down:
 //!
 //! - `world` is the event loop. Start reading there.
-//! - `workload`, `joins`, `volumes`, `releases`, `faults`, `clients` and `traffic` act on the
-//!   cluster from outside.
+//! - `workload`, `joins`, `volumes`, `releases`, `faults`, `recovery`, `clients` and `traffic` act
+//!   on the cluster from outside.
 //! - `cluster` runs the cores and executes their effects.
 //! - `check` holds the invariant checks.
 //! - [`exemptions`] lists the known limitations that the checks allow.
@@ -46,6 +46,7 @@ mod net;
 mod node;
 mod notices;
 pub mod plan;
+mod recovery;
 mod releases;
 mod requests;
 mod router;

@@ -30,9 +30,7 @@ pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {
             format!("rebalances {service:?} with {moves} moves")
         }
         Notice::Removed => "was removed from the cluster".to_owned(),
-        Notice::Warning(text) | Notice::WriteConflict { message: text, .. } => {
-            format!("warning: {text}")
-        }
+        Notice::Warning(text) => format!("warning: {text}"),
     }
 }
 
@@ -89,7 +87,6 @@ pub fn hit_probes(
         Notice::RolloutState {
             state: "completed", ..
         } => coverage.hit("an update completed"),
-        Notice::WriteConflict { .. } => coverage.hit("a pending write was reported as a conflict"),
         Notice::Warning(text) if text.contains("giving up the lease") => {
             coverage.hit(LEADER_RESIGNED)
         }

@@ -22,13 +22,13 @@ pub const NEXT_RELEASE: VersionRange = VersionRange {
 };
 
 /// Builds the request that writes a value of this `version` through `node`, or that deletes the
-/// record. Returns it with its key, or `None` if there is no record to delete.
+/// record. Returns `None` if there is no record to delete.
 pub fn build_write(
     node: &Node,
     kind: UnknownKind,
     id: u32,
     version: Option<u16>,
-) -> Option<(Request, Key)> {
+) -> Option<Request> {
     // The last kind of each class stays unknown for the longest time.
     let raw_key = match kind {
         UnknownKind::Operator => RawKey {
@@ -51,16 +51,22 @@ pub fn build_write(
         return None;
     }
 
+    // Only an entry can raise the cluster's minimum, so an unordered record is never the first use
+    // of the new feature.
+    let version = match version {
+        Some(version) if !raw_key.is_ordered() => Some(version.min(store.min_protocol())),
+        version => version,
+    };
+
     // The contents differ for each write.
     let value = version.map(|version| RawValue {
         version,
-        bytes: codec::encode_nested(&(node.id, store.own_seq())),
+        bytes: codec::encode_nested(&(node.id, store.own_seq(), store.index(&key))),
     });
-    let request = Request::WriteUnknown {
+    Some(Request::WriteUnknown {
         key: raw_key,
         value,
-    };
-    Some((request, key))
+    })
 }
 
 /// Returns true if the node's agent is running, although it has stored a minimum protocol version
@@ -118,26 +124,15 @@ pub fn check_feature_available(ctx: &mut Context, cluster: &mut Cluster) {
         .map(|(n, _)| n)
         .filter(|n| !cluster.nodes[*n].is_worker())
         .collect();
+    cluster.check.releases.must_accept_feature = true;
     for n in running {
-        let write = build_write(
-            &cluster.nodes[n],
-            UnknownKind::Node,
-            u32::MAX,
-            Some(NEXT_RELEASE.max),
-        );
-        let Some((request, key)) = write else {
-            continue;
-        };
-
-        ctx.coverage
-            .hit("a cluster converged with all members upgraded");
-        cluster.request(ctx, n, request, None);
-
-        let core = cluster.nodes[n].core.as_ref();
-        if core.is_some_and(|core| core.inspect().store().get(&key).is_none()) {
-            ctx.report_violation("F1", || {
-                format!("n{n} refused the new feature, although all members support it")
-            });
+        let kind = UnknownKind::Operator;
+        if let Some(request) =
+            build_write(&cluster.nodes[n], kind, u32::MAX, Some(NEXT_RELEASE.max))
+        {
+            ctx.coverage
+                .hit("a cluster converged with all members upgraded");
+            cluster.request(ctx, n, request);
         }
     }
 }

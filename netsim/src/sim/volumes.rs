@@ -7,11 +7,11 @@ use super::clock::{MS, SECOND};
 use super::cluster::Cluster;
 use super::context::Context;
 use super::node::{AgentProcess, Node};
-use super::requests::PendingRequest;
-use peer_core::io::{Request, VolumeChange};
+use super::requests::Attempt;
+use peer_core::io::{Request, RequestError, RequestId, VolumeChange};
 use peer_core::view::VolumeView;
 use peer_model::ids::NodeId;
-use peer_model::record::{Hlc, Key};
+use peer_model::record::Hlc;
 use peer_model::volume::HoldPurpose;
 
 /// A move is abandoned after this time.
@@ -30,8 +30,10 @@ struct Move {
     coordinator: AgentProcess,
     source: NodeId,
     target: NodeId,
-    /// The version of the binding that has the hold.
-    hold: Hlc,
+    /// The request that waits for its reply.
+    open: Option<(RequestId, Request)>,
+    /// The version of the binding that has the hold. `None` until the hold is acknowledged.
+    hold: Option<Hlc>,
     copy_us: u64,
     /// When the copy is complete. `None` until it has begun.
     copied_at: Option<u64>,
@@ -59,26 +61,16 @@ impl VolumeMoves {
             return;
         };
 
-        submit(
-            ctx,
-            cluster,
-            n,
-            volume,
-            old.index,
-            VolumeChange::Hold(HoldPurpose::Move),
-        );
-        let Some(held) =
-            view_of(&cluster.nodes[n], volume).filter(|view| view.binding.hold.is_some())
-        else {
-            return;
-        };
+        let change = VolumeChange::Hold(HoldPurpose::Move);
+        let open = submit(ctx, cluster, n, volume, old.index, change);
 
         self.moves.push(Move {
             volume: volume.to_owned(),
             coordinator: cluster.nodes[n].process(),
-            source: held.binding.node,
+            source: old.binding.node,
             target,
-            hold: held.index,
+            open: Some(open),
+            hold: None,
             copy_us: copy_ms * MS,
             copied_at: None,
             deadline: ctx.now + MOVE_TIMEOUT_US,
@@ -107,11 +99,18 @@ impl Move {
             return true;
         }
 
+        if !self.receive_reply(ctx, cluster) {
+            return true;
+        }
+
+        // The hold was refused, or has ended.
+        if self.held_view(&cluster.nodes[n]).is_none() {
+            return false;
+        }
+
         if ctx.now >= self.deadline {
             self.submit(ctx, cluster, VolumeChange::Resume);
-
-            // The node rejects the request while its disk is failing.
-            return self.held_view(&cluster.nodes[n]).is_some();
+            return true;
         }
 
         match self.copied_at {
@@ -126,6 +125,33 @@ impl Move {
             Some(_) => {}
         }
 
+        true
+    }
+
+    /// Handles the reply to the open request, and repeats the request while its outcome is unknown.
+    /// Returns true if no request is open any more.
+    fn receive_reply(&mut self, ctx: &mut Context, cluster: &mut Cluster) -> bool {
+        let Some((id, request)) = &mut self.open else {
+            return true;
+        };
+
+        match cluster.requests.reply(*id) {
+            None => return false,
+            Some(Err(RequestError::OutcomeUnknown { ticket })) => {
+                let attempt = Attempt {
+                    node: self.coordinator.node,
+                    request: request.clone(),
+                    ticket: *ticket,
+                    op: None,
+                };
+                *id = cluster.send_attempt(ctx, attempt);
+                return false;
+            }
+            Some(Ok(receipt)) if self.hold.is_none() => self.hold = Some(receipt.index),
+            Some(_) => {}
+        }
+
+        self.open = None;
         true
     }
 
@@ -161,13 +187,15 @@ impl Move {
 
     /// Returns a node's view of the volume, if it has the version with this move's hold.
     fn held_view(&self, node: &Node) -> Option<VolumeView> {
-        view_of(node, &self.volume).filter(|view| view.index == self.hold)
+        view_of(node, &self.volume).filter(|view| Some(view.index) == self.hold)
     }
 
     /// Sends a change of the held binding to the coordinator.
-    fn submit(&self, ctx: &mut Context, cluster: &mut Cluster, change: VolumeChange) {
+    fn submit(&mut self, ctx: &mut Context, cluster: &mut Cluster, change: VolumeChange) {
         let n = self.coordinator.node;
-        submit(ctx, cluster, n, &self.volume, self.hold, change);
+        if let Some(hold) = self.hold {
+            self.open = Some(submit(ctx, cluster, n, &self.volume, hold, change));
+        }
     }
 }
 
@@ -205,7 +233,8 @@ fn view_of(node: &Node, volume: &str) -> Option<VolumeView> {
         .find(|view| view.binding.name == volume)
 }
 
-/// Sends a change that is based on this version of a volume's binding to `node`.
+/// Sends a change that is based on this version of a volume's binding to `node`. Returns the
+/// request and its id.
 fn submit(
     ctx: &mut Context,
     cluster: &mut Cluster,
@@ -213,21 +242,14 @@ fn submit(
     volume: &str,
     version: Hlc,
     change: VolumeChange,
-) {
+) -> (RequestId, Request) {
     ctx.log(Some(node), || {
         format!("operator: {change:?} of volume {volume}")
     });
 
-    let pending = PendingRequest {
-        node,
-        // The request is not an operation of the plan.
-        op: usize::MAX,
-        sent_at: ctx.now,
-        key: Key::Volume(volume.to_owned()),
-    };
     let request = Request::UpdateVolumes {
         volumes: vec![(volume.to_owned(), Some(version))],
         change,
     };
-    cluster.request(ctx, node, request, Some(pending));
+    (cluster.request(ctx, node, request.clone()), request)
 }

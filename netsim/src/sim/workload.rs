@@ -1,5 +1,4 @@
-//! Simulated operators. Each sends a planned request to one node, as the CLI would. Accepted writes
-//! are recorded so that the checks can verify their durability.
+//! Simulated operators. Each sends a planned request to one node, as the CLI would.
 
 use super::check::addresses::network_id;
 use super::clock::{MS, SECOND};
@@ -7,11 +6,10 @@ use super::cluster::Cluster;
 use super::context::Context;
 use super::engine::ImageBehavior;
 use super::event::SimEvent;
-use super::exemptions::Exemption;
 use super::node::Nodes;
 use super::plan::{Change, NetworkParams, Op, Plan, PlannedOp};
 use super::releases;
-use super::requests::PendingRequest;
+use super::requests::{Attempt, deliver_when_awake};
 use super::spec;
 use super::volumes::{self, VolumeMoves};
 use peer_core::Core;
@@ -21,9 +19,8 @@ use peer_crypto::TokenSecret;
 use peer_model::canary::CanaryPhase;
 use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::network::NetworkSettings;
-use peer_model::node::{Availability, Liveness};
+use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
-use peer_model::record::Key;
 use peer_model::rollout::Rollout;
 use peer_model::spec::Mode;
 use peer_model::trust::Role;
@@ -41,7 +38,7 @@ pub struct Workload {
     ops: Vec<PlannedOp>,
     initial_nodes: usize,
     /// Requests that will be sent again, by operation index.
-    retries: BTreeMap<usize, (Request, Key)>,
+    retries: BTreeMap<usize, Request>,
     /// The join tokens that the operators have, by their names in the plan.
     tokens: BTreeMap<String, TokenSecret>,
     /// The volume moves in progress.
@@ -154,38 +151,31 @@ impl Workload {
         let PlannedOp {
             op, retry_after_ms, ..
         } = &self.ops[op_index];
-        let Some((request, key)) = build_request(cluster, node, op, &self.tokens) else {
+        let Some(request) = build_request(cluster, node, op, &self.tokens) else {
             ctx.log(Some(node), || format!("operator: nothing to do for {op:?}"));
             return;
         };
 
-        if may_remove_voter(op) {
-            if is_removal_unsafe(cluster, node, &request)
-                && ctx.is_exempt(Exemption::RemovalDuringFailure)
-            {
-                ctx.log(Some(node), || {
-                    format!("operator: skips {op:?}, because it could lose the quorum")
-                });
-                return;
-            }
-
-            // A removal loses replicas, and a demotion can end a lease, so both count as faults.
-            ctx.mark_disturbed(0);
-        }
-
         if let Some(after_ms) = retry_after_ms {
-            self.retries
-                .insert(op_index, (request.clone(), key.clone()));
+            self.retries.insert(op_index, request.clone());
             ctx.schedule_in(after_ms * MS, SimEvent::RetryOp(op_index));
         }
 
         log_op(ctx, Some(node), op);
-        submit(ctx, cluster, node, op_index, request, key);
+        if let Op::Update { service, .. } = op {
+            send_rivals_to_paused_machines(ctx, cluster, service);
+        }
+
+        let Cluster {
+            requests, check, ..
+        } = cluster;
+        let attempt = requests.first_attempt(check, node, request, Some(op_index));
+        send(ctx, cluster, op, attempt);
     }
 
-    /// Sends the same request again, to another node if possible.
+    /// Sends the same request again as a new command, to another node if possible.
     pub fn retry(&mut self, ctx: &mut Context, cluster: &mut Cluster, op_index: usize) {
-        let Some((request, key)) = self.retries.remove(&op_index) else {
+        let Some(request) = self.retries.remove(&op_index) else {
             return;
         };
         if ctx.faults_ended {
@@ -197,18 +187,36 @@ impl Workload {
             return;
         };
 
-        if may_remove_voter(&planned.op) {
-            if is_removal_unsafe(cluster, node, &request)
-                && ctx.is_exempt(Exemption::RemovalDuringFailure)
-            {
-                return;
-            }
-            ctx.mark_disturbed(0);
+        ctx.coverage.hit("an operator retried a request");
+        ctx.log(Some(node), || format!("operator: repeats op {op_index}"));
+
+        let Cluster {
+            requests, check, ..
+        } = cluster;
+        let attempt = requests.first_attempt(check, node, request, Some(op_index));
+        send(ctx, cluster, &planned.op, attempt);
+    }
+
+    /// Sends a request whose outcome is unknown again with its ticket, to another node if possible.
+    pub fn retry_attempt(&self, ctx: &mut Context, cluster: &mut Cluster, attempt: Attempt) {
+        let Some(op_index) = attempt.op.filter(|_| !ctx.faults_ended) else {
+            return;
+        };
+
+        // The receiving node writes an unordered record by itself, so a ticket does not apply.
+        if matches!(&attempt.request, Request::WriteUnknown { key, .. } if !key.is_ordered()) {
+            return;
         }
 
-        ctx.coverage.hit("an operator retried a request");
-        ctx.log(Some(node), || format!("operator: retries op {op_index}"));
-        submit(ctx, cluster, node, op_index, request, key);
+        let op = &self.ops[op_index].op;
+        let Some(node) = receiver_of(op, &cluster.nodes, attempt.node + 1, ctx.now) else {
+            return;
+        };
+
+        ctx.log(Some(node), || {
+            format!("operator: retries op {op_index} with its ticket")
+        });
+        send(ctx, cluster, op, Attempt { node, ..attempt });
     }
 
     /// Starts the next node that was not part of the initial cluster.
@@ -238,8 +246,45 @@ fn log_op(ctx: &mut Context, node: Option<usize>, op: &Op) {
     ctx.log(node, || format!("operator: {op:?}"));
 }
 
-fn may_remove_voter(op: &Op) -> bool {
-    matches!(op, Op::RemoveNode { .. } | Op::Demote { .. })
+/// Sends an attempt of the request of `op`.
+fn send(ctx: &mut Context, cluster: &mut Cluster, op: &Op, attempt: Attempt) {
+    // A removal loses replicas, and a demotion can end a lease, so both count as faults.
+    if matches!(op, Op::RemoveNode { .. } | Op::Demote { .. }) {
+        ctx.mark_disturbed(0);
+    }
+
+    cluster.send_attempt(ctx, attempt);
+}
+
+/// Sends an update of a service to each machine whose clocks stand still. It is based on that
+/// machine's version, and waits in its socket. A former leader then handles it under its old lease.
+fn send_rivals_to_paused_machines(ctx: &mut Context, cluster: &mut Cluster, service: &str) {
+    let rival = Op::Update {
+        service: service.to_owned(),
+        change: Change::Force,
+    };
+
+    for n in 0..cluster.nodes.len() {
+        if !cluster.nodes[n].clock.is_stopped(ctx.now) || cluster.nodes[n].is_worker() {
+            continue;
+        }
+        let Some(request) = build_request(cluster, n, &rival, &BTreeMap::new()) else {
+            continue;
+        };
+
+        ctx.coverage
+            .hit("a paused machine received an outdated update");
+        log_op(ctx, Some(n), &rival);
+
+        let Cluster {
+            requests,
+            check,
+            nodes,
+            ..
+        } = cluster;
+        let attempt = requests.first_attempt(check, n, request, None);
+        deliver_when_awake(ctx, &nodes[n], requests.begin(attempt));
+    }
 }
 
 fn role(is_worker: bool) -> Role {
@@ -286,50 +331,6 @@ fn request_all_keys(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: u
         .send_reliable(ctx, &cluster.nodes, from, to, bytes);
 }
 
-/// Creates a network again that was removed although a service needs it, as an operator would.
-///
-/// A node refuses to remove a network that is in use, but another node may have accepted the
-/// service at the same time.
-pub fn recreate_missing_network(ctx: &mut Context, cluster: &mut Cluster) {
-    let Some((leader, core)) = cluster.nodes.leader_core(ctx.now) else {
-        return;
-    };
-    let Some(name) = first_missing_network(core.inspect()) else {
-        return;
-    };
-    if !ctx.is_exempt(Exemption::RemovedNetworkInUse) {
-        return;
-    }
-
-    let op = Op::CreateNetwork {
-        network: name.clone(),
-        spec: NetworkParams::default(),
-    };
-    log_op(ctx, Some(leader), &op);
-    if let Some((request, _)) = build_request(cluster, leader, &op, &BTreeMap::new()) {
-        cluster.request(ctx, leader, request, None);
-    }
-}
-
-/// Returns the alphabetically first network that a live task needs, but that does not exist.
-fn first_missing_network(inspector: Inspector<'_>) -> Option<&String> {
-    let store = inspector.store();
-    let exists = |name: &String| {
-        store
-            .objects(ObjectKind::Network)
-            .any(|network| network.name == *name)
-    };
-
-    store
-        .tasks()
-        .filter(|task| task.desired.is_live())
-        .filter_map(|task| inspector.parsed_spec(task.revision))
-        .flat_map(|spec| &spec.task.container.networks)
-        .map(|reference| &reference.target)
-        .filter(|name| !exists(name))
-        .min()
-}
-
 /// Promotes the canary releases that wait for an operator, and aborts those that wait for replicas.
 pub fn end_waiting_releases(ctx: &mut Context, cluster: &mut Cluster) {
     let Some((leader, core)) = cluster.nodes.leader_core(ctx.now) else {
@@ -345,9 +346,9 @@ pub fn end_waiting_releases(ctx: &mut Context, cluster: &mut Cluster) {
         return;
     };
 
-    if let Some((request, _)) = build_request(cluster, leader, &op, &BTreeMap::new()) {
+    if let Some(request) = build_request(cluster, leader, &op, &BTreeMap::new()) {
         ctx.log(Some(leader), || format!("operator: {request:?}"));
-        cluster.request(ctx, leader, request, None);
+        cluster.request(ctx, leader, request);
     }
 }
 
@@ -388,85 +389,14 @@ fn awaited_canary_op(ctx: &Context, inspector: Inspector<'_>, rollout: &Rollout)
     })
 }
 
-/// Returns whether a node removal through `node` could destroy the quorum although `node` considers
-/// it safe.
-///
-/// A node refuses to remove a voter that the majority needs, but it can only use its own view.
-/// That view is unreliable in these cases:
-///
-/// - A voter's machine was just lost and still appears to be up. Losing a second voter before
-///   the first loss is detected is the same as losing both at once, and only `recover` can fix
-///   that (seed 20180, profile swarm, 600 s, four voters).
-/// - The voter set has changed and `node` has not received the change. A removed node is banned
-///   immediately, so it can no longer vote (seed 31185, profile storm, 600 s, two voters).
-/// - A node's writes are rejected because its clock was days ahead, so that node is about to be
-///   lost too.
-/// - The node is the only voter, because the others are workers. A partition can then leave it as a
-///   second leader, or let only workers receive its removal (seed 41, profile storm, and seed 43,
-///   profile swarm).
-fn is_removal_unsafe(cluster: &Cluster, node: usize, request: &Request) -> bool {
-    let Some(core) = cluster.nodes[node].core.as_ref() else {
-        return false;
-    };
-    let voter_set = core.inspect().lease().voter_set();
-    let membership = core.inspect().membership();
-
-    let removes_only_voter = matches!(
-    request,
-    Request::RemoveNode { id, .. } if voter_set.voters.iter().eq([id])
-    );
-    if removes_only_voter && membership.worker_count() > 0 {
-        return true;
-    }
-
-    let has_outdated_voter_set = cluster
-        .nodes
-        .running_cores()
-        .any(|(_, other)| other.inspect().lease().voter_set().id > voter_set.id);
-    if has_outdated_voter_set {
-        return true;
-    }
-
-    if cluster.nodes.iter().any(|node| node.writes_rejected) {
-        return true;
-    }
-
-    // A voter's machine was replaced, and the node has not detected that yet.
-    cluster
-        .nodes
-        .replaced
-        .iter()
-        .filter(|id| voter_set.voters.contains(id))
-        .filter_map(|id| membership.member_generation(*id))
-        .any(|(_, liveness)| liveness <= Liveness::Suspect)
-}
-
-/// Sends the request of the operation with the index `op`, so that its reply is checked.
-fn submit(
-    ctx: &mut Context,
-    cluster: &mut Cluster,
-    node: usize,
-    op: usize,
-    request: Request,
-    key: Key,
-) {
-    let pending = PendingRequest {
-        node,
-        op,
-        sent_at: ctx.now,
-        key,
-    };
-    cluster.request(ctx, node, request, Some(pending));
-}
-
-/// Builds the request for an operation from the node's current state, and returns it with the
-/// key that it writes. Returns `None` if the operation does not apply.
+/// Builds the request for an operation from the node's current state. Returns `None` if the
+/// operation does not apply.
 fn build_request(
     cluster: &Cluster,
     node: usize,
     op: &Op,
     tokens: &BTreeMap<String, TokenSecret>,
-) -> Option<(Request, Key)> {
+) -> Option<Request> {
     let builder = RequestBuilder {
         cluster,
         core: cluster.nodes[node].core.as_ref()?,
@@ -474,61 +404,56 @@ fn build_request(
     };
 
     match op {
-        Op::Create { service, spec } => {
-            let request = Request::CreateService {
-                spec_json: spec::spec_json(service, spec),
-                auth: None,
-            };
-            Some((request, Key::Service(builder.service_id(service))))
-        }
+        Op::Create { service, spec } => Some(Request::CreateService {
+            spec_json: spec::spec_json(service, spec),
+            auth: None,
+        }),
         Op::Update { service, change } => builder.update_service(service, change),
         Op::Rollback { service } => {
             let id = builder.service_id(service);
-            let request = Request::RollbackService {
+            Some(Request::RollbackService {
                 id,
                 version: None,
                 to: None,
-            };
-            Some((request, Key::Service(id)))
+            })
         }
         Op::PromoteCanary { service, full } => {
             let id = builder.service_id(service);
-            let request = Request::PromoteCanary {
+            Some(Request::PromoteCanary {
                 id,
                 change: None,
                 step: None,
                 full: *full,
-            };
-            Some((request, Key::CanaryCommand(id)))
+            })
         }
         Op::AbortCanary { service } => {
             let id = builder.service_id(service);
-            let request = Request::AbortCanary { id, change: None };
-            Some((request, Key::CanaryCommand(id)))
+            Some(Request::AbortCanary { id, change: None })
         }
         Op::RemoveService { service } => {
             let id = builder.service_id(service);
-            Some((Request::RemoveService { id }, Key::Service(id)))
+            Some(Request::RemoveService { id, created: None })
         }
         Op::Rebalance { service } => builder.rebalance(service),
-        Op::RebalancePolicy { to } => {
-            let request = Request::SetRebalancePolicy(to.parse().ok()?);
-            Some((request, Key::RebalancePolicy))
-        }
+        Op::RebalancePolicy { to } => Some(Request::SetRebalancePolicy(to.parse().ok()?)),
 
         Op::Availability { target, to } => builder.set_availability(*target, to),
         Op::Promote { target } => builder.set_role(*target, Role::Full),
         Op::Demote { target } => builder.set_role(*target, Role::Worker),
         Op::RemoveNode { target } => {
             let id = cluster.nodes.get(*target)?.id;
-            Some((Request::RemoveNode { id, force: true }, Key::NodeSpec(id)))
+            Some(Request::RemoveNode { id, force: true })
         }
 
         Op::CreateNetwork { network, spec } => Some(builder.create_network(network, spec)),
         Op::RemoveNetwork { network } => {
             let kind = ObjectKind::Network;
             let id = network_id(cluster.id, network);
-            Some((Request::RemoveObject { kind, id }, Key::Object(kind, id)))
+            Some(Request::RemoveObject {
+                kind,
+                id,
+                created: None,
+            })
         }
         Op::NetworkSettings {
             pool,
@@ -541,7 +466,7 @@ fn build_request(
                 encrypted: *encrypted,
                 direct_ports: false,
             };
-            Some((Request::SetNetworkSettings(settings), Key::NetworkSettings))
+            Some(Request::SetNetworkSettings(settings))
         }
 
         Op::CreateSecret { secret } => Some(builder.create_secret(secret)),
@@ -553,11 +478,11 @@ fn build_request(
         } => builder.create_token(token, role(*worker), *lifetime_s, *max_uses),
         Op::RevokeToken { token } => {
             let id = tokens.get(token)?.id(cluster.id);
-            Some((Request::RevokeToken { id }, Key::JoinToken(id)))
+            Some(Request::RevokeToken { id })
         }
-        Op::RotateTokens => Some((Request::RotateTokens, Key::Cluster)),
-        Op::RotateNodeKeys => Some((Request::RotateNodeKeys, Key::Cluster)),
-        Op::RotateClusterKey => Some((Request::RotateClusterKey, Key::KeyRotation)),
+        Op::RotateTokens => Some(Request::RotateTokens),
+        Op::RotateNodeKeys => Some(Request::RotateNodeKeys),
+        Op::RotateClusterKey => Some(Request::RotateClusterKey),
 
         Op::WriteUnknown { kind, id, version } => {
             releases::build_write(&cluster.nodes[node], *kind, *id, *version)
@@ -576,8 +501,7 @@ fn build_request(
     }
 }
 
-/// The state from which an operator builds a request. The methods return the request and the key
-/// that it writes.
+/// The state from which an operator builds a request.
 struct RequestBuilder<'a> {
     cluster: &'a Cluster,
     /// The core of the node that receives the request.
@@ -595,7 +519,7 @@ impl RequestBuilder<'_> {
     }
 
     /// Applies a change to the node's current version of a service.
-    fn update_service(&self, service: &str, change: &Change) -> Option<(Request, Key)> {
+    fn update_service(&self, service: &str, change: &Change) -> Option<Request> {
         let id = self.service_id(service);
         let view = self.core.query().service(id)?;
         let store = self.core.inspect().store();
@@ -604,78 +528,72 @@ impl RequestBuilder<'_> {
             Some(secret.public_id())
         })?;
 
-        let request = Request::UpdateService {
+        Some(Request::UpdateService {
             id,
             version: Some(view.index),
             spec_json,
             auth: None,
-        };
-        Some((request, Key::Service(id)))
+        })
     }
 
     /// Requests the moves that the node plans for a service, if there are any.
-    fn rebalance(&self, service: &str) -> Option<(Request, Key)> {
+    fn rebalance(&self, service: &str) -> Option<Request> {
         let id = self.service_id(service);
         let moves = self.core.query().rebalance_plan(&[id]).pop()?.ok()?;
         if moves.is_empty() {
             return None;
         }
 
-        Some((Request::Rebalance { id, moves }, Key::Rebalance(id)))
+        Some(Request::Rebalance { id, moves })
     }
 
-    fn set_availability(&self, target: usize, availability: &str) -> Option<(Request, Key)> {
+    fn set_availability(&self, target: usize, availability: &str) -> Option<Request> {
         let id = self.cluster.nodes.get(target)?.id;
         let availability: Availability = availability.parse().ok()?;
 
-        let request = Request::UpdateNode {
+        Some(Request::UpdateNode {
             id,
             version: None,
             availability: Some(availability),
             labels: None,
             name: None,
             role: None,
-        };
-        Some((request, Key::NodeSpec(id)))
+        })
     }
 
     /// Changes the role of an admitted node, unless it already has that role.
-    fn set_role(&self, target: usize, role: Role) -> Option<(Request, Key)> {
+    fn set_role(&self, target: usize, role: Role) -> Option<Request> {
         let id = self.cluster.nodes.get(target)?.id;
         if self.core.query().admission(id)?.role == role {
             return None;
         }
 
-        let request = Request::UpdateNode {
+        Some(Request::UpdateNode {
             id,
             version: None,
             availability: None,
             labels: None,
             name: None,
             role: Some(role),
-        };
-        Some((request, Key::Admission(id)))
+        })
     }
 
-    fn create_network(&self, name: &str, params: &NetworkParams) -> (Request, Key) {
+    fn create_network(&self, name: &str, params: &NetworkParams) -> Request {
         let kind = ObjectKind::Network;
-        let request = Request::CreateObject {
+        Request::CreateObject {
             kind,
             spec_json: spec::network_json(name, params),
             data: Vec::new(),
-        };
-        let id = network_id(self.cluster.id, name);
-        (request, Key::Object(kind, id))
+        }
     }
 
-    fn create_secret(&self, name: &str) -> (Request, Key) {
+    fn create_secret(&self, name: &str) -> Request {
         let kind = ObjectKind::Secret;
-        let request = Request::CreateObject {
+        Request::CreateObject {
             kind,
             spec_json: serde_json::json!({"Name": name}).to_string(),
             data: spec::secret_content(name),
-        };
-        (request, Key::Object(kind, self.secret_id(name)))
+        }
     }
 
     fn create_token(
@@ -684,14 +602,13 @@ impl RequestBuilder<'_> {
         role: Role,
         lifetime_s: u64,
         max_uses: Option<u32>,
-    ) -> Option<(Request, Key)> {
+    ) -> Option<Request> {
         let secret = *self.tokens.get(name)?;
-        let request = Request::CreateToken {
+        Some(Request::CreateToken {
             secret,
             role,
             lifetime: Duration::from_secs(lifetime_s),
             max_uses,
-        };
-        Some((request, Key::JoinToken(secret.id(self.cluster.id))))
+        })
     }
 }

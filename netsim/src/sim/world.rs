@@ -33,6 +33,9 @@ use super::workload::{self, Workload};
 use super::{disk_space, joins, releases, router, standalone, volumes};
 use peer_core::io::{Event, MeshEvent};
 
+/// How long a converged run waits for the replies to its last requests.
+const LAST_REQUESTS_US: u64 = 20 * SECOND;
+
 /// The complete state of a simulation.
 pub struct World {
     /// The time, the event queue and the results so far.
@@ -112,6 +115,14 @@ impl World {
                 break;
             }
         }
+
+        // The last checks make requests of their own.
+        let end = self.ctx.now + LAST_REQUESTS_US;
+        while self.cluster.requests.has_open_attempts() && self.ctx.violation.is_none() {
+            if !self.advance(end) {
+                break;
+            }
+        }
     }
 
     /// Processes all events up to the true time `end`, unless a violation occurs first.
@@ -173,6 +184,7 @@ impl World {
                 generation,
                 bytes,
             } => cluster.deliver(ctx, from, to, generation, bytes),
+            SimEvent::Transferred(transfer) => transfer.finish(ctx),
             SimEvent::Dialed {
                 from,
                 to,
@@ -220,6 +232,7 @@ impl World {
             SimEvent::Join(node) => joins::advance(ctx, cluster, node),
             SimEvent::Op(index) => workload.run(ctx, cluster, index),
             SimEvent::RetryOp(index) => workload.retry(ctx, cluster, index),
+            SimEvent::RetryAttempt(attempt) => workload.retry_attempt(ctx, cluster, *attempt),
             SimEvent::Fault(index) => faults.start(ctx, cluster, index),
             SimEvent::EndFault(index) => faults.end(ctx, cluster, index),
             SimEvent::Tick => self.tick(),
@@ -275,6 +288,11 @@ impl World {
 
         cluster.check.each_second(ctx, &mut cluster.nodes);
         self.workload.moves.advance(ctx, cluster);
+        self.faults.advance_recovery(ctx, cluster);
+
+        if self.convergence.converged_at.is_some() {
+            return;
+        }
 
         if ctx.faults_ended {
             make_operator_repairs(ctx, cluster);
@@ -293,7 +311,6 @@ fn make_operator_repairs(ctx: &mut Context, cluster: &mut Cluster) {
     faults::remove_replaced(ctx, cluster);
     joins::remove_abandoned(ctx, cluster);
     faults::power_off_stranded_node(ctx, cluster);
-    workload::recreate_missing_network(ctx, cluster);
     workload::end_waiting_releases(ctx, cluster);
     volumes::release_lost(ctx, cluster);
 }

@@ -198,7 +198,7 @@ impl Workload {
             let remaining = (self.services - batch.end) * self.replicas;
             for n in batch {
                 let id = ServiceId::from_name(cluster.id, &service_name(n));
-                cluster.request(Request::RemoveService { id });
+                cluster.request(Request::RemoveService { id, created: None });
             }
             cluster.run_until("removing", |cluster| cluster.running("app:2") == remaining)?;
         }
@@ -311,7 +311,7 @@ impl Cluster {
 
         let event = Event::Request {
             id: RequestId(self.requests),
-            actor: None,
+            options: Default::default(),
             request,
         };
         self.queue.push_back((1, event));

@@ -147,7 +147,14 @@ impl BenchNode {
     }
 
     fn receive_records(&mut self, other: &Self, from: NodeId) {
-        let records = other.core.inspect().store().records().cloned().collect();
+        let records = other
+            .core
+            .inspect()
+            .store()
+            .records()
+            .filter(|record| !record.key.is_ordered())
+            .cloned()
+            .collect();
         self.dispatch(Event::Message {
             from,
             bytes: codec::encode(&Message::Push { records }),
@@ -170,7 +177,7 @@ fn create(n: usize, replicas: u64) -> Event {
     let spec_json = spec::spec_json(&format!("s{n}"), &params);
     Event::Request {
         id: RequestId(n as u64),
-        actor: None,
+        options: Default::default(),
         request: Request::CreateService {
             spec_json,
             auth: None,
