@@ -206,6 +206,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
 
     let remove = Request::RemoveService {
         id: id.parse().unwrap(),
+        created: None,
     };
     demo.agent(0).unwrap().handle.request(remove).await.unwrap();
     stream
@@ -291,6 +292,7 @@ async fn restarted_node_emits_only_new_events() {
     // must not produce an event.
     let remove = Request::RemoveService {
         id: service_id.parse().unwrap(),
+        created: None,
     };
     demo.agent(0).unwrap().handle.request(remove).await.unwrap();
     demo.restart(1).await.unwrap();

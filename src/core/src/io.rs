@@ -42,6 +42,7 @@ use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, Key, RevisionId, SwarmSettings, Value};
+use peer_model::time::WallTime;
 use peer_model::trust::{NodeKeys, PublicKey, Role, RosterEntry};
 use peer_model::volume::HoldPurpose;
 use peer_model::wire::envelope::{RawKey, RawValue};
@@ -440,6 +441,9 @@ pub enum Request {
     RemoveService {
         /// The service to remove.
         id: ServiceId,
+        /// The service's creation time, if the request must not remove a later service of the same
+        /// name, which has the same `id`.
+        created: Option<WallTime>,
     },
     /// Changes a node's availability, labels, name or role.
     UpdateNode {
@@ -495,6 +499,9 @@ pub enum Request {
         kind: ObjectKind,
         /// The object to remove.
         id: ObjectId,
+        /// The object's creation time, if the request must not remove a later object of the same
+        /// name, which has the same `id`.
+        created: Option<WallTime>,
     },
     /// Removes a node from the cluster permanently. Fails for the last node.
     RemoveNode {

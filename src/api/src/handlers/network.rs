@@ -99,6 +99,7 @@ async fn remove(api: &Api, view: &NetworkView) -> Result<(), RequestError> {
     let request = CoreRequest::RemoveObject {
         kind: ObjectKind::Network,
         id: view.object.id,
+        created: Some(view.object.created),
     };
     api.backend.request(request).await?;
 

@@ -447,10 +447,14 @@ fn content_equals(view: &ObjectView, data: &[u8]) -> Result<bool, ApiError> {
 }
 
 async fn remove(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult {
-    let id = find(api, kind, reference).await?.object.id;
-    api.backend
-        .request(CoreRequest::RemoveObject { kind, id })
-        .await?;
+    let object = find(api, kind, reference).await?.object;
+
+    let request = CoreRequest::RemoveObject {
+        kind,
+        id: object.id,
+        created: Some(object.created),
+    };
+    api.backend.request(request).await?;
     Ok(no_content())
 }
 

@@ -214,8 +214,11 @@ pub fn invalid_parameter(message: impl Into<String>) -> ApiError {
 /// Handles `DELETE /services/ID`.
 pub async fn remove(api: &Api, service: &str) -> ApiResult {
     let snapshot = snapshot(api, service).await?;
-    let id = lookup::service(&snapshot, service)?.service.id;
+    let service = &lookup::service(&snapshot, service)?.service;
 
-    let request = CoreRequest::RemoveService { id };
+    let request = CoreRequest::RemoveService {
+        id: service.id,
+        created: Some(service.created),
+    };
     response::updated(api.backend.request(request).await?)
 }

@@ -99,7 +99,7 @@ impl FakeAgent {
                     set_spec(view, previous);
                 })
             }
-            Request::RemoveService { id } => {
+            Request::RemoveService { id, .. } => {
                 state.services.retain(|view| view.service.id != id);
                 state.tasks.retain(|view| view.task.service != id);
                 accept(id.to_string(), Hlc(0))
@@ -138,7 +138,7 @@ impl FakeAgent {
                 view.index.0 += 1;
                 accept(id.to_string(), view.index)
             }
-            Request::RemoveObject { kind, id } => {
+            Request::RemoveObject { kind, id, .. } => {
                 let id_text = id.public(views::NOW).to_string();
                 if let Some(user) = state
                     .services

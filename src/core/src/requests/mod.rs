@@ -114,7 +114,9 @@ fn to_write(
         Request::AbortCanary { id, change } => {
             canary::abort(id, change.as_deref(), &cluster.store)?
         }
-        Request::RemoveService { id } => ServiceValidator::new(cluster).remove(id)?,
+        Request::RemoveService { id, created } => {
+            ServiceValidator::new(cluster).remove(id, created)?
+        }
 
         // Secrets, configs and networks.
         Request::CreateObject {
@@ -134,7 +136,7 @@ fn to_write(
             spec_json,
             data,
         } => objects::rotate(kind, &old, spec_json, data, cluster, now)?,
-        Request::RemoveObject { kind, id } => objects::remove(kind, id, cluster)?,
+        Request::RemoveObject { kind, id, created } => objects::remove(kind, id, created, cluster)?,
 
         // Nodes.
         Request::UpdateNode {

@@ -20,7 +20,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
 use peer_model::object::{Object, ObjectKind, parse_object_meta};
 use peer_model::record::{Hlc, Key, Value};
-use peer_model::time::Now;
+use peer_model::time::{Now, WallTime};
 use peer_store::Store;
 use std::collections::BTreeSet;
 
@@ -130,9 +130,13 @@ pub fn update(
 pub fn remove(
     kind: ObjectKind,
     id: ObjectId,
+    created: Option<WallTime>,
     cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
     let object = find(kind, id, &cluster.store)?;
+    if created.is_some_and(|created| created != object.created) {
+        return Err(RequestError::not_found(kind, &object.name));
+    }
 
     let services = ServiceValidator::new(cluster).services_using(&object);
     if !services.is_empty() {

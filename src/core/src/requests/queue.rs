@@ -225,7 +225,7 @@ impl Subject {
             }
             Request::UpdateService { id, .. }
             | Request::RollbackService { id, .. }
-            | Request::RemoveService { id } => {
+            | Request::RemoveService { id, .. } => {
                 let service = cluster.store.service(*id);
                 let name = service.map_or_else(|| id.to_string(), |service| service.name.clone());
                 Ok(Self::new(&name, Key::Service(*id)))
@@ -244,7 +244,7 @@ impl Subject {
                 subject.keys.extend(replaced);
                 Ok(subject)
             }
-            Request::UpdateObject { kind, id, .. } | Request::RemoveObject { kind, id } => {
+            Request::UpdateObject { kind, id, .. } | Request::RemoveObject { kind, id, .. } => {
                 let object = cluster.store.object(*kind, *id);
                 let name = object.map_or_else(|| id.to_string(), |object| object.name.clone());
                 Ok(Self::new(&name, Key::Object(*kind, *id)))

@@ -453,8 +453,18 @@ impl<'a> ServiceValidator<'a> {
     }
 
     /// Validates the removal of a service.
-    pub fn remove(&self, id: ServiceId) -> Result<ValidatedWrite, RequestError> {
+    pub fn remove(
+        &self,
+        id: ServiceId,
+        created: Option<WallTime>,
+    ) -> Result<ValidatedWrite, RequestError> {
         let service = self.find(id, None)?;
+        if created.is_some_and(|created| created != service.created) {
+            return Err(RequestError::not_found(
+                ResourceKind::Service,
+                &service.name,
+            ));
+        }
 
         // A later service of the same name must not inherit these.
         let dependents = [Key::Rebalance(id), Key::CanaryCommand(id)];

@@ -546,6 +546,7 @@ fn history_keeps_each_release_with_its_outcome() {
             HOST,
             Request::RemoveService {
                 id: release.service,
+                created: None,
             },
         )
         .unwrap();

@@ -78,6 +78,7 @@ fn images_of_earlier_revisions_are_kept_until_the_service_is_removed() {
         Vec::from_iter(node.core.query().images_in_use()),
         ["caddy", "nginx"]
     );
-    node.request(Request::RemoveService { id }).unwrap();
+    node.request(Request::RemoveService { id, created: None })
+        .unwrap();
     assert!(node.core.query().images_in_use().is_empty());
 }

@@ -64,8 +64,11 @@ fn image_cannot_be_removed_while_a_service_uses_it() {
     assert!(
         matches!(remove(&mut node), Err(RequestError::ImageInUse { services, .. }) if services == ["web"])
     );
-    node.request(Request::RemoveService { id: service })
-        .unwrap();
+    node.request(Request::RemoveService {
+        id: service,
+        created: None,
+    })
+    .unwrap();
     remove(&mut node).unwrap();
     assert!(node.core.query().pushed_images().is_empty());
     assert!(matches!(remove(&mut node), Err(RequestError::NotFound(_))));

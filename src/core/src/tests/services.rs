@@ -12,8 +12,11 @@ fn recreated_service_has_no_history() {
     let first = node.publish("web", "9901/tcp/host").unwrap().id;
     let service = first.parse().unwrap();
     let before = node.core.query().revisions(service)[0].revision.id;
-    node.request(Request::RemoveService { id: service })
-        .unwrap();
+    node.request(Request::RemoveService {
+        id: service,
+        created: None,
+    })
+    .unwrap();
     let second = node.publish("web", "9902/tcp/host").unwrap().id;
     assert!(second != first && second.parse() == Ok(service));
     assert!(
@@ -112,7 +115,12 @@ fn removed_object_is_not_counted_as_record() {
     };
     let id = node.request(create).unwrap().id.parse().unwrap();
     assert_eq!(node.core.query().cluster().records, before + 1);
-    node.request(Request::RemoveObject { kind, id }).unwrap();
+    node.request(Request::RemoveObject {
+        kind,
+        id,
+        created: None,
+    })
+    .unwrap();
     let cluster = node.core.query().cluster();
     assert_eq!((cluster.records, cluster.tombstones), (before, 1));
 }
@@ -139,6 +147,7 @@ fn id_of_removed_object_does_not_refer_to_its_successor() {
         node.request(Request::RemoveObject {
             kind,
             id: first.parse().unwrap(),
+            created: None,
         })
         .unwrap();
         node.advance(Duration::from_millis(1));
@@ -659,4 +668,41 @@ fn changed_tasks_are_listed_until_another_record_changes() {
     );
     node.core.changes.liveness_changed(ME);
     assert_eq!(node.core.query().tasks_changed_since(before), None);
+}
+
+#[test]
+fn removal_of_removed_object_spares_its_successor() {
+    let mut node = SingleNode::new_leader();
+    let kind = ObjectKind::Config;
+    let create = || Request::CreateObject {
+        kind,
+        spec_json: r#"{"Name": "a"}"#.into(),
+        data: Vec::new(),
+    };
+    let id = node.request(create()).unwrap().id.parse().unwrap();
+    let created = Some(node.core.cluster.store.object(kind, id).unwrap().created);
+    let remove = || Request::RemoveObject { kind, id, created };
+    node.request(remove()).unwrap();
+
+    node.advance(Duration::from_millis(1));
+    node.request(create()).unwrap();
+
+    let result = node.request(remove());
+    assert!(matches!(result, Err(io::RequestError::NotFound(_))));
+}
+
+#[test]
+fn removal_of_removed_service_spares_its_successor() {
+    let mut node = SingleNode::new_leader();
+    let published = node.publish("web", "9901/tcp/host").unwrap();
+    let id = published.id.parse().unwrap();
+    let created = Some(node.core.cluster.store.service(id).unwrap().created);
+    let remove = || Request::RemoveService { id, created };
+    node.request(remove()).unwrap();
+
+    node.advance(Duration::from_millis(1));
+    node.publish("web", "9901/tcp/host").unwrap();
+
+    let result = node.request(remove());
+    assert!(matches!(result, Err(io::RequestError::NotFound(_))));
 }

@@ -31,7 +31,7 @@ fuzz_target!(|data: &[u8]| {
                 version: None,
                 to: None,
             },
-            (1, Some(id)) => Request::RemoveService { id },
+            (1, Some(id)) => Request::RemoveService { id, created: None },
             (2 | 3, Some(id)) => Request::UpdateService {
                 id,
                 version: None,
