@@ -49,7 +49,7 @@ enum Event {
     Deliver {
         from: usize,
         to: usize,
-        message: LeaseMessage,
+        message: Box<LeaseMessage>,
     },
     WriteCompleted {
         node: usize,
@@ -466,6 +466,7 @@ impl World {
                 let message = LeaseMessage::StaleVoterSet {
                     voter_set: voter_set.clone(),
                 };
+                let message = Box::new(message);
                 self.schedule(at, Event::Deliver { from, to, message });
             }
         }
@@ -502,6 +503,7 @@ impl World {
 
     fn transmit(&mut self, from: usize, to: NodeId, message: LeaseMessage) {
         let to = to.as_u128() as usize - 1;
+        let message = Box::new(message);
         if to == from {
             self.schedule(self.now, Event::Deliver { from, to, message });
             return;
@@ -610,7 +612,7 @@ impl World {
             Event::Wake { node, generation } => self.wake(node, generation),
             Event::Deliver { from, to, message } => {
                 let from = node_id(from);
-                self.call(to, |lease, now| lease.handle(from, message, now));
+                self.call(to, |lease, now| lease.handle(from, *message, now));
             }
             Event::WriteCompleted {
                 node: index,
