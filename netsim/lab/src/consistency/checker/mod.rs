@@ -57,7 +57,8 @@ fn check_group(mut operations: Vec<Operation>) -> Result<(), Violation> {
 /// Checks that each version that a read returned was written, even if the read was stale. That
 /// write has then been applied by the end of the read, whatever its client knows.
 fn confirm_observed_writes(operations: &mut [Operation]) -> Result<(), Violation> {
-    for read in operations.to_vec() {
+    for index in 0..operations.len() {
+        let read = operations[index].clone();
         let (Outcome::Current(Some(version)) | Outcome::Stale(Some(version))) = read.outcome else {
             continue;
         };
