@@ -591,7 +591,7 @@ impl Cluster {
                     ctx,
                     &self.nodes,
                     n,
-                    &self.check.keys.demoted,
+                    &self.check.keys.departing,
                     &self.voters,
                     &voters,
                 );

@@ -76,7 +76,7 @@ fn unknown_records_survive_upgrade_and_downgrade_until_they_are_deleted() {
     assert_eq!(outcome.violation, None, "{log}");
     for (probe, expected) in [
         ("a node sent a message with an unknown tag", 1),
-        ("an older leader confirmed an unknown record", 1),
+        ("an older leader decided an unknown record", 1),
         ("a new feature was refused", 3),
         // The final check uses the feature once more through each node.
         ("a new feature was accepted", 1 + 3),

@@ -31,8 +31,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct KeyChecker {
     /// The nodes that joined as workers, and that no operator has tried to promote.
     always_workers: BTreeSet<NodeId>,
-    /// The nodes that an operator has tried to demote. They may have been promoted since.
-    pub demoted: BTreeSet<NodeId>,
+    /// The nodes that an operator has tried to demote or to remove.
+    pub departing: BTreeSet<NodeId>,
     /// Whether a worker has joined, or an operator has tried to change a role.
     has_workers: bool,
     /// Whether an operator has sent a value that must be sealed.
@@ -80,10 +80,13 @@ impl KeyChecker {
                 ..
             } => {
                 if *role == Role::Worker {
-                    self.demoted.insert(*id);
+                    self.departing.insert(*id);
                 }
                 self.always_workers.remove(id);
                 self.has_workers = true;
+            }
+            Request::RemoveNode { id, .. } => {
+                self.departing.insert(*id);
             }
             Request::UpdateService { spec_json, .. } => {
                 self.has_plaintext |= spec_json.contains(PLAINTEXT_MARKER)

@@ -3,8 +3,8 @@
 //! - L1 to L3: see [`crate::invariants::lease`].
 //! - L4: a voter sends a promise only after it is on disk.
 //! - L5 (safety part): the leader does not lose the lease during a fault-free period.
-//! - L7: three voters become fewer only if an operator removed or demoted one of them, or has
-//!   recovered the cluster.
+//! - L7: three voters become fewer only if an operator removes or demotes one of them, or
+//!   recovers the cluster.
 
 use crate::invariants::lease::{GrantHistory, LeaderHistory};
 use crate::sim::context::Context;
@@ -187,7 +187,7 @@ pub fn check_voter_count(
     ctx: &mut Context,
     nodes: &Nodes,
     n: usize,
-    demoted: &BTreeSet<NodeId>,
+    departing: &BTreeSet<NodeId>,
     old: &[NodeId],
     new: &[NodeId],
 ) {
@@ -200,8 +200,9 @@ pub fn check_voter_count(
         return;
     }
 
-    let has_left = |voter: &NodeId| core.query().is_removed(*voter) || demoted.contains(voter);
-    if old.len() >= 3 && new.len() < 3 && !old.iter().any(has_left) {
+    // A voter leaves the set before the entry that removes or demotes it.
+    let is_departing = |voter: &NodeId| departing.contains(voter);
+    if old.len() >= 3 && new.len() < 3 && !old.iter().any(is_departing) {
         ctx.report_violation("L7", || {
             format!(
                 "n{n} reduced {} voters to {} without a removal",
