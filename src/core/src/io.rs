@@ -1,8 +1,8 @@
 //! Inputs and outputs of the core. The agent and the simulator (the *drivers*) use the same
 //! interface.
 //!
-//! The module holds only plain types. It re-exports the request errors and the ticket, and imports
-//! nothing else from this crate.
+//! The module holds only plain types. It re-exports the batch, the request errors and the ticket,
+//! and imports nothing else from this crate.
 //!
 //! # Terms
 //!
@@ -28,14 +28,15 @@
 //!
 //! The [crate's documentation](crate#terms) defines the other terms.
 
-pub use crate::request_error::{AdmissionError, CanaryError, RequestError};
+pub use crate::batch::Batch;
+pub use crate::request_error::{AdmissionError, CanaryError, QueueError, RequestError};
 pub use crate::ticket::{InvalidTicket, Ticket};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
 use peer_model::access::{ClientCertificate, UnsealedApiCa};
 use peer_model::audit::Actor;
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
-use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId, TokenId};
+use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NetworkSupport};
 use peer_model::node::Availability;
@@ -159,7 +160,8 @@ impl Default for Timing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersistId(pub u64);
 
-/// Matches a reply to its request. The driver chooses the id, never a client.
+/// Matches a reply to its request. The driver chooses the id, never a client. `u64::MAX` is
+/// reserved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
@@ -638,6 +640,38 @@ pub enum Request {
     Abandon,
     /// Waits until this node has applied every change that was committed before the request.
     Barrier(BarrierKind),
+    /// Makes several changes of the cluster's keys, tokens or settings, or starts several
+    /// rebalancings. Either all of them take effect or none. The receipt is that of the last part.
+    Batch(Batch),
+    /// Changes nothing, and fails with [`RequestError::Withdrawn`]. It uses up its ticket, so an
+    /// earlier attempt cannot take effect later. If one already has, the reply is that attempt's.
+    Withdraw,
+    /// Cancels a request in this node's queue, or deletes its outcome. It needs no quorum.
+    RemoveQueued(CommandId),
+}
+
+impl Request {
+    /// Returns the request that carries out all `parts` together.
+    pub fn batch(parts: Vec<Request>) -> Self {
+        match <[Request; 1]>::try_from(parts) {
+            Ok([only]) => only,
+            Err(parts) => Self::Batch(Batch::new(&parts)),
+        }
+    }
+
+    /// Returns true if the leader decides this request.
+    pub fn is_command(&self) -> bool {
+        !matches!(
+            self,
+            Self::RecordBackup
+                | Self::RecordContainerAccess { .. }
+                | Self::Recover
+                | Self::Stop
+                | Self::Abandon
+                | Self::RemoveQueued(_)
+                | Self::Barrier(_)
+        )
+    }
 }
 
 /// The purpose of a [`Request::Barrier`], which determines how long it waits.

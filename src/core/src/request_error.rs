@@ -355,6 +355,12 @@ pub enum RequestError {
     /// The start of the text of a refusal that was too large to store.
     #[error("{0}...")]
     Abridged(String),
+    /// Another attempt with the same ticket was refused. See [`crate::io::Request::Withdraw`].
+    #[error("another attempt with this request id was refused: repeat the request with a new id")]
+    Withdrawn,
+    /// The request cannot be queued, or cannot be removed from the queue.
+    #[error(transparent)]
+    Queue(#[from] QueueError),
 }
 
 impl RequestError {
@@ -396,6 +402,7 @@ impl RequestError {
             Self::NoFreePort
             | Self::Canary(_)
             | Self::IngressExists
+            | Self::Withdrawn
             | Self::UpgradeRequired { .. }
             | Self::OutdatedAgent(_)
             | Self::UnknownRequest
@@ -403,6 +410,7 @@ impl RequestError {
             Self::NoQuorum { .. } => ErrorCode::NoQuorum,
             Self::OutcomeUnknown { .. } => ErrorCode::OutcomeUnknown,
             Self::Queued { .. } => ErrorCode::Queued,
+            Self::Queue(error) => error.code(),
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)
@@ -539,6 +547,56 @@ pub enum CanaryError {
     AlreadyPromoted(String),
 }
 
+/// The reason why a node's queue refuses a request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum QueueError {
+    /// This kind of request is never queued.
+    #[error(
+        "only changes of services, secrets, configs and networks can be queued: send this request \
+         without queueing"
+    )]
+    NotQueueable,
+    /// An earlier request for the same object has no outcome yet.
+    #[error(
+        "a change of {name} is already queued: wait for its outcome, or cancel it with `peer queue \
+         rm {command}`"
+    )]
+    ObjectQueued {
+        /// The object's name.
+        name: String,
+        /// The earlier request.
+        command: CommandId,
+    },
+    /// The queue has reached one of its limits.
+    #[error(
+        "the queue is full: it holds at most {} requests and {} bytes: cancel some with `peer \
+         queue rm`",
+        limits::MAX_QUEUED_REQUESTS,
+        limits::MAX_QUEUE_BYTES
+    )]
+    Full,
+    /// The queue has no such request.
+    #[error("no such queued request on this node: {0}")]
+    NotFound(CommandId),
+    /// The request was sent, and has no outcome yet.
+    #[error(
+        "request {0} was already sent and may still take effect, so it cannot be cancelled: see \
+         its outcome with `peer queue ls`"
+    )]
+    AlreadySent(CommandId),
+}
+
+impl QueueError {
+    /// Returns the code that the API sends for this error.
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::NotQueueable => ErrorCode::InvalidArgument,
+            Self::NotFound(_) => ErrorCode::NotFound,
+            Self::ObjectQueued { .. } | Self::Full | Self::AlreadySent(_) => ErrorCode::Conflict,
+        }
+    }
+}
+
 /// Returns the text of [`RequestError::NoQuorum`], with the ways out.
 fn no_quorum_text(missing: &[String], voters: usize) -> String {
     if missing.is_empty() {
@@ -549,7 +607,7 @@ fn no_quorum_text(missing: &[String], voters: usize) -> String {
 
     format!(
         "no quorum: nothing was changed, because this node cannot reach {} of {voters} voters ({}): \
-         start or reconnect them, or use a node that reaches them; if they are lost for good, run \
+         start or reconnect them, or use a node that reaches them; if they will never return, run \
          `peer cluster recover` on one surviving node",
         missing.len(),
         missing.join(", ")

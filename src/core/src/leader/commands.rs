@@ -138,6 +138,9 @@ fn validate(
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
     let Command { request, actor } = command;
+    if let Request::Batch(batch) = &request {
+        return requests::batch::validate(batch, actor.as_ref(), origin, cluster, now);
+    }
 
     // Validation consumes the request, so it is described for the audit log first.
     let description = actor.and_then(|actor| Description::new(&request, actor, cluster));

@@ -46,6 +46,7 @@ pub fn create_token(
     role: Role,
     lifetime: Duration,
     max_uses: Option<u32>,
+    earlier: &Changes,
     cluster: &mut ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
@@ -56,7 +57,7 @@ pub fn create_token(
         return Err(AdmissionError::InvalidUseLimit.into());
     }
 
-    let generation = settings(cluster)?.token_generations.of(role);
+    let generation = settings_after(earlier, cluster)?.token_generations.of(role);
     let public_key = secret.public_key(cluster.id);
     let server_key = secret.server_key(cluster.id);
     Ok(write_token(JoinToken {
@@ -89,9 +90,10 @@ pub fn revoke_token(id: TokenId, cluster: &ClusterState) -> Result<ValidatedWrit
 /// Returns the write that invalidates all tokens of `roles`.
 pub fn rotate_tokens(
     roles: &BTreeSet<Role>,
+    earlier: &Changes,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    let old = settings(cluster)?;
+    let old = settings_after(earlier, cluster)?;
     let new = ClusterSettings {
         token_generations: old.token_generations.rotated(roles),
         ..old.clone()
@@ -100,8 +102,11 @@ pub fn rotate_tokens(
 }
 
 /// Returns the write that makes every node replace its signing key.
-pub fn rotate_node_keys(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let old = settings(cluster)?;
+pub fn rotate_node_keys(
+    earlier: &Changes,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    let old = settings_after(earlier, cluster)?;
     let new = ClusterSettings {
         node_key_generation: old.node_key_generation.saturating_add(1),
         ..old.clone()
@@ -269,6 +274,20 @@ fn settings(cluster: &ClusterState) -> Result<&ClusterSettings, RequestError> {
         .store
         .cluster_settings()
         .ok_or(RequestError::SettingsMissing)
+}
+
+/// Returns the cluster's settings after the changes `earlier` of the same batch.
+fn settings_after<'a>(
+    earlier: &'a Changes,
+    cluster: &'a ClusterState,
+) -> Result<&'a ClusterSettings, RequestError> {
+    for (_, value) in earlier {
+        if let Some(Value::Cluster(settings)) = value {
+            return Ok(settings);
+        }
+    }
+
+    settings(cluster)
 }
 
 /// Returns the context to which a token's sealed server key is bound.

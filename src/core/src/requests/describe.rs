@@ -110,7 +110,7 @@ impl Description {
 
 /// Returns the type of a request's object and the operation. The match has no default, so that
 /// every new request must be listed here.
-fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
+pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
     let on_object =
         |kind: &ObjectKind, operation: &str| Some(format!("{}.{operation}", kind.as_str()));
 
@@ -169,8 +169,14 @@ fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
         Request::RecordContainerAccess { access, .. } => access.action(),
         Request::RecordBackup => "cluster.backup",
         Request::Recover => "cluster.recover",
+        // Each part has its own entry.
+        Request::Batch(_) => return None,
         // These change no record, and access no data.
-        Request::Stop | Request::Abandon | Request::Barrier(_) => return None,
+        Request::Withdraw
+        | Request::Stop
+        | Request::Abandon
+        | Request::RemoveQueued(_)
+        | Request::Barrier(_) => return None,
     };
     Some(action.to_owned())
 }
@@ -205,7 +211,7 @@ fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
 }
 
 /// Shortens a name and replaces its control characters, because a client may have chosen it.
-fn printable(name: &str) -> String {
+pub fn printable(name: &str) -> String {
     name.chars()
         .take(MAX_NAME_CHARS)
         .map(|c| {

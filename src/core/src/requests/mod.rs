@@ -12,6 +12,7 @@
 
 mod access;
 pub mod admission;
+pub mod batch;
 pub mod canary;
 mod describe;
 pub mod images;
@@ -21,6 +22,7 @@ mod objects;
 pub mod open;
 mod placement;
 mod ports;
+pub mod queue;
 mod services;
 mod versions;
 mod write;
@@ -31,6 +33,7 @@ pub use open::OpenRequests;
 pub use write::ValidatedWrite;
 
 use crate::cluster::ClusterState;
+use crate::entries::Changes;
 use crate::io::{Request, RequestError};
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Value};
@@ -49,13 +52,24 @@ pub fn validate(
     cluster: &mut ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
+    validate_after(&Changes::new(), request, origin, cluster, now)
+}
+
+/// Like [`validate`], for a part of a batch whose earlier parts make the changes `earlier`.
+fn validate_after(
+    earlier: &Changes,
+    request: Request,
+    origin: NodeId,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
     check_origin(&request, origin, cluster)?;
 
     // Removing a node needs no feature, because it is the remedy for a node that cannot be
     // upgraded.
     let is_removal = matches!(request, Request::RemoveNode { .. } | Request::Leave);
 
-    let mut write = to_write(request, origin, cluster, now)?;
+    let mut write = to_write(earlier, request, origin, cluster, now)?;
     write.check_size()?;
     if !is_removal {
         versions::require_features(&mut write.changes, cluster)?;
@@ -86,6 +100,7 @@ pub fn check_origin(
 
 /// Passes a request to the function that validates its kind.
 fn to_write(
+    earlier: &Changes,
     request: Request,
     origin: NodeId,
     cluster: &mut ClusterState,
@@ -160,15 +175,15 @@ fn to_write(
             role,
             lifetime,
             max_uses,
-        } => admission::create_token(secret, role, lifetime, max_uses, cluster, now)?,
+        } => admission::create_token(secret, role, lifetime, max_uses, earlier, cluster, now)?,
         Request::RevokeToken { id } => admission::revoke_token(id, cluster)?,
         Request::RotateTokens => {
-            admission::rotate_tokens(&[Role::Full, Role::Worker].into(), cluster)?
+            admission::rotate_tokens(&[Role::Full, Role::Worker].into(), earlier, cluster)?
         }
         Request::Admit(candidate) => admission::admit(*candidate, cluster, now)?,
 
         // The cluster's keys and settings.
-        Request::RotateNodeKeys => admission::rotate_node_keys(cluster)?,
+        Request::RotateNodeKeys => admission::rotate_node_keys(earlier, cluster)?,
         Request::RotateClusterKey => nodes::rotate_cluster_key(cluster),
         Request::RotateMetricsToken => nodes::rotate_metrics_token(cluster)?,
         Request::UpdateSwarm {
@@ -176,7 +191,14 @@ fn to_write(
             settings,
             task_history,
             rotate_tokens,
-        } => nodes::update_swarm(version, settings, task_history, rotate_tokens, cluster)?,
+        } => nodes::update_swarm(
+            version,
+            settings,
+            task_history,
+            rotate_tokens,
+            earlier,
+            cluster,
+        )?,
         Request::CreateIngress { spec_json } => networks::create_ingress(spec_json, cluster, now)?,
         Request::RemoveIngress => networks::remove_ingress(cluster)?,
         Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
@@ -211,12 +233,17 @@ fn to_write(
             ValidatedWrite::new(key.kind(), key.clone(), vec![(key, value)])
         }
 
+        Request::Withdraw => return Err(RequestError::Withdrawn),
+        // A batch has its own validation, and cannot be a part of another one.
+        Request::Batch(_) => return Err(RequestError::UnknownRequest),
+
         // The node that accepts one of these handles it by itself.
         Request::RecordContainerAccess { .. }
         | Request::RecordBackup
         | Request::Recover
         | Request::Stop
         | Request::Abandon
+        | Request::RemoveQueued(_)
         | Request::Barrier(_) => return Err(RequestError::UnknownRequest),
     };
     Ok(write)

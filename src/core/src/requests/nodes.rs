@@ -277,6 +277,7 @@ pub fn update_swarm(
     settings: SwarmSettings,
     task_history: usize,
     rotate_tokens: BTreeSet<Role>,
+    earlier: &Changes,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
     if version.is_some_and(|version| version != cluster.store.swarm_index()) {
@@ -290,7 +291,7 @@ pub fn update_swarm(
         changes.push((Key::TaskHistoryLimit, Some(limit)));
     }
     if !rotate_tokens.is_empty() {
-        changes.extend(super::admission::rotate_tokens(&rotate_tokens, cluster)?.changes);
+        changes.extend(super::admission::rotate_tokens(&rotate_tokens, earlier, cluster)?.changes);
     }
 
     Ok(ValidatedWrite::new(cluster.id, Key::SwarmSettings, changes))
