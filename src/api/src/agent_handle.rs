@@ -1,13 +1,13 @@
 //! Channel handle to the agent loop, for write requests and read-only queries.
 
 use peer_core::Core;
-use peer_core::io::{Reply, Request, RequestError};
+use peer_core::io::{Reply, Request, RequestError, RequestOptions, Ticket};
+use peer_identity::random;
 use peer_model::audit::Actor;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
 
@@ -15,15 +15,36 @@ use tracing::Span;
 /// could otherwise copy the cluster's state for every client before the first handler has run.
 /// Those handlers would then all be queued ahead of the data plane.
 const MAX_CONCURRENT_QUERIES: usize = 4;
-/// How long a request waits for a rotation of the cluster key. It covers an election, because the
-/// removed node may have been the leader.
-const KEY_WAIT: Duration = Duration::from_secs(5);
-const KEY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
     /// The client whose HTTP request the current task handles. [`AgentHandle::request`] passes it
     /// to the audit log. A spawned task does not inherit it.
     pub static ACTOR: Actor;
+
+    /// The options for the next command of the current task, which takes them.
+    static CLIENT_OPTIONS: Cell<ClientOptions>;
+}
+
+/// How a client wants the command of its HTTP request to be sent.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ClientOptions {
+    /// The client's id for the command.
+    pub ticket: Option<Ticket>,
+    /// True if the command is stored for later if there is no quorum.
+    pub queue: bool,
+}
+
+/// Runs `handler`, whose first command gets `options`.
+pub(crate) async fn with_client_options<T>(
+    options: ClientOptions,
+    handler: impl Future<Output = T>,
+) -> T {
+    CLIENT_OPTIONS.scope(Cell::new(options), handler).await
+}
+
+/// Returns the client's options, or the default ones once a command has used them.
+pub(crate) fn client_options() -> ClientOptions {
+    CLIENT_OPTIONS.try_with(Cell::get).unwrap_or_default()
 }
 
 /// Returns the value of [`ACTOR`]. Outside its scope, the actor is the agent itself.
@@ -38,9 +59,8 @@ pub type CoreQuery = Box<dyn FnOnce(&Core) + Send>;
 
 /// A message to the agent loop.
 pub enum Command {
-    /// A write request, its client, the tracing span for logging its outcome, and the reply
-    /// channel.
-    Request(Box<Request>, Actor, Span, oneshot::Sender<Reply>),
+    /// A request, its options, the tracing span for logging its outcome, and the reply channel.
+    Request(Box<Request>, RequestOptions, Span, oneshot::Sender<Reply>),
     /// A read-only query.
     Query(CoreQuery),
 }
@@ -53,18 +73,24 @@ pub struct AgentHandle {
     condition: Arc<AgentCondition>,
 }
 
-/// The node's role, and problems that the agent loop detects outside the core.
+/// The node's role and log index, and problems that the agent loop detects outside the core.
 #[derive(Default)]
 pub struct AgentCondition {
     warnings: Mutex<Vec<String>>,
     failure: OnceLock<RequestError>,
     is_worker: AtomicBool,
+    applied_index: AtomicU64,
 }
 
 impl AgentCondition {
     /// Publishes whether this node is a worker.
     pub fn set_worker(&self, is_worker: bool) {
         self.is_worker.store(is_worker, Ordering::Relaxed);
+    }
+
+    /// Publishes the index of the latest log entry that this node has applied.
+    pub fn set_applied_index(&self, index: u64) {
+        self.applied_index.store(index, Ordering::Relaxed);
     }
 
     /// Replaces the warnings for `peer status`, and returns the previous ones.
@@ -110,28 +136,40 @@ impl AgentHandle {
         self.condition.is_worker.load(Ordering::Relaxed)
     }
 
-    /// Submits a write request and waits for the result. If the request needs a cluster key that is
-    /// about to arrive, it is repeated for a few seconds.
+    /// Submits a request and waits for the result.
     pub async fn request(&self, request: Request) -> Reply {
-        let deadline = Instant::now() + KEY_WAIT;
-        loop {
-            match self.request_once(request.clone()).await {
-                Err(RequestError::KeyRotationDue | RequestError::KeyUnavailable(_))
-                    if Instant::now() < deadline =>
-                {
-                    tokio::time::sleep(KEY_RETRY_INTERVAL).await;
-                }
-                reply => return reply,
+        let mut options = RequestOptions {
+            actor: Some(current_actor()),
+            ..RequestOptions::default()
+        };
+        if request.is_command() {
+            let client = CLIENT_OPTIONS.try_with(Cell::take).unwrap_or_default();
+            options.ticket = client.ticket.or_else(new_ticket);
+            options.queue = client.queue;
+        }
+        let retry = options.ticket.map(|ticket| self.ticket_for_retry(ticket));
+
+        let (sender, receiver) = oneshot::channel();
+        let command = Command::Request(Box::new(request), options, Span::current(), sender);
+        self.send(command).await?;
+        let reply = receiver.await.unwrap_or_else(|_| Err(self.failure()));
+
+        // The core may have sent the command before the agent stopped.
+        match (reply, retry) {
+            (Err(RequestError::Stopping), Some(ticket)) => {
+                Err(RequestError::OutcomeUnknown { ticket })
             }
+            (reply, _) => reply,
         }
     }
 
-    async fn request_once(&self, request: Request) -> Reply {
-        let (reply, receiver) = oneshot::channel();
-        let command = Command::Request(Box::new(request), current_actor(), Span::current(), reply);
-
-        self.send(command).await?;
-        receiver.await.map_err(|_| self.failure())?
+    /// Returns the ticket that repeats a command which is about to be sent.
+    fn ticket_for_retry(&self, ticket: Ticket) -> Ticket {
+        let applied_index = self.condition.applied_index.load(Ordering::Relaxed);
+        Ticket {
+            since: ticket.since.or(Some(applied_index)),
+            ..ticket
+        }
     }
 
     /// Runs `query` inside the agent loop and returns its result. `query` must be fast.
@@ -175,10 +213,44 @@ impl AgentHandle {
     }
 }
 
+/// Returns the ticket of a first attempt. If the random source fails, the core chooses the id.
+fn new_ticket() -> Option<Ticket> {
+    Some(Ticket {
+        command: random::command_id().ok()?,
+        since: None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn command_dropped_by_stopping_agent_has_unknown_outcome() {
+        let (commands, mut queue) = mpsc::channel(1);
+        let handle = AgentHandle::new(commands);
+        handle.condition().set_applied_index(7);
+
+        let stopping = async move {
+            let Some(Command::Request(_, options, ..)) = queue.recv().await else {
+                panic!("expected a request");
+            };
+            options.ticket.unwrap()
+        };
+        let (reply, sent) = tokio::join!(handle.request(Request::RotateTokens), stopping);
+
+        let ticket = Ticket {
+            command: sent.command,
+            since: Some(7),
+        };
+        assert_eq!(reply, Err(RequestError::OutcomeUnknown { ticket }));
+
+        // The loop has ended, so the next command is not even received.
+        let reply = handle.request(Request::RotateTokens).await;
+        assert_eq!(reply, Err(RequestError::Stopping));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn queries_are_limited_and_stalled_callers_hold_no_slot() {

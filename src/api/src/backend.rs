@@ -7,10 +7,10 @@ use crate::agent_handle::AgentHandle;
 use crate::filters::Filters;
 use crate::{attempts, caller};
 use futures_util::future::BoxFuture;
-use peer_api_types::CanaryStatus;
+use peer_api_types::{CanaryStatus, QueuedRequest};
 use peer_core::io::{Reply, Request, RequestError};
 use peer_core::view::{
-    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError,
+    ClusterView, LogStatus, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError,
     RevisionView, ServiceView, TaskView, VolumeView,
 };
 use peer_core::{Core, Query};
@@ -18,7 +18,7 @@ use peer_crypto::TokenSecret;
 use peer_model::access::{ApiClient, UnsealedApiCa};
 use peer_model::audit::AuditEntry;
 use peer_model::backup::Backup;
-use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::ids::{CommandId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{Ipv4Net, OverlayAttachment};
 use peer_model::object::ObjectKind;
 use peer_model::rebalance::Moves;
@@ -33,7 +33,7 @@ use std::net::Ipv4Addr;
 /// cheap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SnapshotScope {
-    /// Include services and pending changes.
+    /// Include services.
     pub services: bool,
     /// Include tasks.
     pub tasks: bool,
@@ -89,7 +89,7 @@ impl SnapshotScope {
 ///
 /// A snapshot contains every object that a reference can mean. The caller resolves the reference.
 /// With any selection but [`Selection::All`], the networks are those that the listed services and
-/// tasks use, and there are no volumes and no pending changes.
+/// tasks use, and there are no volumes.
 #[derive(Debug, Clone)]
 pub enum Selection {
     /// All objects.
@@ -139,9 +139,6 @@ fn find_tasks(query: Query<'_>, reference: &str) -> Vec<TaskView> {
 pub struct Snapshot {
     /// All services. Empty unless requested.
     pub services: Vec<ServiceView>,
-    /// The result of [`peer_core::Query::pending_changes`], as (description, progress) pairs. Empty
-    /// unless services were requested.
-    pub pending: Vec<(String, peer_core::view::PendingNote)>,
     /// All tasks. Empty unless requested.
     pub tasks: Vec<TaskView>,
     /// All nodes that have not been removed. Empty unless requested.
@@ -152,6 +149,10 @@ pub struct Snapshot {
     pub volumes: Vec<VolumeView>,
     /// The cluster summary.
     pub cluster: ClusterView,
+    /// This node's copy of the command log.
+    pub log: LogStatus,
+    /// The requests in this node's queue, oldest first.
+    pub queue: Vec<QueuedRequest>,
     /// The state of the cluster network on this node.
     pub network_status: NetworkStatusView,
     /// The problems that the agent has detected outside the core.
@@ -164,11 +165,6 @@ impl Snapshot {
         let mut snapshot = Self {
             services: if scope.services {
                 core.query().services()
-            } else {
-                Vec::new()
-            },
-            pending: if scope.services {
-                core.query().pending_changes()
             } else {
                 Vec::new()
             },
@@ -193,6 +189,8 @@ impl Snapshot {
                 Vec::new()
             },
             cluster: core.query().cluster(),
+            log: core.query().log_status(),
+            queue: core.query().queued_requests(),
             network_status: core.query().network_status(),
             agent_warnings: Vec::new(),
         };
@@ -401,7 +399,10 @@ pub trait Backend: Send + Sync + 'static {
         role: Role,
     ) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>>;
 
-    /// Submits a write request and waits for the result.
+    /// Returns the stored reply to a command, if this node has applied it.
+    fn command_reply(&self, id: CommandId) -> BoxFuture<'_, Result<Option<Reply>, RequestError>>;
+
+    /// Submits a request and waits for the result.
     fn request(&self, request: Request) -> BoxFuture<'_, Reply>;
 }
 
@@ -521,6 +522,10 @@ impl Backend for AgentHandle {
         role: Role,
     ) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>> {
         Box::pin(self.query(move |core| core.query().standing_token(role).ok()))
+    }
+
+    fn command_reply(&self, id: CommandId) -> BoxFuture<'_, Result<Option<Reply>, RequestError>> {
+        Box::pin(self.query(move |core| core.query().command_reply(id)))
     }
 
     fn request(&self, request: Request) -> BoxFuture<'_, Reply> {

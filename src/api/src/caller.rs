@@ -2,9 +2,11 @@
 
 use axum::extract::connect_info::Connected;
 use axum::serve::IncomingStream;
+use peer_identity::certs::ClientIdentity;
 use peer_model::access::ClientRole;
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
+use std::sync::Arc;
 use tokio::net::UnixListener;
 
 tokio::task_local! {
@@ -21,6 +23,8 @@ pub struct Caller {
     pub role: ClientRole,
     /// The worker that the client connected to, if that worker relays the connection to this node.
     pub relay: Option<NodeId>,
+    /// The certificate that gave the client its role. A client of a socket has none.
+    pub certificate: Option<Arc<ClientIdentity>>,
 }
 
 /// Every process that can open the agent's socket is an administrator.
@@ -38,6 +42,7 @@ impl Connected<IncomingStream<'_, UnixListener>> for Caller {
             actor,
             role: ClientRole::Admin,
             relay: None,
+            certificate: None,
         }
     }
 }

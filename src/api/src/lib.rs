@@ -9,6 +9,7 @@
 //!   [`relay`]. `mode_switch` selects `standby` or `router`,
 //!   depending on whether the node is a member of a cluster.
 //! - Permissions: `access` checks every request of a `caller` before it is routed.
+//! - Consistency: `consistency` puts a barrier before each route that reads or changes the cluster.
 //! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
 //!   read their input with `request`, `filters`, `lookup` and `swarm_settings`.
 //! - Containers of tasks on any node: [`containers`].
@@ -32,6 +33,7 @@ pub mod agent_handle;
 mod attempts;
 mod backend;
 mod caller;
+mod consistency;
 pub mod containers;
 pub mod doctor;
 pub mod events;

@@ -40,6 +40,7 @@ async fn serve_connection(api: Arc<Api>, connection: TaskConnection) {
         actor,
         role: ClientRole::Read,
         relay: None,
+        certificate: None,
     };
 
     let service = service_fn(|request: hyper::Request<Incoming>| {

@@ -1,7 +1,8 @@
 //! The streams that a worker opens to a full node for its TCP API and its dashboard.
 //!
 //! A worker does not terminate the TLS connections of API clients. It copies their bytes to a full
-//! node, so it can neither read nor forge their requests.
+//! node, so it can neither read nor forge their requests. It never repeats a request: if the relay
+//! breaks, the client's connection ends without a response, and the outcome is unknown.
 //!
 //! The worker sends a `RelayRequest`, and the full node sends a `RelayResponse`.
 
@@ -154,7 +155,7 @@ impl Relay {
     }
 
     /// Returns the full nodes to try. The order is stable, so that a client that opens several
-    /// connections reads its own writes.
+    /// connections sees one node's tasks and queue.
     async fn candidates(&self) -> io::Result<Vec<(NodeId, SocketAddr)>> {
         let candidates = self.agent.query(|core| {
             let query = core.query();

@@ -93,6 +93,12 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
+    /// Creates the error for a retry whose first attempt issued a secret that no node has stored.
+    pub fn secret_lost(issued: &str) -> Self {
+        let message = format!("an earlier attempt of this request has issued {issued}");
+        Self::new(StatusCode::CONFLICT, message).with_code(ErrorCode::AlreadyExists)
+    }
+
     /// Creates a 503 error.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
@@ -113,7 +119,10 @@ impl From<RequestError> for ApiError {
             // Swarm also returns 500 here. Clients match on this error, then read the object again
             // and retry.
             ErrorCode::OutOfSequence => StatusCode::INTERNAL_SERVER_ERROR,
-            ErrorCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorCode::Unavailable
+            | ErrorCode::NoQuorum
+            | ErrorCode::OutcomeUnknown
+            | ErrorCode::Queued => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
 
@@ -125,8 +134,18 @@ impl From<RequestError> for ApiError {
             field: error.field().map(str::to_owned),
             resource: error.resource().cloned(),
             detail: (!prefix.is_empty()).then_some(text),
+            request_id: request_id(&error),
         };
         Self::with_body(status, body)
+    }
+}
+
+/// Returns the id with which the client can follow up on a request that may still take effect.
+fn request_id(error: &RequestError) -> Option<String> {
+    match error {
+        RequestError::OutcomeUnknown { ticket } => Some(ticket.to_string()),
+        RequestError::Queued { command } => Some(command.to_string()),
+        _ => None,
     }
 }
 
@@ -159,7 +178,7 @@ impl From<ParseAvailabilityError> for ApiError {
 
 impl From<NetworkSpecError> for ApiError {
     fn from(error: NetworkSpecError) -> Self {
-        Self::invalid_field(error.field, error.reason)
+        Self::invalid_field(&error.field, error.reason)
     }
 }
 
@@ -214,6 +233,11 @@ pub fn json_lines<T: Serialize + Send + 'static>(mut values: mpsc::Receiver<T>) 
 
     let headers = [(CONTENT_TYPE, "application/x-ndjson")];
     (headers, Body::from_stream(lines)).into_response()
+}
+
+/// Builds an empty 204 response.
+pub fn no_content() -> Response {
+    StatusCode::NO_CONTENT.into_response()
 }
 
 /// Builds Docker's 201 response for a created object.

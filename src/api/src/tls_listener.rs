@@ -12,7 +12,7 @@ use super::passthrough::UpgradeTracker;
 use super::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};
 use super::response::ApiError;
 use super::server_tls::{self, DASHBOARD_NAME};
-use super::{Api, request, router, wall_time};
+use super::{Api, consistency, request, router, wall_time};
 use anyhow::{Context, anyhow};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
@@ -266,7 +266,13 @@ impl TlsServer {
         let client = chain.and_then(|chain| ClientIdentity::from_cert(chain.first()?));
         let client = client.context("not a client certificate")?;
 
-        if let Err(error) = cert::role_of(&self.api, &client).await {
+        // Another node may have issued the certificate a moment ago.
+        let mut role = cert::role_of(&self.api, &client).await;
+        if role.is_err() && consistency::is_current(&self.api).await {
+            role = cert::role_of(&self.api, &client).await;
+        }
+
+        if let Err(error) = role {
             refuse_first_request(tls, &error).await;
             return Err(anyhow!(error.body.message));
         }
@@ -339,6 +345,7 @@ impl ClientContext {
             },
             role,
             relay: self.source.relay,
+            certificate: Some(self.client),
         };
         request.extensions_mut().insert(self.upgrades);
         request.extensions_mut().insert(ConnectInfo(caller));

@@ -1,7 +1,7 @@
 //! Secure randomness from the operating system, for secrets, serial numbers, boot ids and the seeds
 //! of the core's generators.
 
-use peer_model::ids::{ClusterId, TaskId};
+use peer_model::ids::{ClusterId, CommandId, TaskId};
 use ring::rand::{SecureRandom, SystemRandom};
 
 /// The operating system's random number generator failed.
@@ -41,6 +41,11 @@ pub fn unlock_key() -> Result<peer_crypto::UnlockKey, RandomError> {
 /// Returns the id of a new cluster.
 pub fn cluster_id() -> Result<ClusterId, RandomError> {
     number128().map(ClusterId::from_u128)
+}
+
+/// Returns the id of a new command.
+pub fn command_id() -> Result<CommandId, RandomError> {
+    number128().map(CommandId::from_u128)
 }
 
 fn number128() -> Result<u128, RandomError> {

@@ -8,11 +8,13 @@ mod redact;
 
 use crate::agent_handle::ACTOR;
 use crate::caller::{Caller, RELAY};
+use crate::consistency::{self, Admitted};
+use crate::handlers::cert;
 use crate::response::ApiError;
 use crate::{Api, containers, request};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use peer_model::access::ClientRole;
 use peer_model::audit::Actor;
@@ -29,8 +31,8 @@ pub fn not_a_manager() -> ApiError {
     ApiError::unavailable(NOT_A_MANAGER)
 }
 
-/// Checks a request's permissions, passes it to `route`, and removes from the response what the
-/// caller may not read.
+/// Checks a request's permissions, waits for its barrier, passes it to `route`, and removes from
+/// the response what the caller may not read.
 pub async fn check_and_route<F: Future<Output = Response>>(
     api: Arc<Api>,
     request: Request,
@@ -45,11 +47,11 @@ pub async fn check_and_route<F: Future<Output = Response>>(
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
 
-    let method = request.method().as_str();
-    let filter = match authorize(&caller, api.backend.is_worker(), method, &segments) {
-        Ok(filter) => filter,
+    let method = request.method().clone();
+    let admitting = admit(&api, &caller, method.as_str(), &segments, request.headers());
+    let (filter, admitted) = match admitting.await {
+        Ok(permitted) => permitted,
         Err(error) => {
-            log_refusal(&api, &caller.actor, &error);
             request::discard(request.into_body()).await;
             return api.with_server_headers(error.into_response());
         }
@@ -70,8 +72,10 @@ pub async fn check_and_route<F: Future<Output = Response>>(
         request
     };
 
+    // The handler's future is large, and each scope would hold a copy of it.
+    let responding = admitted.run(&api, Box::pin(route(api.clone(), request)));
     let response = ACTOR
-        .scope(caller.actor, RELAY.scope(caller.relay, route(api, request)))
+        .scope(caller.actor, RELAY.scope(caller.relay, responding))
         .await;
 
     match filter {
@@ -80,6 +84,29 @@ pub async fn check_and_route<F: Future<Output = Response>>(
             .await
             .unwrap_or_else(ApiError::into_response),
     }
+}
+
+/// Checks a request's permissions before and after its barrier.
+async fn admit<'a>(
+    api: &Api,
+    caller: &Caller,
+    method: &'a str,
+    segments: &'a [&'a str],
+    headers: &HeaderMap,
+) -> Result<(Filter, Admitted<'a>), ApiError> {
+    let log = |error: &ApiError| log_refusal(api, &caller.actor, error);
+
+    let filter = authorize(caller, api.backend.is_worker(), method, segments).inspect_err(log)?;
+    let admitted = consistency::admit(api, method, segments, headers).await?;
+
+    // The barrier may have applied a revocation.
+    if admitted.has_waited()
+        && let Some(certificate) = &caller.certificate
+    {
+        cert::role_of(api, certificate).await.inspect_err(log)?;
+    }
+
+    Ok((filter, admitted))
 }
 
 /// Logs a refused request. Repeated refusals are logged only at the debug level.

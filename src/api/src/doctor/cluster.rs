@@ -51,11 +51,28 @@ pub fn agent_findings(snapshot: &Snapshot) -> Vec<Finding> {
     for text in &network.direct_port_warnings {
         findings.push(from_warning(Check::Ports, text, ": "));
     }
-    for text in &cluster.conflicts {
-        findings.push(from_warning(Check::Cluster, text, ": "));
+    for text in render::cluster::queue_warnings(snapshot) {
+        findings.push(from_warning(Check::Cluster, &text, "; "));
+    }
+    if let Some(text) = render::cluster::discarded_warning(snapshot) {
+        findings.push(from_warning(Check::Cluster, &text, "; "));
     }
 
     findings
+}
+
+/// Reports a node that cannot catch up with the command log, although it sees a leader.
+pub fn lagging_log(snapshot: &Snapshot) -> Option<Finding> {
+    // Otherwise the finding about the quorum names the cause.
+    if !snapshot.cluster.has_quorum || snapshot.cluster.leader.is_none() {
+        return None;
+    }
+
+    Some(Finding::warning(
+        Check::Quorum,
+        "the node did not catch up with the leader's log in time, so it may show outdated objects",
+        format!("check its load, its disk and its connection to the leader, and {READ_LOG}"),
+    ))
 }
 
 /// Converts a warning of `peer status`, whose advice follows the last `separator`.
@@ -136,8 +153,8 @@ pub fn quorum(snapshot: &Snapshot) -> Option<Finding> {
         return Some(Finding::error(
             Check::Quorum,
             format!(
-                "the quorum is lost: {alive} of {total} voters are reachable, so changes stay \
-                 pending"
+                "the quorum is lost: {alive} of {total} voters are reachable, so changes are \
+                 refused"
             ),
             format!(
                 "start or reconnect {names}; if they are permanently lost, run `peer cluster \

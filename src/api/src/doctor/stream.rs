@@ -10,6 +10,7 @@ use crate::agent_handle::AgentHandle;
 use crate::backend::{Backend, Selection, SnapshotScope};
 use futures_util::future::BoxFuture;
 use peer_api_types::{Check, Finding, Severity};
+use peer_core::io::{BarrierKind, Request};
 use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
 use peer_model::network::NetworkSupport;
@@ -145,7 +146,26 @@ impl DoctorService {
         }
 
         findings.extend(cluster::agent_findings(&snapshot));
+        if let Some(finding) = cluster::lagging_log(&snapshot)
+            && !self.catches_up().await
+        {
+            findings.push(finding);
+        }
+
         Some(clean(findings))
+    }
+
+    /// Returns whether this node passes a barrier. A busy node gets several attempts.
+    async fn catches_up(&self) -> bool {
+        const ATTEMPTS: usize = 3;
+
+        for _ in 0..ATTEMPTS {
+            let barrier = Request::Barrier(BarrierKind::Read);
+            if self.agent.request(barrier).await.is_ok() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Makes another node check itself.

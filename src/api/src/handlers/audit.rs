@@ -1,11 +1,10 @@
 //! Handler for `/peer/audit`.
 
 use super::logs::parse_timestamp;
-use crate::Api;
 use crate::filters::Filters;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiResult};
-use peer_api_types as api;
+use crate::{Api, render};
 use peer_model::audit::AuditEntry;
 use peer_model::time::WallTime;
 
@@ -17,7 +16,12 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
 
     let mut entries = api.backend.audit_log(since).await?;
     entries.retain(|entry| matches(&filters, entry));
-    response::ok(&entries.into_iter().map(render).collect::<Vec<_>>())
+    response::ok(
+        &entries
+            .into_iter()
+            .map(render::audit::entry)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Returns whether an entry passes the filters. Its type is the first part of its action.
@@ -30,31 +34,4 @@ fn matches(filters: &Filters, entry: &AuditEntry) -> bool {
         && filters.equals("object", &entry.object)
         && filters.any("node", is_its_node)
         && filters.any("type", is_its_type)
-}
-
-fn render(entry: AuditEntry) -> api::AuditEntry {
-    let AuditEntry {
-        id,
-        time,
-        hostname,
-        actor,
-        action,
-        object,
-        revision,
-        outcome,
-        ..
-    } = entry;
-
-    api::AuditEntry {
-        id: format!("{:016x}-{}", id.hlc.0, id.author),
-        time: time.rfc3339(),
-        client: actor.client,
-        source: actor.source,
-        node_id: id.author.to_string(),
-        hostname,
-        action,
-        object,
-        revision,
-        outcome: outcome.as_str().to_owned(),
-    }
 }

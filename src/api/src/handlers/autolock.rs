@@ -6,7 +6,7 @@ use crate::response::{self, ApiError, ApiResult};
 use axum::http::StatusCode;
 use peer_api_types::UnlockKeyResponse;
 use peer_core::Autolock;
-use peer_core::io::{Request, WriteReceipt};
+use peer_core::io::Request;
 use peer_identity::random;
 
 /// Handles `GET /swarm/unlockkey`.
@@ -41,7 +41,7 @@ pub async fn rotate(api: &Api) -> ApiResult {
         return Err(ApiError::new(StatusCode::CONFLICT, reason));
     }
 
-    response::updated(replace_key(api).await?)
+    response::updated(api.backend.request(replace_key()?).await?)
 }
 
 /// Returns the cluster's autolock setting.
@@ -50,29 +50,22 @@ pub async fn current(api: &Api) -> Result<Autolock, ApiError> {
     Ok(snapshot.cluster.autolock)
 }
 
-/// Turns autolock on or off, and keeps an existing key. Returns `None` if nothing changes.
-pub async fn set(
-    api: &Api,
-    current: &Autolock,
-    on: bool,
-) -> Result<Option<WriteReceipt>, ApiError> {
+/// Returns the request that turns autolock on or off, or `None` if nothing changes. An existing key
+/// is kept.
+pub fn change(current: &Autolock, on: bool) -> Result<Option<Request>, ApiError> {
     if on == current.is_on() {
         return Ok(None);
     }
 
-    let receipt = if on {
-        replace_key(api).await?
+    if on {
+        replace_key().map(Some)
     } else {
-        api.backend.request(Request::SetUnlockKey(None)).await?
-    };
-    Ok(Some(receipt))
+        Ok(Some(Request::SetUnlockKey(None)))
+    }
 }
 
-/// Stores a new unlock key, which also turns autolock on.
-pub async fn replace_key(api: &Api) -> Result<WriteReceipt, ApiError> {
+/// Returns the request that stores a new unlock key, which also turns autolock on.
+pub fn replace_key() -> Result<Request, ApiError> {
     let key = random::unlock_key().map_err(|error| ApiError::unavailable(error.to_string()))?;
-    Ok(api
-        .backend
-        .request(Request::SetUnlockKey(Some(key)))
-        .await?)
+    Ok(Request::SetUnlockKey(Some(key)))
 }

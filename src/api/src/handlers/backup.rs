@@ -1,8 +1,8 @@
 //! Handler for `/peer/backup`.
 
-use crate::Api;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
+use crate::{Api, consistency};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{BackupRequest, BackupResponse, Warning, WarningCode, Warnings};
@@ -10,7 +10,7 @@ use peer_backup::{BackupError, Recipient};
 use peer_core::io::Request;
 
 const NO_QUORUM: &str = "the cluster has no quorum, so the backup shows only this node's state: it \
-    may lack recent changes and contain pending ones";
+    may lack recent changes";
 
 /// Handles `POST /peer/backup`. The plaintext never leaves the agent.
 pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
@@ -24,10 +24,11 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     peer_backup::check_recipients(&recipients).map_err(invalid)?;
 
     // The audit entry comes first, so that no client gets a backup without one.
-    let receipt = api.backend.request(Request::RecordBackup).await?;
+    api.backend.request(Request::RecordBackup).await?;
+
     let mut warnings = Vec::new();
-    if receipt.pending().is_some() {
-        warnings.push(Warning::new(WarningCode::Pending, NO_QUORUM));
+    if !consistency::is_current(api).await {
+        warnings.push(Warning::new(WarningCode::General, NO_QUORUM));
     }
 
     let backup = api.backend.backup().await?;

@@ -6,15 +6,9 @@ use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
 use peer_core::cluster_events::change_id;
-use peer_core::io::{Request as CoreRequest, RequestError};
+use peer_core::io::Request as CoreRequest;
 use peer_model::canary::Canary;
 use peer_model::ids::ServiceId;
-use std::time::Duration;
-
-/// How often a command is sent if it loses to the command of another operator.
-const MAX_ATTEMPTS: usize = 5;
-/// The time for the winning command to reach this node.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Handles `GET /peer/services/ID/canary`.
 pub async fn inspect(api: &Api, service: &str) -> ApiResult {
@@ -35,11 +29,11 @@ pub async fn promote(api: &Api, service: &str, call: &ParsedRequest) -> ApiResul
     let request = CoreRequest::PromoteCanary {
         id,
         change: named_change(call, active.as_ref()),
-        // The step is fixed here, so that a second attempt cannot end the next step too.
+        // The step is fixed here, so that two concurrent requests end only one step.
         step: step.or(active.as_ref().map(|canary| canary.step)),
         full: call.query.flag("full"),
     };
-    send(api, request).await
+    response::updated(api.backend.request(request).await?)
 }
 
 fn parse_step(text: &str) -> Result<u8, ApiError> {
@@ -54,7 +48,9 @@ fn parse_step(text: &str) -> Result<u8, ApiError> {
 pub async fn abort(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let (id, active) = find_active(api, service).await?;
     let change = named_change(call, active.as_ref());
-    send(api, CoreRequest::AbortCanary { id, change }).await
+
+    let request = CoreRequest::AbortCanary { id, change };
+    response::updated(api.backend.request(request).await?)
 }
 
 /// Returns a service's id, and its canary release if one is in progress.
@@ -79,16 +75,4 @@ fn named_change(call: &ParsedRequest, active: Option<&Canary>) -> Option<String>
         .text("change")
         .map(str::to_owned)
         .or_else(|| active.map(|canary| change_id(canary.id)))
-}
-
-/// Sends a command, and repeats it if a concurrent command wins. Commands are idempotent.
-async fn send(api: &Api, request: CoreRequest) -> ApiResult {
-    for _ in 1..MAX_ATTEMPTS {
-        match api.backend.request(request.clone()).await {
-            Err(RequestError::OutOfSequence) => tokio::time::sleep(RETRY_DELAY).await,
-            reply => return response::updated(reply?),
-        }
-    }
-
-    response::updated(api.backend.request(request).await?)
 }

@@ -1,27 +1,20 @@
 //! Handlers for `/peer/certs` and `/peer/rotate-keys`: the TCP API's clients and its CA.
 //!
 //! The *cluster key* encrypts (*seals*) the confidential values in the replicated records, such as
-//! the CA's private key. A *quorum* is a majority of the voters, which elect the leader. Without a
-//! quorum a write stays pending, and a concurrent write on another node may later win over it.
+//! the CA's private key.
 
-use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, wall_time};
 use axum::http::StatusCode;
-use peer_api_types::{
-    ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warning, Warnings,
-};
-use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
+use peer_api_types::{ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warnings};
+use peer_core::io::Request as CoreRequest;
 use peer_identity::certs::{self, CertError, ClientIdentity};
 use peer_model::access::{
     ApiClient, ClientCertificate, ClientRole, UnsealedApiCa, is_valid_client_name,
 };
 use peer_model::time::WallTime;
 use std::collections::BTreeSet;
-
-/// Attempts per write. A write fails if another node changes the same client concurrently.
-const ATTEMPTS: usize = 4;
 
 impl From<CertError> for ApiError {
     fn from(error: CertError) -> Self {
@@ -88,7 +81,20 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
         name: name.clone(),
         certificate,
     };
-    let receipt = write_client(api, request).await?;
+    let receipt = api.backend.request(request).await?;
+
+    // The receipt of a retry can be that of an earlier attempt, which stored another key.
+    let identity = ClientIdentity {
+        name: name.clone(),
+        fingerprint: issued.fingerprint,
+    };
+    let is_refused = |error: ApiError| error.status == StatusCode::FORBIDDEN;
+    if role_of(api, &identity).await.is_err_and(is_refused) {
+        return Err(ApiError::secret_lost(&format!(
+            "a certificate for client {name}, whose key cannot be sent again: issue another one"
+        )));
+    }
+
     tracing::info!(
         client = name,
         role = role.as_str(),
@@ -111,24 +117,12 @@ pub async fn revoke(api: &Api, name: &str) -> ApiResult {
     let request = CoreRequest::RevokeClient {
         name: name.to_owned(),
     };
-    let receipt = write_client(api, request).await?;
+    let receipt = api.backend.request(request).await?;
     tracing::info!(client = name, "revoked the certificates of an API client");
 
     response::ok(&UpdateResponse {
         warnings: Warnings::never_null(receipt.warnings),
     })
-}
-
-/// Submits a change of a client, and repeats it if it loses to a concurrent one.
-async fn write_client(api: &Api, request: CoreRequest) -> Result<WriteReceipt, RequestError> {
-    for _ in 1..ATTEMPTS {
-        match api.backend.request(request.clone()).await {
-            Err(RequestError::OutOfSequence) => {}
-            result => return result,
-        }
-    }
-
-    api.backend.request(request).await
 }
 
 fn validate_name(name: &str) -> Result<(), ApiError> {
@@ -177,47 +171,26 @@ pub async fn role_of(api: &Api, client: &ClientIdentity) -> Result<ClientRole, A
 
 /// Handles `POST /peer/rotate-keys`.
 pub async fn rotate(api: &Api) -> ApiResult {
-    check_rotation_possible(api).await?;
-    let warnings = rotate_keys(api).await?;
+    let request = CoreRequest::batch(key_rotation(api).await?);
+    let receipt = api.backend.request(request).await?;
+    tracing::info!("rotated the cluster key and the API's CA, and requested new node keys");
+
     response::ok(&UpdateResponse {
-        warnings: Warnings::never_null(warnings),
+        warnings: Warnings::never_null(receipt.warnings),
     })
 }
 
-/// Requires a quorum. Without one, the new CA could lose to another after clients have received it.
-pub async fn check_rotation_possible(api: &Api) -> Result<(), ApiError> {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
-    if snapshot.cluster.has_quorum {
-        return Ok(());
-    }
-
-    Err(ApiError::unavailable(
-        "keys cannot be rotated without a quorum, and nothing was changed: see `peer status`",
-    ))
-}
-
-/// Replaces the cluster key, the API's CA and the keys of all nodes. Returns the writes' warnings.
-///
-/// These are three separate writes. If one fails, the earlier ones are not undone.
-pub async fn rotate_keys(api: &Api) -> Result<Vec<Warning>, ApiError> {
-    // The cluster key comes first, so that it seals the new CA's key.
-    let receipt = api.backend.request(CoreRequest::RotateClusterKey).await?;
-    let mut warnings = receipt.warnings;
-
+/// Returns the parts of a batch that replace the cluster key, the API's CA and the nodes' keys.
+pub async fn key_rotation(api: &Api) -> Result<Vec<CoreRequest>, ApiError> {
     // The previous CA cross-signs the new one, so clients that trust it accept the new CA too.
     let previous = api.backend.api_ca().await?;
     let ca = certs::new_ca(previous.as_ref(), wall_time())?;
     let replaces = previous.map(|previous| previous.cert_pem);
-    let receipt = api
-        .backend
-        .request(CoreRequest::SetApiCa { replaces, ca })
-        .await?;
-    warnings.extend(receipt.warnings);
 
-    let receipt = api.backend.request(CoreRequest::RotateNodeKeys).await?;
-    warnings.extend(receipt.warnings);
-
-    warnings.dedup();
-    tracing::info!("rotated the cluster key and the API's CA, and requested new node keys");
-    Ok(warnings)
+    // The cluster key comes first, so that it seals the new CA's key.
+    Ok(vec![
+        CoreRequest::RotateClusterKey,
+        CoreRequest::SetApiCa { replaces, ca },
+        CoreRequest::RotateNodeKeys,
+    ])
 }

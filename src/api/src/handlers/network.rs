@@ -12,7 +12,7 @@ use crate::render::network::{driver, ipam_driver, network, predefined_network, r
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
-use crate::{Api, handlers::object, handlers::standalone, lookup};
+use crate::{Api, consistency, handlers::standalone, lookup};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -62,13 +62,7 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> ApiResult 
         ("GET", ["networks", reference]) => inspect(api, segments, reference, request).await,
         ("POST", ["networks", "create"]) => create(api, segments, request).await,
         ("POST", ["networks", "prune"]) => prune(api, request).await,
-        ("DELETE", ["networks", reference]) => match find(api, reference).await? {
-            Some(view) => match remove(api, &view).await {
-                Ok(()) => Ok(object::no_content()),
-                Err(error) => Err(removal_error(api, &view, error).await),
-            },
-            None => forward(api, segments, request).await,
-        },
+        ("DELETE", ["networks", reference]) => delete(api, segments, reference, request).await,
         ("POST", ["networks", INGRESS_NETWORK, "connect" | "disconnect"]) => {
             request::discard(request.into_body()).await;
             Err(ingress_error())
@@ -87,6 +81,34 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> ApiResult 
 pub fn ingress_error() -> ApiError {
     let reason = "the ingress network carries only published ports: containers cannot attach to it";
     ApiError::new(StatusCode::FORBIDDEN, reason)
+}
+
+/// Removes a network of the cluster, or forwards the request to the engine.
+async fn delete(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
+    if !is_engine_network(api, reference).await? {
+        consistency::before_command(api).await?;
+    }
+
+    let Some(view) = find(api, reference).await? else {
+        return forward(api, segments, request).await;
+    };
+    match remove(api, &view).await {
+        Ok(()) => Ok(response::no_content()),
+        Err(error) => Err(removal_error(api, &view, error).await),
+    }
+}
+
+/// Returns whether a reference means a network of the local engine, which needs no quorum.
+async fn is_engine_network(api: &Api, reference: &str) -> Result<bool, ApiError> {
+    let Some(engine) = &api.engine else {
+        return Ok(false);
+    };
+    if find(api, reference).await?.is_some() {
+        return Ok(false);
+    }
+
+    let path = format!("/networks/{}", peer_api_types::percent_encode(reference));
+    Ok(engine.get_json::<Network>(&path).await.is_ok())
 }
 
 /// Removes a cluster network, and its bridge on this node.
@@ -138,7 +160,8 @@ async fn describe_first_service(api: &Api, names: &[String]) -> String {
     }
 }
 
-/// Removes the engine's unused networks, and then the cluster's.
+/// Removes the engine's unused networks, and then the cluster's. Each removal is a command of its
+/// own, and the response lists those that took effect.
 async fn prune(api: &Api, request: Request) -> ApiResult {
     let filters = Filters::from_query(
         &Query::from_uri(request.uri())?,
@@ -151,6 +174,16 @@ async fn prune(api: &Api, request: Request) -> ApiResult {
         .transpose()?;
 
     let cluster_networks = networks(api).await?;
+    let selected: Vec<&NetworkView> = cluster_networks
+        .iter()
+        .filter(|view| is_selected_for_pruning(view, &filters, until))
+        .collect();
+
+    // Without a quorum, fail before the engine has removed anything.
+    if !selected.is_empty() {
+        consistency::before_command(api).await?;
+    }
+
     let mut deleted = Vec::new();
     if let Some(engine) = &api.engine {
         let response = engine.forward(request).await?;
@@ -172,14 +205,17 @@ async fn prune(api: &Api, request: Request) -> ApiResult {
         deleted.retain(|name| !is_bridge(name));
     }
 
-    for view in &cluster_networks {
-        if !is_selected_for_pruning(view, &filters, until) {
-            continue;
-        }
-
+    for view in selected {
         match remove(api, view).await {
             Ok(()) => deleted.push(view.object.name.clone()),
-            Err(error) if error.code() == ErrorCode::Unavailable => return Err(error.into()),
+            Err(error @ RequestError::OutcomeUnknown { .. }) => return Err(error.into()),
+            Err(error) if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::NoQuorum) => {
+                // This error means that nothing changed, which must be true of the whole request.
+                if deleted.is_empty() {
+                    return Err(error.into());
+                }
+                break;
+            }
             // The network is in use, or another client has removed it.
             Err(_) => {}
         }
@@ -676,6 +712,10 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let is_for_cluster =
         (driver == OVERLAY || spec.scope == Some(Scope::Swarm)) && spec.config_only != Some(true);
 
+    if is_for_cluster {
+        consistency::before_command(api).await?;
+    }
+
     let is_builtin = is_for_cluster && [HOST_NETWORK, "bridge"].contains(&name);
     let existing = networks(api).await?;
     if is_builtin || existing.iter().any(|view| view.object.name == name) {
@@ -761,13 +801,7 @@ async fn create_cluster_network(
 
     // After a timeout the network exists anyway, and gets its subnet when there is a leader.
     let is_overlay = spec.driver.as_deref() == Some(OVERLAY);
-    let is_pending = warnings
-        .iter()
-        .any(|warning| warning.code == WarningCode::Pending);
-    if is_overlay
-        && !is_pending
-        && let Ok(id) = receipt.id.parse()
-    {
+    if is_overlay && let Ok(id) = receipt.id.parse() {
         let _ = tokio::time::timeout(SUBNET_TIMEOUT, wait_for_subnet(api, id)).await;
     }
 

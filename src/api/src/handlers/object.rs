@@ -7,17 +7,15 @@ use crate::render::object::object;
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
-use crate::{Api, lookup};
-use axum::body::Body;
+use crate::{Api, consistency, lookup};
 use axum::http::StatusCode;
-use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
     CompareResponse, ErrorCode, ObjectSpec, RenewResponse, ServiceRef, VERSION_OF_LABEL, Warning,
     WarningCode, Warnings,
 };
-use peer_core::io::Request as CoreRequest;
+use peer_core::io::{Request as CoreRequest, WriteReceipt};
 use peer_core::view::{ObjectView, ServiceView};
 use peer_crypto::SealError;
 use peer_model::ids::ObjectId;
@@ -189,6 +187,11 @@ pub async fn renew(
         && content_equals(newest, data)?
         && !is_older_version_used(&snapshot.services, &newest.object, &old)
     {
+        // The newest version may be the work of this request's first attempt.
+        if let Some(receipt) = consistency::earlier_attempt(api).await? {
+            return renewed(api, kind, receipt).await;
+        }
+
         return response::ok(&RenewResponse {
             id: newest.object.public_id().to_string(),
             name: newest.object.name.clone(),
@@ -215,6 +218,14 @@ pub async fn renew(
         data,
     };
     let receipt = api.backend.request(request).await?;
+    renewed(api, kind, receipt).await
+}
+
+/// Builds the response for the version that a renewal has created. Its name comes from the stored
+/// object, because a retry computes the name of the version after it.
+async fn renewed(api: &Api, kind: ObjectKind, receipt: WriteReceipt) -> ApiResult {
+    let created = find(api, kind, &receipt.id).await;
+    let name = created.map(|view| view.object.name).unwrap_or_default();
 
     let services = services_using(api, kind, &receipt.id).await?;
     response::ok(&RenewResponse {
@@ -455,14 +466,7 @@ async fn remove(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult {
         created: Some(object.created),
     };
     api.backend.request(request).await?;
-    Ok(no_content())
-}
-
-/// Returns an empty 204 response.
-pub fn no_content() -> Response {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    response
+    Ok(response::no_content())
 }
 
 /// Splits the request body into the spec without `Data`, in Docker's spelling, and the decoded

@@ -100,7 +100,7 @@ pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResu
     response::updated(api.backend.request(request).await?)
 }
 
-/// Looks up a revision by its number or its change id. Concurrent revisions can share a number.
+/// Looks up a revision by its number or its change id.
 fn find_revision(
     revisions: &[RevisionView],
     service: &str,
@@ -110,25 +110,15 @@ fn find_revision(
     let number = |view: &RevisionView| view.revision.id.number().to_string();
     let is_match = |view: &&RevisionView| number(view) == reference || change(view) == reference;
 
-    match revisions.iter().filter(is_match).collect::<Vec<_>>()[..] {
-        [only] => Ok(only.revision.id),
-        [] => {
-            let retained: Vec<String> = revisions.iter().map(number).collect();
-            Err(ApiError::not_found(format!(
-                "service {service} has no revision {reference} (available revisions: {})",
-                retained.join(", ")
-            )))
-        }
-        ref several => {
-            let changes: Vec<String> = several.iter().map(|view| change(view)).collect();
-            Err(ApiError::invalid(format!(
-                "service {service} has {} revisions numbered {reference}, created concurrently on \
-                 different nodes: select one by its change id, {}",
-                several.len(),
-                changes.join(" or ")
-            )))
-        }
+    if let Some(view) = revisions.iter().find(is_match) {
+        return Ok(view.revision.id);
     }
+
+    let retained: Vec<String> = revisions.iter().map(number).collect();
+    Err(ApiError::not_found(format!(
+        "service {service} has no revision {reference} (available revisions: {})",
+        retained.join(", ")
+    )))
 }
 
 /// Handles `GET /peer/dashboard`: returns the dashboard link, including its token.
@@ -142,8 +132,8 @@ pub fn dashboard(api: &Api) -> ApiResult {
     }
 }
 
-/// Forms a new voter set from the live nodes. The client is responsible for warning the operator
-/// first.
+/// Handles `POST /peer/recover`: makes this node the only voter, unless there is a quorum. The
+/// client is responsible for warning the operator first.
 pub async fn recover(api: &Api) -> ApiResult {
     response::updated(api.backend.request(CoreRequest::Recover).await?)
 }
@@ -159,27 +149,15 @@ mod tests {
     use crate::tests::views;
 
     #[test]
-    fn duplicate_revision_number_requires_change_id() {
-        let mut revisions = views::revisions(&views::service("web", 2));
+    fn revision_is_found_by_number_or_change_id() {
+        let revisions = views::revisions(&views::service("web", 2));
+        let first = revisions[0].revision.id;
+
+        assert_eq!(find_revision(&revisions, "web", "1"), Ok(first));
         assert_eq!(
-            find_revision(&revisions, "web", "1").unwrap(),
-            revisions[0].revision.id
+            find_revision(&revisions, "web", &change_id(first)),
+            Ok(first)
         );
-        revisions[1].revision.id = RevisionId {
-            author: views::node_id(2),
-            ..revisions[0].revision.id
-        };
-        let message = find_revision(&revisions, "web", "1")
-            .unwrap_err()
-            .body
-            .message;
-        for view in &revisions {
-            let change = change_id(view.revision.id);
-            assert!(message.contains(&change), "{message}");
-            assert_eq!(
-                find_revision(&revisions, "web", &change).unwrap(),
-                view.revision.id
-            );
-        }
+        assert!(find_revision(&revisions, "web", "99").is_err());
     }
 }

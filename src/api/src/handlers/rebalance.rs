@@ -33,7 +33,7 @@ pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
         .await?;
 
     let mut results = Vec::new();
-    let mut warnings = Vec::new();
+    let mut parts = Vec::new();
     for (view, plan) in services.into_iter().zip(plans) {
         let skipped = plan.as_ref().err().map(ToString::to_string);
         let moves = plan.unwrap_or_default();
@@ -50,14 +50,14 @@ pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
         }
 
         let id = view.service.id;
-        let receipt = api
-            .backend
-            .request(Request::Rebalance { id, moves })
-            .await?;
-        warnings.extend(receipt.warnings);
+        parts.push(Request::Rebalance { id, moves });
     }
 
-    warnings.dedup();
+    let mut warnings = Vec::new();
+    if !parts.is_empty() {
+        warnings = api.backend.request(Request::batch(parts)).await?.warnings;
+    }
+
     response::ok(&RebalanceResponse {
         services: results,
         warnings: Warnings::never_null(warnings),
@@ -123,22 +123,20 @@ pub async fn settings(api: &Api) -> ApiResult {
 pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     let body: ClusterSettings = request::json(&call.json_object()?)?;
 
-    // The response is that of the last write.
-    let mut last_receipt = None;
+    let mut parts = Vec::new();
     if let Some(text) = body.rebalance {
         let policy: RebalancePolicy = text
             .parse()
             .map_err(|error| ApiError::invalid_field("Rebalance", error))?;
-        let request = Request::SetRebalancePolicy(policy);
-        last_receipt = Some(api.backend.request(request).await?);
+        parts.push(Request::SetRebalancePolicy(policy));
     }
     if let Some(on) = body.autolock {
         let current = autolock::current(api).await?;
-        last_receipt = autolock::set(api, &current, on).await?.or(last_receipt);
+        parts.extend(autolock::change(&current, on)?);
     }
 
-    match last_receipt {
-        Some(receipt) => response::updated(receipt),
-        None => response::ok(&UpdateResponse::default()),
+    if parts.is_empty() {
+        return response::ok(&UpdateResponse::default());
     }
+    response::updated(api.backend.request(Request::batch(parts)).await?)
 }

@@ -6,7 +6,7 @@ use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, render, swarm_settings};
-use peer_api_types::{EmptyResponse, ErrorCode};
+use peer_api_types::{Warning, WarningCode};
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_model::trust::Role;
 use std::collections::BTreeSet;
@@ -14,6 +14,9 @@ use std::collections::BTreeSet;
 /// Docker's exact text. Clients match on it.
 pub const ALREADY_MEMBER: &str = "This node is already part of a swarm. Use \"docker swarm leave\" \
     to leave this swarm and join another one.";
+
+const STILL_LISTED: &str = "no quorum confirmed that this node left, so the cluster may still list \
+    it: once the cluster has a quorum, run `peer node rm` on another node";
 
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
@@ -32,32 +35,25 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
     let spec = swarm_settings::for_update(request::json(&call.body)?)?;
 
-    // A client requests a new CA by changing this counter.
-    let rotations = swarm_settings::current(&cluster).ca_config.force_rotate;
-    let rotates_ca = ![0, rotations].contains(&spec.ca_config.force_rotate);
-    if rotates_ca {
-        cert::check_rotation_possible(api).await?;
-    }
-
     let version = query.version("swarm", cluster.index)?;
     let port = swarm_settings::data_path_port(&cluster);
     let write = swarm_settings::write(&spec, port, Some(version), tokens_to_rotate(query));
-    let mut receipt = api.backend.request(write).await?;
+    let mut parts = vec![write];
+
+    // A client requests a new CA by changing this counter.
+    let rotations = swarm_settings::current(&cluster).ca_config.force_rotate;
+    if ![0, rotations].contains(&spec.ca_config.force_rotate) {
+        parts.extend(cert::key_rotation(api).await?);
+    }
 
     let is_autolock_on = spec.encryption_config.auto_lock_managers;
-    let autolock_receipt = if is_autolock_on && query.flag("rotateManagerUnlockKey") {
-        Some(autolock::replace_key(api).await?)
+    if is_autolock_on && query.flag("rotateManagerUnlockKey") {
+        parts.push(autolock::replace_key()?);
     } else {
-        autolock::set(api, &cluster.autolock, is_autolock_on).await?
-    };
-    if let Some(changed) = autolock_receipt {
-        receipt.warnings = changed.warnings;
+        parts.extend(autolock::change(&cluster.autolock, is_autolock_on)?);
     }
 
-    if rotates_ca {
-        receipt.warnings.extend(cert::rotate_keys(api).await?);
-    }
-
+    let mut receipt = api.backend.request(CoreRequest::batch(parts)).await?;
     receipt.warnings.extend(swarm_settings::warnings(&spec, 0));
     response::updated(receipt)
 }
@@ -88,7 +84,7 @@ pub async fn reject_already_member(api: &Api) -> ApiResult {
 
 /// Handles `POST /swarm/leave`, which requires `force`. The node leaves immediately, as in Docker,
 /// and its tasks are rescheduled afterwards. Unlike in Swarm, the node is also removed, so `docker
-/// node rm` is not needed.
+/// node rm` is not needed. Without a quorum, the node only erases its own state.
 pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
     if !call.query.flag("force") {
         let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
@@ -103,15 +99,11 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
 
     match api.backend.request(CoreRequest::Leave).await {
         Ok(receipt) => response::updated(receipt),
-        // The agent shut down before it replied, so the node has left.
-        Err(error) if error.code() == ErrorCode::Unavailable && is_stopping(api).await => {
-            response::ok(&EmptyResponse {})
+        Err(RequestError::NoQuorum { .. } | RequestError::OutcomeUnknown { .. }) => {
+            let mut receipt = api.backend.request(CoreRequest::Abandon).await?;
+            receipt.warnings = vec![Warning::new(WarningCode::General, STILL_LISTED)];
+            response::updated(receipt)
         }
         Err(error) => Err(error.into()),
     }
-}
-
-async fn is_stopping(api: &Api) -> bool {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await;
-    matches!(snapshot, Err(RequestError::Stopping))
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long `GET /swarm` waits for the cluster key. The key is unavailable for a moment after a
-/// join, and after the removal of a full node.
+/// join.
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -35,7 +35,7 @@ struct TokenOptions {
 }
 
 impl TokenOptions {
-    /// Checks the ranges before the core does, so that an invalid request rotates no token.
+    /// Checks the ranges before the core does, so that the error names the field.
     fn parse(call: &ParsedRequest) -> Result<Self, ApiError> {
         let body: IssueTokenRequest = if call.body.trim().is_empty() {
             IssueTokenRequest::default()
@@ -104,13 +104,12 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
 /// Handles `POST /peer/tokens/rotate`: invalidates all issued and standing tokens, and issues a new
 /// one.
 pub async fn rotate(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let options = TokenOptions::parse(call)?;
-    let receipt = api.backend.request(CoreRequest::RotateTokens).await?;
-    create(api, options, receipt.warnings).await
+    let parts = vec![CoreRequest::RotateTokens];
+    create(api, TokenOptions::parse(call)?, parts).await
 }
 
-/// Generates and stores a token. The response includes the `warnings` of earlier writes.
-async fn create(api: &Api, options: TokenOptions, mut warnings: Vec<Warning>) -> ApiResult {
+/// Generates and stores a token, in one command with the earlier `parts`.
+async fn create(api: &Api, options: TokenOptions, mut parts: Vec<CoreRequest>) -> ApiResult {
     let TokenOptions {
         role,
         lifetime,
@@ -121,17 +120,25 @@ async fn create(api: &Api, options: TokenOptions, mut warnings: Vec<Warning>) ->
     let (token, secret) = Token::generate(snapshot.cluster.id)
         .map_err(|error| ApiError::unavailable(error.to_string()))?;
 
-    let request = CoreRequest::CreateToken {
+    parts.push(CoreRequest::CreateToken {
         secret,
         role,
         lifetime,
         max_uses,
-    };
-    warnings.extend(api.backend.request(request).await?.warnings);
-    warnings.dedup();
+    });
+    let receipt = api.backend.request(CoreRequest::batch(parts)).await?;
+
+    // The receipt of a retry can be that of an earlier attempt, which stored another token.
+    let id = token.id();
+    if receipt.id != id.to_string() {
+        return Err(ApiError::secret_lost(&format!(
+            "token {0}, whose secret cannot be sent again: run `peer token revoke {0}`, and issue \
+             another one",
+            receipt.id
+        )));
+    }
 
     // The core has computed the time of expiry.
-    let id = token.id();
     let tokens = api.backend.join_tokens().await?;
     let stored = tokens.iter().find(|(stored, _)| stored.id() == id);
 
@@ -142,7 +149,7 @@ async fn create(api: &Api, options: TokenOptions, mut warnings: Vec<Warning>) ->
         expires_at: stored
             .map(|(stored, _)| stored.expires.rfc3339())
             .unwrap_or_default(),
-        warnings: Warnings::never_null(warnings),
+        warnings: Warnings::never_null(receipt.warnings),
     })
 }
 
@@ -174,8 +181,7 @@ pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
 }
 
 /// Returns the tokens of `GET /swarm`. They are empty if the cluster key stays unavailable, so that
-/// the other fields can still be read. Replacing the key needs a leader, and thus a quorum of
-/// voters.
+/// the other fields can still be read.
 pub async fn standing(api: &Api, cluster: ClusterId) -> Result<JoinTokens, RequestError> {
     let deadline = Instant::now() + KEY_TIMEOUT;
     loop {

@@ -5,8 +5,8 @@ use super::{tls_info, version};
 use crate::backend::Snapshot;
 use crate::swarm_settings;
 use peer_api_types::{
-    self as api, ClusterStatus, JoinTokens, LeaderSummary, LocalNodeState, NetworkStatus,
-    NodeCounts, NodeState, NodeSummary, PendingWrite, RemoteManager, Swarm, SwarmInfo,
+    self as api, ClusterStatus, JoinTokens, LeaderSummary, LocalNodeState, LogStatus,
+    NetworkStatus, NodeCounts, NodeState, NodeSummary, QueueState, RemoteManager, Swarm, SwarmInfo,
 };
 use peer_core::view::{NodeView, TaskView, VolumeView};
 use peer_model::ids::NodeId;
@@ -97,11 +97,55 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
     if let Some(reason) = &snapshot.cluster.disk_error {
         warnings.push(format!("this node cannot write to its disk: {reason}"));
     }
-    warnings.extend(snapshot.cluster.conflicts.iter().cloned());
+    warnings.extend(discarded_warning(snapshot));
+    warnings.extend(queue_warnings(snapshot));
     warnings.extend(volume_warnings(snapshot));
     warnings.extend(network_warnings(snapshot));
     warnings.extend(node_warnings(snapshot));
 
+    warnings
+}
+
+/// Reports the changes that this node had applied, and that a forced recovery discarded.
+pub fn discarded_warning(snapshot: &Snapshot) -> Option<String> {
+    let discarded = &snapshot.log.discarded;
+    let latest = discarded.last()?;
+    let change = format!("{} {}", latest.action, latest.object);
+
+    Some(format!(
+        "`peer cluster recover` on another node discarded changes that this node had applied ({} \
+         in all, the latest is {}); see them with `peer status` on this node, and repeat those \
+         that you still need",
+        discarded.len(),
+        change.trim_end()
+    ))
+}
+
+/// Reports the requests in this node's queue that are still open, and those that have failed.
+pub fn queue_warnings(snapshot: &Snapshot) -> Vec<String> {
+    let mut open = 0;
+    let mut failed = 0;
+    for request in &snapshot.queue {
+        match request.state {
+            QueueState::Waiting | QueueState::Sent => open += 1,
+            QueueState::Applied => {}
+            _ => failed += 1,
+        }
+    }
+
+    let mut warnings = Vec::new();
+    if open > 0 {
+        warnings.push(format!(
+            "queued requests wait on this node for a quorum ({open} in all); see them with `peer \
+             queue ls`"
+        ));
+    }
+    if failed > 0 {
+        warnings.push(format!(
+            "queued requests were refused, expired or have no known outcome ({failed} in all); see \
+             them with `peer queue ls` on this node, and dismiss them with `peer queue rm`"
+        ));
+    }
     warnings
 }
 
@@ -118,8 +162,8 @@ fn quorum_warnings(snapshot: &Snapshot) -> Vec<String> {
             .collect();
         warnings.push(format!(
             "no majority of the voters is alive (missing: {}): running containers continue, but \
-             only provisional replicas are scheduled; if the voters are permanently lost, run \
-             `peer cluster recover`",
+             changes are refused and only provisional replicas are scheduled; if the voters are \
+             permanently lost, run `peer cluster recover`",
             missing.join(", ")
         ));
     }
@@ -310,7 +354,7 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         tasks_running_here: count_tasks(&|view| is_local(view) && view.is_running()),
         tasks_ended: count_tasks(&has_ended),
         tasks_on_down_nodes: count_tasks(&|view| view.stale_reason.is_some() && !has_ended(view)),
-        pending: pending_writes(snapshot),
+        log: log_status(snapshot),
         records: cluster.records,
         refused_records: cluster.rejected_records,
         warnings,
@@ -329,31 +373,16 @@ fn node_counts(nodes: &[NodeView]) -> NodeCounts {
     }
 }
 
-/// Lists the pending changes of services, and then all other pending changes.
-fn pending_writes(snapshot: &Snapshot) -> Vec<PendingWrite> {
-    let mut writes = Vec::new();
+fn log_status(snapshot: &Snapshot) -> LogStatus {
+    let log = &snapshot.log;
+    let discarded = log.discarded.iter().cloned();
 
-    for view in &snapshot.services {
-        if let Some(note) = view.pending {
-            writes.push(PendingWrite {
-                service: Some(view.service.name.clone()),
-                change: None,
-                reason: note.to_string(),
-                detail: note.detail(),
-            });
-        }
+    LogStatus {
+        applied_index: log.applied_index,
+        last_index: log.last_index,
+        epoch: log.epoch,
+        discarded: discarded.map(super::audit::entry).collect(),
     }
-
-    for (change, note) in &snapshot.pending {
-        writes.push(PendingWrite {
-            service: None,
-            change: Some(change.clone()),
-            reason: note.to_string(),
-            detail: note.detail(),
-        });
-    }
-
-    writes
 }
 
 /// Renders the state of the cluster network, except for the tunnel, which only the router reports.
@@ -488,8 +517,6 @@ mod tests {
             .blocked_ports
             .insert(7373, "address in use".to_owned());
         snapshot.cluster.has_quorum = false;
-        snapshot.services[0].pending = Some(views::PENDING);
-        snapshot.pending = vec![("node web3".to_owned(), views::PENDING)];
         let status = serde_json::to_value(status(&snapshot, "0.1.0", "in userspace")).unwrap();
         assert!(
             status["Warnings"][0]
@@ -501,11 +528,7 @@ mod tests {
             status["Warnings"][1],
             "published port 7373 cannot be opened on node2: address in use"
         );
-        assert_eq!(
-            status["Pending"],
-            json!([{ "Service": "web", "Reason": "pending: stored on 1 of 3 nodes", "Detail": "stored on 1 of 3 nodes" },
-                { "Change": "node web3", "Reason": "pending: stored on 1 of 3 nodes", "Detail": "stored on 1 of 3 nodes" }])
-        );
+        assert_eq!(status["Log"]["AppliedIndex"], 12);
         assert_eq!(status["Leader"]["Hostname"], "node1");
         assert_eq!(status["Leader"]["Term"], 7);
     }

@@ -3,6 +3,7 @@
 //! Field names and order match responses recorded from a real swarm. Extension fields start with
 //! `Peer`.
 
+pub mod audit;
 pub mod cluster;
 pub mod mesh;
 pub mod network;

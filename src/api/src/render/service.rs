@@ -41,8 +41,6 @@ pub fn service(
             job_iteration: version(view.effective.hlc),
             last_execution: view.effective.hlc.wall().rfc3339(),
         }),
-        peer_pending: view.pending.map(|note| note.to_string()),
-        peer_pending_detail: view.pending.map(|note| note.detail()),
         peer_port_conflicts: view.port_conflicts.values().cloned().collect(),
         peer_remaining_moves: Some(view.remaining_moves).filter(|moves| *moves > 0),
         peer_canary: view.canary.clone(),
@@ -83,22 +81,6 @@ fn endpoint(
 /// Returns the status of the current spec's rollout. An earlier rollout must be hidden, because the
 /// docker CLI would treat its `completed` state as the end of the update that it just sent.
 fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
-    if view.awaits_quorum
-        && let Some(reason) = view.pending
-    {
-        // Report "paused". Otherwise the docker CLI would wait until the quorum returns.
-        let state = reported_state(RolloutState::Paused, view.service.rolled_back);
-        return Some(UpdateStatus {
-            state: state.to_api().clone(),
-            started_at: Some(view.service.updated.rfc3339()),
-            completed_at: None,
-            message: format!(
-                "{reason}; it will be applied when a majority of the voters is reachable"
-            ),
-            peer_failed_task_id: None,
-        });
-    }
-
     let rollout = view
         .rollout
         .as_ref()
@@ -173,38 +155,9 @@ mod tests {
             service["ServiceStatus"],
             json!({ "RunningTasks": 5, "DesiredTasks": 5, "CompletedTasks": 0 })
         );
-        for absent in [
-            "PreviousSpec",
-            "UpdateStatus",
-            "PeerPending",
-            "PeerPortConflicts",
-        ] {
+        for absent in ["PreviousSpec", "UpdateStatus", "PeerPortConflicts"] {
             assert_eq!(service.get(absent), None);
         }
-    }
-
-    /// Regression test: the docker CLI waited forever and printed ten lines per second.
-    #[test]
-    fn change_without_quorum_is_reported_paused() {
-        let mut view = views::service("web", 2);
-        view.pending = Some(views::PENDING);
-        assert_eq!(
-            rendered(&view).get("UpdateStatus"),
-            None,
-            "the voters may still respond"
-        );
-        view.awaits_quorum = true;
-        let status = &rendered(&view)["UpdateStatus"];
-        assert_eq!(status["State"], "paused");
-        assert!(
-            status["Message"]
-                .as_str()
-                .unwrap()
-                .starts_with("pending: stored on 1 of 3 nodes; "),
-            "{status}"
-        );
-        view.service.rolled_back = true;
-        assert_eq!(rendered(&view)["UpdateStatus"]["State"], "rollback_paused");
     }
 
     #[test]

@@ -372,6 +372,7 @@ async fn read_only_client_reaches_no_other_node() {
                 actor,
                 role,
                 relay: None,
+                certificate: None,
             }));
         assert_eq!(
             check_and_route(server.api.clone(), request, crate::router::respond)

@@ -9,7 +9,7 @@ use peer_core::view::{ObjectView, RevisionView, ServiceView};
 use peer_model::access::{ApiClient, UnsealedApiCa};
 use peer_model::audit::AuditEntry;
 use peer_model::backup::Backup;
-use peer_model::ids::{ObjectId, ServiceId};
+use peer_model::ids::{CommandId, ObjectId, ServiceId};
 use peer_model::network::OverlayAttachment;
 use peer_model::object::ObjectKind;
 use peer_model::record::Hlc;
@@ -25,7 +25,7 @@ pub struct FakeAgent {
     pub state: Mutex<Snapshot>,
     pub objects: Mutex<Vec<ObjectView>>,
     pub clients: Mutex<Vec<ApiClient>>,
-    /// The requests received, in order.
+    /// The requests received, in order, except for barriers.
     pub requests: Mutex<Vec<Request>>,
     /// If set, the next request gets this reply and is not applied.
     pub next_reply: Mutex<Option<Reply>>,
@@ -52,6 +52,14 @@ impl FakeAgent {
     }
 
     fn apply(&self, request: Request) -> Reply {
+        if let Request::Batch(batch) = request {
+            let mut replies: Vec<_> = batch
+                .parts()
+                .map(|part| self.apply(part.unwrap()))
+                .collect();
+            return replies.pop().expect("a batch has parts");
+        }
+
         let state = &mut *self.state.lock().unwrap();
         let accept = |id: String, index: Hlc| {
             Ok(WriteReceipt {
@@ -184,11 +192,12 @@ impl FakeAgent {
                 state.nodes.retain(|node| node.id != id);
                 accept(id.to_string(), Hlc(0))
             }
-            Request::CreateToken { .. }
-            | Request::RevokeToken { .. }
+            Request::CreateToken { secret, .. } => {
+                accept(secret.id(views::CLUSTER).to_string(), Hlc(0))
+            }
+            Request::RevokeToken { .. }
             | Request::RotateTokens
             | Request::RotateNodeKeys
-            | Request::UseToken { .. }
             | Request::Admit(_) => accept(String::new(), Hlc(0)),
             Request::UpdateSwarm { settings, .. } => {
                 state.cluster.swarm_settings = Some(settings);
@@ -220,25 +229,7 @@ impl FakeAgent {
                 state.network_status.settings = settings;
                 accept(String::new(), Hlc(0))
             }
-            Request::RotateObject { .. }
-            | Request::RotateMetricsToken
-            | Request::RotateClusterKey
-            | Request::UpdateVolumes { .. }
-            | Request::PromoteCanary { .. }
-            | Request::AbortCanary { .. }
-            | Request::Rebalance { .. }
-            | Request::SetRebalancePolicy(_)
-            | Request::PushImage { .. }
-            | Request::RemoveImage(_)
-            | Request::CreateIngress { .. }
-            | Request::RemoveIngress
-            | Request::Leave
-            | Request::SetUnlockKey(_)
-            | Request::WriteUnknown { .. }
-            | Request::RecordBackup
-            | Request::RecordContainerAccess { .. }
-            | Request::Recover
-            | Request::Stop => accept(String::new(), Hlc(0)),
+            _ => accept(String::new(), Hlc(0)),
         }
     }
 }
@@ -456,7 +447,15 @@ impl Backend for FakeAgent {
         Box::pin(ready(Ok(Some(peer_crypto::TokenSecret(secret)))))
     }
 
+    fn command_reply(&self, _: CommandId) -> BoxFuture<'_, Result<Option<Reply>, RequestError>> {
+        Box::pin(ready(Ok(None)))
+    }
+
     fn request(&self, request: Request) -> BoxFuture<'_, Reply> {
+        if matches!(request, Request::Barrier(_)) {
+            return Box::pin(ready(self.apply(request)));
+        }
+
         self.requests.lock().unwrap().push(request.clone());
         let scripted = self.next_reply.lock().unwrap().take();
         Box::pin(ready(scripted.unwrap_or_else(|| self.apply(request))))

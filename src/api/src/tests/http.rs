@@ -442,8 +442,8 @@ async fn agent_errors_and_warnings_reach_client() {
         let response = server.call("DELETE", "/services/web", Body::empty()).await;
         assert_eq!((response.status, response.json()), (status, body));
     }
-    let text = "pending: stored on 1 of 3 nodes";
-    let warnings = vec![Warning::new(WarningCode::Pending, text)];
+    let text = "a warning of the core";
+    let warnings = vec![Warning::new(WarningCode::General, text)];
     *server.agent.next_reply.lock().unwrap() = Some(Ok(WriteReceipt {
         id: "x".to_owned(),
         index: Hlc(1),
@@ -452,12 +452,8 @@ async fn agent_errors_and_warnings_reach_client() {
     let response = server.call("POST", "/services/create", "{}").await;
     assert_eq!(
         response.json(),
-        json!({ "ID": "x", "Warnings": [text], "PeerWarnings": [{ "Code": "pending", "Message": text }] })
+        json!({ "ID": "x", "Warnings": [text], "PeerWarnings": [{ "Code": "general", "Message": text }] })
     );
-    server.agent.state.lock().unwrap().services[0].pending = Some(views::PENDING);
-    let service = server.get("/services/web").await.json();
-    assert_eq!(service["PeerPending"], text);
-    assert_eq!(service["PeerPendingDetail"], "stored on 1 of 3 nodes");
     server.stop().await;
 }
 

@@ -23,11 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub const NOW: WallTime = WallTime(1_780_000_000_000);
-/// A write that one of three nodes has stored.
-pub const PENDING: peer_core::view::PendingNote = peer_core::view::PendingNote {
-    stored_on: 1,
-    nodes: 3,
-};
 pub const CLUSTER: ClusterId = ClusterId::from_u128(42);
 
 /// Puts `n` in the high bits, so that shortened ids differ.
@@ -205,8 +200,6 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
         running: replicas,
         desired: replicas,
         completed: 0,
-        pending: None,
-        awaits_quorum: false,
         port_conflicts: BTreeMap::new(),
         virtual_ips: Default::default(),
         remaining_moves: 0,
@@ -325,7 +318,6 @@ pub fn snapshot() -> Snapshot {
         tombstones: 0,
         unknown_records: 0,
         disk_error: None,
-        conflicts: Vec::new(),
         rejected_records: 0,
     };
     let network_status = NetworkStatusView {
@@ -339,13 +331,19 @@ pub fn snapshot() -> Snapshot {
     let networks = vec![ingress()];
     Snapshot {
         services: vec![web, db],
-        pending: Vec::new(),
+        log: peer_core::view::LogStatus {
+            applied_index: 12,
+            last_index: 13,
+            epoch: 0,
+            discarded: Vec::new(),
+        },
         tasks,
         nodes,
         networks,
         volumes: Vec::new(),
         cluster,
         network_status,
+        queue: Vec::new(),
         agent_warnings: Vec::new(),
     }
 }

@@ -93,13 +93,6 @@ pub enum VolumeError {
     HoldLost(String),
     #[error("a task may still use volume {0}; repeat the command")]
     NotStopped(String),
-    #[error("a majority of the voters is not available; see which are down with: peer status")]
-    NoQuorum,
-    #[error(
-        "volume {volume} is copied, but its binding to {host} is pending until a majority of the \
-         voters is available; check the result with: peer volume ls"
-    )]
-    BindPending { volume: String, host: String },
     #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node")]
     Unsuitable {
         volume: String,

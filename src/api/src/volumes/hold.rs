@@ -6,8 +6,8 @@
 use super::VolumeError;
 use super::locks::NameGuard;
 use super::placement::services_of;
-use crate::{Api, Snapshot, SnapshotScope};
-use peer_core::io::{Request, RequestError, VolumeChange, WarningCode, WriteReceipt};
+use crate::{Api, Snapshot, SnapshotScope, consistency};
+use peer_core::io::{Request, RequestError, VolumeChange, WriteReceipt};
 use peer_core::view::VolumeView;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
@@ -83,7 +83,7 @@ impl Holds {
         let locked = self.api.transfers.lock(name, BUSY_TIMEOUT).await;
         let guard = locked.ok_or_else(|| VolumeError::Busy(name.to_owned()))?;
 
-        // A write that fails, for example on a full disk, can still take effect later.
+        // A command whose outcome is unknown can still take effect later.
         self.held.insert(
             name.to_owned(),
             Held {
@@ -96,10 +96,6 @@ impl Holds {
             let snapshot = self.snapshot().await?;
             let view = snapshot.volume(name);
 
-            if !snapshot.cluster.has_quorum {
-                return Err(VolumeError::NoQuorum);
-            }
-
             if view.map(|view| view.binding.node) != node {
                 return Err(VolumeError::HoldLost(name.to_owned()));
             }
@@ -108,7 +104,6 @@ impl Holds {
 
             let change = VolumeChange::Hold(purpose);
             match self.update(name, Some(view.index), change).await {
-                Ok(receipt) if is_pending(&receipt) => return Err(VolumeError::NoQuorum),
                 Ok(receipt) => {
                     if let Some(held) = self.held.get_mut(name) {
                         held.version = Some(receipt.index);
@@ -170,10 +165,10 @@ impl Holds {
     }
 
     /// Binds all held volumes to `node` in one write, so that a kill cannot separate them. Fails if
-    /// a hold has not lasted until now. Returns whether the write is acknowledged.
-    pub async fn bind_all(&self, node: NodeId) -> Result<bool, VolumeError> {
+    /// a hold has not lasted until now.
+    pub async fn bind_all(&self, node: NodeId) -> Result<(), VolumeError> {
         let Some(first) = self.held.keys().next() else {
-            return Ok(true);
+            return Ok(());
         };
 
         let volumes = self
@@ -185,13 +180,12 @@ impl Holds {
             volumes,
             change: VolumeChange::Bind(node),
         };
-        is_end_acknowledged(first, self.api.backend.request(request).await)
+        check_end(first, self.api.backend.request(request).await)
     }
 
-    /// Ends the hold on `name` with `change`. Fails if the hold has not lasted until now. Returns
-    /// whether the change is acknowledged.
-    pub async fn end(&self, name: &str, change: VolumeChange) -> Result<bool, VolumeError> {
-        is_end_acknowledged(name, self.update(name, self.version(name), change).await)
+    /// Ends the hold on `name` with `change`. Fails if the hold has not lasted until now.
+    pub async fn end(&self, name: &str, change: VolumeChange) -> Result<(), VolumeError> {
+        check_end(name, self.update(name, self.version(name), change).await)
     }
 
     /// Ends the remaining holds. If that fails, it is retried in the background.
@@ -221,6 +215,9 @@ impl Holds {
 
     /// Ends the hold on `name`, if the volume has one that belongs to this node.
     async fn resume_volume(&self, name: &str) -> Result<(), RequestError> {
+        // A hold whose outcome was unknown is visible only after a barrier.
+        consistency::before_command(&self.api).await?;
+
         let snapshot = self.snapshot().await?;
         let Some(view) = snapshot.volume(name) else {
             return Ok(());
@@ -230,7 +227,6 @@ impl Holds {
             return Ok(());
         }
 
-        // A pending write is enough. It can lose only to another write that ends the hold.
         self.update(name, Some(view.index), VolumeChange::Resume)
             .await?;
         Ok(())
@@ -249,23 +245,13 @@ fn stop_timeout(snapshot: &Snapshot, volume: &VolumeView) -> Duration {
         .min(MAX_STOP_TIMEOUT)
 }
 
-/// Returns whether the write that ends the hold on `name` is acknowledged.
-fn is_end_acknowledged(
-    name: &str,
-    result: Result<WriteReceipt, RequestError>,
-) -> Result<bool, VolumeError> {
+/// Converts the reply to the command that ends the hold on `name`.
+fn check_end(name: &str, result: Result<WriteReceipt, RequestError>) -> Result<(), VolumeError> {
     match result {
-        Ok(receipt) => Ok(!is_pending(&receipt)),
+        Ok(_) => Ok(()),
         Err(RequestError::OutOfSequence | RequestError::NotFound(_)) => {
             Err(VolumeError::HoldLost(name.to_owned()))
         }
         Err(error) => Err(error.into()),
     }
-}
-
-fn is_pending(receipt: &WriteReceipt) -> bool {
-    receipt
-        .warnings
-        .iter()
-        .any(|warning| warning.code == WarningCode::Pending)
 }

@@ -396,13 +396,7 @@ impl Transfer {
             () = reports.closed() => return Err(VolumeError::Cancelled),
         }
 
-        let Endpoint { node, host, .. } = &self.destination;
-        if !holds.bind_all(*node).await? {
-            return Err(VolumeError::BindPending {
-                volume: self.name.clone(),
-                host: host.clone(),
-            });
-        }
+        holds.bind_all(self.destination.node).await?;
 
         for PlannedCopy { name, .. } in &self.copies {
             // If this fails, the destination commits the copy when the first task mounts it.

@@ -1,0 +1,274 @@
+//! The guarantees of each route: the barrier that precedes it, and the result of a retry.
+//!
+//! A *barrier* waits until this node has applied every change that was committed before. A handler
+//! that runs after it resolves names on the current state, and reads the client's earlier writes.
+//!
+//! # Invariants
+//!
+//! - A [`RouteKind::Command`] sends at most one command, so it applies entirely or not at all. The
+//!   client's ticket belongs to that command.
+//! - A retry gets the result of the first attempt, even if that attempt has changed the state that
+//!   the handler checks. A retry is refused only once no earlier attempt can take effect.
+
+use crate::Api;
+use crate::agent_handle::{self, ClientOptions};
+use crate::response::{self, ApiError, ApiResult};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use peer_api_types::{NetworkCreateResponse, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
+use peer_core::io::{BarrierKind, Request, RequestError, Ticket, WriteReceipt};
+
+/// What a route needs from the other nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RouteKind {
+    /// Needs no quorum, and never waits for one.
+    Local,
+    /// Reads operators' objects. Without a quorum, the response is marked as stale.
+    Read,
+    /// Changes the cluster with one command.
+    Command,
+    /// Changes either the cluster or only the local engine. In the first case, the handler calls
+    /// [`before_command`].
+    CommandOrLocal,
+    /// Changes the cluster in several steps. Each is a command of its own, without a ticket.
+    Steps,
+}
+
+impl RouteKind {
+    /// Classifies a route of a full node.
+    fn of(method: &str, segments: &[&str]) -> Self {
+        match (method, segments) {
+            ("GET", ["services" | "tasks", _, "logs"])
+            | ("GET", ["peer", "status" | "doctor" | "dashboard" | "mesh" | "queue"])
+            | ("GET", ["peer", "network", "check"])
+            | ("DELETE", ["peer", "queue", _])
+            | ("POST", ["swarm", "init" | "join" | "leave" | "unlock"])
+            | ("POST", ["peer", "backup" | "recover" | "stop"]) => Self::Local,
+
+            // Pruning and exporting send commands only in some cases.
+            ("POST", ["networks", "prune"])
+            | ("POST", ["peer", "volumes", _, "export"])
+            | ("POST", ["peer", "secrets", _, "compare"])
+            | ("GET", ["networks" | "distribution", ..]) => Self::Read,
+
+            ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Self::CommandOrLocal,
+
+            ("POST", ["peer", "volumes", _, "move" | "import"])
+            | ("POST", ["peer", "images", "push" | "upload"]) => Self::Steps,
+
+            (
+                _,
+                [
+                    "configs" | "nodes" | "peer" | "secrets" | "services" | "swarm" | "tasks",
+                    ..,
+                ],
+            ) => match method {
+                "GET" => Self::Read,
+                "POST" | "DELETE" => Self::Command,
+                _ => Self::Local,
+            },
+
+            _ => Self::Local,
+        }
+    }
+
+    fn has_one_command(self) -> bool {
+        matches!(self, Self::Command | Self::CommandOrLocal)
+    }
+}
+
+/// A request that has passed the barrier of its route, or may continue without it.
+pub struct Admitted<'a> {
+    kind: RouteKind,
+    method: &'a str,
+    segments: &'a [&'a str],
+    options: ClientOptions,
+    is_stale: bool,
+}
+
+/// Waits for the barrier of a route. Fails if the route changes the cluster and there is no quorum.
+pub async fn admit<'a>(
+    api: &Api,
+    method: &'a str,
+    segments: &'a [&'a str],
+    headers: &HeaderMap,
+) -> Result<Admitted<'a>, ApiError> {
+    // A worker serves only routes that concern its own machine.
+    let kind = if api.backend.is_worker() {
+        RouteKind::Local
+    } else {
+        RouteKind::of(method, segments)
+    };
+
+    let options = if kind.has_one_command() {
+        parse_options(headers)?
+    } else {
+        ClientOptions::default()
+    };
+
+    let mut is_stale = false;
+    match kind {
+        RouteKind::Local | RouteKind::CommandOrLocal => {}
+        RouteKind::Read => is_stale = !is_current(api).await,
+        RouteKind::Command | RouteKind::Steps => write_barrier(api, options).await?,
+    }
+
+    Ok(Admitted {
+        kind,
+        method,
+        segments,
+        options,
+        is_stale,
+    })
+}
+
+impl Admitted<'_> {
+    /// Returns whether this node may have applied further changes while the request waited.
+    pub fn has_waited(&self) -> bool {
+        !matches!(self.kind, RouteKind::Local | RouteKind::CommandOrLocal)
+    }
+
+    /// Runs the request's handler.
+    pub async fn run(self, api: &Api, handler: impl Future<Output = Response>) -> Response {
+        let responding = async {
+            let response = handler.await;
+            if response.status().is_success() {
+                return response;
+            }
+
+            let replacement = match earlier_attempt(api).await {
+                Ok(None) => return response,
+                Ok(Some(receipt)) => self.render(receipt),
+                Err(error) => Err(error.into()),
+            };
+            api.with_server_headers(replacement.into_response())
+        };
+        let mut response = agent_handle::with_client_options(self.options, responding).await;
+
+        if self.is_stale {
+            let headers = response.headers_mut();
+            headers.insert(STALE_HEADER, HeaderValue::from_static("true"));
+        }
+        response
+    }
+
+    /// Builds the response to an attempt that succeeded, when the handler can no longer do that.
+    fn render(&self, receipt: WriteReceipt) -> ApiResult {
+        match (self.method, self.segments) {
+            ("DELETE", ["configs" | "networks" | "secrets", _]) => Ok(response::no_content()),
+            ("POST", ["networks", "create"]) => {
+                let body = NetworkCreateResponse {
+                    id: receipt.id,
+                    warning: String::new(),
+                    peer_warnings: receipt.warnings,
+                };
+                Ok(response::json(StatusCode::CREATED, &body))
+            }
+            ("POST", [_, "create"]) => response::created(receipt),
+            _ => response::updated(receipt),
+        }
+    }
+}
+
+fn parse_options(headers: &HeaderMap) -> Result<ClientOptions, ApiError> {
+    let ticket = match headers.get(REQUEST_ID_HEADER) {
+        Some(value) => Some(parse_ticket(value)?),
+        None => None,
+    };
+
+    Ok(ClientOptions {
+        ticket,
+        queue: headers.contains_key(QUEUE_HEADER),
+    })
+}
+
+fn parse_ticket(value: &HeaderValue) -> Result<Ticket, ApiError> {
+    let text = value.to_str().unwrap_or_default();
+    text.parse()
+        .map_err(|error| ApiError::invalid(format!("Peer-Request-Id: {error}")))
+}
+
+/// Tries a short barrier. Returns false if this node may lack committed changes.
+pub async fn is_current(api: &Api) -> bool {
+    let barrier = Request::Barrier(BarrierKind::Read);
+    api.backend.request(barrier).await.is_ok()
+}
+
+/// Waits for the barrier of a command, in a handler whose route has none.
+pub async fn before_command(api: &Api) -> Result<(), RequestError> {
+    write_barrier(api, agent_handle::client_options()).await
+}
+
+async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestError> {
+    let barrier = Request::Barrier(BarrierKind::Write);
+    let Err(error) = api.backend.request(barrier).await else {
+        return Ok(());
+    };
+
+    // The core queues the command.
+    if options.queue && matches!(error, RequestError::NoQuorum { .. }) {
+        return Ok(());
+    }
+
+    // An earlier attempt may have taken effect, or may still do so.
+    match options.ticket {
+        Some(ticket) if ticket.since.is_some() => Err(RequestError::OutcomeUnknown { ticket }),
+        _ => Err(error),
+    }
+}
+
+/// Returns the result of an earlier attempt with the client's ticket, in place of sending a
+/// command. Returns `None` if no such attempt has taken effect or ever will, or if the handler has
+/// already sent its command, whose reply covers the earlier attempts.
+pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestError> {
+    let Some(ticket) = agent_handle::client_options().ticket else {
+        return Ok(None);
+    };
+
+    // An earlier attempt may still be on its way. The leader decides each id once, so either that
+    // attempt or the withdrawal wins.
+    let reply = if ticket.since.is_some() {
+        Some(api.backend.request(Request::Withdraw).await)
+    } else {
+        api.backend.command_reply(ticket.command).await?
+    };
+
+    match reply {
+        None | Some(Err(RequestError::Withdrawn)) => Ok(None),
+        Some(reply) => reply.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_that_work_without_quorum_have_no_barrier() {
+        for route in [
+            "GET _ping",
+            "GET version",
+            "GET info",
+            "GET events",
+            "GET services/web/logs",
+            "GET peer/status",
+            "GET peer/doctor",
+            "GET containers/json",
+            "POST containers/web/exec",
+            "POST networks/front/connect",
+            "POST peer/backup",
+            "POST peer/recover",
+            "POST swarm/leave",
+            "DELETE containers/web",
+            "DELETE peer/queue/abc",
+        ] {
+            let (method, path) = route.split_once(' ').unwrap();
+            let segments: Vec<&str> = path.split('/').collect();
+            assert_eq!(
+                RouteKind::of(method, &segments),
+                RouteKind::Local,
+                "{route}"
+            );
+        }
+    }
+}
