@@ -1,7 +1,7 @@
-//! The agent's side of a join: the leader admits the node, and any other member redirects it.
+//! The agent's side of a join: a member that knows the leader redirects the node to it.
 
 use peer_api::agent_handle::{ACTOR, AgentHandle};
-use peer_core::io::{AdmissionError, Candidate, Request, RequestError};
+use peer_core::io::{AdmissionError, BarrierKind, Candidate, ErrorCode, Request, RequestError};
 use peer_core::{Core, ValidToken};
 use peer_io_util::log_names;
 use peer_model::audit::Actor;
@@ -29,30 +29,27 @@ async fn admit(agent: AgentHandle, attempt: JoinAttempt) -> Result<JoinApproval,
         keys,
         hostname,
         availability,
+        labels,
         protocol,
         source,
     } = attempt;
 
-    let (other_leader, token_check) = agent
-        .query(move |core| {
-            let query = core.query();
-            (
-                query.other_leader_address(),
-                query.check_token(&token, node),
-            )
-        })
-        .await
-        .map_err(to_rejection)?;
-    if let Some(leader) = other_leader {
+    let other_leader = agent.query(|core| core.query().other_leader_address());
+    if let Some(leader) = other_leader.await.map_err(to_rejection)? {
         return Err(JoinRejection::Redirect(leader));
     }
-    let valid = token_check.map_err(to_rejection)?;
+
+    // The token may have been issued or revoked a moment ago. Checking it here keeps wrong tokens
+    // out of the log.
+    let barrier = Request::Barrier(BarrierKind::Write);
+    agent.request(barrier).await.map_err(to_rejection)?;
+    let token_check = agent.query(move |core| core.query().check_token(&token, node));
+    let valid = token_check
+        .await
+        .map_err(to_rejection)?
+        .map_err(to_rejection)?;
 
     log_names::insert(node, &hostname);
-    if valid.is_limited {
-        commit(&agent, Request::UseToken { token, node }).await?;
-    }
-
     let candidate = Candidate {
         node,
         keys,
@@ -61,8 +58,10 @@ async fn admit(agent: AgentHandle, attempt: JoinAttempt) -> Result<JoinApproval,
         source,
         protocol,
         availability,
+        labels,
     };
-    commit(&agent, Request::Admit(Box::new(candidate))).await?;
+    let request = Request::Admit(Box::new(candidate));
+    agent.request(request).await.map_err(to_rejection)?;
 
     agent
         .query(move |core| approval(core, valid))
@@ -103,18 +102,6 @@ fn approval(core: &Core, token: ValidToken) -> JoinApproval {
     }
 }
 
-/// Carries out a request. Fails unless its write is committed.
-async fn commit(agent: &AgentHandle, request: Request) -> Result<(), JoinRejection> {
-    let receipt = agent.request(request).await.map_err(to_rejection)?;
-    if receipt.pending().is_some() {
-        return Err(JoinRejection::Unavailable(
-            "a majority of the voters did not store the admission: run `peer status` on a member"
-                .to_owned(),
-        ));
-    }
-    Ok(())
-}
-
 fn to_rejection(error: RequestError) -> JoinRejection {
     let reason = error.to_string();
     match error {
@@ -122,8 +109,12 @@ fn to_rejection(error: RequestError) -> JoinRejection {
         RequestError::Admission(AdmissionError::InvalidToken(_)) => {
             JoinRejection::InvalidToken(reason)
         }
-        RequestError::OutOfSequence => JoinRejection::Unavailable(reason),
-        _ if error.code() == peer_core::io::ErrorCode::Unavailable => {
+        // The joining node repeats its request with the same keys, which is safe.
+        RequestError::OutcomeUnknown { .. } => JoinRejection::Unavailable(
+            "the cluster did not confirm the admission in time: run `peer status` on a member"
+                .to_owned(),
+        ),
+        _ if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::NoQuorum) => {
             JoinRejection::Unavailable(reason)
         }
         _ => JoinRejection::Other(reason),

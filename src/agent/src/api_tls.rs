@@ -4,31 +4,30 @@ use super::AgentConfig;
 use peer_api::Api;
 use peer_api::relay::Relay;
 use peer_api::tls_listener::{self, TlsServer};
-use peer_core::Core;
-use peer_core::io::{Event, Request, RequestId};
+use peer_core::io::FirstBoot;
 use peer_identity::certs;
-use peer_model::time::Now;
+use peer_model::access::ApiCa;
+use peer_model::record::{Key, Value};
+use peer_model::sealed::Sealed;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Writes the CA of a new cluster, unless a backup has provided one.
-pub(super) fn create_ca(core: &mut Core, now: Now) -> anyhow::Result<()> {
-    if core.query().api_ca().is_some() {
+/// Adds the CA to the first records of a new cluster, unless a backup has provided one.
+pub(super) fn add_ca(first_boot: &mut FirstBoot) -> anyhow::Result<()> {
+    let values = &mut first_boot.initial_values;
+    if values.iter().any(|(key, _)| *key == Key::ApiCa) {
         return Ok(());
     }
 
-    let request = Request::SetApiCa {
-        replaces: None,
-        ca: certs::new_ca(None, now.wall)?,
-    };
-    // The event loop numbers its requests from 1, so it ignores the reply.
-    let event = Event::Request {
-        id: RequestId(0),
-        request,
-        actor: None,
-    };
-    core.handle(event, now);
+    // Initial values are in plaintext. The core seals them before it writes them.
+    let ca = certs::new_ca(None, peer_io_util::clock::wall())?;
+    let value = Value::ApiCa(ApiCa {
+        cert_pem: ca.cert_pem,
+        cross_signed_pem: ca.cross_signed_pem,
+        key: Sealed(ca.key_pem.into_bytes()),
+    });
+    values.push((Key::ApiCa, value));
     Ok(())
 }
 

@@ -291,6 +291,7 @@ async fn join_cluster(
         token: &token,
         hostname: &config.hostname,
         availability,
+        labels: &config.labels,
         protocol: super::options::protocol(),
     };
 

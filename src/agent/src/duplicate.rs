@@ -202,7 +202,8 @@ impl RefusedAgent {
 }
 
 /// Returns the receipt of a request that wrote nothing.
-fn empty_receipt() -> WriteReceipt {
+/// Returns the reply to a request that has no object.
+pub(super) fn empty_receipt() -> WriteReceipt {
     WriteReceipt {
         id: String::new(),
         index: Default::default(),

@@ -22,7 +22,10 @@ use peer_api::tls_listener::TlsServer;
 use peer_api::volumes::VolumeService;
 use peer_core::Core;
 use peer_core::cluster_events::ClusterEventKind;
-use peer_core::io::{Effect, Event, MeshEvent, NetworkEvent, Notice, Reply, Request, RequestId};
+use peer_core::io::{
+    Effect, Event, MeshEvent, NetworkEvent, Notice, Reply, Request, RequestError, RequestId,
+    RequestOptions,
+};
 use peer_dashboard::node_stats::NodeStats;
 use peer_dashboard::{MetricsRecorder, NoticeCounters};
 use peer_disk::{Disk, DiskEvent};
@@ -31,7 +34,6 @@ use peer_identity::{DataDir, Identity};
 use peer_io_util::clock::{Clock, aligned_interval};
 use peer_io_util::log_names;
 use peer_mesh::{DataPlane, TunnelKind};
-use peer_model::audit::Actor;
 use peer_model::engine::{EngineEvent, OpId};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::network::Attachments;
@@ -113,6 +115,8 @@ pub struct Observers {
 struct PendingRequest {
     reply: oneshot::Sender<Reply>,
     span: tracing::Span,
+    /// True for a request to leave, or to remove this node.
+    removes_this_node: bool,
 }
 
 /// The event loop's state: the core and its I/O drivers.
@@ -183,7 +187,7 @@ impl EventLoop {
             let me = self.identity.node();
             let condition = &self.observers.condition;
             let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
-            self.pending_requests.clear();
+            self.end_pending_requests();
             refused.run(&mut self.drivers, &mut inputs, &stop).await;
         }
 
@@ -256,6 +260,8 @@ impl EventLoop {
     /// Closes the drivers. A removed node also uninstalls them and erases its data directory.
     async fn shut_down(mut self, mut inputs: Inputs, stop: &CancellationToken) -> ExitReason {
         inputs.commands.close();
+        self.end_pending_requests();
+
         if self.exit_reason == Some(ExitReason::Stopped) {
             self.close_mesh(&mut inputs.net).await;
         }
@@ -285,6 +291,21 @@ impl EventLoop {
         stop.cancel();
         tracing::debug!(dir = %self.drivers.dir.path().display(), "stopped");
         self.exit_reason.unwrap_or(ExitReason::Stopped)
+    }
+
+    /// Replies to the requests that the core will not complete.
+    fn end_pending_requests(&mut self) {
+        for request in std::mem::take(&mut self.pending_requests).into_values() {
+            // A removed node can learn of its removal without receiving the log's entry.
+            let reply = if self.removed && request.removes_this_node {
+                Ok(duplicate::empty_receipt())
+            } else {
+                Err(RequestError::Stopping)
+            };
+
+            // The client may have disconnected.
+            let _ = request.reply.send(reply);
+        }
     }
 
     /// Waits until the data plane has closed, and discards the transport's events meanwhile.
@@ -345,7 +366,9 @@ impl EventLoop {
         }
 
         let is_worker = self.core.query().role(self.identity.node()) == Role::Worker;
+        let applied_index = self.core.query().log_status().applied_index;
         self.observers.condition.set_worker(is_worker);
+        self.observers.condition.set_applied_index(applied_index);
 
         let cluster_events = self.core.take_events(now);
         for event in &cluster_events {
@@ -520,38 +543,40 @@ impl EventLoop {
                 self.busy_for += duration;
                 self.commands_deferred_until = Instant::now() + duration;
             }
-            Command::Request(request, actor, span, reply) => {
-                self.on_request(*request, actor, PendingRequest { reply, span });
+            Command::Request(request, options, span, reply) => {
+                let pending = PendingRequest {
+                    reply,
+                    span,
+                    removes_this_node: self.removes_this_node(&request),
+                };
+                self.on_request(*request, options, pending);
             }
         }
     }
 
-    fn on_request(&mut self, request: Request, actor: Actor, pending: PendingRequest) {
+    fn removes_this_node(&self, request: &Request) -> bool {
+        match request {
+            Request::RemoveNode { id, .. } => *id == self.identity.node(),
+            Request::Leave | Request::Abandon => true,
+            _ => false,
+        }
+    }
+
+    fn on_request(&mut self, request: Request, options: RequestOptions, pending: PendingRequest) {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let span = pending.span.clone();
         self.pending_requests.insert(id, pending);
-        self.observers.metrics.start_request(id);
-
-        let removes_this_node = match request {
-            Request::RemoveNode { id, .. } => id == self.identity.node(),
-            _ => request == Request::Leave,
-        };
-        if removes_this_node && !self.removed {
-            self.leaving = true;
+        if request.is_command() {
+            self.observers.metrics.start_request(id);
         }
 
         let event = Event::Request {
             id,
             request,
-            actor: Some(actor),
+            options,
         };
         span.in_scope(|| self.handle_event(event));
-
-        // The core reports the removal at once, unless it rejects the request.
-        if !self.removed {
-            self.leaving = false;
-        }
     }
 
     /// Executes the core's pending effects in order.
@@ -621,6 +646,10 @@ impl EventLoop {
         self.observers.metrics.finish_request(id, &reply);
 
         if let Some(request) = self.pending_requests.remove(&id) {
+            if request.removes_this_node && reply.is_ok() {
+                self.leaving = true;
+            }
+
             self.log_accepted_change(&reply, &request.span);
             // The client may have disconnected.
             let _ = request.reply.send(reply);
@@ -675,11 +704,8 @@ impl EventLoop {
             return;
         };
 
-        let status = receipt
-            .pending()
-            .map_or("acknowledged", |warning| warning.message.as_str());
         request_span.record("change", &change);
-        request_span.in_scope(|| tracing::info!(service, change, status, "change accepted"));
+        request_span.in_scope(|| tracing::info!(service, change, "change accepted"));
     }
 
     /// Counts and logs a notice. Also records a removal of this node.
@@ -696,7 +722,6 @@ impl EventLoop {
             }
             Notice::NodeDown(node) => tracing::warn!(%node, "node is down"),
             Notice::LeaseAcquired { term } => tracing::info!(term, "this node holds the lease"),
-            Notice::WriteConflict { message, .. } => tracing::warn!("{message}"),
             Notice::LeaseLost { term } => {
                 tracing::info!(term, "this node no longer holds the lease")
             }
@@ -735,6 +760,9 @@ impl EventLoop {
             }
             Notice::Removed => {
                 self.removed = true;
+                let mut requests = self.pending_requests.values();
+                self.leaving |= requests.any(|request| request.removes_this_node);
+
                 if self.leaving {
                     tracing::info!(
                         "this node is leaving the cluster: stopping its containers and erasing its \

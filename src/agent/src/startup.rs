@@ -251,6 +251,10 @@ fn prepare_first_boot(
         identity.cluster(),
         &mut first_boot,
     )?;
+    if creates_cluster {
+        api_tls::add_ca(&mut first_boot)?;
+    }
+
     Ok(Some(first_boot))
 }
 
@@ -288,9 +292,6 @@ impl Startup {
             )
         })?;
 
-        if self.kind == StartKind::NewCluster {
-            api_tls::create_ca(&mut core, self.clock.now())?;
-        }
         core.enable_event_recording(self.clock.now());
 
         log_names::refresh(core.query().names());

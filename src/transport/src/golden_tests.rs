@@ -60,6 +60,7 @@ fn join_messages_match_golden_bytes() {
         keys,
         hostname: "node2".into(),
         availability: Availability::Drain,
+        labels: [("zone".into(), "east".into())].into(),
         version: "1.2.3".into(),
     };
     let founder = Credential::of_founder(cluster, NodeId::from_u128(0x0506), signer.public_key());

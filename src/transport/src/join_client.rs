@@ -1,7 +1,7 @@
 //! Client side of joining a cluster.
 //!
 //! The token authenticates both sides (see [`peer_crypto::TokenSecret`]), and neither it nor a
-//! private key leaves the machine. Only the leader admits nodes, so another node responds with a
+//! private key leaves the machine. A node that knows the leader responds with a
 //! redirect. Only a grant is authenticated. A forged redirect or rejection can only make the join
 //! fail.
 
@@ -22,6 +22,7 @@ use peer_model::wire::message::MemberEntry;
 use peer_model::wire::version::VersionRange;
 use quinn::{Connection, Endpoint};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +61,8 @@ pub(super) struct JoinRequest {
     pub hostname: String,
     /// The joining node's initial availability.
     pub availability: Availability,
+    /// The joining node's initial labels.
+    pub labels: BTreeMap<String, String>,
     /// The version of the joining agent.
     pub version: String,
 }
@@ -107,6 +110,8 @@ pub struct JoinParams<'a> {
     pub hostname: &'a str,
     /// The node's initial availability.
     pub availability: Availability,
+    /// The node's initial labels. The cluster ignores those of a worker.
+    pub labels: &'a BTreeMap<String, String>,
     /// The protocol versions that the agent supports.
     pub protocol: VersionRange,
 }
@@ -114,10 +119,13 @@ pub struct JoinParams<'a> {
 impl<'a> JoinParams<'a> {
     /// Describes an active node of this release.
     pub fn new(token: &'a Token, hostname: &'a str) -> Self {
+        static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
+
         Self {
             token,
             hostname,
             availability: Availability::Active,
+            labels: &NO_LABELS,
             protocol: VersionRange::CURRENT,
         }
     }
@@ -379,6 +387,7 @@ async fn send_request(
         keys,
         hostname,
         availability: params.availability,
+        labels: params.labels.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
 

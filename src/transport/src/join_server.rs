@@ -164,6 +164,7 @@ async fn admit(
         keys,
         hostname,
         availability,
+        labels,
         version,
         ..
     } = request;
@@ -192,6 +193,7 @@ async fn admit(
         keys,
         hostname,
         availability,
+        labels,
         protocol,
         source: from.ip(),
     };

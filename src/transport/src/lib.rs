@@ -256,6 +256,8 @@ pub struct JoinAttempt {
     pub hostname: String,
     /// The joining node's initial availability.
     pub availability: Availability,
+    /// The joining node's initial labels.
+    pub labels: BTreeMap<String, String>,
     /// The protocol versions that the joining node supports.
     pub protocol: VersionRange,
     /// The source address of the connection.
