@@ -63,12 +63,12 @@ groups:
         annotations:
           summary: A node is short of disk space
           description: "It keeps its tasks but gets no new ones. Run `docker system df` on it and free space; the node then recovers automatically."
-      - alert: PeerWritesPending
-        expr: max by (job, service) (peer_service_write_pending) == 1
-        for: 2m
+      - alert: PeerChangesDiscarded
+        expr: peer_log_discarded_changes > 0
         labels: { severity: warning }
         annotations:
-          summary: "The last change of {{ $labels.service }} is not acknowledged by a majority of the voters"
+          summary: A forced recovery discarded changes that a node had applied
+          description: "Run `peer status` on that node, and repeat the changes that you still need."
       - alert: PeerReplicasMissing
         expr: max by (job, service) (peer_service_replicas_desired - peer_service_replicas_running) > 0
         for: 5m

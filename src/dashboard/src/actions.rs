@@ -7,7 +7,7 @@ use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use peer_api::{ApiError, ApiResult, ok};
-use peer_core::io::Request;
+use peer_core::io::{BarrierKind, Request};
 use peer_core::view::{RevisionView, ServiceView};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::Availability;
@@ -80,6 +80,10 @@ pub async fn perform(
 ) -> ApiResult {
     dashboard.authorizer.require_token(&headers)?;
     let Json(action) = body.map_err(|error| ApiError::invalid(error.body_text()))?;
+
+    // The action is based on the current version of its object.
+    let barrier = Request::Barrier(BarrierKind::Write);
+    dashboard.agent.request(barrier).await?;
 
     let request = to_request(&dashboard, action).await?;
     let receipt = dashboard.agent.request(request).await?;

@@ -4,7 +4,7 @@
 
 use super::scrape::Scrape;
 use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
-use peer_core::io::{Reply, RequestId};
+use peer_core::io::{Reply, RequestError, RequestId};
 use peer_model::canary::CanaryOutcome;
 use peer_model::engine::{EngineEvent, EngineOp, OpError, OpId};
 use peer_model::wire::message::traffic_category;
@@ -17,10 +17,10 @@ use std::time::Instant;
 
 /// Bucket bounds in seconds. Most engine calls take milliseconds, but a pull can take minutes.
 const ENGINE_BOUNDS: &[f64] = &[0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0, 300.0];
-/// Bucket bounds in seconds, from one fsync and round trip up to the timeout after which a write is
-/// pending.
+/// Bucket bounds in seconds, from one fsync and round trip up to a command that waits through a
+/// change of leader.
 const REQUEST_BOUNDS: &[f64] = &[
-    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 1.5, 2.5,
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 const ROLLOUT_BOUNDS: &[f64] = &[1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0];
 
@@ -117,16 +117,18 @@ impl MetricsRecorder {
             .inc_by(u64::from(failed));
     }
 
-    /// Starts timing a write request.
+    /// Starts timing a command.
     pub fn start_request(&self, id: RequestId) {
         lock(&self.requests_in_flight).insert(id, Instant::now());
     }
 
-    /// Records the duration of a write request, labelled by its result.
+    /// Records the duration of a command, labelled by its result.
     pub fn finish_request(&self, id: RequestId, reply: &Reply) {
         let result = match reply {
-            Ok(receipt) if receipt.pending().is_some() => "pending",
-            Ok(_) => "acknowledged",
+            Ok(_) => "applied",
+            Err(RequestError::NoQuorum { .. }) => "no_quorum",
+            Err(RequestError::OutcomeUnknown { .. }) => "unknown",
+            Err(RequestError::Queued { .. }) => "queued",
             Err(_) => "refused",
         };
         let Some(since) = lock(&self.requests_in_flight).remove(&id) else {
@@ -186,8 +188,8 @@ impl MetricsRecorder {
 
         scrape.add(
             "request_seconds",
-            "Duration of write requests to this node, by result: acknowledged by a majority of the \
-             voters, pending, or refused",
+            "Duration of the commands that this node sent, by result: applied, refused, no_quorum, \
+             unknown or queued",
             self.requests.clone(),
         );
 
@@ -246,7 +248,7 @@ fn call_name(operation: &EngineOp) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_core::io::{RequestError, Warning, WarningCode};
+    use peer_core::io::{Warning, WarningCode};
 
     #[test]
     fn requests_are_labelled_by_result() {
@@ -265,7 +267,10 @@ mod tests {
         let replies = [
             accepted(&[]),
             accepted(&[WarningCode::PortConflict]),
-            accepted(&[WarningCode::Pending]),
+            Err(RequestError::NoQuorum {
+                missing: Vec::new(),
+                voters: 3,
+            }),
             Err(RequestError::OutOfSequence),
         ];
         for (n, reply) in replies.iter().enumerate() {
@@ -275,7 +280,7 @@ mod tests {
         let mut scrape = Scrape::new();
         recorder.add_to(&mut scrape);
         let text = scrape.encode();
-        for (result, count) in [("acknowledged", 2), ("pending", 1), ("refused", 1)] {
+        for (result, count) in [("applied", 2), ("no_quorum", 1), ("refused", 1)] {
             let line = format!("peer_request_seconds_count{{result=\"{result}\"}} {count}\n");
             assert!(text.contains(&line), "{text}");
         }

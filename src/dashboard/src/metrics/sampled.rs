@@ -2,7 +2,7 @@
 
 use super::scrape::{Labels, Scrape, labels};
 use peer_api::Snapshot;
-use peer_core::view::{ClusterView, HealthView, NodeView, ServiceView};
+use peer_core::view::{ClusterView, HealthView, LogStatus, NodeView, ServiceView};
 use peer_io_util::clock::wall;
 use peer_mesh::{MeshView, PortView};
 use peer_model::disk::DiskSpace;
@@ -25,6 +25,8 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
 
     members(scrape, &snapshot.nodes);
     lease(scrape, &snapshot.cluster);
+    log(scrape, &snapshot.log);
+    queue(scrape, snapshot);
     store(scrape, &snapshot.cluster);
     tasks(scrape, snapshot);
     services(scrape, snapshot);
@@ -94,6 +96,38 @@ fn lease(scrape: &mut Scrape, cluster: &ClusterView) {
         "Epoch of the voter set. It increases when the voter set is rebuilt by `peer cluster \
          recover`",
         cluster.voter_set_epoch,
+    );
+}
+
+fn log(scrape: &mut Scrape, log: &LogStatus) {
+    scrape.gauge(
+        "log_applied_index",
+        "Index of the latest entry of the command log that this node has applied",
+        log.applied_index,
+    );
+    scrape.gauge(
+        "log_discarded_changes",
+        "Changes that this node had applied, and that `peer cluster recover` on another node \
+         discarded",
+        log.discarded.len(),
+    );
+}
+
+fn queue(scrape: &mut Scrape, snapshot: &Snapshot) {
+    let rows = [
+        "waiting", "sent", "applied", "refused", "expired", "unknown",
+    ]
+    .map(|state| {
+        let requests = snapshot.queue.iter();
+        let count = requests
+            .filter(|request| request.state.as_str() == state)
+            .count();
+        (labels(&[("state", state)]), count as u64)
+    });
+    scrape.gauges(
+        "queued_requests",
+        "Requests in this node's queue, by state",
+        rows,
     );
 }
 
@@ -190,11 +224,6 @@ fn services(scrape: &mut Scrape, snapshot: &Snapshot) {
         "tasks_provisional",
         "Replicas that were started without a leader and not adopted",
         provisional.count(),
-    );
-    scrape.gauges(
-        "service_write_pending",
-        "1 while a majority of the voters has not acknowledged the service's last change",
-        per_service(|s| u64::from(s.pending.is_some())),
     );
 }
 

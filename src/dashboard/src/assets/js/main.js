@@ -92,8 +92,14 @@ function notices() {
       : capitalize(connection.error);
     return banner(status("bad", "The agent is not responding", "warning"), `${age}; reconnecting.`);
   }
-  const explanation = "Changes stay pending until a majority of the voters is reachable.";
-  return lacksQuorum() && banner(status("warn", "No quorum"), explanation);
+  if (lacksQuorum()) {
+    const explanation =
+      "Changes are refused until a majority of the voters is reachable. If they will never return, run peer cluster recover on one node.";
+    return banner(status("warn", "No quorum"), explanation);
+  }
+  const discarded = model.cluster?.discardedChanges;
+  const advice = `A forced recovery discarded ${discarded} of the changes on this node. To see them, run peer status here.`;
+  return discarded > 0 && banner(status("warn", "Changes were discarded"), advice);
 }
 
 let quorumLostAt = 0;

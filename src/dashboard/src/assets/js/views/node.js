@@ -120,7 +120,7 @@ function peersCard(node) {
 function leaderBanner({ leader, leaderSince, leaderSinceIsExact, voters }) {
   if (!leader) {
     const text =
-      "Containers keep running and are restarted on their nodes. Changes stay pending until a majority of the voters is reachable.";
+      "Containers keep running and are restarted on their nodes. Changes are refused until a majority of the voters is reachable.";
     return banner(status("warn", "There is no leader"), text);
   }
   const since = leaderSince ? ` since ${leaderSinceIsExact ? "" : "before "}${formatTime(leaderSince)}` : "";

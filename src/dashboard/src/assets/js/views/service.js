@@ -121,7 +121,6 @@ function overviewTab(service) {
     Actor.ID === service.id || Actor.Attributes["com.docker.swarm.service.id"] === service.id;
   const rolloutLink = h("a", { href: href("service", service.name, "rollout") }, "View rollout");
   return [
-    service.pending && banner(status("warn", "Change pending", "clock"), capitalize(service.pending)),
     hasOpenRollout(service) &&
       banner(rolloutStatus(service), rolloutText(service), { "data-part": "update" }, rolloutLink),
     h("div.columns", aboutCard(service), actionsCard(service)),
