@@ -8,8 +8,8 @@
 //!
 //! Invariants:
 //!
-//! - The version of a merged key never moves backward, until its tombstone is collected. The `snapshot`
-//!   module describes one exception on workers.
+//! - The version of a merged key never moves backward, until its tombstone is collected. The
+//!   `snapshot` module describes one exception on workers.
 //! - The version vector only covers records that are stored, or that a stored record has
 //!   superseded.
 //!

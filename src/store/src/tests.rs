@@ -1,20 +1,22 @@
 //! Test harness for the store, and tests of replication, restarts and the disk format.
 mod deltas;
 mod later_release;
-mod ordering;
+mod ordered;
 mod rejected;
 mod tombstones;
 
 use super::*;
-use peer_model::ids::ClusterId;
-use peer_model::ids::{ObjectId, ServiceId, TaskId};
-use peer_model::node::{Availability, NodeSpec};
-use peer_model::object::{Object, ObjectKind};
-use peer_model::record::ClusterSettings;
+use peer_model::audit::{Actor, AuditEntry};
+use peer_model::ids::TaskId;
+use peer_model::record::WriteId;
 use peer_model::task::TaskStatus;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::Scope;
 use proptest::prelude::*;
+
+/// The keys that [`TestCluster::write`] writes, in this order.
+const FIRST_KEY: Key = audit_key(1);
+const SECOND_KEY: Key = audit_key(2);
 
 fn node(n: u8) -> NodeId {
     NodeId::from_u128(u128::from(n))
@@ -27,12 +29,20 @@ fn time_at(ms: u64) -> Now {
     }
 }
 
+fn write_to_disk(disk: &mut BTreeMap<Vec<u8>, Vec<u8>>, writes: Vec<DiskWrite>) {
+    for (key, value) in writes {
+        match value {
+            Some(value) => disk.insert(key, value),
+            None => disk.remove(&key),
+        };
+    }
+}
+
 /// A set of stores with their disks and in-flight messages. The test controls message delivery.
 struct TestCluster {
     stores: BTreeMap<NodeId, Store>,
     disks: BTreeMap<NodeId, BTreeMap<Vec<u8>, Vec<u8>>>,
     in_flight: Vec<(NodeId, NodeId, Message)>,
-    lost_writes: Vec<WriteId>,
     now: u64,
     generations: u64,
 }
@@ -48,7 +58,6 @@ impl TestCluster {
             stores,
             disks: ids.map(|id| (id, BTreeMap::new())).collect(),
             in_flight: Vec::new(),
-            lost_writes: Vec::new(),
             now: 0,
             generations: 1,
         }
@@ -65,15 +74,7 @@ impl TestCluster {
         let others: Vec<NodeId> = self.stores.keys().copied().filter(|n| *n != id).collect();
         while let Some(output) = self.stores.get_mut(&id).unwrap().poll_output() {
             match output {
-                Output::Persist(writes) => {
-                    let disk = self.disks.get_mut(&id).unwrap();
-                    for (key, value) in writes {
-                        match value {
-                            Some(value) => disk.insert(key, value),
-                            None => disk.remove(&key),
-                        };
-                    }
-                }
+                Output::Persist(writes) => write_to_disk(self.disks.get_mut(&id).unwrap(), writes),
                 Output::Send { to, message } => self.in_flight.push((id, to, message)),
                 Output::Push(records) => {
                     self.in_flight.extend(others.iter().map(|to| {
@@ -86,7 +87,6 @@ impl TestCluster {
                         )
                     }));
                 }
-                Output::WritesLost { writes, .. } => self.lost_writes.extend(writes),
                 Output::Changed(_) | Output::DiskRollback { .. } | Output::Rejected { .. } => {}
             }
         }
@@ -112,16 +112,11 @@ impl TestCluster {
 
     fn write(&mut self, id: NodeId, label: &str) {
         let now = self.now();
-        let spec = NodeSpec {
-            labels: BTreeMap::from([(label.to_owned(), String::new())]),
-            ..NodeSpec::new(node(200))
-        };
-        let change = (Key::NodeSpec(node(200)), Some(Value::NodeSpec(spec)));
-        let settings = (Key::Cluster, Some(Value::Cluster(settings_labelled(label))));
+        let changes = vec![audit_change(1, label), audit_change(2, label)];
         self.stores
             .get_mut(&id)
             .unwrap()
-            .write(vec![change, settings], Term::ZERO, now);
+            .write(changes, Term::ZERO, now);
         self.process_outputs(id);
     }
 
@@ -130,7 +125,7 @@ impl TestCluster {
         let now = self.now();
         let store = self.stores.get_mut(&to).unwrap();
         match message {
-            Message::CompareHash { hash } => store.handle_compare_hash(from, hash, now.mono),
+            Message::CompareHash { hash, .. } => store.handle_compare_hash(from, hash, now.mono),
             Message::HashMatch { hash } => {
                 store.handle_hash_match(from, hash);
             }
@@ -264,10 +259,10 @@ fn restored_disk_loses_no_write_and_reuses_no_number() {
     cluster.deliver_all();
     cluster.run_anti_entropy();
     cluster.assert_converged();
-    let Some(Value::Cluster(settings)) = cluster.stores[&node(3)].get(&Key::Cluster) else {
-        panic!()
-    };
-    assert_eq!(*settings, settings_labelled("after the restore"));
+    assert_eq!(
+        cluster.stores[&node(3)].get(&SECOND_KEY),
+        Some(&audit_value(2, "after the restore"))
+    );
 }
 
 proptest! {
@@ -315,19 +310,16 @@ proptest! {
         cluster.assert_converged();
         // A write is lost if its only copy was on a disk that was restored from a snapshot.
         if let Some(label) = last.filter(|_| !restored) {
-            let Some(Value::Cluster(settings)) = cluster.stores[&node(1)].get(&Key::Cluster) else { panic!() };
-            prop_assert_eq!(settings, &settings_labelled(&label));
+            let expected = audit_value(2, &label);
+            prop_assert_eq!(cluster.stores[&node(1)].get(&SECOND_KEY), Some(&expected));
         }
     }
 }
 
-/// Returns write number `number` of generation 1 of `author`. It contains that node's spec.
-fn node_spec_record(author: u128, number: u32, now: Now) -> Record {
+/// Returns write number `number` of generation 1 of `author`. Each author has its own key.
+fn audit_record(author: u128, number: u32, now: Now) -> Record {
+    let (key, value) = audit_change(author as u64, &number.to_string());
     let author = NodeId::from_u128(author);
-    let spec = NodeSpec {
-        labels: BTreeMap::from([(number.to_string(), String::new())]),
-        ..NodeSpec::new(author)
-    };
     let stamp = Stamp {
         term: Term::ZERO,
         hlc: Hlc::new(now.wall, number as u16),
@@ -339,12 +331,11 @@ fn node_spec_record(author: u128, number: u32, now: Now) -> Record {
     }
     .seq(number);
     Record {
-        key: Key::NodeSpec(author),
-        value: Some(Value::NodeSpec(spec)),
+        key,
+        value,
         stamp,
         seq,
         extension: None,
-        lineage: Default::default(),
     }
 }
 
@@ -356,7 +347,7 @@ fn cluster_with_1000_logs() -> TestCluster {
         store.handle_push(
             node(3),
             (1_000..2_000)
-                .map(|author| node_spec_record(author, 1, now))
+                .map(|author| audit_record(author, 1, now))
                 .collect(),
             now,
         );
@@ -378,16 +369,12 @@ fn versions_with_equal_stamps_resolve_identically_on_all_nodes() {
             generation: 2,
         }
         .seq(1),
-        ..node_spec_record(1_000, 1, now)
-    };
-    let spec = NodeSpec {
-        availability: Availability::Drain,
-        ..NodeSpec::new(NodeId::from_u128(1_000))
+        ..audit_record(1_000, 1, now)
     };
     let both = [
-        node_spec_record(1_000, 1, now),
+        audit_record(1_000, 1, now),
         Record {
-            value: Some(Value::NodeSpec(spec)),
+            value: Some(audit_value(1_000, "other")),
             ..other
         },
     ];
@@ -416,12 +403,11 @@ fn load_rejects_impossible_timestamp() {
     };
     let load = |hlc| {
         let record = Record {
-            key: Key::Cluster,
+            key: SECOND_KEY,
             value: None,
             stamp: stamp(hlc),
             seq: 1,
             extension: None,
-            lineage: Default::default(),
         };
         let disk = BTreeMap::from([(disk_record_key(&record.key), codec::encode(&record))]);
         Store::load(node(1), 1, Arc::new, &disk)
@@ -431,16 +417,16 @@ fn load_rejects_impossible_timestamp() {
         Err(LoadError::InvalidTimestamp(_))
     ));
     let mut store = load(MAX_TIMESTAMP.0).unwrap();
-    store.write(vec![(Key::Cluster, None)], Term::ZERO, time_at(1));
+    store.write(vec![(SECOND_KEY, None)], Term::ZERO, time_at(1));
 }
 
 #[test]
 fn record_is_shared_by_key_index_and_log_index() {
     let mut store = Store::load(node(1), 1, Arc::new, []).unwrap();
-    store.write(vec![(Key::Cluster, None)], Term::ZERO, time_at(1));
-    let old = store.records.get(&Key::Cluster).unwrap().clone();
+    store.write(vec![(SECOND_KEY, None)], Term::ZERO, time_at(1));
+    let old = store.records.get(&SECOND_KEY).unwrap().clone();
     assert!(Arc::ptr_eq(&old, &store.by_log[&old.position()]));
-    store.write(vec![(Key::Cluster, None)], Term::ZERO, time_at(2));
+    store.write(vec![(SECOND_KEY, None)], Term::ZERO, time_at(2));
     assert_eq!(
         (Arc::strong_count(&old), store.by_log.len()),
         (1, 1),
@@ -451,9 +437,7 @@ fn record_is_shared_by_key_index_and_log_index() {
 #[test]
 fn output_queue_shrinks_after_burst() {
     let mut store = Store::load(node(1), 1, Arc::new, []).unwrap();
-    let many = (0..5_000u128)
-        .map(|n| (Key::NodeSpec(NodeId::from_u128(n)), None))
-        .collect();
+    let many = (0..5_000).map(|n| (audit_key(n), None)).collect();
     store.write(many, Term::ZERO, time_at(1));
     assert!(store.outputs.capacity() >= 5_000);
     while store.poll_output().is_some() {}
@@ -487,21 +471,38 @@ fn forgetting_one_peer_keeps_progress_of_others() {
     );
 }
 
-fn node_specs(range: std::ops::Range<usize>) -> Vec<(Key, Option<Value>)> {
-    let spec = |n: usize| {
-        let id = NodeId::from_u128(1_000 + n as u128);
-        (Key::NodeSpec(id), Some(Value::NodeSpec(NodeSpec::new(id))))
-    };
-    range.map(spec).collect()
+/// Returns a key that any node may write, and whose versions are merged.
+const fn audit_key(number: u64) -> Key {
+    Key::AccessAudit(audit_id(number))
 }
 
-/// Returns settings that differ for each label.
-fn settings_labelled(label: &str) -> ClusterSettings {
-    let hash = label.bytes().fold(0u64, |hash, byte| {
-        hash.wrapping_mul(257).wrapping_add(u64::from(byte))
-    });
-    ClusterSettings {
-        node_key_generation: hash,
-        ..ClusterSettings::new(WallTime(0))
+const fn audit_id(number: u64) -> WriteId {
+    WriteId {
+        hlc: Hlc(number),
+        author: NodeId::from_u128(200),
     }
+}
+
+/// Returns a value for [`audit_key`] that differs for each label.
+fn audit_value(number: u64, label: &str) -> Value {
+    Value::AccessAudit(AuditEntry {
+        id: audit_id(number),
+        time: WallTime(0),
+        hostname: String::new(),
+        actor: Actor::agent(),
+        action: String::new(),
+        object: label.to_owned(),
+        revision: None,
+    })
+}
+
+fn audit_change(number: u64, label: &str) -> (Key, Option<Value>) {
+    (audit_key(number), Some(audit_value(number, label)))
+}
+
+/// Returns one change for each number, with distinct keys.
+fn audit_changes(numbers: std::ops::Range<usize>) -> Vec<(Key, Option<Value>)> {
+    numbers
+        .map(|n| audit_change(1_000 + n as u64, ""))
+        .collect()
 }

@@ -6,12 +6,7 @@ use super::*;
 fn large_state_replicates_in_several_pages() {
     let mut cluster = TestCluster::new(2);
     let now = cluster.now();
-    let changes = (0..5_000u128)
-        .map(|n| {
-            let id = NodeId::from_u128(1_000 + n);
-            (Key::NodeSpec(id), Some(Value::NodeSpec(NodeSpec::new(id))))
-        })
-        .collect();
+    let changes = audit_changes(0..5_000);
     cluster
         .stores
         .get_mut(&node(1))
@@ -58,7 +53,7 @@ fn one_new_record_does_not_transfer_whole_version_vector() {
     let now = cluster.now();
     cluster.stores.get_mut(&node(2)).unwrap().handle_push(
         node(3),
-        vec![node_spec_record(1_500, 2, now)],
+        vec![audit_record(1_500, 2, now)],
         now,
     );
     cluster.process_outputs(node(2));
@@ -123,14 +118,10 @@ fn delta_requested_before_disk_rollback_does_not_advance_versions() {
     cluster.deliver_all();
     cluster.run_anti_entropy();
     assert_eq!(
-        cluster.stores[&restored].get(&Key::NodeSpec(node(200))),
-        cluster.stores[&other].get(&Key::NodeSpec(node(200)))
+        cluster.stores[&restored].get(&FIRST_KEY),
+        cluster.stores[&other].get(&FIRST_KEY)
     );
-    assert!(
-        cluster.stores[&restored]
-            .get(&Key::NodeSpec(node(200)))
-            .is_some()
-    );
+    assert!(cluster.stores[&restored].get(&FIRST_KEY).is_some());
 }
 
 #[test]
@@ -140,7 +131,7 @@ fn push_after_gap_is_dropped_and_triggers_delta_request() {
     let store = cluster.stores.get_mut(&node(1)).unwrap();
     assert!(
         store
-            .handle_push(node(3), vec![node_spec_record(1_000, 2, now)], now)
+            .handle_push(node(3), vec![audit_record(1_000, 2, now)], now)
             .is_empty()
     );
     assert!(
@@ -173,7 +164,7 @@ fn gap_repair_includes_superseding_record_of_another_log() {
 
     let now = cluster.now();
     let deleter = cluster.stores.get_mut(&node(2)).unwrap();
-    deleter.write(vec![(Key::Cluster, None)], Term::ZERO, now);
+    deleter.write(vec![(SECOND_KEY, None)], Term::ZERO, now);
     cluster.process_outputs(node(2));
     cluster.in_flight.retain(|(_, to, _)| *to != lagging);
     cluster.deliver_all();
@@ -181,11 +172,11 @@ fn gap_repair_includes_superseding_record_of_another_log() {
     // The next push reveals a gap in the log of node 1 only.
     let now = cluster.now();
     let writer = cluster.stores.get_mut(&node(1)).unwrap();
-    writer.write(node_specs(0..1), Term::ZERO, now);
+    writer.write(audit_changes(0..1), Term::ZERO, now);
     cluster.process_outputs(node(1));
     cluster.deliver_all_and_repair_gaps();
 
-    assert!(cluster.stores[&lagging].record(&Key::Cluster).is_some());
+    assert!(cluster.stores[&lagging].record(&SECOND_KEY).is_some());
     cluster.assert_converged();
 }
 
@@ -213,7 +204,7 @@ fn reordered_pushes_need_no_delta() {
 fn late_push_of_emptied_log_is_relayed_at_most_once() {
     let mut cluster = TestCluster::new(1);
     let earlier = cluster.now();
-    let record = node_spec_record(1_000, 1, earlier);
+    let record = audit_record(1_000, 1, earlier);
     let now = cluster.now();
     let store = cluster.stores.get_mut(&node(1)).unwrap();
     assert_eq!(
@@ -241,19 +232,19 @@ fn paged_delta_is_merged_atomically() {
         .stores
         .get_mut(&first)
         .unwrap()
-        .write(node_specs(0..page_size), Term::ZERO, now);
+        .write(audit_changes(0..page_size), Term::ZERO, now);
     cluster.process_outputs(first);
     cluster.in_flight.retain(|(_, to, _)| *to == second);
     cluster.deliver_all();
     // The second node supersedes half of the first node's writes.
     let now = cluster.now();
-    cluster
-        .stores
-        .get_mut(&second)
-        .unwrap()
-        .write(node_specs(0..page_size / 2), Term::ZERO, now);
     cluster.stores.get_mut(&second).unwrap().write(
-        node_specs(page_size..page_size * 3 + 5),
+        audit_changes(0..page_size / 2),
+        Term::ZERO,
+        now,
+    );
+    cluster.stores.get_mut(&second).unwrap().write(
+        audit_changes(page_size..page_size * 3 + 5),
         Term::ZERO,
         now,
     );
@@ -304,7 +295,7 @@ fn paged_delta_completes_while_sender_keeps_writing() {
     let (writer, reader) = (node(1), node(2));
     let now = cluster.now();
     cluster.stores.get_mut(&writer).unwrap().write(
-        node_specs(0..limits::MAX_DELTA_RECORDS * 4),
+        audit_changes(0..limits::MAX_DELTA_RECORDS * 4),
         Term::ZERO,
         now,
     );
@@ -347,7 +338,7 @@ fn delayed_page_is_ignored() {
     let page_size = limits::MAX_DELTA_RECORDS;
     let now = cluster.now();
     cluster.stores.get_mut(&node(1)).unwrap().write(
-        node_specs(0..page_size * 3 + 5),
+        audit_changes(0..page_size * 3 + 5),
         Term::ZERO,
         now,
     );
@@ -392,36 +383,19 @@ fn delayed_page_is_ignored() {
     }
 }
 
-/// Regression test: a new node never received large configs, because each page exceeded the message
+/// Regression test: a new node never received large records, because each page exceeded the message
 /// size limit.
 #[test]
-fn pages_with_large_configs_fit_message_limit() {
+fn pages_with_large_records_fit_message_limit() {
     let mut cluster = TestCluster::new(2);
-    let config = |n: u128| {
-        let (id, kind) = (ObjectId::from_u128(n), ObjectKind::Config);
-        let data = vec![7; limits::MAX_CONFIG_BYTES];
-        let (created, updated) = (WallTime(0), WallTime(0));
-        let (name, labels, spec_json) = (n.to_string(), BTreeMap::new(), String::new());
-        (
-            Key::Object(kind, id),
-            Some(Value::Object(Object {
-                id,
-                kind,
-                name,
-                labels,
-                spec_json,
-                data,
-                created,
-                updated,
-            })),
-        )
-    };
+    let label = "x".repeat(limits::MAX_CONFIG_BYTES);
+    let changes = (0..6).map(|n| audit_change(n, &label)).collect();
     let now = cluster.now();
     cluster
         .stores
         .get_mut(&node(1))
         .unwrap()
-        .write((0..6).map(config).collect(), Term::ZERO, now);
+        .write(changes, Term::ZERO, now);
     cluster.process_outputs(node(1));
     cluster.in_flight.clear();
     cluster
@@ -466,10 +440,10 @@ fn forwarded_push_does_not_acknowledge_later_writes() {
 #[test]
 fn duplicate_position_persists_winning_record() {
     let mut cluster = TestCluster::new(2);
-    let first = node_spec_record(1_000, 1, cluster.now());
+    let first = audit_record(1_000, 1, cluster.now());
     let tombstone = Record {
         value: None,
-        ..node_spec_record(1_000, 1, cluster.now())
+        ..audit_record(1_000, 1, cluster.now())
     };
     let (base, up_to) = (
         VersionVector::from([(first.position().0, 0)]),

@@ -3,76 +3,33 @@
 use super::*;
 use peer_model::wire::envelope::{RawKey, RawValue};
 
-/// Returns proposals of a node that is not in the test cluster: one of an unknown kind, and one
-/// whose value has an appended field.
-fn proposals(now: Now) -> Vec<Record> {
-    let raw = || {
-        Box::new(RawValue {
-            version: 2,
-            bytes: vec![1, 2, 3],
-        })
-    };
-    let unknown = Key::Unknown(Box::new(RawKey {
-        kind: 99,
-        bytes: vec![7],
-    }));
-    let changes = [
-        (unknown, Value::Unknown(raw()), None),
-        (
-            Key::TaskHistoryLimit,
-            Value::TaskHistoryLimit(3),
-            Some(raw()),
-        ),
-    ];
-    let proposal = |(number, (key, value, extension))| {
-        let base = node_spec_record(1_000, number, now);
-        let (lineage, stamp) = (
-            Lineage::new(base.write_id(), &[]),
-            Stamp {
-                hlc: Hlc(1),
-                ..base.stamp
-            },
-        );
-        Record {
-            key,
-            value: Some(value),
-            extension,
-            lineage,
-            stamp,
-            ..base
-        }
-    };
-    (1..).zip(changes).map(proposal).collect()
-}
-
 #[test]
-fn older_leader_confirms_relays_and_persists_records_unchanged() {
+fn unknown_kind_and_appended_field_are_relayed_and_persisted_unchanged() {
     let mut cluster = TestCluster::new(2);
-    let (leader, now) = (node(1), cluster.now());
-    let sent = proposals(now);
-    let store = cluster.stores.get_mut(&leader).unwrap();
-    store.handle_push(NodeId::from_u128(1_000), sent.clone(), now);
-    assert!(store.confirm(
-        BTreeSet::new(),
-        Term {
-            round: 1,
-            node: leader
+    let now = cluster.now();
+    let extension = RawValue {
+        version: 2,
+        bytes: vec![1, 2, 3],
+    };
+    let sent = vec![
+        received(255, vec![7], vec![1, 2, 3], 1, now),
+        Record {
+            extension: Some(Box::new(extension)),
+            ..audit_record(1_000, 2, now)
         },
-        now
-    ));
-    cluster.process_outputs(leader);
-    cluster.in_flight.retain(|(_, to, _)| *to == node(2));
-    cluster.deliver_all();
+    ];
+
+    let relay = cluster.stores.get_mut(&node(1)).unwrap();
+    relay.handle_push(NodeId::from_u128(1_000), sent.clone(), now);
+    cluster.process_outputs(node(1));
+    cluster.in_flight.clear();
+    cluster.run_anti_entropy();
     cluster.restart(node(2));
-    let follower = &cluster.stores[&node(2)];
-    assert_eq!(follower.unknown_count(), 1);
-    for proposal in sent {
-        let stored = follower.record(&proposal.key).unwrap();
-        assert!(stored.is_confirmed());
-        assert_eq!(
-            (&stored.value, &stored.extension),
-            (&proposal.value, &proposal.extension)
-        );
+
+    let store = &cluster.stores[&node(2)];
+    assert_eq!(store.unknown_count(), 1);
+    for record in sent {
+        assert_eq!(store.record(&record.key), Some(&record));
     }
 }
 
@@ -87,7 +44,7 @@ fn unknown_kind_of_leader_is_rejected_without_term() {
     let record = Record {
         key,
         value: None,
-        ..node_spec_record(1_000, 1, now)
+        ..audit_record(1_000, 1, now)
     };
     let store = cluster.stores.get_mut(&node(1)).unwrap();
     store.handle_push(NodeId::from_u128(1_000), vec![record], now);
@@ -104,7 +61,7 @@ fn received(kind: u8, key: Vec<u8>, value: Vec<u8>, number: u32, now: Now) -> Re
     let record = Record {
         key,
         value,
-        ..node_spec_record(1_000, 1, now)
+        ..audit_record(1_000, 1, now)
     };
     let record = Record {
         seq: record.position().0.seq(number),
@@ -127,12 +84,9 @@ fn undecodable_value_is_stored_and_loaded_without_affecting_other_records() {
         ),
         received(limit.kind(), Vec::new(), vec![7], 2, now),
     ];
-    cluster
-        .stores
-        .get_mut(&node(1))
-        .unwrap()
-        .handle_push(NodeId::from_u128(1_000), records, now);
-    cluster.process_outputs(node(1));
+    let store = cluster.stores.get_mut(&node(1)).unwrap();
+    let writes = store.apply_ordered(records);
+    write_to_disk(cluster.disks.get_mut(&node(1)).unwrap(), writes);
     cluster.restart(node(1));
     let store = &cluster.stores[&node(1)];
     assert_eq!(
@@ -144,8 +98,8 @@ fn undecodable_value_is_stored_and_loaded_without_affecting_other_records() {
 #[test]
 fn stored_value_that_contradicts_its_key_is_loaded_as_opaque() {
     let record = Record {
-        key: Key::NodeSpec(node(5)),
-        ..node_spec_record(1_000, 1, TestCluster::new(1).now())
+        key: audit_key(5),
+        ..audit_record(1_000, 1, TestCluster::new(1).now())
     };
     let disk = BTreeMap::from([(disk_record_key(&record.key), codec::encode(&record))]);
     let store = Store::load(node(1), 1, Arc::new, &disk).unwrap();

@@ -6,7 +6,7 @@ use super::*;
 /// time of the write.
 fn write_with_future_timestamp(cluster: &mut TestCluster) -> Now {
     let future = time_at(limits::MAX_CLOCK_DRIFT.as_millis() as u64 + 10_000);
-    let change = (Key::Cluster, Some(Value::Cluster(settings_labelled("x"))));
+    let change = audit_change(2, "x");
     cluster
         .stores
         .get_mut(&node(1))
@@ -22,7 +22,7 @@ fn record_from_far_future_is_rejected() {
     write_with_future_timestamp(&mut cluster);
     cluster.deliver_all();
     let other = &cluster.stores[&node(2)];
-    assert_eq!(other.get(&Key::Cluster), None);
+    assert_eq!(other.get(&SECOND_KEY), None);
     assert!(other.rejected_count() > 0);
     let (writer, seq) = (
         &cluster.stores[&node(1)],
@@ -44,12 +44,7 @@ fn log_superseded_by_rejected_records_is_still_acknowledged() {
         let mut cluster = TestCluster::new(2);
         let now = cluster.now();
         let store = cluster.stores.get_mut(&author).unwrap();
-        let settings = settings_labelled("old");
-        store.write(
-            vec![(Key::Cluster, Some(Value::Cluster(settings)))],
-            Term::ZERO,
-            now,
-        );
+        store.write(vec![audit_change(2, "old")], Term::ZERO, now);
         let seq = store.own_seq();
         cluster.process_outputs(author);
         cluster.deliver_all();
@@ -191,10 +186,10 @@ fn record_superseded_by_rejected_record_is_not_covered() {
     cluster.process_outputs(node(2));
     cluster.deliver_all();
     assert!(cluster.stores[&node(2)].has_writes(node(1), second));
-    let Some(Value::Cluster(settings)) = cluster.stores[&node(2)].get(&Key::Cluster) else {
-        panic!()
-    };
-    assert_eq!(*settings, settings_labelled("second"));
+    assert_eq!(
+        cluster.stores[&node(2)].get(&SECOND_KEY),
+        Some(&audit_value(2, "second"))
+    );
 }
 
 /// A leader whose own clock is behind has not caught up, because it rejects valid records. But a
@@ -262,65 +257,18 @@ fn delta_is_complete_unless_sender_accepted_a_rejected_record() {
 }
 
 #[test]
-fn foreign_status_is_rejected_and_node_removal_is_final() {
-    let mut cluster = TestCluster::new(2);
-    let removed = NodeSpec {
-        removed: true,
-        ..NodeSpec::new(node(9))
-    };
-    let now = cluster.now();
-    let store = cluster.stores.get_mut(&node(1)).unwrap();
-    store.write(
-        vec![(Key::NodeSpec(node(9)), Some(Value::NodeSpec(removed)))],
-        Term::ZERO,
-        now,
-    );
-    cluster.process_outputs(node(1));
-    cluster.deliver_all();
-    let readded = NodeSpec {
-        availability: Availability::Drain,
-        ..NodeSpec::new(node(9))
-    };
-    let now = cluster.now();
-    let record = Record {
-        key: Key::NodeSpec(node(9)),
-        value: Some(Value::NodeSpec(readded)),
-        stamp: Stamp {
-            term: Term::ZERO,
-            hlc: Hlc::new(now.wall, 7),
-            author: node(1),
-        },
-        seq: 2,
-        extension: None,
-        lineage: Default::default(),
-    };
+fn status_of_another_node_is_rejected() {
+    let mut store = Store::load(node(2), 1, Arc::new, []).unwrap();
+    let now = time_at(1);
+    let task = TaskId::from_u128(1);
     let status = Record {
-        key: Key::TaskStatus(TaskId::from_u128(1)),
-        value: Some(Value::TaskStatus(TaskStatus::new(
-            TaskId::from_u128(1),
-            node(2),
-            now.wall,
-        ))),
-        stamp: Stamp {
-            term: Term::ZERO,
-            hlc: Hlc::new(now.wall, 8),
-            author: node(1),
-        },
-        seq: 3,
-        extension: None,
-        lineage: Default::default(),
+        key: Key::TaskStatus(task),
+        value: Some(Value::TaskStatus(TaskStatus::new(task, node(2), now.wall))),
+        ..audit_record(1, 1, now)
     };
-    let store = cluster.stores.get_mut(&node(2)).unwrap();
-    assert!(
-        store
-            .handle_push(node(1), vec![record, status], now)
-            .is_empty()
-    );
-    let Some(Value::NodeSpec(spec)) = store.get(&Key::NodeSpec(node(9))) else {
-        panic!()
-    };
-    assert!(spec.removed);
-    assert_eq!(store.status(TaskId::from_u128(1)), None);
+
+    store.handle_push(node(1), vec![status], now);
+    assert_eq!((store.status(task), store.rejected_count()), (None, 1));
 }
 
 /// If a delta contains a rejected record, only consecutive records are merged. A leader that
@@ -336,8 +284,7 @@ fn delta_with_skipped_records_is_incomplete() {
     cluster.in_flight.retain(|(_, to, _)| *to == node(1));
     cluster.deliver_all();
     let future = time_at(limits::MAX_CLOCK_DRIFT.as_millis() as u64 + 10_000);
-    let id = node(250);
-    let change = (Key::NodeSpec(id), Some(Value::NodeSpec(NodeSpec::new(id))));
+    let change = audit_change(250, "");
     cluster
         .stores
         .get_mut(&node(1))

@@ -6,13 +6,12 @@ use peer_model::limits::MAX_MESSAGE_DELAY;
 #[test]
 fn tombstone_is_collected_only_when_expired_and_acked_by_all() {
     let mut cluster = TestCluster::new(2);
-    let service = ServiceId::from_name(ClusterId::from_u128(1), "web");
     let now = cluster.now();
-    cluster.stores.get_mut(&node(1)).unwrap().write(
-        vec![(Key::Service(service), None)],
-        Term::ZERO,
-        now,
-    );
+    cluster
+        .stores
+        .get_mut(&node(1))
+        .unwrap()
+        .write(vec![(FIRST_KEY, None)], Term::ZERO, now);
     cluster.process_outputs(node(1));
     let members = [node(1), node(2)];
     let later = time_at(limits::TOMBSTONE_RETENTION.as_millis() as u64 + 1_000);
@@ -90,13 +89,12 @@ fn collect_after_message_delay(store: &mut Store, members: &[NodeId], now: Now) 
 #[test]
 fn tombstone_collected_by_one_node_can_be_collected_by_others() {
     let mut cluster = TestCluster::new(3);
-    let service = ServiceId::from_name(ClusterId::from_u128(1), "web");
     let now = cluster.now();
-    cluster.stores.get_mut(&node(1)).unwrap().write(
-        vec![(Key::Service(service), None)],
-        Term::ZERO,
-        now,
-    );
+    cluster
+        .stores
+        .get_mut(&node(1))
+        .unwrap()
+        .write(vec![(FIRST_KEY, None)], Term::ZERO, now);
     cluster.process_outputs(node(1));
     cluster.deliver_all();
     let members = [node(1), node(2), node(3)];
@@ -134,7 +132,7 @@ fn tombstone_collected_by_one_node_can_be_collected_by_others() {
 #[test]
 fn collected_tombstones_do_not_block_later_records_of_their_log() {
     let mut cluster = TestCluster::new(2);
-    let removed = |n: u128| (Key::NodeSpec(NodeId::from_u128(1_000 + n)), None);
+    let removed = |n: u64| (audit_key(1_000 + n), None);
     let now = cluster.now();
     cluster.stores.get_mut(&node(1)).unwrap().write(
         (0..5_000).map(removed).collect(),
@@ -177,7 +175,7 @@ fn delayed_push_after_collection_does_not_restore_record() {
 
     let now = cluster.now();
     let writer = cluster.stores.get_mut(&node(1)).unwrap();
-    writer.write(vec![(Key::Cluster, None)], Term::ZERO, now);
+    writer.write(vec![(SECOND_KEY, None)], Term::ZERO, now);
     cluster.process_outputs(node(1));
     cluster.deliver_all();
 
@@ -187,14 +185,14 @@ fn delayed_push_after_collection_does_not_restore_record() {
 
     cluster.in_flight.push(delayed_push);
     cluster.deliver_all();
-    assert_eq!(cluster.stores[&node(2)].record(&Key::Cluster), None);
+    assert_eq!(cluster.stores[&node(2)].record(&SECOND_KEY), None);
 }
 
 #[test]
 fn buffered_page_does_not_restore_record_whose_tombstone_was_collected() {
     let mut store = Store::load(node(2), 1, Arc::new, []).unwrap();
     let now = time_at(0);
-    let record = node_spec_record(1, 1, now);
+    let record = audit_record(1, 1, now);
     let (log, _) = record.position();
     let page = |base, records, has_more| Delta {
         nonce: 0,
@@ -208,7 +206,7 @@ fn buffered_page_does_not_restore_record_whose_tombstone_was_collected() {
 
     let tombstone = Record {
         value: None,
-        ..node_spec_record(1, 2, now)
+        ..audit_record(1, 2, now)
     };
     store.handle_push(node(1), vec![record.clone(), tombstone], now);
     let later = time_at(limits::TOMBSTONE_RETENTION.as_millis() as u64 + 1_000);
