@@ -77,8 +77,6 @@ pub struct ReconcileInput<'a> {
     /// Returns whether a previous leader wrote the task's record. If such a task has no node, that
     /// leader may have assigned one in a write that this node has not received.
     pub is_inherited: Box<dyn Fn(TaskId) -> bool + 'a>,
-    /// Returns whether this leader has seen the current version of a volume's binding committed.
-    pub is_binding_committed: Box<dyn Fn(&str) -> bool + 'a>,
     /// Returns why a new task with this spec cannot get its addresses, if that is known.
     pub address_shortage: AddressShortage<'a>,
     /// Returns the result of the traffic analysis for a service's active canary release.

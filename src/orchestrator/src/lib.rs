@@ -112,7 +112,7 @@ use reservations::Reservations;
 use slot_index::{Mark, SlotIndex};
 use soft_state::SoftState;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,8 +132,6 @@ pub struct Plan {
     pub changes: Vec<Change>,
     /// The time at which to reconcile again, even if nothing has changed.
     pub wake_at: Option<MonoTime>,
-    /// The volumes whose bindings must be committed before a task can start.
-    pub awaited_volumes: BTreeSet<String>,
     /// The number of tasks in the slots that were reconciled.
     pub visited_tasks: usize,
     /// True if all services became due, after a change of the cluster or periodically.
@@ -151,7 +149,7 @@ pub enum Change {
     PutRollout(Rollout),
     /// Deletes a service's rollout record.
     RemoveRollout(ServiceId),
-    /// Creates or updates a volume's binding.
+    /// Creates or updates a volume's binding. The caller stores it only once it is committed.
     PutVolume(VolumeBinding),
     /// Starts a rebalancing, or updates its remaining moves.
     PutRebalance(Rebalance),

@@ -89,7 +89,7 @@ impl Orchestrator {
         self.changes.scopes.add(service, Scope::of([]));
     }
 
-    /// Reports that a volume's binding has changed or was committed.
+    /// Reports that a volume's binding has changed.
     pub fn volume_changed(&mut self, name: &str) {
         self.changes.volumes.insert(name.to_owned());
     }
@@ -202,9 +202,7 @@ impl Orchestrator {
             }
         }
 
-        // Add the changed bindings of volumes to the plan, and list those that must be committed
-        // before a task can start.
-        plan.awaited_volumes = context.volumes.finish(&mut plan.changes);
+        context.volumes.finish(&mut plan.changes);
         changed_services
     }
 

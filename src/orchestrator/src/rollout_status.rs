@@ -357,9 +357,8 @@ impl ServiceReconciler<'_> {
 
     /// Pauses the update if its rollback target is still missing after a grace period.
     ///
-    /// The record may only be delayed, but it can also be lost permanently. This happens when a
-    /// node with stale state removes the service, and a concurrent update of a service with the
-    /// same name wins. An operator must then intervene.
+    /// A rollout's record is not in the command log, so it can name a revision that a forced
+    /// recovery has discarded. An operator must then intervene.
     pub(super) fn pause_if_rollback_target_missing(&mut self, soft_state: &mut SoftState) {
         // The stable spec is that of `from`, which the other slots run during a canary release.
         let lacks_needed_spec =

@@ -15,6 +15,7 @@ use peer_model::task::{PastAttempt, TaskStatus};
 use peer_model::time::WallTime;
 use peer_scheduler::testing::{cluster, id};
 use serde_json::json;
+use std::collections::BTreeSet;
 
 mod at_most_once;
 mod canary;
@@ -92,8 +93,9 @@ struct InputSnapshot {
 /// The records about volumes and rebalancing.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct PlacementRecords {
-    /// Each binding, and whether it is committed. A binding is committed one tick after its write.
-    volumes: BTreeMap<String, (VolumeBinding, bool)>,
+    volumes: BTreeMap<String, VolumeBinding>,
+    /// The planned bindings. They are committed and stored at the end of the tick.
+    uncommitted: BTreeMap<String, VolumeBinding>,
     moves: Moves,
     policy: RebalancePolicy,
 }
@@ -308,7 +310,6 @@ impl Harness {
             nodes: &self.nodes,
             history_limit: peer_model::limits::DEFAULT_TASK_HISTORY,
             is_inherited: Box::new(|_| false),
-            is_binding_committed: Box::new(|name| self.placement.volumes[name].1),
             address_shortage: Box::new(|_| None),
             assess_canary: Box::new(|_, _| self.assessment.clone()),
             rebalance_policy: self.placement.policy,
@@ -319,9 +320,17 @@ impl Harness {
     /// Returns a plan, and the last task id that it used.
     fn plan_with(&self, orchestrator: &mut Orchestrator) -> (Plan, u128) {
         let mut last_task_id = self.last_task_id;
-        let plan = orchestrator.reconcile(&self.input(), self.now(), &mut || {
+        let mut plan = orchestrator.reconcile(&self.input(), self.now(), &mut || {
             last_task_id += 1;
             TaskId::from_u128(last_task_id)
+        });
+
+        // A plan may repeat a binding that is not committed yet.
+        plan.changes.retain(|change| match change {
+            Change::PutVolume(binding) => {
+                self.placement.uncommitted.get(&binding.name) != Some(binding)
+            }
+            _ => true,
         });
         (plan, last_task_id)
     }
@@ -403,6 +412,8 @@ impl Harness {
             .changes
             .iter()
             .any(|c| matches!(c, Change::PutRebalance(r) if is_new(&r.moves)));
+        let needs_second_plan = starts_moves || self.places_task_on_volume(&plan);
+
         for change in plan.changes {
             match change {
                 Change::PutTask(task) => drop(self.tasks.insert(task.id, task)),
@@ -412,18 +423,37 @@ impl Harness {
                 }
                 Change::PutRollout(rollout) => self.rollout = Some(rollout),
                 Change::RemoveRollout(_) => self.rollout = None,
-                Change::PutVolume(binding) => drop(
+                Change::PutVolume(binding) => {
                     self.placement
-                        .volumes
-                        .insert(binding.name.clone(), (binding, false)),
-                ),
+                        .uncommitted
+                        .insert(binding.name.clone(), binding);
+                }
                 Change::PutRebalance(rebalance) => self.placement.moves = rebalance.moves,
             }
         }
-        if starts_moves {
+        if needs_second_plan {
             return self.reconcile_and_apply();
         }
         assert_eq!(self.plan().changes, [], "reconciliation must be idempotent");
+    }
+
+    /// Returns true if `plan` places a prepared task while a volume is bound. If that was the
+    /// plan's last step, the next plan starts the task.
+    fn places_task_on_volume(&self, plan: &Plan) -> bool {
+        if self.placement.volumes.is_empty() {
+            return false;
+        }
+
+        plan.changes.iter().any(|change| {
+            let Change::PutTask(task) = change else {
+                return false;
+            };
+            let had_node = self
+                .tasks
+                .get(&task.id)
+                .is_some_and(|old| old.node.is_some());
+            task.desired == DesiredState::Ready && task.node.is_some() && !had_node
+        })
     }
 
     /// Advances every task on a live node by one phase.
@@ -510,8 +540,7 @@ impl Harness {
             self.step_workers();
             self.placement
                 .volumes
-                .values_mut()
-                .for_each(|(_, is_committed)| *is_committed = true);
+                .append(&mut self.placement.uncommitted);
             self.mono = self.mono + TICK;
         }
         self.reconcile_and_apply();
@@ -619,11 +648,11 @@ impl Records for Harness {
     }
 
     fn volumes(&self) -> Box<dyn Iterator<Item = &VolumeBinding> + '_> {
-        Box::new(self.placement.volumes.values().map(|(binding, _)| binding))
+        Box::new(self.placement.volumes.values())
     }
 
     fn volume(&self, name: &str) -> Option<&VolumeBinding> {
-        self.placement.volumes.get(name).map(|(binding, _)| binding)
+        self.placement.volumes.get(name)
     }
 
     fn is_template(&self, _: &FileRef) -> bool {

@@ -4,8 +4,8 @@
 //! those volumes to the selected node, and later tasks are placed only there.
 //! An operation such as a move puts a *hold* on a binding, which keeps the volume's tasks stopped.
 //!
-//! A *binding* is the record that names a volume's node. It is *committed* once a majority of the
-//! voters has it. To *release* a volume is to delete its binding. The
+//! A *binding* is the record that names a volume's node. A stored binding is always *committed*: a
+//! majority of the voters has it. To *release* a volume is to delete its binding. The
 //! [crate's documentation](crate#terms) defines *slot*, *live*, *prepared* and *lost*.
 //!
 //! # Invariants
@@ -30,18 +30,12 @@ use peer_model::trust::Role;
 use peer_model::volume::{VOLUME_STOP_REASON, VolumeBinding, VolumeHold, waiting_reason};
 use peer_scheduler::{NodeInfo, UnsuitableNode};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-/// How often the leader repeats its request for the commitment of a binding.
-const COMMIT_RETRY_INTERVAL: Duration = Duration::from_millis(400);
+use std::collections::BTreeMap;
 
 /// The decisions about volumes during one plan.
 pub(super) struct VolumeTable {
     /// The new versions of bindings.
     changed: BTreeMap<String, VolumeBinding>,
-    /// The volumes whose commitment a task is waiting for.
-    awaited: BTreeSet<String>,
 }
 
 impl VolumeTable {
@@ -52,7 +46,6 @@ impl VolumeTable {
     ) -> Self {
         let mut table = Self {
             changed: BTreeMap::new(),
-            awaited: BTreeSet::new(),
         };
 
         for binding in bindings {
@@ -75,10 +68,9 @@ impl VolumeTable {
         self.changed.insert(name.to_owned(), binding);
     }
 
-    /// Appends the changed bindings to `changes`, and returns the names of the awaited volumes.
-    pub fn finish(self, changes: &mut Vec<Change>) -> BTreeSet<String> {
+    /// Appends the changed bindings to `changes`.
+    pub fn finish(self, changes: &mut Vec<Change>) {
         changes.extend(self.changed.into_values().map(Change::PutVolume));
-        self.awaited
     }
 }
 
@@ -117,12 +109,13 @@ fn is_working(node: &NodeInfo) -> bool {
 }
 
 impl ServiceReconciler<'_> {
-    /// Returns a volume's binding, including the changes of this plan.
+    /// Returns a volume's stored binding, or else the one that this plan has created.
+    ///
+    /// A hold that this plan ends lasts until that change is committed. A task that was placed
+    /// earlier would be stopped by the next plan, which still reads the hold.
     fn binding(&self, name: &str) -> Option<&VolumeBinding> {
-        self.volumes
-            .changed
-            .get(name)
-            .or_else(|| self.input.records.volume(name))
+        let stored = self.input.records.volume(name);
+        stored.or_else(|| self.volumes.changed.get(name))
     }
 
     /// Records which volumes the loaded slots depend on.
@@ -414,8 +407,8 @@ impl ServiceReconciler<'_> {
         self.nodes.get(&node).is_some_and(is_working) && !self.is_drained(node)
     }
 
-    /// Returns whether a prepared task may start on its volumes. If it must wait for a binding or
-    /// for another task, arranges another visit of its slot.
+    /// Returns whether a prepared task may start on its volumes. If it must wait for another task,
+    /// arranges another visit of its slot.
     pub(super) fn can_use_volumes(&mut self, task: &Task, soft_state: &SoftState) -> bool {
         if !self.needs_volumes(task) {
             return true;
@@ -425,16 +418,9 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
+        // The slot becomes due again when the binding is stored.
         let claims = self.claims(task);
-        let mut awaits_commitment = false;
-        for claim in &claims {
-            if !self.is_claim_settled(claim) {
-                self.volumes.awaited.insert(claim.name.clone());
-                awaits_commitment = true;
-            }
-        }
-        if awaits_commitment {
-            self.wake_at(task.slot, self.now.mono + COMMIT_RETRY_INTERVAL);
+        if !claims.iter().all(|claim| self.is_claim_settled(claim)) {
             return false;
         }
 
@@ -458,8 +444,7 @@ impl ServiceReconciler<'_> {
             return !claim.is_writable;
         }
 
-        let is_changed_by_plan = self.volumes.changed.contains_key(&claim.name);
-        !is_changed_by_plan && (self.input.is_binding_committed)(&claim.name)
+        !self.volumes.changed.contains_key(&claim.name)
     }
 
     /// Returns whether a task of the service that is still stopping on `node` has one of `claims`.

@@ -357,7 +357,6 @@ impl Planner {
         let store = &cluster.store;
         ReconcileInput {
             is_inherited: Box::new(move |task| self.is_from_earlier_term(task, store)),
-            is_binding_committed: Box::new(|_| true),
             address_shortage: Box::new(move |spec| self.address_shortage(spec, cluster)),
             assess_canary: Box::new(move |service, canary| {
                 self.assessments

@@ -56,7 +56,6 @@ pub fn reconcile_input<'a>(
         nodes,
         history_limit: cluster.store.task_history(),
         is_inherited: Box::new(|_| false),
-        is_binding_committed: Box::new(|_| false),
         address_shortage: Box::new(|_| None),
         assess_canary: Box::new(|_, _| Assessment::default()),
         rebalance_policy: cluster.store.rebalance_policy(),

@@ -117,7 +117,7 @@ fn task_resumes_after_a_copy_of_its_volume() {
         boot_id: harness.nodes[&node].description.boot_id,
         purpose: HoldPurpose::Move,
     };
-    harness.placement.volumes.get_mut("data").unwrap().0.hold = Some(hold);
+    harness.placement.volumes.get_mut("data").unwrap().hold = Some(hold);
     // The harness forbids stopping a serving task without a successor, which a hold must do.
     harness
         .status

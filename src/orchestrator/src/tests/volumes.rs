@@ -10,7 +10,7 @@ fn database() -> (Harness, NodeId) {
     let mut harness = Harness::with_spec(3, spec_with(1, with_volume("data", "1"), json!({})));
     harness.run_ticks(20);
     let node = harness.serving()[0].node.unwrap();
-    assert_eq!(harness.placement.volumes["data"].0.node, node);
+    assert_eq!(harness.placement.volumes["data"].node, node);
     (harness, node)
 }
 
@@ -39,21 +39,21 @@ fn reserving() -> serde_json::Value {
 #[test]
 fn task_starts_only_after_binding_is_committed() {
     let mut harness = Harness::with_spec(3, spec_with(1, with_volume("data", "1"), json!({})));
+    let desired =
+        |harness: &Harness| Vec::from_iter(harness.tasks.values().map(|task| task.desired));
+
+    // The task is prepared, but the binding's entry is not committed.
+    for _ in 0..20 {
+        harness.reconcile_and_apply();
+        harness.step_workers();
+        harness.mono = harness.mono + TICK;
+    }
+    assert_eq!(desired(&harness), [DesiredState::Ready]);
+
+    // The stored binding makes the slot due, without any timer.
+    harness.placement.volumes = std::mem::take(&mut harness.placement.uncommitted);
     harness.reconcile_and_apply();
-    assert_eq!(
-        harness
-            .tasks
-            .values()
-            .map(|task| task.desired)
-            .collect::<Vec<_>>(),
-        [DesiredState::Ready]
-    );
-    // The leader keeps requesting the commitment.
-    harness.mono = harness.plan().wake_at.unwrap();
-    assert_eq!(
-        harness.plan().awaited_volumes,
-        BTreeSet::from(["data".to_owned()])
-    );
+    assert_eq!(desired(&harness), [DesiredState::Running]);
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn task_on_lost_node_waits_until_volume_is_released() {
     harness.run_until("a task elsewhere", |h| h.serving().len() == 1);
     assert_eq!(
         harness.serving()[0].node,
-        Some(harness.placement.volumes["data"].0.node)
+        Some(harness.placement.volumes["data"].node)
     );
 }
 
@@ -113,7 +113,7 @@ fn task_resumes_on_drained_node_when_coordinator_of_hold_restarts() {
         boot_id: harness.nodes[&id(1)].description.boot_id,
         purpose: HoldPurpose::Move,
     };
-    harness.placement.volumes.get_mut("data").unwrap().0.hold = Some(hold);
+    harness.placement.volumes.get_mut("data").unwrap().hold = Some(hold);
     // The harness forbids stopping a serving task without a successor, which a hold must do.
     harness
         .status
@@ -144,7 +144,7 @@ fn pinned_task_resumes_after_failed_move_and_is_updated_by_repeated_move() {
             boot_id,
             purpose: HoldPurpose::Move,
         };
-        harness.placement.volumes.get_mut("data").unwrap().0.hold = Some(hold);
+        harness.placement.volumes.get_mut("data").unwrap().hold = Some(hold);
         // The harness forbids stopping a serving task without a successor, which a hold must do.
         let running = harness
             .status
@@ -153,8 +153,9 @@ fn pinned_task_resumes_after_failed_move_and_is_updated_by_repeated_move() {
         running.for_each(|status| status.phase = TaskPhase::Starting);
         harness.run_ticks(50);
         assert!(harness.serving().is_empty());
-        let (binding, is_committed) = harness.placement.volumes.get_mut("data").unwrap();
-        (binding.node, binding.hold, *is_committed) = (destination, None, false);
+        let binding = harness.placement.volumes.get_mut("data").unwrap();
+        binding.node = destination;
+        binding.hold = None;
         harness.run_ticks(100);
         let serving: Vec<_> = harness
             .serving()
@@ -174,7 +175,7 @@ fn slots_with_own_volumes_are_spread_and_scaled_down_from_highest() {
         (harness.distribution(), harness.placement.volumes.len()),
         (vec![1, 1, 1], 3)
     );
-    let first = harness.placement.volumes["data-1"].0.node;
+    let first = harness.placement.volumes["data-1"].node;
     harness.node(first).liveness = Liveness::Down;
     harness.deploy_spec(spec(2));
     harness.run_ticks(20);
@@ -227,10 +228,7 @@ fn job_runs_on_node_of_its_volume() {
             hold: None,
             is_automatic: true,
         };
-        harness
-            .placement
-            .volumes
-            .insert("data".into(), (binding, false));
+        harness.placement.volumes.insert("data".into(), binding);
         harness.run_ticks(20);
         assert_eq!(harness.serving()[0].node, Some(node));
     }
