@@ -132,7 +132,7 @@ fn abridge(reply: Reply) -> Reply {
             while size > MAX_PLAIN_REPLY_BYTES
                 && let Some(warning) = receipt.warnings.pop()
             {
-                size -= warning.message.len();
+                size -= codec::nested_len(&warning);
             }
             Ok(receipt)
         }
