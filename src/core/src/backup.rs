@@ -130,7 +130,7 @@ fn capture_service(
         }
     }
 
-    // A large revision can arrive after its service.
+    // A rollout's record is not in the command log, so it can name a revision that this node lacks.
     if !revisions.iter().any(|revision| revision.id == current) {
         return Err(RequestError::RevisionNotReplicated {
             service: service.name.clone(),

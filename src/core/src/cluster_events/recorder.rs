@@ -328,7 +328,7 @@ impl EventRecorder {
             };
         };
 
-        // If the revision has not arrived yet, its arrival triggers this function again.
+        // If the revision is not parsed yet, its own change triggers this function again.
         let Some(spec) = cluster.specs.get(service.current) else {
             return Vec::new();
         };

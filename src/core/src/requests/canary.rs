@@ -270,10 +270,7 @@ impl<'a> Release<'a> {
     }
 }
 
-/// Returns the write of a command. An unchanged command is written again, because the stored one
-/// may still be pending, and the reply must report whether it is committed.
-///
-/// A write is pending until the leader has confirmed it and a majority of the voters has stored it.
+/// Returns the write of a command, which may equal the stored one.
 fn write_command(service: &Service, command: CanaryCommand) -> ValidatedWrite {
     let key = Key::CanaryCommand(service.id);
     ValidatedWrite::put(service.public_id(), key, Value::CanaryCommand(command))

@@ -3,8 +3,8 @@
 //! An *ingress* port is open on every node, so it belongs to one service. A port in *host* mode is
 //! open only on the nodes of its tasks, so several services may share it.
 //!
-//! The checks use only this node's records. Two nodes can therefore assign one port concurrently;
-//! `routing` detects and reports that.
+//! An automatic rollback passes no check, so it can restore a port that another service has taken
+//! meanwhile. `routing` detects and reports that.
 //!
 //! A *dynamic* port is an ingress port that the spec publishes as 0, and that gets a free number
 //! here. An automatic rollback changes a service's ports without rewriting its record (see
@@ -98,8 +98,8 @@ pub fn assign_ports(
     }
     check_agent_ports(requested, members)?;
 
-    // The ports that the service already has are not checked. If another node assigned the same
-    // port concurrently, the service must remain updatable.
+    // The ports that the service already has are not checked. If a rollback has given the same
+    // port to another service, this one must remain updatable.
     let users = PortUsers::new(store, specs);
     let already_published: BTreeSet<_> = previous
         .iter()

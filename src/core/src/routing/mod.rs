@@ -499,8 +499,8 @@ impl Routes {
         })
     }
 
-    /// Logs new port conflicts. They occur when two nodes concurrently assign one port to different
-    /// services, and make the later service unreachable on that port.
+    /// Logs new port conflicts. They occur when an automatic rollback restores a port that another
+    /// service has taken meanwhile, and make the later service unreachable on that port.
     fn log_port_conflicts(&mut self, store: &Store, outbox: &mut Outbox) {
         let conflicts = self.router.conflicts();
         for (&(port, later), &first) in conflicts {
@@ -620,8 +620,8 @@ fn port_conflict_message(
     let later = name(later);
 
     format!(
-        "port {port}/{protocol} routes to service {first}, which published it concurrently on \
-         another node: {later} is unreachable on that port; give it another port, or remove {first}"
+        "port {port}/{protocol} routes to service {first}, which publishes it too: {later} is \
+         unreachable on that port; give it another port, or remove {first}"
     )
 }
 
