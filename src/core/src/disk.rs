@@ -1,7 +1,7 @@
 //! Disk keys of the values that are persisted outside the store.
 //!
-//! The store owns all keys that start with `r` or `n`, and the command log those that start
-//! with `L`, so no key here may start with one of these letters.
+//! The store owns all keys that start with `r` or `n`, the command log those that start with `L`,
+//! and the queue those that start with `q`. No key here may start with one of these letters.
 //!
 //! The *store* holds the replicated records. The values here belong to this node alone. A
 //! *generation* is one run of the agent, and a *run permit* is the leader's time-limited permission
@@ -31,11 +31,13 @@ pub fn put(key: &[u8], value: &impl Serialize) -> (Vec<u8>, Option<Vec<u8>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::DiscardedChanges;
     use peer_lease::DurableState;
+    use peer_model::command_log::{LeaderTerm, LogPosition};
+    use peer_model::disk::DiskSpace;
     use peer_model::ids::{NodeId, TaskId};
-    use peer_model::lineage::Lineage;
     use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
-    use peer_model::voter_set::{VoterSet, VoterSetId};
+    use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
     use peer_model::wire::message::{MemberEntry, MemberState};
     use peer_store::{Store, disk_log_key, disk_record_key};
     use std::collections::BTreeMap;
@@ -53,7 +55,10 @@ mod tests {
             promised: term(301),
             voter_set: VoterSet {
                 id: VoterSetId {
-                    epoch: 2,
+                    epoch: Epoch {
+                        number: 2,
+                        node: NODE,
+                    },
                     term: term(302),
                     version: 3,
                 },
@@ -61,6 +66,13 @@ mod tests {
             },
             round_used: 303,
             promise_floor: term(304),
+            log_floor: LogPosition {
+                term: LeaderTerm {
+                    epoch: Epoch::FIRST,
+                    ballot: term(305),
+                },
+                index: 306,
+            },
             restored: true,
         };
         let member = MemberEntry {
@@ -70,7 +82,14 @@ mod tests {
             incarnation: 500,
             state: MemberState::Suspect,
         };
-        let keys = [GENERATION, LEASE, MEMBERS, MEMBERSHIP_ENDED, PERMITS];
+        let keys = [
+            DISCARDED,
+            GENERATION,
+            LEASE,
+            MEMBERS,
+            MEMBERSHIP_ENDED,
+            PERMITS,
+        ];
         let key_count = include_str!("disk.rs")
             .lines()
             .filter(|line| line.starts_with("pub const "))
@@ -81,9 +100,16 @@ mod tests {
             "every disk key needs a sample in this test"
         );
         // The name of each line is the disk key.
-        let [generation, lease_key, members, membership_ended, permits] =
-            keys.map(|key| str::from_utf8(key).unwrap());
+        let [
+            discarded,
+            generation,
+            lease_key,
+            members,
+            membership_ended,
+            permits,
+        ] = keys.map(|key| str::from_utf8(key).unwrap());
         peer_golden::check("disk.txt", |golden| {
+            golden.value(discarded, &DiscardedChanges::default());
             golden.value(generation, &5_000_000_000u64);
             golden.value(lease_key, &lease);
             golden.value(members, &vec![member]);
@@ -103,8 +129,11 @@ mod tests {
         };
         let number = 600u32;
         let record = Record {
-            key: Key::NodeName(NODE),
-            value: Some(Value::NodeName("alias".into())),
+            key: Key::DiskPressure(NODE),
+            value: Some(Value::DiskPressure(DiskSpace {
+                available_bytes: 700,
+                total_bytes: 800,
+            })),
             extension: None,
             stamp: Stamp {
                 term: term(301),
@@ -112,7 +141,6 @@ mod tests {
                 author: NODE,
             },
             seq: log.seq(number),
-            lineage: Lineage::default(),
         };
         let record_key = disk_record_key(&record.key);
         let log_key = disk_log_key(log);

@@ -21,7 +21,7 @@ const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const MAX_CHANGES: usize = 256;
 
 /// The audit entries of the latest discarded changes.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DiscardedChanges {
     noticed_at: WallTime,
     entries: Vec<AuditEntry>,
