@@ -36,23 +36,12 @@ fn admit_request(node: &SingleNode, secret: TokenSecret, number: u8) -> Request 
         source: [10, 0, 0, number].into(),
         protocol: VersionRange::CURRENT,
         availability: Availability::Active,
+        labels: BTreeMap::from([("zone".to_owned(), "a".to_owned())]),
     }))
 }
 
-/// Sends the same requests as an agent.
+/// Admits a node, and returns its role.
 fn join(node: &mut SingleNode, secret: TokenSecret, number: u8) -> Result<Role, RequestError> {
-    let token = secret.public_key(node.core.cluster.id);
-    if node
-        .core
-        .query()
-        .check_token(&token, id(number))?
-        .is_limited
-    {
-        node.request(Request::UseToken {
-            token,
-            node: id(number),
-        })?;
-    }
     node.request(admit_request(node, secret, number))?;
     Ok(node.core.query().roster()[&id(number)].role)
 }
@@ -69,10 +58,6 @@ fn run_for(node: &mut SingleNode, duration: Duration) {
 fn limited_token_counts_each_node_once() {
     let mut node = SingleNode::new_leader();
     let secret = issue(&mut node, 1, Role::Worker, Some(2));
-    assert_eq!(
-        node.request(admit_request(&node, secret, 2)),
-        Err(RequestError::OutOfSequence)
-    );
     for number in [2, 2, 3, 3] {
         assert_eq!(join(&mut node, secret, number), Ok(Role::Worker));
     }
@@ -137,4 +122,16 @@ fn node_that_never_starts_is_removed_and_standing_tokens_change() {
         join(&mut node, standing, 3),
         Err(AdmissionError::UnknownToken.into())
     );
+}
+
+#[test]
+fn labels_of_joining_worker_are_ignored() {
+    let mut node = SingleNode::new_leader();
+    for (number, role, label_count) in [(2, Role::Full, 1), (3, Role::Worker, 0)] {
+        let secret = issue(&mut node, number, role, None);
+        join(&mut node, secret, number).unwrap();
+
+        let spec = node.core.cluster.store.node_spec(id(number));
+        assert_eq!(spec.labels.len(), label_count, "{role:?}");
+    }
 }

@@ -1,4 +1,4 @@
-//! Tests of the audit log's writes and bounds. `writes` tests the outcome of a conflict.
+//! Tests of the audit log's writes and bounds.
 
 use super::*;
 use peer_model::audit::Actor;
@@ -8,10 +8,14 @@ fn audited(node: &mut SingleNode, request: Request) {
         client: "ann\x1b[2J".into(),
         source: "socket".into(),
     });
+    let id = node.next_request_id();
     node.handle(Event::Request {
-        id: RequestId(1),
+        id,
         request,
-        actor,
+        options: RequestOptions {
+            actor,
+            ..RequestOptions::default()
+        },
     });
 }
 
@@ -24,14 +28,20 @@ fn entry_is_in_same_disk_write_as_change_and_rejected_request_has_none() {
     let mut node = SingleNode::new_leader();
     node.auto_persist = false;
     for _ in 0..2 {
-        audited(
-            &mut node,
-            Request::CreateService {
-                spec_json: SPEC.into(),
-                auth: None,
-            },
-        );
+        audited(&mut node, create_service("web"));
     }
+
+    // The first write stores the entry, and the next one applies it.
+    node.complete_writes();
+    let written = node.unfinished_writes.clone();
+    node.auto_persist = true;
+    node.complete_writes();
+    assert!(
+        matches!(node.replies[..], [(_, Ok(_)), (_, Err(_))]),
+        "{:?}",
+        node.replies
+    );
+
     let [entry] = &node.core.query().audit_log(WallTime(0))[..] else {
         panic!("expected one entry")
     };
@@ -54,7 +64,7 @@ fn entry_is_in_same_disk_write_as_change_and_rejected_request_has_none() {
     let keys = [Key::Audit(entry.id), Key::Service(service)]
         .map(|key| codec::encode_with_prefix(b'r', &key));
     assert!(
-        node.unfinished_writes
+        written
             .iter()
             .any(|(_, written)| keys.iter().all(|key| written.contains(key)))
     );
@@ -74,25 +84,12 @@ fn entry_shows_wall_clock_when_hybrid_clock_is_ahead() {
 }
 
 #[test]
-fn own_removal_stays_last_write() {
+fn leave_of_last_node_is_audited() {
     let mut node = SingleNode::new_leader();
-    audited(
-        &mut node,
-        Request::CreateService {
-            spec_json: SPEC.into(),
-            auth: None,
-        },
-    );
     audited(&mut node, Request::Leave);
-    wait(&mut node, 6);
-    let store = &node.core.cluster.store;
-    let removal = store.record(&Key::NodeSpec(ME)).unwrap().seq;
-    assert_eq!(store.audit_entries().last().unwrap().action, "node.leave");
-    assert!(
-        store
-            .written_since(removal)
-            .all(|record| !matches!(record.key, Key::Audit(_)))
-    );
+
+    let entries = node.core.query().audit_log(WallTime(0));
+    assert_eq!(entries.last().unwrap().action, "node.leave");
 }
 
 #[test]
@@ -105,6 +102,7 @@ fn leader_deletes_oldest_entries_by_count_and_by_age() {
             auth: None,
         },
     );
+    wait(&mut node, 1);
     (0..limits::MAX_AUDIT_ENTRIES).for_each(|_| audited(&mut node, Request::RecordBackup));
     wait(&mut node, 15);
     let entries = node.core.query().audit_log(WallTime(0));

@@ -1,6 +1,5 @@
 //! Tests of the path from the data plane's counts to the verdict, the report and the events.
 
-use super::workers::Cluster;
 use super::*;
 use peer_api_types::CanaryStatus;
 use peer_model::canary::{CanaryReport, Verdict};

@@ -69,7 +69,6 @@ fn requests_share_one_confirmation_after_records_and_routes_are_applied() {
             stamp,
             seq: LOG.seq(number),
             extension: None,
-            lineage: Default::default(),
         }
     };
     assert_eq!(

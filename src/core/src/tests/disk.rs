@@ -7,10 +7,9 @@ fn write_is_acknowledged_only_when_durable() {
     let mut node = SingleNode::new_leader();
     node.auto_persist = false;
     node.create(1);
-    assert_eq!(
-        node.core.query().services().len(),
-        1,
-        "the service is visible locally at once"
+    assert!(
+        node.core.query().services().is_empty(),
+        "nothing is visible before the commit"
     );
     assert!(
         !node.unfinished_writes.is_empty() && node.replies.is_empty(),
@@ -32,28 +31,60 @@ fn write_is_acknowledged_only_when_durable() {
 }
 
 #[test]
-fn write_waits_for_slow_disk_until_timeout() {
+fn command_on_slow_disk_has_unknown_outcome_and_applies_later() {
     let mut node = SingleNode::new_leader();
     node.auto_persist = false;
     node.create(1);
-    node.advance(Duration::from_secs(9));
-    assert!(node.replies.is_empty(), "{:?}", node.replies);
-    node.complete_writes();
-    let [(RequestId(1), Ok(receipt))] = &node.replies[..] else {
+
+    node.advance(limits::COMMIT_TIMEOUT - Duration::from_millis(1));
+    assert_eq!(node.replies, []);
+    node.advance(Duration::from_millis(1));
+    let [(_, Err(RequestError::OutcomeUnknown { ticket }))] = node.replies[..] else {
         panic!("{:?}", node.replies)
     };
-    assert_eq!(receipt.warnings, []);
 
+    node.auto_persist = true;
+    node.complete_writes();
+    (0..100).for_each(|_| node.advance(Duration::from_millis(100)));
+    assert_eq!(node.core.query().services().len(), 1);
+    assert!(matches!(
+        node.core.query().command_reply(ticket.command),
+        Some(Ok(_))
+    ));
+}
+
+#[test]
+fn failing_disk_refuses_new_command_but_not_a_retry() {
+    let mut node = SingleNode::new_leader();
+    node.auto_persist = false;
+    node.create(1);
+    for (id, _) in std::mem::take(&mut node.unfinished_writes) {
+        let reason = "no space left".into();
+        node.handle(Event::PersistFailed { id, reason });
+    }
+
+    let refusal = node.request(create_service("other"));
+    assert!(
+        matches!(refusal, Err(RequestError::DiskFailing { .. })),
+        "{refusal:?}"
+    );
+
+    let ticket = Ticket {
+        command: CommandId::from_u128(1),
+        since: Some(1),
+    };
     node.handle(Event::Request {
         id: RequestId(2),
-        actor: None,
-        request: Request::RotateMetricsToken,
+        request: create_service("other"),
+        options: RequestOptions {
+            ticket: Some(ticket),
+            ..RequestOptions::default()
+        },
     });
-    node.advance(limits::DISK_TIMEOUT);
-    let Some((RequestId(2), Err(RequestError::NotSaved { reason }))) = node.replies.last() else {
-        panic!("{:?}", node.replies)
-    };
-    assert!(reason.contains("timed out"), "{reason}");
+    assert_eq!(
+        node.replies,
+        [(RequestId(2), Err(RequestError::OutcomeUnknown { ticket }))]
+    );
 }
 
 #[test]

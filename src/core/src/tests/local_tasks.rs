@@ -65,7 +65,6 @@ fn deleted_status_of_local_task_is_written_again() {
             stamp,
             seq,
             extension: None,
-            lineage: Default::default(),
         };
         let now = node.now();
         assert_eq!(

@@ -1,16 +1,22 @@
-//! Tests of a single core with a disk that the test controls. The simulator tests whole clusters.
+//! Tests of a single core with a disk that the test controls, and of small clusters with scripted
+//! faults. The simulator tests clusters under random faults.
 
 mod admission;
 mod audit;
 mod canary_analysis;
+mod cluster;
 mod cluster_key;
+mod commands;
 mod deregistration;
 mod disk;
 mod disk_pressure;
 mod housekeeping;
 mod images;
 mod local_tasks;
+mod membership;
 mod ports;
+mod queue;
+mod recovery;
 mod removal;
 mod restored_ports;
 mod sealing;
@@ -19,6 +25,7 @@ mod versions;
 mod workers;
 mod writes;
 
+use self::cluster::Cluster;
 use super::*;
 use crate::cluster::StoreExt;
 use crate::inspect::PersistedState;
@@ -27,7 +34,7 @@ use crate::io::{Notice, PersistId};
 use crate::shutdown::REMOVAL_TIMEOUT;
 use peer_model::engine::EngineInfo;
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
-use peer_model::ids::{ClusterId, ObjectId, ServiceId};
+use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId};
 use peer_model::injected_bugs::Bug;
 use peer_model::limits;
 use peer_model::network::{NetworkSettings, NetworkSupport, NodeNetwork};
@@ -40,7 +47,7 @@ use peer_model::service::Service;
 use peer_model::spec;
 use peer_model::task::TaskPhase;
 use peer_model::time::WallTime;
-use peer_model::voter_set::VoterSet;
+use peer_model::voter_set::{Epoch, VoterSet};
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
 use peer_model::wire::version::VersionRange;
@@ -64,6 +71,8 @@ struct SingleNode {
     ops: Vec<(OpId, EngineOp)>,
     stopped: bool,
     sent: usize,
+    /// The id of the latest request whose id the test did not choose.
+    last_request_id: u64,
     /// The result of the writes that became durable immediately.
     disk: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -85,11 +94,12 @@ impl SingleNode {
             ops: Vec::new(),
             stopped: false,
             sent: 0,
+            last_request_id: 1_000,
             disk: BTreeMap::new(),
         };
         node.drain();
         for _ in 0..200 {
-            if node.core.query().cluster().leader.is_some() {
+            if node.core.leader.is_ready() {
                 return node;
             }
             node.advance(Duration::from_millis(100));
@@ -147,10 +157,7 @@ impl SingleNode {
     }
 
     fn now(&self) -> Now {
-        Now {
-            mono: self.mono,
-            wall: WallTime(self.mono.0 / 1_000),
-        }
+        time_at(self.mono)
     }
 
     fn handle(&mut self, event: Event) {
@@ -162,12 +169,7 @@ impl SingleNode {
         while let Some(effect) = self.core.poll_effect() {
             match effect {
                 Effect::Persist { id, writes, .. } if self.auto_persist => {
-                    for (key, value) in writes {
-                        match value {
-                            Some(value) => self.disk.insert(key, value),
-                            None => self.disk.remove(&key),
-                        };
-                    }
+                    write_to_disk(&mut self.disk, writes);
                     self.core.handle(Event::Persisted(id), self.now());
                 }
                 Effect::Persist { id, writes, .. } => {
@@ -209,29 +211,37 @@ impl SingleNode {
     }
 
     fn create(&mut self, id: u64) {
-        let request = Request::CreateService {
-            spec_json: SPEC.into(),
-            auth: None,
-        };
-        self.handle(Event::Request {
-            id: RequestId(id),
-            actor: None,
-            request,
-        });
+        self.handle(request_event(id, create_service("web")));
     }
 
+    fn next_request_id(&mut self) -> RequestId {
+        self.last_request_id += 1;
+        RequestId(self.last_request_id)
+    }
+
+    #[track_caller]
     fn request(&mut self, request: Request) -> Reply {
-        self.handle(Event::Request {
-            id: RequestId(99),
-            actor: None,
-            request,
-        });
+        let request_id = self.next_request_id();
+        self.handle(request_event(request_id.0, request));
+
         let at = self
             .replies
             .iter()
-            .position(|(id, _)| *id == RequestId(99))
+            .position(|(id, _)| *id == request_id)
             .expect("the reply should be immediate");
         self.replies.remove(at).1
+    }
+
+    /// Commits changes of ordered records, which no request has validated.
+    fn commit(&mut self, changes: entries::Changes) {
+        let now = self.now();
+        let cluster = &mut self.core.cluster;
+        let term = cluster.lease.held_term(now.mono).unwrap();
+        let stamp = entries::next_stamp(term, cluster, now);
+        let changes = entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
+
+        cluster.log.append(changes, now.mono);
+        self.handle(Event::Wake);
     }
 
     /// Writes a rollout record as the leader would.
@@ -290,6 +300,7 @@ impl SingleNode {
         })
     }
 
+    /// Completes the writes that were issued so far.
     fn complete_writes(&mut self) {
         for (id, _) in std::mem::take(&mut self.unfinished_writes) {
             self.handle(Event::Persisted(id));
@@ -297,19 +308,62 @@ impl SingleNode {
     }
 }
 
+/// Returns the time of a node whose two clocks have the same origin.
+fn time_at(mono: MonoTime) -> Now {
+    Now {
+        mono,
+        wall: WallTime(mono.0 / 1_000),
+    }
+}
+
+fn write_to_disk(disk: &mut BTreeMap<Vec<u8>, Vec<u8>>, writes: outbox::Writes) {
+    for (key, value) in writes {
+        match value {
+            Some(value) => disk.insert(key, value),
+            None => disk.remove(&key),
+        };
+    }
+}
+
+fn request_event(id: u64, request: Request) -> Event {
+    Event::Request {
+        id: RequestId(id),
+        request,
+        options: RequestOptions::default(),
+    }
+}
+
+/// Returns the options of a request that gets an entry in the audit log.
+fn with_actor() -> RequestOptions {
+    RequestOptions {
+        actor: Some(peer_model::audit::Actor::agent()),
+        ..RequestOptions::default()
+    }
+}
+
+fn create_service(name: &str) -> Request {
+    Request::CreateService {
+        spec_json: SPEC.replace("web", name),
+        auth: None,
+    }
+}
+
+/// Makes the node learn a voter set from a later epoch, which ends its leadership.
 fn set_voters(node: &mut SingleNode, voters: &[NodeId], version: u32) {
-    let term = Term {
-        round: 9,
-        node: NodeId::from_u128(2),
-    };
+    let other = NodeId::from_u128(2);
     let id = peer_model::voter_set::VoterSetId {
-        epoch: 1,
-        term,
+        epoch: Epoch {
+            number: 1,
+            node: other,
+        },
+        term: Term {
+            round: 9,
+            node: other,
+        },
         version,
     };
     let voters = voters.iter().copied().collect();
-    node.core
-        .cluster
-        .lease
-        .learn_voter_set(peer_model::voter_set::VoterSet { id, voters }, node.mono);
+
+    let lease = &mut node.core.cluster.lease;
+    lease.learn_voter_set(VoterSet { id, voters }, node.mono);
 }

@@ -137,7 +137,7 @@ fn host_port_conflicts_with_ingress_port() {
     assert_eq!(chosen, 30_001);
 }
 
-/// Both writes were accepted because neither node had received the other's record.
+/// An automatic rollback can cause such a conflict.
 #[test]
 fn service_with_port_conflict_gets_warning_and_stays_updatable() {
     let mut node = SingleNode::new_leader();
@@ -166,14 +166,11 @@ fn service_with_port_conflict_gets_warning_and_stays_updatable() {
         ports: ports.clone(),
         ..node.core.cluster.store.service(later).unwrap().clone()
     };
-    let now = node.now();
-    node.core.cluster.store.write(
-        vec![(Key::Service(later), Some(Value::Service(conflicting)))],
-        Term::ZERO,
-        now,
-    );
-    node.advance(Duration::ZERO);
-    let warning = "port 9901/tcp routes to service a, which published it concurrently on another node: b is unreachable on that port; give it another port, or remove a";
+    node.commit(vec![(
+        Key::Service(later),
+        Some(Value::Service(conflicting)),
+    )]);
+    let warning = "port 9901/tcp routes to service a, which publishes it too: b is unreachable on that port; give it another port, or remove a";
     assert_eq!(node.warnings, [warning]);
     let conflicts_of = |name: &str| {
         node.core
@@ -427,15 +424,18 @@ fn split_follows_rollout_and_abort_command() {
             outbox,
             ..
         } = &mut node.core;
-        let term = cluster
-            .lease
-            .held_term(now.mono)
-            .filter(|_| key == Key::Rollout(service));
-        cluster.store.write(
-            vec![(key.clone(), Some(value))],
-            term.unwrap_or(Term::ZERO),
-            now,
-        );
+        let term = cluster.lease.held_term(now.mono).unwrap();
+        let changes = vec![(key.clone(), Some(value))];
+        if key.is_ordered() {
+            let stamp = entries::next_stamp(term, cluster, now);
+            let changes = entries::encode_changes(changes, stamp, 0);
+            cluster
+                .store
+                .apply_ordered(entries::decode_records(&changes));
+        } else {
+            cluster.store.write(changes, term, now);
+        }
+
         routes.record_changed(&key, &cluster.store);
         assert!(routes.publish(cluster, &local.executor, outbox));
         assert_eq!(

@@ -1,8 +1,9 @@
-//! Tests of the removal of nodes.
+//! Tests of a removal's effects on one node. `membership` tests how a cluster decides it.
 
 use super::*;
 use peer_model::node::NodeSpec;
 use peer_model::record::{Hlc, Record, Stamp};
+use peer_model::trust::Admission;
 
 const OTHER: NodeId = NodeId::from_u128(2);
 
@@ -23,7 +24,6 @@ fn spec_record(node: NodeId, removed: bool) -> Vec<u8> {
         stamp,
         seq: 9,
         extension: None,
-        lineage: Default::default(),
     })
 }
 
@@ -63,26 +63,6 @@ fn last_node_cannot_be_removed_but_can_leave() {
     assert!(!node.core.query().is_removed(ME));
     node.request(Request::Leave).unwrap();
     assert!(node.core.query().is_removed(ME));
-}
-
-#[test]
-fn self_removal_is_acknowledged_only_by_the_same_record() {
-    let mut node = SingleNode::new_leader();
-    set_voters(&mut node, &[OTHER], 0);
-    node.handle(Event::Request {
-        id: RequestId(7),
-        actor: None,
-        request: Request::Leave,
-    });
-    node.handle(removal_from(OTHER));
-    assert!(node.replies.is_empty(), "{:?}", node.replies);
-    let bytes = codec::encode(node.core.cluster.store.record(&Key::NodeSpec(ME)).unwrap());
-    node.handle(Event::RemovalRecord { from: OTHER, bytes });
-    assert!(
-        matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.pending().is_none()),
-        "{:?}",
-        node.replies
-    );
 }
 
 #[test]
@@ -152,116 +132,16 @@ fn removed_node_exits_when_engine_never_responds() {
 }
 
 #[test]
-fn voter_removal_fails_with_two_voters_and_succeeds_with_one() {
-    let mut node = SingleNode::new_leader();
-    let other = NodeId::from_u128(2);
-    set_voters(&mut node, &[ME, other], 0);
-    let error = crate::requests::check_voter_removal(other, &node.core.cluster)
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.contains("would leave only 1 of 2 voters alive"),
-        "{error}"
-    );
-    set_voters(&mut node, &[other], 1);
-    assert!(crate::requests::check_voter_removal(other, &node.core.cluster).is_ok());
-}
-
-/// Regression (swarm, seed 893897484359, S3): another node removed this node, and the resulting
-/// rejections were counted as acknowledgements of this node's write.
-#[test]
-fn rejection_as_removed_does_not_acknowledge_write() {
-    let mut node = SingleNode::new_leader();
-    let labels = Some(BTreeMap::from([("a".to_owned(), "b".to_owned())]));
-    node.request(Request::UpdateNode {
-        id: ME,
-        version: None,
-        availability: None,
-        labels,
-        name: None,
-        role: None,
-    })
-    .unwrap();
-    let others = [NodeId::from_u128(2), NodeId::from_u128(3)];
-    set_voters(&mut node, &[ME, others[0], others[1]], 0);
-    node.create(7);
-    for by in others {
-        node.handle(removal_from(by));
-    }
-    assert!(node.replies.is_empty(), "{:?}", node.replies);
-    for _ in 0..3 {
-        node.advance(Duration::from_secs(1));
-    }
-    let [(RequestId(7), Ok(receipt))] = &node.replies[..] else {
-        panic!("{:?}", node.replies)
-    };
-    assert!(
-        receipt
-            .pending()
-            .is_some_and(|w| w.message.starts_with("pending: stored on 1 of ")),
-        "{:?}",
-        receipt.warnings
-    );
-}
-
-/// Regression (rewind, seed 31052 at 600 s, L5): the node exited before its removal was replicated,
-/// so the cluster waited for it as a failed voter.
-#[test]
-fn self_removed_node_exits_only_after_ack_or_timeout() {
-    let mut node = SingleNode::new_leader();
-    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
-    node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
-    let other = NodeId::from_u128(2);
-    let state = peer_model::wire::message::MemberState::Alive;
-    let addr = "10.0.0.2:7373".parse().unwrap();
-    let entry = peer_model::wire::message::MemberEntry {
-        node: other,
-        addr,
-        generation: 1,
-        incarnation: 0,
-        state,
-    };
-    node.core
-        .cluster
-        .members
-        .detector
-        .handle_members(other, vec![entry], false, node.mono);
-    set_voters(&mut node, &[other], 0);
-    node.advance(Duration::ZERO);
-    node.handle(Event::Request {
-        id: RequestId(7),
-        actor: None,
-        request: Request::RemoveNode {
-            id: ME,
-            force: true,
-        },
-    });
-    node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
-    node.advance(Duration::from_millis(500));
-    assert!(
-        !node.stopped && node.replies.is_empty(),
-        "{:?}",
-        node.replies
-    );
-    for _ in 0..30 {
-        node.advance(Duration::from_millis(100));
-    }
-    assert!(
-        node.stopped && matches!(&node.replies[..], [(RequestId(7), Ok(_))]),
-        "{:?}",
-        node.replies
-    );
-}
-
-#[test]
 fn removed_node_stays_banned_after_its_records_are_collected() {
     let mut node = SingleNode::new_leader();
-    let now = node.now();
-    let spec = Value::NodeSpec(NodeSpec::new(OTHER));
-    node.core
-        .cluster
-        .store
-        .write(vec![(Key::NodeSpec(OTHER), Some(spec))], Term::ZERO, now);
+    let admission = Admission {
+        node: OTHER,
+        ..node.core.query().admission(ME).unwrap()
+    };
+    node.commit(vec![(
+        Key::Admission(OTHER),
+        Some(Value::Admission(admission)),
+    )]);
     node.request(Request::RemoveNode {
         id: OTHER,
         force: true,
@@ -280,7 +160,13 @@ fn removed_node_stays_banned_after_its_records_are_collected() {
     };
     let mut core = Core::boot(boot, node.now()).unwrap();
     let record = Record {
-        seq: 1,
+        key: Key::NodeDescription(OTHER),
+        value: None,
+        seq: LogId {
+            author: OTHER,
+            generation: 1,
+        }
+        .seq(1),
         ..codec::decode(&spec_record(OTHER, false), 1_000).unwrap()
     };
     let push = Message::Push {
@@ -295,7 +181,11 @@ fn removed_node_stays_banned_after_its_records_are_collected() {
     );
     assert!(
         core.query().is_removed(OTHER)
-            && core.cluster.store.record(&Key::NodeSpec(OTHER)).is_none()
+            && core
+                .cluster
+                .store
+                .record(&Key::NodeDescription(OTHER))
+                .is_none()
     );
 
     let bytes = core.query().removal_records().remove(&OTHER).unwrap();

@@ -1,8 +1,6 @@
 //! Tests of services, their revisions and the objects that they use.
 
 use super::*;
-use peer_model::record::Hlc;
-use peer_model::service::Revision;
 
 /// Regression: after `service rm` and `service create` with the same name, the old revisions were
 /// listed and were valid rollback targets.
@@ -39,70 +37,6 @@ fn recreated_service_has_no_history() {
     assert_eq!(node.core.query().revisions(service).len(), 1);
 }
 
-/// Regression: such an update won over a concurrent removal, and the service had no spec.
-#[test]
-fn update_without_change_writes_its_revision_again() {
-    let mut node = SingleNode::new_leader();
-    let create = Request::CreateService {
-        spec_json: SPEC.into(),
-        auth: None,
-    };
-    let id: ServiceId = node.request(create).unwrap().id.parse().unwrap();
-    let revision = node.core.cluster.store.service(id).unwrap().current;
-    let key = Key::Revision(id, revision);
-    let first_write = node.core.cluster.store.index(&key).unwrap();
-
-    node.request(Request::UpdateService {
-        id,
-        version: None,
-        spec_json: SPEC.into(),
-        auth: None,
-    })
-    .unwrap();
-
-    let store = &node.core.cluster.store;
-    assert_eq!(store.service(id).unwrap().current, revision);
-    assert!(store.index(&key).unwrap() > first_write);
-}
-
-/// Regression: the leader deleted such a revision, and the next leader committed its creation.
-#[test]
-fn revision_of_concurrent_creation_is_kept_for_an_hour() {
-    let mut node = SingleNode::new_leader();
-    let id: ServiceId = node
-        .publish("web", "9901/tcp/host")
-        .unwrap()
-        .id
-        .parse()
-        .unwrap();
-
-    // Another node has created the same service a millisecond earlier.
-    let now = node.now();
-    let store = &mut node.core.cluster.store;
-    let service = store.service(id).unwrap();
-    let rival = RevisionId {
-        hlc: Hlc::new(WallTime(service.created.0 - 1), 1),
-        author: NodeId::from_u128(2),
-    };
-    let revision = Revision {
-        id: rival,
-        ..store.revision(id, service.current).unwrap().clone()
-    };
-    store.propose(
-        vec![(Key::Revision(id, rival), Some(Value::Revision(revision)))],
-        now,
-    );
-
-    let mut is_kept_after = |minutes: u32| {
-        for _ in 0..minutes * 60 {
-            node.advance(Duration::from_secs(1));
-        }
-        node.core.cluster.store.revision(id, rival).is_some()
-    };
-    assert!(is_kept_after(59));
-    assert!(!is_kept_after(3));
-}
-
 #[test]
 fn removed_object_is_not_counted_as_record() {
     let mut node = SingleNode::new_leader();
@@ -122,7 +56,7 @@ fn removed_object_is_not_counted_as_record() {
     })
     .unwrap();
     let cluster = node.core.query().cluster();
-    assert_eq!((cluster.records, cluster.tombstones), (before, 1));
+    assert_eq!((cluster.records, cluster.tombstones), (before, 0));
 }
 
 #[test]
@@ -304,9 +238,8 @@ fn backup_without_current_revision_names_the_service() {
     let id: ServiceId = created.id.parse().unwrap();
     let now = node.now();
 
-    let store = &mut node.core.cluster.store;
-    let current = store.service(id).unwrap().current;
-    store.write(vec![(Key::Revision(id, current), None)], Term::ZERO, now);
+    let current = node.core.cluster.store.service(id).unwrap().current;
+    node.commit(vec![(Key::Revision(id, current), None)]);
 
     let Err(error) = crate::backup::capture(&node.core.cluster, now.wall) else {
         panic!("a backup must not lack a service's current revision");
@@ -334,6 +267,9 @@ fn revision_keeps_its_number_when_older_ones_are_deleted() {
         })
         .unwrap();
     }
+
+    // The leader deletes old revisions after a short delay.
+    node.advance(Duration::from_millis(100));
     let revisions = node.core.query().revisions(service);
     assert!(
         revisions.len() <= limits::MAX_REVISIONS + 1,
@@ -466,23 +402,13 @@ fn object_rotation_updates_all_services_atomically() {
     ));
     assert_eq!(node.core.query().objects(ObjectKind::Config).len(), 1);
 
-    node.auto_persist = false;
-    node.handle(Event::Request {
-        id: RequestId(5),
-        actor: None,
-        request: rotate("motd.v2", &[old]),
-    });
-    let write_sizes: Vec<usize> = node
-        .unfinished_writes
-        .iter()
-        .map(|(_, keys)| keys.len())
-        .collect();
-    assert!(
-        matches!(write_sizes[..], [proposed, confirmed] if proposed >= 5 && confirmed >= 3),
-        "one write proposes the object, two services and their revisions, and one confirms them: {write_sizes:?}"
+    let applied = node.core.query().log_status().applied_index;
+    node.request(rotate("motd.v2", &[old])).unwrap();
+    assert_eq!(
+        node.core.query().log_status().applied_index,
+        applied + 1,
+        "the object, two services and their revisions are one entry"
     );
-    node.auto_persist = true;
-    node.complete_writes();
     let files = |name: &str| {
         let services = node.core.query().services();
         let view = services
@@ -601,11 +527,7 @@ fn scaling_service_with_bound_volume_to_two_replicas_warns() {
         hold: None,
         is_automatic: true,
     };
-    let now = node.now();
-    node.core
-        .cluster
-        .store
-        .propose(vec![(Key::Volume(name), Some(Value::Volume(binding)))], now);
+    node.commit(vec![(Key::Volume(name), Some(Value::Volume(binding)))]);
     for (replicas, warnings) in [(1, 0), (2, 1), (3, 0), (1, 0)] {
         let container = serde_json::json!({"Image": "db", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}]});
         let mode = serde_json::json!({"Replicated": {"Replicas": replicas}});

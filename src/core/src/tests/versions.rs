@@ -53,6 +53,7 @@ fn admit(node: &mut SingleNode, protocol: VersionRange) -> Reply {
         source: [10, 0, 0, 2].into(),
         protocol,
         availability: Availability::Active,
+        labels: BTreeMap::new(),
     };
     node.request(Request::Admit(Box::new(candidate)))
 }
@@ -86,8 +87,7 @@ fn older_agent_can_neither_start_nor_join_after_a_feature_was_used() {
 fn running_agent_stops_when_the_minimum_exceeds_its_version() {
     let mut node = SingleNode::new_leader();
     let record = (Key::MinProtocol(NEXT.max), Some(Value::MinProtocol(())));
-    let now = node.now();
-    node.core.cluster.store.write(vec![record], Term::ZERO, now);
+    node.commit(vec![record]);
     (0..2).for_each(|_| node.advance(Duration::from_secs(1)));
     assert!(node.stopped && node.ops.is_empty());
     assert!(

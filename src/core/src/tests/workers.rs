@@ -1,290 +1,26 @@
 //! Tests of the worker role, with several cores on a network without delays.
 
+use super::cluster::{SEC, id};
 use super::*;
-use peer_model::lineage::Lineage;
+use peer_model::command_log::{
+    Append, Batch, Entry, LeaderTerm, LogMessage, LogPosition, SnapshotPage,
+};
 use peer_model::node::{NodeDescription, NodeSpec};
-use peer_model::record::{Hlc, Record, Stamp};
+use peer_model::record::Hlc;
 use peer_model::task::TaskStatus;
+use peer_model::trust::Admission;
 use peer_model::trust::Role::{Full, Worker};
-use peer_model::trust::{Admission, NodeKeys, PublicKey, Role};
-use peer_model::wire::message::{LeaseMessage, MemberEntry, MemberState, Scope, VersionVector};
-use std::collections::VecDeque;
-use std::net::SocketAddr;
+use peer_model::wire::message::{LeaseMessage, Scope, VersionVector};
 
-const SEC: Duration = Duration::from_secs(1);
-
-fn id(index: usize) -> NodeId {
-    NodeId::from_u128(index as u128 + 1)
-}
-
-fn addr(index: usize) -> SocketAddr {
-    ([10, 0, 0, index as u8 + 1], 7373).into()
-}
-
-pub(super) struct Cluster {
-    roles: Vec<Role>,
-    pub(super) cores: Vec<Core>,
-    disks: Vec<BTreeMap<Vec<u8>, Vec<u8>>>,
-    pub(super) mono: MonoTime,
-    /// The nodes that are not running.
-    pub(super) stopped: BTreeSet<usize>,
-    /// Pairs of sender and recipient whose messages are lost.
-    pub(super) cut: Vec<(usize, usize)>,
-    replies: Vec<Reply>,
-    warnings: Vec<String>,
-    /// The operations that the nodes have requested from their engines.
-    pub(super) engine_ops: Vec<(usize, OpId, EngineOp)>,
-}
-
-impl Cluster {
-    /// Forms a cluster. The first node founds it and has admitted all others.
-    pub(super) fn new(roles: &[Role]) -> Self {
-        let mut cluster = Self {
-            roles: roles.to_vec(),
-            cores: Vec::new(),
-            disks: vec![BTreeMap::new(); roles.len()],
-            mono: MonoTime(1_000_000),
-            stopped: BTreeSet::new(),
-            cut: Vec::new(),
-            replies: Vec::new(),
-            warnings: Vec::new(),
-            engine_ops: Vec::new(),
-        };
-        cluster.cores = (0..roles.len())
-            .map(|i| Core::boot(cluster.boot(i), cluster.now()).unwrap())
-            .collect();
-        for i in 0..roles.len() {
-            cluster.handle(
-                i,
-                Event::Engine(EngineEvent::Reachable(EngineInfo::default())),
-            );
-        }
-        cluster.run(15 * SEC);
-        assert!(cluster.leader().is_some() && cluster.has_converged());
-        cluster
-    }
-
-    fn boot(&self, i: usize) -> Boot {
-        let admit = |(other, role): (usize, &Role)| {
-            let encryption = peer_crypto::encryption_public_key(&[other as u8 + 1; 32]);
-            let admission = Admission {
-                node: id(other),
-                role: *role,
-                keys: NodeKeys {
-                    signing: PublicKey([0; 32]),
-                    encryption,
-                },
-                hostname: String::new(),
-                admitted_by: id(0),
-                token: None,
-                source: None,
-                admitted: WallTime(0),
-            };
-            (Key::Admission(id(other)), Value::Admission(admission))
-        };
-        let mut boot = SingleNode::boot_config();
-        let mut first_boot = boot.first_boot.take().unwrap();
-        if i == 0 {
-            first_boot.initial_values = self.roles.iter().enumerate().skip(1).map(admit).collect();
-        } else {
-            let founder = MemberEntry {
-                node: id(0),
-                addr: addr(0),
-                generation: 1,
-                incarnation: 0,
-                state: MemberState::Alive,
-            };
-            first_boot.members = Some(vec![founder]);
-        }
-        boot.secrets.encryption_key = [i as u8 + 1; 32];
-        let network = NodeNetwork {
-            public_key: [i as u8; 32],
-            accepts_ingress: true,
-            routes: Vec::new(),
-        };
-        Boot {
-            node: id(i),
-            role: self.roles[i],
-            boot_id: self.mono.0 + i as u64,
-            hostname: format!("node{i}"),
-            addr: addr(i),
-            network: NetworkSupport::Available(network),
-            durable: self.disks[i].clone(),
-            first_boot: self.disks[i].is_empty().then_some(first_boot),
-            ..boot
-        }
-    }
-
-    pub(super) fn now(&self) -> Now {
-        Now {
-            mono: self.mono,
-            wall: WallTime(self.mono.0 / 1_000),
-        }
-    }
-
-    /// Handles an event and all events that follow from it.
-    pub(super) fn handle(&mut self, i: usize, event: Event) {
-        let now = self.now();
-        let mut queue = VecDeque::from([(i, event)]);
-        while let Some((i, event)) = queue.pop_front() {
-            self.cores[i].handle(event, now);
-            while let Some(effect) = self.cores[i].poll_effect() {
-                match effect {
-                    Effect::Persist { id, writes, .. } => {
-                        for (key, value) in writes {
-                            match value {
-                                Some(value) => self.disks[i].insert(key, value),
-                                None => self.disks[i].remove(&key),
-                            };
-                        }
-                        queue.push_back((i, Event::Persisted(id)));
-                    }
-                    Effect::Send { to, bytes, .. } => {
-                        let to = to.as_u128() as usize - 1;
-                        if !self.stopped.contains(&to) && !self.cut.contains(&(i, to)) {
-                            queue.push_back((to, Event::Message { from: id(i), bytes }));
-                        }
-                    }
-                    Effect::Engine { op, operation } => self.engine_ops.push((i, op, operation)),
-                    Effect::Reply { reply, .. } => self.replies.push(reply),
-                    Effect::Notice(Notice::Warning(text)) => self.warnings.push(text),
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    fn running(&self) -> Vec<usize> {
-        (0..self.cores.len())
-            .filter(|i| !self.stopped.contains(i))
-            .collect()
-    }
-
-    pub(super) fn run(&mut self, duration: Duration) {
-        let end = self.mono + duration;
-        while self.mono < end {
-            self.mono = self.mono + Duration::from_millis(20);
-            for i in self.running() {
-                if self.cores[i].deadline().is_some_and(|at| at <= self.mono) {
-                    self.handle(i, Event::Wake);
-                }
-            }
-            let leaders = self
-                .running()
-                .into_iter()
-                .filter(|i| self.cores[*i].cluster.lease.held_term(self.mono).is_some());
-            let leaders = Vec::from_iter(leaders);
-            assert!(
-                leaders.len() <= 1
-                    && leaders
-                        .iter()
-                        .all(|i| !self.cores[*i].cluster.is_worker(id(*i)))
-            );
-        }
-    }
-
-    pub(super) fn request(&mut self, i: usize, request: Request) -> Reply {
-        self.handle(
-            i,
-            Event::Request {
-                id: RequestId(1),
-                request,
-                actor: None,
-            },
-        );
-        loop {
-            match self.replies.pop() {
-                Some(reply) => return reply,
-                None => self.run(SEC / 10),
-            }
-        }
-    }
-
-    fn set_role(&mut self, through: usize, node: usize, role: Role) -> Reply {
-        let role = Some(role);
-        let request = Request::UpdateNode {
-            id: id(node),
-            version: None,
-            availability: None,
-            labels: None,
-            name: None,
-            role,
-        };
-        self.request(through, request)
-    }
-
-    fn create_service(name: &str, constraint: &str) -> Request {
-        let placement =
-            format!(r#""TaskTemplate": {{"Placement": {{"Constraints": ["{constraint}"]}}, "#);
-        let spec_json = SPEC
-            .replace("web", name)
-            .replace(r#""TaskTemplate": {"#, &placement);
-        Request::CreateService {
-            spec_json,
-            auth: None,
-        }
-    }
-
-    pub(super) fn store(&self, i: usize) -> &peer_store::Store {
-        &self.cores[i].cluster.store
-    }
-
-    pub(super) fn leader(&self) -> Option<usize> {
-        self.running()
-            .into_iter()
-            .find(|i| self.cores[*i].inspect().is_active_leader(self.mono))
-    }
-
-    fn voters(&self) -> Vec<usize> {
-        let voters = &self.cores[self.leader().unwrap()]
-            .cluster
-            .lease
-            .voter_set()
-            .voters;
-        voters
-            .iter()
-            .map(|voter| voter.as_u128() as usize - 1)
-            .collect()
-    }
-
-    fn has_converged(&self) -> bool {
-        self.running().windows(2).all(|pair| {
-            let a = self.store(pair[0]);
-            let b = self.store(pair[1]);
-            a.records().eq(b.records()) && a.version_vector() == b.version_vector()
-        })
-    }
-
-    pub(super) fn send(&mut self, from: usize, to: usize, message: &Message) {
-        self.handle(
-            to,
-            Event::Message {
-                from: id(from),
-                bytes: codec::encode(message),
-            },
-        );
-    }
-
-    /// Returns the first record of another log of `author`, with a timestamp that wins.
-    fn forge(&self, author: usize, generation: u32, key: Key, value: Option<Value>) -> Record {
-        let stamp = Stamp {
-            term: Term::ZERO,
-            hlc: Hlc::new(WallTime(self.now().wall.0 + 500), 0),
-            author: id(author),
-        };
-        let seq = LogId {
-            author: id(author),
-            generation,
-        }
-        .seq(1);
-        Record {
-            key,
-            value,
-            extension: None,
-            stamp,
-            seq,
-            lineage: Lineage::default(),
-        }
+fn create_constrained(name: &str, constraint: &str) -> Request {
+    let placement =
+        format!(r#""TaskTemplate": {{"Placement": {{"Constraints": ["{constraint}"]}}, "#);
+    let spec_json = SPEC
+        .replace("web", name)
+        .replace(r#""TaskTemplate": {"#, &placement);
+    Request::CreateService {
+        spec_json,
+        auth: None,
     }
 }
 
@@ -313,28 +49,6 @@ fn workers_do_not_count_for_voter_set() {
     cluster.request(3, Request::Recover).unwrap();
     cluster.run(5 * SEC);
     assert_eq!(cluster.voters(), [3]);
-}
-
-#[test]
-fn demoted_leader_hands_over_and_is_replaced() {
-    for (count, through, expected) in [
-        (2, 0, vec![1]),
-        (4, 0, vec![1, 2, 3]),
-        (4, 1, vec![1, 2, 3]),
-    ] {
-        let mut cluster = Cluster::new(&vec![Full; count]);
-        assert_eq!(cluster.leader(), Some(0));
-        let receipt = cluster.set_role(through, 0, Worker).unwrap();
-        assert_eq!(receipt.warnings, [], "{count} nodes, through {through}");
-        cluster.run(10 * SEC);
-        assert_eq!(cluster.voters(), expected);
-        assert!(cluster.has_converged());
-    }
-    let refusal = Cluster::new(&[Full, Full]).set_role(1, 0, Worker);
-    assert!(
-        matches!(refusal, Err(RequestError::DemotesSoleVoter { .. })),
-        "{refusal:?}"
-    );
 }
 
 #[test]
@@ -372,55 +86,16 @@ fn last_full_node_and_quorum_are_protected() {
 }
 
 #[test]
-fn only_one_restarting_survivor_inherits_voter_set() {
-    let mut cluster = Cluster::new(&[Full, Worker, Worker]);
-    cluster.stopped.insert(0);
-    // Both survivors have stored their promotions and the removal, but have not acted on them.
-    let removal = NodeSpec {
-        removed: true,
-        ..NodeSpec::new(id(0))
-    };
-    let mut records =
-        vec![cluster.forge(0, 70, Key::NodeSpec(id(0)), Some(Value::NodeSpec(removal)))];
-    for i in [1, 2] {
-        let admission = Admission {
-            role: Full,
-            ..cluster.store(i).admission(id(i)).unwrap().clone()
-        };
-        records.push(cluster.forge(
-            0,
-            70 + i as u32,
-            Key::Admission(id(i)),
-            Some(Value::Admission(admission)),
-        ));
-    }
-    for i in [1, 2] {
-        cluster.disks[i].extend(
-            records
-                .iter()
-                .map(|r| (peer_store::disk_record_key(&r.key), codec::encode(r))),
-        );
-        cluster.cores[i] = Core::boot(cluster.boot(i), cluster.now()).unwrap();
-    }
-    assert_eq!(
-        [1, 2].map(|i| cluster.cores[i].cluster.lease.is_voter()),
-        [true, false]
-    );
-    cluster.run(10 * SEC);
-    assert_eq!(cluster.voters(), [1]);
-}
-
-#[test]
 fn role_constraint_warns_without_workers_and_applies_with_them() {
     let mut cluster = Cluster::new(&[Full, Full]);
     let warnings = cluster
-        .request(0, Cluster::create_service("a", "node.role!=manager"))
+        .request(0, create_constrained("a", "node.role!=manager"))
         .unwrap()
         .warnings;
     assert!(warnings[0].message.contains("no workers"), "{warnings:?}");
     assert_eq!(
         cluster
-            .request(0, Cluster::create_service("b", "node.role==manager"))
+            .request(0, create_constrained("b", "node.role==manager"))
             .unwrap()
             .warnings,
         []
@@ -435,7 +110,7 @@ fn role_constraint_warns_without_workers_and_applies_with_them() {
     ] {
         assert_eq!(
             cluster
-                .request(0, Cluster::create_service(name, constraint))
+                .request(0, create_constrained(name, constraint))
                 .unwrap()
                 .warnings,
             []
@@ -453,7 +128,7 @@ fn role_constraint_warns_without_workers_and_applies_with_them() {
 fn forged_records_of_worker_change_no_store() {
     let mut cluster = Cluster::new(&[Full, Worker, Worker]);
     cluster
-        .request(0, Cluster::create_service("a", "node.hostname==node1"))
+        .request(0, create_constrained("a", "node.hostname==node1"))
         .unwrap();
     cluster.run(2 * SEC);
     let task = cluster.store(0).tasks().next().unwrap().clone();
@@ -586,42 +261,6 @@ fn forged_records_of_worker_change_no_store() {
 }
 
 #[test]
-fn removal_by_operator_wins_over_later_removal_by_worker() {
-    let mut cluster = Cluster::new(&[Full, Full, Worker]);
-    let removal = Some(Value::NodeSpec(NodeSpec {
-        removed: true,
-        ..NodeSpec::new(id(2))
-    }));
-    cluster.stopped.insert(2);
-    let own = cluster.forge(2, 1, Key::NodeSpec(id(2)), removal);
-    cluster.cut = vec![(0, 1), (1, 0)];
-    cluster.send(2, 1, &Message::Push { records: vec![own] });
-    let request = Request::RemoveNode {
-        id: id(2),
-        force: true,
-    };
-    cluster.handle(
-        0,
-        Event::Request {
-            id: RequestId(1),
-            request,
-            actor: None,
-        },
-    );
-    cluster.cut.clear();
-    cluster.run(5 * SEC);
-    assert_eq!(
-        cluster
-            .store(1)
-            .record(&Key::NodeSpec(id(2)))
-            .unwrap()
-            .stamp
-            .author,
-        id(0)
-    );
-}
-
-#[test]
 fn lease_messages_of_worker_are_dropped() {
     let mut cluster = Cluster::new(&[Full, Worker]);
     let term = cluster.cores[0].cluster.lease.promised();
@@ -631,7 +270,10 @@ fn lease_messages_of_worker_are_dropped() {
     };
     let voter_set = VoterSet {
         id: peer_model::voter_set::VoterSetId {
-            epoch: 9,
+            epoch: Epoch {
+                number: 9,
+                node: id(1),
+            },
             term: ballot,
             version: 0,
         },
@@ -641,6 +283,7 @@ fn lease_messages_of_worker_are_dropped() {
         LeaseMessage::Prepare {
             ballot,
             voter_set: voter_set.clone(),
+            last: cluster.cores[0].cluster.log.last(),
         },
         LeaseMessage::Propose {
             ballot,
@@ -664,16 +307,11 @@ fn lease_messages_of_worker_are_dropped() {
 fn status_that_overtakes_its_task_is_stored_later() {
     let mut cluster = Cluster::new(&[Full, Full, Worker]);
     cluster.cut = vec![(0, 1)];
-    cluster.handle(
-        0,
-        Event::Request {
-            id: RequestId(1),
-            request: Cluster::create_service("a", "node.role==worker"),
-            actor: None,
-        },
-    );
+    let request = create_constrained("a", "node.role==worker");
+    cluster.start(0, request, RequestOptions::default());
     cluster.run(SEC / 5);
     assert_eq!([0, 1].map(|i| cluster.store(i).statuses().count()), [1, 0]);
+
     cluster.cut.clear();
     cluster.run(5 * SEC);
     assert!(cluster.has_converged() && cluster.store(1).rejected_count() == 0);
@@ -682,45 +320,32 @@ fn status_that_overtakes_its_task_is_stored_later() {
 #[test]
 fn worker_reverts_task_that_no_full_node_has() {
     let mut cluster = Cluster::new(&[Full, Full, Full, Worker, Worker]);
-    cluster
-        .request(0, Cluster::create_service("a", "node.hostname==node4"))
-        .unwrap();
-    cluster.run(SEC);
-    let service = cluster.store(0).services().next().unwrap().id;
-    cluster.cut = vec![(0, 1), (0, 2)];
-    for request in [
-        Cluster::create_service("lost", "node.hostname==node3"),
-        Request::RemoveService { id: service },
-    ] {
-        cluster.handle(
-            0,
-            Event::Request {
-                id: RequestId(1),
-                request,
-                actor: None,
-            },
-        );
-    }
+
+    // The service is committed, but only the workers get the leader's task.
+    cluster.loss = Some(|from, to, message| {
+        let has_records = matches!(message, Message::Push { .. } | Message::Delta { .. });
+        from == 0 && to < 3 && has_records
+    });
+    let request = create_constrained("a", "node.hostname==node3");
+    cluster.request(0, request).unwrap();
     cluster.run(SEC / 2);
     let lost = cluster.store(3).tasks_on(id(3)).next().unwrap().id;
-    assert!(cluster.store(3).status(lost).is_some() && cluster.store(3).service(service).is_none());
+    assert!(cluster.store(3).status(lost).is_some());
 
     cluster.stopped.insert(0);
     cluster.run(60 * SEC);
     assert!(cluster.has_converged());
-    assert!(cluster.store(3).task(lost).is_none() && cluster.store(3).service(service).is_some());
-    let restarted = Core::boot(cluster.boot(3), cluster.now()).unwrap();
-    assert!(
-        restarted.cluster.store.task(lost).is_none()
-            && restarted.cluster.store.status(lost).is_none()
-    );
+    assert!(cluster.store(3).task(lost).is_none());
+
+    cluster.restart(3);
+    assert!(cluster.store(3).task(lost).is_none() && cluster.store(3).status(lost).is_none());
 }
 
 #[test]
 fn worker_starts_no_provisional_replica() {
     let mut cluster = Cluster::new(&[Full, Worker, Worker]);
     cluster
-        .request(0, Cluster::create_service("a", "node.hostname!=none"))
+        .request(0, create_constrained("a", "node.hostname!=none"))
         .unwrap();
     cluster.run(SEC);
     let node = cluster.store(0).tasks().next().unwrap().node.unwrap();
@@ -789,7 +414,7 @@ fn records_reach_all_nodes_of_large_cluster_at_once() {
     cluster.run(15 * SEC);
     assert_eq!(cluster.voters(), [0, 1, 2]);
     cluster
-        .request(1, Cluster::create_service("a", "node.role==worker"))
+        .request(1, create_constrained("a", "node.role==worker"))
         .unwrap();
     cluster.run(SEC / 5);
     assert!((0..40).all(|i| cluster.store(i).statuses().count() == 1) && cluster.has_converged());
@@ -804,4 +429,165 @@ fn disk_pressure_of_worker_reaches_full_nodes() {
     cluster.run(15 * SEC);
 
     assert!(cluster.cores[0].cluster.disk_pressure(id(2)).is_some());
+}
+
+#[test]
+fn forged_entries_of_worker_change_no_log() {
+    let mut cluster = Cluster::new(&[Full, Full, Full, Worker, Worker]);
+    let previous = cluster.cores[0].cluster.log.applied();
+    let promotion = Admission {
+        role: Full,
+        ..cluster.store(0).admission(id(4)).unwrap().clone()
+    };
+    let record = cluster.forge(
+        4,
+        1,
+        Key::Admission(id(4)),
+        Some(Value::Admission(promotion)),
+    );
+    let changes = codec::encode(&vec![record]);
+
+    let own_term = LeaderTerm {
+        ballot: Term {
+            round: 99,
+            node: id(4),
+        },
+        ..previous.term
+    };
+    let mut messages = Vec::new();
+    for term in [previous.term, own_term] {
+        let position = LogPosition {
+            term,
+            index: previous.index + 1,
+        };
+        let entry = Entry {
+            position,
+            decision: None,
+            changes: changes.clone(),
+        };
+        let batch = Batch {
+            previous,
+            entries: vec![entry],
+        };
+        messages.extend([
+            LogMessage::Append(Append {
+                term,
+                committed: previous,
+                batch: batch.clone(),
+            }),
+            LogMessage::Committed {
+                batch,
+                has_more: true,
+                wants_ack: true,
+            },
+            LogMessage::Snapshot(SnapshotPage {
+                position,
+                checksum: 0,
+                number: 0,
+                count: 1,
+                replies: Vec::new(),
+                state: Some(changes.clone()),
+            }),
+            LogMessage::Fetch {
+                after: position,
+                is_durable: true,
+            },
+            LogMessage::Appended { term, position },
+            LogMessage::Confirm { term, round: 1 },
+        ]);
+    }
+
+    for to in 0..4 {
+        for message in &messages {
+            cluster.send(4, to, &Message::Log(message.clone()));
+        }
+    }
+    cluster.run(5 * SEC);
+
+    for core in &cluster.cores {
+        assert_eq!(core.cluster.log.last(), previous);
+        assert!(core.cluster.is_worker(id(4)));
+    }
+    cluster.request(1, create_service("web")).unwrap();
+    assert_eq!(cluster.cores[1].cluster.log.applied().term, previous.term);
+}
+
+#[test]
+fn acknowledgement_of_worker_commits_nothing() {
+    let mut cluster = Cluster::new(&[Full, Full, Full, Worker, Worker]);
+    cluster.loss = Some(|_, _, message| matches!(message, Message::Log(LogMessage::Append(_))));
+    let request = cluster.start(0, create_service("web"), RequestOptions::default());
+
+    let position = cluster.cores[0].cluster.log.last();
+    assert!(position > cluster.cores[0].cluster.log.applied());
+    for worker in [3, 4] {
+        let term = position.term;
+        cluster.send(
+            worker,
+            0,
+            &Message::Log(LogMessage::Appended { term, position }),
+        );
+    }
+
+    assert!(!cluster.has_reply(request) && cluster.service_names(0).is_empty());
+}
+
+#[test]
+fn worker_can_submit_no_command_but_its_own_leave() {
+    let mut cluster = Cluster::new(&[Full, Worker, Worker]);
+    let last = cluster.cores[0].cluster.log.last();
+    let submit = |number, command| {
+        Message::Log(LogMessage::Submit {
+            id: CommandId::from_u128(number),
+            since: last.index,
+            command,
+        })
+    };
+    let encode = |request| {
+        codec::encode(&entries::Command {
+            request,
+            actor: None,
+        })
+    };
+
+    let forbidden = [
+        encode(create_service("web")),
+        encode(Request::RemoveNode {
+            id: id(1),
+            force: true,
+        }),
+        encode(Request::RotateClusterKey),
+        vec![0xff; 100],
+        Vec::new(),
+    ];
+    for (number, command) in (1..).zip(forbidden) {
+        cluster.send(2, 0, &submit(number, command));
+    }
+    cluster.run(SEC);
+    assert_eq!(cluster.cores[0].cluster.log.last(), last);
+
+    cluster.send(2, 0, &submit(9, encode(Request::Leave)));
+    cluster.run(SEC);
+    let removed = [0, 1, 2].map(|i| cluster.cores[0].query().is_removed(id(i)));
+    assert_eq!(removed, [false, false, true]);
+}
+
+#[test]
+fn worker_cannot_read_reply_about_a_service() {
+    let mut cluster = Cluster::new(&[Full, Worker]);
+    let command = CommandId::from_u128(1);
+    let options = RequestOptions {
+        ticket: Some(Ticket {
+            command,
+            since: None,
+        }),
+        ..RequestOptions::default()
+    };
+
+    let reply = cluster.request_with(0, create_service("web"), options);
+    cluster.run_until(Cluster::has_converged);
+
+    assert_eq!(cluster.cores[0].query().command_reply(command), Some(reply));
+    assert!(cluster.cores[1].cluster.log.reply(command).is_some());
+    assert_eq!(cluster.cores[1].query().command_reply(command), None);
 }

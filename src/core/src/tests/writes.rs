@@ -1,273 +1,7 @@
-//! Tests of rejected input, concurrent writes and the wait for a quorum.
+//! Tests of rejected input, of the size limits of an entry, and of the growth of the store.
 
 use super::*;
-use peer_model::audit::{Actor, AuditOutcome};
-use peer_model::lineage::{Lineage, WriteId};
-use peer_model::record::{Hlc, LogId, Record, Stamp};
-use peer_model::wire::message::{CommittedVersion, MemberEntry, MemberState};
-
-const OTHERS: [NodeId; 2] = [NodeId::from_u128(2), NodeId::from_u128(3)];
-
-fn add_members(node: &mut SingleNode, members: &[NodeId]) {
-    let addr = "10.0.0.2:7373".parse().unwrap();
-    let entry = |id: &NodeId| MemberEntry {
-        node: *id,
-        addr,
-        generation: 1,
-        incarnation: 0,
-        state: MemberState::Alive,
-    };
-    node.core.cluster.members.detector.handle_members(
-        members[0],
-        members.iter().map(entry).collect(),
-        false,
-        node.mono,
-    );
-    node.core
-        .cluster
-        .members
-        .detector
-        .record_message(members[0], node.mono);
-}
-
-/// Creates one of three voters, with the service `web`. The other voters send nothing.
-fn follower() -> SingleNode {
-    let mut node = SingleNode::new_leader();
-    node.request(Request::CreateService {
-        spec_json: SPEC.into(),
-        auth: None,
-    })
-    .unwrap();
-    add_members(&mut node, &OTHERS);
-    set_voters(&mut node, &[ME, OTHERS[0], OTHERS[1]], 0);
-    node.advance(Duration::from_millis(1));
-    node
-}
-
-fn receive(node: &mut SingleNode, message: &Message) {
-    node.handle(Event::Message {
-        from: OTHERS[0],
-        bytes: codec::encode(message),
-    });
-}
-
-/// Starts an update of `web` as request 7. Returns the service's record before and after it.
-fn start_update(node: &mut SingleNode) -> (Record, Record) {
-    let id = node.core.query().services()[0].service.id;
-    let record = |node: &SingleNode| {
-        node.core
-            .cluster
-            .store
-            .record(&Key::Service(id))
-            .unwrap()
-            .clone()
-    };
-    let base = record(node);
-    let request = Request::UpdateService {
-        id,
-        version: None,
-        spec_json: SPEC.replace("nginx", "ours"),
-        auth: None,
-    };
-    node.handle(Event::Request {
-        id: RequestId(7),
-        actor: Some(Actor::agent()),
-        request,
-    });
-    (base, record(node))
-}
-
-/// Returns `record` as the leader `OTHERS[0]` would confirm it.
-fn confirmed(record: &Record) -> Record {
-    let author = OTHERS[0];
-    let stamp = Stamp {
-        term: Term {
-            round: 9,
-            node: author,
-        },
-        hlc: Hlc::new(WallTime(1), 0),
-        author,
-    };
-    Record {
-        stamp,
-        seq: LogId {
-            author,
-            generation: 1,
-        }
-        .seq(1),
-        ..record.clone()
-    }
-}
-
-/// Returns a confirmed write of another node that is based on `base`.
-fn rival_of(base: &Record) -> Record {
-    let write = WriteId {
-        hlc: Hlc(base.write_id().hlc.0 + 1),
-        author: OTHERS[1],
-    };
-    Record {
-        lineage: Lineage::new(write, base.lineage.writes()),
-        ..confirmed(base)
-    }
-}
-
-fn committed(record: &Record) -> Message {
-    let Record {
-        key,
-        stamp,
-        lineage,
-        ..
-    } = record.clone();
-    Message::Committed(CommittedVersion {
-        key,
-        stamp,
-        lineage,
-        is_deleted: false,
-    })
-}
-
-#[test]
-fn write_fails_without_conflict_report_when_rival_is_committed() {
-    let mut node = follower();
-    let rival = rival_of(&start_update(&mut node).0);
-    receive(&mut node, &committed(&rival));
-    assert_eq!(
-        node.replies,
-        [(RequestId(7), Err(RequestError::OutOfSequence))]
-    );
-    receive(
-        &mut node,
-        &Message::Push {
-            records: vec![rival],
-        },
-    );
-    assert_eq!(node.core.query().cluster().conflicts, [""; 0]);
-}
-
-#[test]
-fn pending_write_that_loses_is_reported_as_conflict() {
-    let mut node = follower();
-    let rival = rival_of(&start_update(&mut node).0);
-    (0..11).for_each(|_| node.advance(Duration::from_millis(100)));
-    assert!(
-        matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.pending().is_some()),
-        "{:?}",
-        node.replies
-    );
-    receive(
-        &mut node,
-        &Message::Push {
-            records: vec![rival.clone()],
-        },
-    );
-    assert_eq!(node.core.query().services()[0].index, rival.write_id().hlc);
-    let conflicts = node.core.query().cluster().conflicts;
-    assert!(
-        matches!(&conflicts[..], [text] if text.contains("change to service web")),
-        "{conflicts:?}"
-    );
-}
-
-fn audit_outcomes(node: &SingleNode) -> Vec<AuditOutcome> {
-    node.core
-        .query()
-        .audit_log(WallTime(0))
-        .into_iter()
-        .map(|entry| entry.outcome)
-        .collect()
-}
-
-/// The node may have restarted before the leader's response arrives.
-#[test]
-fn audit_entry_keeps_outcome_after_lineage_has_moved_on() {
-    for (wins, restarts) in [(true, false), (false, false), (true, true), (false, true)] {
-        let mut node = follower();
-        let (base, proposal) = start_update(&mut node);
-        assert_eq!(audit_outcomes(&node), [AuditOutcome::Pending]);
-        if restarts {
-            node.core.audit = requests::audit::AuditOutcomes::load(ME, &node.core.cluster.store);
-        }
-        let decided = if wins {
-            confirmed(&proposal)
-        } else {
-            rival_of(&base)
-        };
-        let expected = [if wins {
-            AuditOutcome::Applied
-        } else {
-            AuditOutcome::Conflict
-        }];
-        receive(
-            &mut node,
-            &Message::Push {
-                records: vec![decided.clone()],
-            },
-        );
-        assert_eq!(audit_outcomes(&node), expected);
-        receive(&mut node, &committed(&decided));
-
-        let later = |base: Record, _| rival_of(&base);
-        let start = Record {
-            lineage: Lineage::new(
-                WriteId {
-                    author: OTHERS[1],
-                    ..proposal.write_id()
-                },
-                &[],
-            ),
-            ..base
-        };
-        let mut last = (0..=limits::MAX_LINEAGE).fold(start, later);
-        (last.stamp.hlc, last.seq) = (Hlc::new(WallTime(2), 0), last.seq + 1);
-        receive(
-            &mut node,
-            &Message::Push {
-                records: vec![last],
-            },
-        );
-        assert_eq!(audit_outcomes(&node), [AuditOutcome::Unknown]);
-        node.advance(Duration::from_secs(5));
-        assert_eq!(audit_outcomes(&node), expected);
-    }
-}
-
-/// Regression: on a busy machine the voters responded after 160 ms, and the write was pending.
-#[test]
-fn write_is_acknowledged_when_voters_respond_slowly() {
-    let mut node = follower();
-    let (_, proposal) = start_update(&mut node);
-    for _ in 0..3 {
-        (0..8).for_each(|_| node.advance(Duration::from_millis(100)));
-        node.core
-            .cluster
-            .members
-            .detector
-            .record_message(OTHERS[0], node.mono);
-    }
-    assert_eq!(node.replies, []);
-    receive(&mut node, &committed(&confirmed(&proposal)));
-    assert!(
-        matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.warnings.is_empty()),
-        "{:?}",
-        node.replies
-    );
-}
-
-#[test]
-fn sole_voter_acknowledges_write_only_when_second_node_has_it() {
-    let mut node = SingleNode::new_leader();
-    add_members(&mut node, &OTHERS[..1]);
-    node.create(7);
-    node.advance(Duration::from_millis(100));
-    assert_eq!(node.replies, []);
-    let versions = node.core.cluster.store.version_vector().clone();
-    receive(&mut node, &Message::PushAck { versions });
-    assert!(
-        matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.warnings.is_empty()),
-        "{:?}",
-        node.replies
-    );
-}
+use peer_model::record::Hlc;
 
 #[test]
 fn malformed_message_is_logged_and_dropped() {
@@ -316,7 +50,7 @@ fn rejected_request_changes_nothing() {
     };
     node.handle(Event::Request {
         id: RequestId(3),
-        actor: None,
+        options: RequestOptions::default(),
         request: bad,
     });
     let stale = Some(Hlc(1));
@@ -328,7 +62,7 @@ fn rejected_request_changes_nothing() {
     };
     node.handle(Event::Request {
         id: RequestId(4),
-        actor: None,
+        options: RequestOptions::default(),
         request: stale,
     });
     assert!(matches!(
@@ -339,4 +73,144 @@ fn rejected_request_changes_nothing() {
         ]
     ));
     assert_eq!(node.core.change_count(), changes);
+}
+
+fn create_config(name: &str, bytes: usize) -> Request {
+    Request::CreateObject {
+        kind: ObjectKind::Config,
+        spec_json: format!(r#"{{"Name": "{name}"}}"#),
+        data: vec![b'x'; bytes],
+    }
+}
+
+#[test]
+fn oversized_command_is_refused_without_an_entry() {
+    let mut node = SingleNode::new_leader();
+    let status = node.core.query().log_status();
+
+    let refusal = node.request(create_config("big", limits::MAX_ENTRY_BYTES));
+
+    assert!(
+        matches!(refusal, Err(RequestError::ChangeTooLarge { .. })),
+        "{refusal:?}"
+    );
+    assert_eq!(node.core.query().log_status().last_index, status.last_index);
+}
+
+#[test]
+fn small_command_with_oversized_changes_is_refused_entirely() {
+    let mut node = SingleNode::new_leader();
+    let old = node.request(create_config("motd", 1)).unwrap().id;
+    for number in 0..8 {
+        let file = serde_json::json!({"Name": "/motd"});
+        let container = serde_json::json!({
+            "Image": "nginx",
+            "Args": ["x".repeat(500_000)],
+            "Configs": [{"ConfigID": old, "ConfigName": "motd", "File": file}],
+        });
+        let spec = serde_json::json!({
+            "Name": format!("web{number}"),
+            "TaskTemplate": {"ContainerSpec": container},
+        });
+        let spec_json = spec.to_string();
+        node.request(Request::CreateService {
+            spec_json,
+            auth: None,
+        })
+        .unwrap();
+    }
+
+    let refusal = node.request(Request::RotateObject {
+        kind: ObjectKind::Config,
+        old: [old.parse().unwrap()].into(),
+        spec_json: r#"{"Name": "motd.v2"}"#.into(),
+        data: b"2".to_vec(),
+    });
+
+    assert!(
+        matches!(refusal, Err(RequestError::ChangeTooLarge { .. })),
+        "{refusal:?}"
+    );
+    assert_eq!(node.core.query().objects(ObjectKind::Config).len(), 1);
+    assert_eq!(node.core.cluster.store.all_revisions().count(), 8);
+}
+
+#[test]
+fn oversized_reply_is_abridged() {
+    let mut node = SingleNode::new_leader();
+    let keys = &mut node.core.cluster.keys;
+    let receipt = io::WriteReceipt {
+        id: "web".into(),
+        index: Hlc(1),
+        warnings: vec![io::Warning::new(io::WarningCode::General, "x".repeat(100)); 1_000],
+    };
+    let error = RequestError::ImageInUse {
+        name: "app".into(),
+        services: vec!["\u{1f600}".repeat(20); 1_000],
+    };
+
+    for is_confidential in [false, true] {
+        let bytes = entries::encode_reply(Ok(receipt.clone()), is_confidential, keys);
+        assert!(bytes.len() <= limits::MAX_REPLY_BYTES, "{}", bytes.len());
+        let stored = entries::decode_reply(&bytes, keys).unwrap().unwrap();
+        assert_eq!(stored.id, receipt.id);
+        assert!((50..1_000).contains(&stored.warnings.len()));
+
+        let bytes = entries::encode_reply(Err(error.clone()), is_confidential, keys);
+        assert!(bytes.len() <= limits::MAX_REPLY_BYTES, "{}", bytes.len());
+        let stored = entries::decode_reply(&bytes, keys).unwrap().unwrap_err();
+        assert!(
+            stored.to_string().starts_with("image app is in use"),
+            "{stored}"
+        );
+    }
+}
+
+/// Regression: every update left tombstones for a day, so memory and disk use kept growing.
+#[test]
+fn records_and_disk_level_off_under_many_updates() {
+    let mut node = SingleNode::new_leader();
+
+    // The engine lets the task be placed. Every update would replace a task without a node.
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    let id: ServiceId = node
+        .request(create_service("web"))
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
+
+    // Each round overwrites the whole audit log and the whole table of replies.
+    let mut sizes = Vec::new();
+    for _ in 0..2 {
+        for number in 0..limits::MAX_AUDIT_ENTRIES + 100 {
+            let labels = format!(r#"{{"Labels": {{"n": "{number}"}}, "#);
+            let request = Request::UpdateService {
+                id,
+                version: None,
+                spec_json: SPEC.replacen('{', &labels, 1),
+                auth: None,
+            };
+            let id = node.next_request_id();
+            node.mono = node.mono + Duration::from_millis(5);
+            node.handle(Event::Request {
+                id,
+                request,
+                options: with_actor(),
+            });
+            assert!(matches!(node.replies.pop(), Some((_, Ok(_)))));
+        }
+        (0..15).for_each(|_| node.advance(Duration::from_secs(1)));
+
+        let view = node.core.query().cluster();
+        assert_eq!(view.tombstones, 0);
+        sizes.push((view.records, node.disk.len()));
+    }
+
+    let [(records, disk_keys), (later_records, later_disk_keys)] = sizes[..] else {
+        unreachable!()
+    };
+    assert_eq!(later_records, records);
+    // The table of replies has no row for the leader's own entries, whose number varies.
+    assert!(later_disk_keys <= disk_keys + 20, "{sizes:?}");
 }
