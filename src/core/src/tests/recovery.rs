@@ -1,0 +1,158 @@
+//! Tests of clusters that have lost nodes or their quorum, and of the forced recovery.
+
+use super::cluster::{SEC, id};
+use super::*;
+use crate::io::WarningCode;
+use peer_model::command_log::LogMessage;
+use peer_model::trust::Role::{Full, Worker};
+
+fn epoch(cluster: &Cluster, i: usize) -> u32 {
+    cluster.cores[i].query().log_status().epoch
+}
+
+/// Returns the objects of the changes that node `i` reports as discarded.
+fn discarded(cluster: &Cluster, i: usize) -> Vec<String> {
+    let entries = cluster.cores[i].query().log_status().discarded;
+    entries.into_iter().map(|entry| entry.object).collect()
+}
+
+#[track_caller]
+fn create_audited(cluster: &mut Cluster, i: usize, name: &str) {
+    cluster
+        .request_with(i, create_service(name), with_actor())
+        .unwrap();
+}
+
+#[test]
+fn recovery_with_a_quorum_changes_nothing() {
+    let mut cluster = Cluster::new(&[Full; 3]);
+
+    // The cluster has no leader at this moment, but it will elect one.
+    cluster.stopped.insert(0);
+    let warnings = cluster.request(1, Request::Recover).unwrap().warnings;
+
+    assert_eq!(warnings[0].code, WarningCode::NothingToRecover);
+    assert_eq!(cluster.voters(), [0, 1, 2]);
+    assert_eq!(epoch(&cluster, 1), 0);
+}
+
+#[test]
+fn two_nodes_accept_commands_without_the_non_voter() {
+    let mut cluster = Cluster::new(&[Full, Full]);
+    cluster.stopped.insert(1);
+    cluster.request(0, create_service("a")).unwrap();
+
+    cluster.run(10 * SEC);
+    let receipt = cluster.request(0, create_service("b")).unwrap();
+    assert_eq!(receipt.warnings, []);
+
+    cluster.restart(1);
+    cluster.run_until(Cluster::has_converged);
+    assert_eq!(cluster.service_names(1), ["a", "b"]);
+}
+
+#[test]
+fn two_nodes_without_the_voter_accept_commands_only_after_recovery() {
+    let mut cluster = Cluster::new(&[Full, Full]);
+    create_audited(&mut cluster, 0, "before");
+    cluster.stopped.insert(0);
+
+    let refusal = RequestError::NoQuorum {
+        missing: vec!["node0".into()],
+        voters: 1,
+    };
+    assert_eq!(cluster.request(1, create_service("refused")), Err(refusal));
+
+    assert_eq!(cluster.request(1, Request::Recover).unwrap().warnings, []);
+    create_audited(&mut cluster, 1, "after");
+    assert_eq!(cluster.voters(), [1]);
+
+    cluster.restart(0);
+    cluster.run_until(Cluster::has_converged);
+    assert_eq!(cluster.service_names(0), ["after", "before"]);
+    assert_eq!(epoch(&cluster, 0), 1);
+    assert!(discarded(&cluster, 0).is_empty());
+    create_audited(&mut cluster, 0, "later");
+}
+
+#[test]
+fn recovery_adopts_acknowledged_entry_that_only_another_survivor_has() {
+    let mut cluster = Cluster::new(&[Full; 5]);
+    assert_eq!(cluster.voters().len(), 5);
+
+    // Nodes 0 to 2 store the entry. Only the leader learns that it is committed.
+    cluster.loss = Some(|from, to, message| match message {
+        Message::Log(LogMessage::Append(_)) => to > 2,
+        Message::Log(LogMessage::Committed { .. } | LogMessage::Snapshot(_)) => from == 0,
+        _ => false,
+    });
+    cluster.request(0, create_service("web")).unwrap();
+    cluster.stopped.extend([0, 1, 3]);
+    cluster.loss = None;
+    cluster.run(10 * SEC);
+    assert!(cluster.service_names(2).is_empty() && cluster.service_names(4).is_empty());
+
+    assert_eq!(cluster.request(4, Request::Recover).unwrap().warnings, []);
+
+    assert_eq!(cluster.service_names(4), ["web"]);
+    cluster.run_until(Cluster::has_converged);
+}
+
+#[test]
+fn nodes_that_return_from_losing_epoch_report_discarded_changes() {
+    let mut cluster = Cluster::new(&[Full, Full, Full, Worker]);
+    create_audited(&mut cluster, 0, "shared");
+    cluster.isolate(&[2]);
+    cluster.run(10 * SEC);
+    cluster.request(2, Request::Recover).unwrap();
+    create_audited(&mut cluster, 2, "kept");
+    create_audited(&mut cluster, 0, "lost");
+
+    cluster.cut.clear();
+    cluster.run_until(|cluster| cluster.has_converged() && cluster.voters_on(2).len() == 3);
+
+    assert!((0..4).all(|i| cluster.service_names(i) == ["kept", "shared"]));
+    assert!(discarded(&cluster, 2).is_empty());
+    let warning = "discarded the change service.create lost";
+    assert!(
+        cluster
+            .warnings
+            .iter()
+            .any(|text| text.starts_with(warning))
+    );
+
+    cluster.restart(1);
+    assert_eq!(discarded(&cluster, 0), ["lost"]);
+    assert_eq!(discarded(&cluster, 1), ["lost"]);
+
+    // The task of the discarded service ends too.
+    let lost = ServiceId::from_name(cluster.cores[0].cluster.id, "lost");
+    cluster.run_until(|cluster| {
+        cluster
+            .store(2)
+            .tasks_of(lost)
+            .all(|task| !task.desired.is_live())
+    });
+}
+
+#[test]
+fn recoveries_on_both_sides_of_a_partition_have_one_winner() {
+    let mut cluster = Cluster::new(&[Full; 3]);
+    cluster.stopped.insert(0);
+    cluster.isolate(&[1]);
+    for (i, name) in [(1, "lower"), (2, "higher")] {
+        cluster.request(i, Request::Recover).unwrap();
+        create_audited(&mut cluster, i, name);
+    }
+
+    cluster.cut.clear();
+    cluster.run_until(Cluster::has_converged);
+
+    assert_eq!(cluster.service_names(1), ["higher"]);
+    assert_eq!(discarded(&cluster, 1), ["lower"]);
+    assert_eq!(
+        cluster.cores[1].cluster.lease.voter_set().id.epoch.node,
+        id(2)
+    );
+    create_audited(&mut cluster, 1, "later");
+}
