@@ -457,6 +457,7 @@ impl Startup {
             doctor: Arc::new(doctor.clone()),
             volumes: Arc::new(services.volumes.clone()),
             images: Some(services.images.clone()),
+            net: Some(net.clone()),
             mesh_description,
             bridges: bridges.clone(),
         };

@@ -246,3 +246,19 @@ string_enum! {
         Unknown = "unknown",
     }
 }
+
+/// The body of `POST /peer/identity/proof`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct IdentityProofRequest {
+    /// 32 random bytes, in hexadecimal.
+    pub challenge: String,
+}
+
+/// The response of `POST /peer/identity/proof`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct IdentityProofResponse {
+    /// The node's signature of the challenge and of its own ID, in hexadecimal.
+    pub signature: String,
+}

@@ -9,6 +9,9 @@ use peer_model::ids::NodeId;
 use std::sync::Arc;
 use tokio::net::UnixListener;
 
+/// The source of the requests on the agent's socket.
+const SOCKET_SOURCE: &str = "socket";
+
 tokio::task_local! {
     /// The worker through which the current request was relayed.
     pub static RELAY: Option<NodeId>;
@@ -27,6 +30,13 @@ pub struct Caller {
     pub certificate: Option<Arc<ClientIdentity>>,
 }
 
+impl Caller {
+    /// Returns true if the client is a process on this machine that has opened the agent's socket.
+    pub fn is_on_socket(&self) -> bool {
+        self.actor.source == SOCKET_SOURCE
+    }
+}
+
 /// Every process that can open the agent's socket is an administrator.
 impl Connected<IncomingStream<'_, UnixListener>> for Caller {
     fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Self {
@@ -36,7 +46,7 @@ impl Connected<IncomingStream<'_, UnixListener>> for Caller {
             .map_or_else(|_| "unknown".to_owned(), |peer| peer.uid().to_string());
         let actor = Actor {
             client: format!("uid {uid}"),
-            source: "socket".to_owned(),
+            source: SOCKET_SOURCE.to_owned(),
         };
         Self {
             actor,

@@ -132,6 +132,8 @@ pub struct ApiDependencies {
     pub volumes: Arc<dyn VolumeNodes>,
     /// The distribution of images. Tests with a fake agent have none.
     pub images: Option<Arc<images::ImageService>>,
+    /// The transport, which has the node's current signing key. Tests with a fake agent have none.
+    pub net: Option<peer_transport::Net>,
     /// Connects to the containers of any node's tasks.
     pub containers: Arc<dyn ContainerNodes>,
     /// A human-readable description of the data plane.

@@ -1,11 +1,11 @@
 //! Route table of the API.
 
 use super::containers::{self, Dispatched};
-use super::handlers::image;
 use super::handlers::{
     audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
     peer, queue, rebalance, service, standalone, swarm, system, task, token, volume,
 };
+use super::handlers::{identity, image};
 use super::passthrough::{EngineProxy, without_engine};
 use super::request::{self, ParsedRequest};
 use super::request_id;
@@ -196,6 +196,7 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
 
         ("GET", ["peer", "status"]) => peer::status(api).await,
         ("GET", ["peer", "doctor"]) => crate::doctor::diagnose(api).await,
+        ("POST", ["peer", "identity", "proof"]) => identity::prove(api, call),
         ("GET", ["peer", "dashboard"]) => peer::dashboard(api),
         ("GET", ["peer", "mesh"]) => peer::mesh(api).await,
         ("GET", ["peer", "network", "check"]) => cluster_network::check(api).await,

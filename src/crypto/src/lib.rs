@@ -2,6 +2,7 @@
 //! runs the same code deterministically.
 
 mod grant;
+pub mod identity_proof;
 mod keyring;
 pub mod metrics_token;
 mod signing;

@@ -56,6 +56,16 @@ impl fmt::Debug for SigningKey {
 }
 
 impl Signature {
+    /// Wraps received bytes. Bytes of the wrong length are valid for no message.
+    pub fn from_bytes(bytes: Vec<u8>) -> Self {
+        Self(bytes)
+    }
+
+    /// Returns the signature's bytes.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
     /// Returns true if the owner of `key` has signed `message` for `purpose`.
     pub fn is_valid(&self, key: &PublicKey, purpose: &str, message: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, key.0)

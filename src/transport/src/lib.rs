@@ -547,6 +547,11 @@ impl Net {
         }
     }
 
+    /// Returns this node's identity, with its current signing key.
+    pub fn identity(&self) -> Arc<Identity> {
+        self.state.credentials().identity
+    }
+
     /// Uses a new signing key for new connections. Each peer retires the existing links when it
     /// receives that key in a record.
     pub fn replace_identity(&self, identity: Arc<Identity>) -> Result<(), NetError> {

@@ -538,7 +538,7 @@ async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
         ..
     } = &pair;
     let local = "/_ping /version /info /peer/status /peer/dashboard /peer/stop /swarm/init \
-                 /swarm/join /swarm/leave /swarm/unlock /peer/doctor";
+                 /swarm/join /swarm/leave /swarm/unlock /peer/doctor /peer/identity/proof";
     let is_local = |path: &String| {
         local.split_whitespace().any(|local| local == path) || path.starts_with("/networks")
     };

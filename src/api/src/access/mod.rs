@@ -167,6 +167,12 @@ fn authorize(
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     };
 
+    // A client on another machine could present the proof as its own.
+    if matches!(segments, ["peer", "identity", "proof"]) && !caller.is_on_socket() {
+        let reason = format!("{} is only permitted on the agent's socket", route());
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    }
+
     if is_worker && !is_open_on_worker(method, segments) {
         return Err(not_a_manager());
     }
@@ -234,6 +240,7 @@ fn is_open_on_worker(method: &str, segments: &[&str]) -> bool {
                 "POST",
                 ["swarm", "init" | "join" | "leave" | "unlock"] | ["peer", "stop"]
             )
+            | ("POST", ["peer", "identity", "proof"])
     )
 }
 

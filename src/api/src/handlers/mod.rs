@@ -8,6 +8,7 @@ pub mod canary;
 pub mod cert;
 pub mod cluster_network;
 pub mod events;
+pub mod identity;
 pub mod image;
 pub mod logs;
 pub mod network;

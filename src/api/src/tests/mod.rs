@@ -179,6 +179,7 @@ impl Server {
             doctor: Arc::new(HealthyNodes),
             volumes: Arc::new(UnreachableVolumes),
             images: None,
+            net: None,
             containers: Arc::new(containers::FakeNodes(dir.path().to_owned())),
             mesh_description: "userspace".to_owned(),
             bridges,
