@@ -160,6 +160,7 @@ enum Command {
     Completions(completions::CompletionsArgs),
     Man(completions::ManArgs),
     DialStdio(ssh::dial_stdio::DialStdioArgs),
+    ProveIdentity(hosts::proof::ProveIdentityArgs),
 }
 
 /// Runs the command in `args`, whose first item is the program name.
@@ -277,6 +278,7 @@ async fn run_client_command(
         Command::Doctor(args) => doctor::run(&args, client, console, check_machine).await,
         Command::Unlock(_) => autolock::unlock(client, console).await,
         Command::UnlockKey(args) => autolock::unlock_key(&args, client, console).await,
+        Command::ProveIdentity(args) => hosts::proof::run(&args, client, console).await,
         Command::Leave(args) => leave::leave(&args, client, console).await,
         Command::Migrate(args) => migrate::run(&args, client, console).await,
         Command::Cert(command) => cert::run(&command, client, console).await,

@@ -1,13 +1,16 @@
 //! `peer node add`: installs the agent on hosts over SSH, and joins them to the cluster.
 
+use super::proof;
 use super::release::{self, ReleaseFile};
 use super::shell::{HostShell, Installation, Platform};
-use super::{SSH_LABEL, close_all, find_quorum_problem, interruptible, wait_until_healthy};
+use super::{
+    SSH_LABEL, close_all, display_name, find_quorum_problem, interruptible, wait_until_healthy,
+};
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::node;
-use crate::ssh::{Destination, SshAgent};
+use crate::ssh::{Destination, SshAgent, printable_line};
 use clap::Args;
 use peer_api_types::{
     ClusterStatus, IssueTokenRequest, IssueTokenResponse, Node, NodeRole, NodeSpec, UpdateResponse,
@@ -75,10 +78,16 @@ fn parse_advertise_addr(text: &str) -> Result<String, CliError> {
 
 /// What the checks found on a host.
 enum HostState {
-    /// The host is a member of the cluster, and has this status.
-    Member(Box<ClusterStatus>),
+    /// The host has proved that it runs this member of the cluster.
+    Member(Box<Node>),
     /// The host is not a node yet.
     New { needs_installation: bool },
+}
+
+/// The description of a new node in messages.
+struct AddedNode {
+    name: String,
+    addr: String,
 }
 
 /// A host that needs a release file.
@@ -169,7 +178,7 @@ impl NodeAdder<'_> {
 
         for (index, state) in states.into_iter().enumerate() {
             match state {
-                HostState::Member(status) => self.keep(index, &status, console).await?,
+                HostState::Member(node) => self.keep(index, &node, console).await?,
                 HostState::New { needs_installation } => {
                     let verb = if self.cluster.is_some() {
                         "joined"
@@ -177,7 +186,7 @@ impl NodeAdder<'_> {
                         "created"
                     };
                     let added = self.add(index, needs_installation, console).await;
-                    let status = added.map_err(|error| {
+                    let node = added.map_err(|error| {
                         error.hint(
                             "correct the problem and repeat the command; it keeps the hosts that \
                              have joined",
@@ -185,7 +194,7 @@ impl NodeAdder<'_> {
                     })?;
                     console.line(&format!(
                         "{} {verb} the cluster, with the address {}",
-                        status.node.hostname, status.node.addr
+                        node.name, node.addr
                     ))?;
                 }
             }
@@ -216,10 +225,14 @@ impl NodeAdder<'_> {
                     cluster_id = Some(status.cluster_id.clone());
                     self.cluster = client_of(shell);
                 }
-                if cluster_id.as_ref() != Some(&status.cluster_id) {
+                let is_same_cluster = cluster_id.as_ref() == Some(&status.cluster_id);
+                let Some(client) = self.cluster.as_ref().filter(|_| is_same_cluster) else {
                     return Err(other_cluster_error(shell, &status));
-                }
-                states.push(HostState::Member(Box::new(status)));
+                };
+
+                let node = proof::verify_host(shell, &status.node.id, client).await?;
+                check_destination(shell, host, &node)?;
+                states.push(HostState::Member(Box::new(node)));
                 continue;
             }
 
@@ -255,16 +268,11 @@ impl NodeAdder<'_> {
     }
 
     /// Handles a host that is already a member. Only its labels change.
-    async fn keep(
-        &self,
-        index: usize,
-        status: &ClusterStatus,
-        console: &mut Console,
-    ) -> Result<(), CliError> {
-        self.label(index, status, console).await?;
+    async fn keep(&self, index: usize, node: &Node, console: &mut Console) -> Result<(), CliError> {
+        self.label(index, node, console).await?;
 
-        let name = &status.node.hostname;
-        let is_worker = status.role == NodeRole::Worker;
+        let name = display_name(node);
+        let is_worker = node.spec.role == NodeRole::Worker;
         if let Some(role) = &self.args.role
             && (role == "worker") != is_worker
         {
@@ -282,7 +290,7 @@ impl NodeAdder<'_> {
         index: usize,
         needs_installation: bool,
         console: &mut Console,
-    ) -> Result<ClusterStatus, CliError> {
+    ) -> Result<AddedNode, CliError> {
         let shell = &mut self.shells[index];
         shell.is_changing = true;
         if needs_installation {
@@ -320,21 +328,38 @@ impl NodeAdder<'_> {
         if self.cluster.is_none() {
             self.cluster = client_of(shell);
         }
-        self.label(index, &status, console).await?;
+        let Some(client) = &self.cluster else {
+            return Err(shell.error("there is no SSH connection to the host"));
+        };
+
+        let node = proof::verify_host(shell, &status.node.id, client).await?;
+        if let Some(token_id) = &self.token_id
+            && !is_admitted_by(&node, token_id)
+        {
+            return Err(shell.error(&format!(
+                "the host reports node {}, which did not join with the host's token",
+                node.id
+            )));
+        }
+        self.label(index, &node, console).await?;
 
         // After an interruption, the script may still complete the commit. The node must then stay.
         self.token_id = None;
         let shell = &mut self.shells[index];
         shell.step("commit_node", &[]).await?;
         shell.is_changing = false;
-        Ok(status)
+        Ok(AddedNode {
+            name: display_name(&node),
+            addr: printable_line(&status.node.addr),
+        })
     }
 
-    /// Sets the labels through the API, because a worker cannot set its own.
+    /// Sets the labels through the API, because a worker cannot set its own. The host must have
+    /// proved that it runs `node`.
     async fn label(
         &self,
         index: usize,
-        status: &ClusterStatus,
+        node: &Node,
         console: &mut Console,
     ) -> Result<(), CliError> {
         let Some(client) = &self.cluster else {
@@ -347,7 +372,7 @@ impl NodeAdder<'_> {
             spec.labels.extend(self.args.label.iter().cloned());
             Ok(())
         };
-        node::update(&status.node.id, edit, client, console).await?;
+        node::update(&node.id, edit, client, console).await?;
         Ok(())
     }
 }
@@ -367,10 +392,33 @@ async fn check_cluster(client: &Client) -> Result<String, CliError> {
     }
 }
 
+/// Fails if the member's label names another SSH server than `host`. A host that forwards its SSH
+/// port to a member passes the proof, because the session does end on that member.
+fn check_destination(shell: &HostShell, host: &Destination, node: &Node) -> Result<(), CliError> {
+    let label = node.spec.labels.get(SSH_LABEL);
+    let Some(known) = label.and_then(|label| label.parse::<Destination>().ok()) else {
+        return Ok(());
+    };
+    if known.is_same_server(host) {
+        return Ok(());
+    }
+
+    let id = &node.id;
+    let reason = format!("the connection leads to node {id}, whose SSH destination is {known}");
+    Err(shell.error(&reason).hint(format!(
+        "if both are the same machine, run: peer node update --label-add {SSH_LABEL}={host} {id}"
+    )))
+}
+
+/// Returns true if the node has joined with this token.
+fn is_admitted_by(node: &Node, token_id: &str) -> bool {
+    proof::admission(node).is_some_and(|admission| admission.token == token_id)
+}
+
 fn other_cluster_error(shell: &HostShell, status: &ClusterStatus) -> CliError {
     let reason = format!(
         "the host is a node of another cluster ({})",
-        status.cluster_id
+        printable_line(&status.cluster_id)
     );
     shell
         .error(&reason)
@@ -403,8 +451,7 @@ async fn revoke_admission(token_id: &str, client: &Client) -> Result<(), CliErro
         .await?;
 
     for node in client.get::<Vec<Node>>("/nodes").await? {
-        let admission = node.peer_status.and_then(|status| status.admission);
-        if admission.is_some_and(|admission| admission.token == token_id) {
+        if is_admitted_by(&node, token_id) {
             let path = with_query(&node::node_path(&node.id), &[("force", "1")]);
             let _: UpdateResponse = client.delete(&path).await?;
         }

@@ -69,6 +69,11 @@ membership() {
             "start that agent, or install peer with install.sh and then start it"
 }
 
+# Prints the agent's signature of the challenge $1.
+prove_identity() {
+    agent prove-identity "$1" || fail "the host did not prove that it has its node's key"
+}
+
 # Verifies the upload $1 against the checksum $2, extracts its binary, and checks that it runs.
 stage() {
     cd "$work"

@@ -4,8 +4,12 @@
 //! Both commands check all hosts and upload the `release` file before they change any host. They
 //! then change one host at a time, and commit the change once that node is healthy. The script
 //! undoes an uncommitted change when its input ends.
+//!
+//! A host is not trusted. Before a command changes a node or sends the unlock key, the host must
+//! give a `proof` that it has that node's key. Roles and names come from the cluster's records.
 
 pub mod add;
+pub mod proof;
 mod release;
 mod shell;
 pub mod upgrade;
@@ -13,6 +17,7 @@ pub mod upgrade;
 use crate::client::{ApiResult, Client};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::ssh::printable_line;
 use peer_api_types::{ClusterStatus, Liveness, Node, NodeState};
 use shell::{HostShell, Probe};
 use std::time::{Duration, Instant};
@@ -24,6 +29,11 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(90);
 /// After this time, the wait for a healthy node prints what is still wrong.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the hostname of a node for messages. The node chooses it, so it may contain anything.
+fn display_name(node: &Node) -> String {
+    printable_line(node.hostname())
+}
 
 /// Runs `work` until it ends or the user presses Ctrl-C.
 async fn interruptible(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
@@ -55,6 +65,8 @@ async fn close_all(mut shells: Vec<HostShell>, console: &mut Console) {
 
 /// Waits until the node has been healthy for `stable_for`, and returns its status. `cluster` is the
 /// agent that must confirm this. It is `None` for the first node of a new cluster.
+///
+/// The status is the host's own claim. The caller must check that it names the expected node.
 async fn wait_until_healthy(
     shell: &mut HostShell,
     cluster: Option<&Client>,
@@ -82,6 +94,7 @@ async fn wait_until_healthy(
                     return Err(shell.error(&reason));
                 }
                 if started.elapsed() >= EXPLAIN_AFTER {
+                    let problem = printable_line(&problem);
                     console.note_once(&format!("{}: still waiting: {problem}", shell.name));
                 }
             }
@@ -127,6 +140,7 @@ async fn find_problem(own: &ClusterStatus, cluster: Option<&Client>) -> ApiResul
     let nodes: Vec<Node> = client.get("/nodes").await?;
     let is_listed_as_ready = nodes
         .iter()
+        .filter(|node| proof::admission(node).is_some())
         .any(|node| node.id == own.node.id && node.status.state == NodeState::Ready);
     if !is_listed_as_ready {
         return Ok(Some(

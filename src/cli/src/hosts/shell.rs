@@ -35,6 +35,8 @@ const AGENT_EXITED: &str = "3";
 /// How long a step, or one write of an upload, may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 const MAX_OUTPUT_BYTES: usize = 1024 * 1024;
+/// How many replies can follow the end of the input: that of an interrupted step, and of `undo`.
+const MAX_FINAL_REPLIES: usize = 2;
 
 /// How peer is installed on a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +130,10 @@ impl HostShell {
 
     /// Runs a step and returns its output.
     pub async fn step(&mut self, name: &str, args: &[&str]) -> Result<String, CliError> {
-        let args: Vec<String> = args.iter().map(|arg| quote(arg)).collect();
+        let args = args
+            .iter()
+            .map(|arg| self.argument(arg))
+            .collect::<Result<Vec<String>, CliError>>()?;
         let line = format!("step {name} {}\n", args.join(" "));
 
         let reply = self.request(line.as_bytes()).await?;
@@ -149,7 +154,7 @@ impl HostShell {
             _ => return Err(self.error(&format!("unexpected output: {output}"))),
         };
         Ok(Platform {
-            machine: machine.to_owned(),
+            machine: ssh::printable_line(machine),
             installation,
         })
     }
@@ -169,10 +174,7 @@ impl HostShell {
         let Reply { status, output } = self.request(b"step probe\n").await?;
         match status.as_str() {
             "0" => Ok(Probe::Responding(Box::new(self.parse_status(&output)?))),
-            AGENT_EXITED => {
-                let log: String = output.lines().map(|line| format!("\n  {line}")).collect();
-                Err(self.error(&format!("the agent exited after its start{log}")))
-            }
+            AGENT_EXITED => Err(self.error(&format!("the agent exited after its start\n{output}"))),
             _ => {
                 let reason = output
                     .lines()
@@ -187,10 +189,11 @@ impl HostShell {
 
     /// Lets the script unlock the agent after each restart. The key stays in the script's memory.
     ///
-    /// With autolock, an agent needs this key to decrypt its private keys when it starts.
+    /// With autolock, an agent needs this key to decrypt its private keys when it starts. The host
+    /// must first have proved on this shell that it runs a full node.
     pub async fn set_unlock_key(&mut self, key: &str) -> Result<(), CliError> {
         // An assignment has no reply, so a step that does nothing follows it.
-        let line = format!("unlock_key={}; step true\n", quote(key));
+        let line = format!("unlock_key={}; step true\n", self.argument(key)?);
         self.request(line.as_bytes()).await?;
         Ok(())
     }
@@ -217,7 +220,8 @@ impl HostShell {
             .map_err(|error| self.error(&error.to_string()))?;
         self.upload(&file.name, file.size, content).await?;
 
-        self.step("stage", &[&file.name, &file.sha256]).await
+        let version = self.step("stage", &[&file.name, &file.sha256]).await?;
+        Ok(ssh::printable_line(&version))
     }
 
     /// Sends exactly `size` bytes of `content` to the script, which stores them as the file `name`.
@@ -260,7 +264,10 @@ impl HostShell {
 
         // An interrupted step replies first. The last reply is that of `undo`.
         let mut last = None;
-        while let Ok(Some(reply)) = self.read_reply().await {
+        for _ in 0..MAX_FINAL_REPLIES {
+            let Ok(Some(reply)) = self.read_reply().await else {
+                break;
+            };
             last = Some(reply);
         }
         let exit = tokio::time::timeout(Duration::from_secs(5), self.child.wait()).await;
@@ -268,7 +275,8 @@ impl HostShell {
 
         match last.filter(|_| has_completed) {
             Some(Reply { status, output }) if status != "0" => {
-                console.warn(&format!("{}: cannot undo the changes: {output}", self.name));
+                let error = self.error(&format!("cannot undo the changes: {output}"));
+                console.warn(error.message());
             }
             Some(Reply { output, .. }) => {
                 for line in output.lines() {
@@ -285,9 +293,20 @@ impl HostShell {
         let _ = self.child.start_kill();
     }
 
-    /// Returns an error that names the host.
+    /// Returns an error that names the host. `reason` may contain the host's output. Its further
+    /// lines are indented, so that they cannot pass for messages of the CLI.
     pub fn error(&self, reason: &str) -> CliError {
+        let reason = ssh::printable(reason.as_bytes()).replace('\n', "\n  ");
         CliError::new(format!("{}: {reason}", self.name))
+    }
+
+    /// Quotes a value for the script. Fails if it has several lines, each of which would be run.
+    fn argument(&self, value: &str) -> Result<String, CliError> {
+        if value.contains('\n') {
+            return Err(self.error("cannot send a value that contains a line break"));
+        }
+
+        Ok(quote(value))
     }
 
     fn parse_status(&self, json: &str) -> Result<ClusterStatus, CliError> {

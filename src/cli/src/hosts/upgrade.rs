@@ -2,15 +2,17 @@
 //!
 //! The leader is last, so that the cluster needs only one election.
 
+use super::proof;
 use super::release::{self, ReleaseFile};
 use super::shell::{HostShell, Installation};
 use super::{
-    POLL_INTERVAL, SSH_LABEL, close_all, find_quorum_problem, interruptible, wait_until_healthy,
+    POLL_INTERVAL, SSH_LABEL, close_all, display_name, find_quorum_problem, interruptible,
+    wait_until_healthy,
 };
 use crate::client::{Client, SYSTEM_SOCKET};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::ssh::Destination;
+use crate::ssh::{Destination, printable_line};
 use crate::table::natural_cmp;
 use clap::Args;
 use peer_api_types::{ClusterStatus, Node, NodeRole, NodeState, UnlockKeyResponse};
@@ -52,8 +54,6 @@ pub struct UpgradeArgs {
 struct CheckedHost<'a> {
     /// The release file that suits the host.
     file: &'a ReleaseFile,
-    /// The node's role in the cluster's records.
-    role: NodeRole,
     /// The node's status before the upgrade.
     before: ClusterStatus,
 }
@@ -102,9 +102,8 @@ async fn prepare(
         hosts.push(check_host(&node, args, files, shells, client, console).await?);
     }
 
-    let UnlockKeyResponse { unlock_key } = client.get("/swarm/unlockkey").await?;
     let mut pending = Vec::new();
-    for (index, CheckedHost { file, role, before }) in hosts.into_iter().enumerate() {
+    for (index, CheckedHost { file, before }) in hosts.into_iter().enumerate() {
         let shell = &mut shells[index];
         let version = shell.stage(file, console).await?;
         if shell.step("compare", &[]).await? == "current" {
@@ -115,10 +114,6 @@ async fn prepare(
             continue;
         }
 
-        // A worker is not trusted with the key.
-        if role == NodeRole::Manager {
-            shell.set_unlock_key(&unlock_key).await?;
-        }
         pending.push(PendingNode {
             shell: index,
             before,
@@ -138,13 +133,16 @@ async fn check_host<'a>(
     client: &Client,
     console: &mut Console,
 ) -> Result<CheckedHost<'a>, CliError> {
-    let name = crate::ssh::printable(node.hostname().as_bytes());
+    let name = display_name(node);
     let destination = destination(node, args.ssh_user.as_deref(), client)?;
     let place = destination
         .as_ref()
         .map_or("this machine".to_owned(), Destination::to_string);
+
+    // The hint has the id, because a hostname could contain shell syntax or name another node.
     let label_hint = format!(
-        "to use another destination, run: peer node update --label-add {SSH_LABEL}=USER@HOST {name}"
+        "to use another destination, run: peer node update --label-add {SSH_LABEL}=USER@HOST {}",
+        node.id
     );
 
     console.note(&format!("{name}: checking {place}"));
@@ -164,6 +162,7 @@ async fn check_host<'a>(
         let reason = format!("{place} does not run this node in /var/lib/peer");
         return Err(shell.error(&reason).hint(label_hint));
     };
+    proof::verify_host(shell, &node.id, client).await?;
 
     let platform = shell.platform().await?;
     if platform.installation == Installation::None {
@@ -172,7 +171,6 @@ async fn check_host<'a>(
 
     Ok(CheckedHost {
         file: release::select(files, &shell.name, &platform)?,
-        role: node.spec.role.clone(),
         before,
     })
 }
@@ -210,7 +208,9 @@ async fn upgrade_all(
         })?;
         console.line(&format!(
             "{} was upgraded from {} to {}",
-            shell.name, before.agent_version, after.agent_version
+            shell.name,
+            printable_line(&before.agent_version),
+            printable_line(&after.agent_version)
         ))?;
     }
 
@@ -225,6 +225,8 @@ async fn upgrade_node(
     client: &Client,
     console: &mut Console,
 ) -> Result<ClusterStatus, CliError> {
+    send_unlock_key(shell, &before.node.id, client).await?;
+
     console.note(&format!(
         "{}: restarting the agent with the new binary",
         shell.name
@@ -234,6 +236,9 @@ async fn upgrade_node(
     shell.step("try_new_binary", &[]).await?;
 
     let after = wait_until_healthy(shell, Some(client), STABLE_FOR, console).await?;
+    if after.node.id != before.node.id {
+        return Err(shell.error("the host reports another node than before the restart"));
+    }
     if before.network.unavailable.is_none()
         && let Some(reason) = &after.network.unavailable
     {
@@ -245,6 +250,25 @@ async fn upgrade_node(
     shell.step("commit_upgrade", &[]).await?;
     shell.is_changing = false;
     Ok(after)
+}
+
+/// Sends the unlock key, if there is one, to a host that proves that it runs the full node `id`.
+///
+/// The node may have been demoted or removed since the checks, and the key rotated. The key is read
+/// before the node's record, so that the host cannot get a key that is newer than its role.
+async fn send_unlock_key(shell: &mut HostShell, id: &str, client: &Client) -> Result<(), CliError> {
+    let UnlockKeyResponse { unlock_key } = client.get("/swarm/unlockkey").await?;
+    if unlock_key.is_empty() {
+        return Ok(());
+    }
+
+    // A worker is not trusted with the key.
+    let node = proof::verify_host(shell, id, client).await?;
+    if node.spec.role != NodeRole::Manager {
+        return Ok(());
+    }
+
+    shell.set_unlock_key(&unlock_key).await
 }
 
 async fn wait_for_healthy_nodes(client: &Client) -> Result<Vec<Node>, CliError> {
@@ -269,7 +293,7 @@ async fn healthy_nodes(client: &Client) -> Result<Vec<Node>, CliError> {
     let problem = match not_ready {
         Some(node) => Some(format!(
             "the state of {} is {}",
-            node.hostname(),
+            display_name(node),
             node.status.state.as_str()
         )),
         None => find_quorum_problem(&client.get("/peer/status").await?),
@@ -322,7 +346,7 @@ fn destination(
     text.parse().map(Some).map_err(|reason| {
         CliError::new(format!(
             "{}: invalid SSH destination: {reason}",
-            node.hostname()
+            display_name(node)
         ))
         .hint(format!("check --ssh-user and the node's label {SSH_LABEL}"))
     })

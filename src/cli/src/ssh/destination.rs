@@ -33,6 +33,11 @@ impl Destination {
         self.user.as_deref()
     }
 
+    /// Returns true if both have the same host and port. Their users may differ.
+    pub fn is_same_server(&self, other: &Self) -> bool {
+        self.host.eq_ignore_ascii_case(&other.host) && self.port == other.port
+    }
+
     /// Returns the arguments of `ssh` that precede the remote command.
     pub fn ssh_args(&self) -> Vec<String> {
         let mut args = Vec::new();

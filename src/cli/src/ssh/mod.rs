@@ -11,11 +11,11 @@ pub use destination::Destination;
 
 use crate::error::CliError;
 use std::fs::{File, Permissions};
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +33,8 @@ const OPTIONS: [&str; 4] = [
 ];
 /// How long a login may take if it cannot prompt.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the messages of a login are copied to the terminal.
+const LOG_INTERVAL: Duration = Duration::from_millis(50);
 /// How much output of `ssh` and of the remote shell's startup files is read.
 const MAX_NOISE_BYTES: usize = 64 * 1024;
 /// A socket path has at most 103 bytes on macOS, and the session and `ssh` append 36.
@@ -97,18 +99,24 @@ impl Session {
             "true",
         );
 
-        // The connection's background process may keep stderr open, so it cannot be a pipe.
+        // The connection's background process may keep stderr open, so it cannot be a pipe. The
+        // host can write to it, so it cannot be the terminal either.
         let log = self.dir.join("log");
+        ssh.stderr(File::create(&log).map_err(|error| spawn_error(&error))?);
         let user_sees_errors = can_prompt && io::stderr().is_terminal();
-        if !user_sees_errors {
-            ssh.stderr(File::create(&log).map_err(|error| spawn_error(&error))?);
-        }
 
         let status = ssh
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .kill_on_drop(true)
             .status();
+        let status = async {
+            if user_sees_errors {
+                show_log_during(&log, status).await
+            } else {
+                status.await
+            }
+        };
         let timeout = if can_prompt {
             Duration::MAX
         } else {
@@ -116,8 +124,7 @@ impl Session {
         };
         let reason = match tokio::time::timeout(timeout, status).await {
             Ok(Ok(status)) if status.success() => return Ok(()),
-            Ok(Ok(status)) => last_line(&std::fs::read(&log).unwrap_or_default())
-                .unwrap_or(format!("ssh: {status}")),
+            Ok(Ok(status)) => last_line(&read_log(&log)).unwrap_or(format!("ssh: {status}")),
             Ok(Err(error)) => return Err(spawn_error(&error)),
             Err(_) => format!("no response within {} s", timeout.as_secs()),
         };
@@ -155,6 +162,36 @@ impl Session {
 
         ssh.args(self.destination.ssh_args()).arg(line);
         ssh
+    }
+}
+
+/// Returns the start of a login's error output.
+fn read_log(path: &Path) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    if let Ok(file) = File::open(path) {
+        let _ = file.take(MAX_NOISE_BYTES as u64).read_to_end(&mut bytes);
+    }
+
+    bytes
+}
+
+/// Copies the printable text of a login's error output to the terminal until `login` completes. The
+/// user may need it to log in, for example a request to touch a security key.
+async fn show_log_during<T>(path: &Path, login: impl Future<Output = T>) -> T {
+    tokio::pin!(login);
+    let mut shown = 0;
+
+    loop {
+        let result = tokio::time::timeout(LOG_INTERVAL, &mut login).await;
+
+        let log = read_log(path);
+        let text = String::from_utf8_lossy(log.get(shown..).unwrap_or_default());
+        let _ = io::stderr().write_all(text.replace(is_unprintable, "").as_bytes());
+        shown = log.len();
+
+        if let Ok(output) = result {
+            return output;
+        }
     }
 }
 
@@ -280,7 +317,25 @@ pub async fn read_stderr(child: &mut Child) -> Vec<u8> {
 pub fn printable(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes)
         .trim()
-        .replace(|c: char| c.is_control() && c != '\n', "")
+        .replace(is_unprintable, "")
+}
+
+/// Like [`printable`], for a value that must stay on one line, such as a name or a version.
+pub fn printable_line(text: &str) -> String {
+    printable(text.as_bytes()).replace('\n', " ")
+}
+
+/// Returns true for the control characters other than the newline, and for the Unicode characters
+/// that separate lines or change the direction of text.
+fn is_unprintable(c: char) -> bool {
+    if c.is_control() {
+        return c != '\n';
+    }
+
+    matches!(
+        c,
+        '\u{061c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+    )
 }
 
 /// Returns the last line of a host's output, unless there is none.
@@ -307,7 +362,6 @@ fn has_terminal() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::Path;
 
     #[test]
     fn quoted_word_reaches_command_unchanged() {
@@ -316,6 +370,11 @@ mod tests {
             .args(["-c", &format!("printf %s {}", quote(word))])
             .output();
         assert_eq!(output.unwrap().stdout, word.as_bytes());
+    }
+
+    #[test]
+    fn printable_line_has_no_escapes_breaks_or_reversed_text() {
+        assert_eq!(printable_line("a\x1b[2J\r\u{9b}b\n\u{202e}c"), "a[2Jb c");
     }
 
     #[test]
