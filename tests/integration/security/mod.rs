@@ -10,6 +10,7 @@ mod floods;
 mod forged_close;
 mod forgery;
 mod harness;
+mod hosts;
 mod images;
 mod joining;
 mod key_rotation;
