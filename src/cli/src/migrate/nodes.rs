@@ -3,10 +3,12 @@
 //! A *revert* moves services back to Swarm. It briefly pauses nodes there, in order to steer each
 //! replica to its data.
 
-use peer_api_types::{Availability, Node, NodeState};
+use peer_api_types::{Availability, Node, NodeRole, NodeState};
 
 /// The node label that holds a machine's role in Swarm, if the two clusters have different roles.
 pub const ROLE_LABEL: &str = "swarm-role";
+/// The label with which an operator confirms a worker's machine. It holds the Swarm node's id.
+pub const SWARM_NODE_LABEL: &str = "swarm-node";
 /// Label of a Swarm node that a revert has paused.
 pub const PAUSED_LABEL: &str = "com.peer.migration.paused";
 
@@ -42,6 +44,24 @@ pub fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready
 }
 
+/// Returns true if the hostname and the address of `peer` may pair it with `swarm`.
+///
+/// A worker reports both itself, and could claim another machine's labels and tasks with them. It
+/// must therefore have joined from the Swarm node's address, or be confirmed by an operator.
+fn may_pair(swarm: &Node, peer: &Node) -> bool {
+    if peer.spec.role != NodeRole::Worker {
+        return true;
+    }
+    if let Some(confirmed) = peer.spec.labels.get(SWARM_NODE_LABEL) {
+        return *confirmed == swarm.id;
+    }
+
+    peer.peer_status
+        .as_ref()
+        .and_then(|status| status.admission.as_ref())
+        .is_some_and(|admission| admission.source == swarm.status.addr)
+}
+
 impl NodeMap {
     /// Pairs the nodes by hostname and address, then by hostname, and then by address. A pair must
     /// be the only match for both of its nodes.
@@ -74,7 +94,7 @@ impl NodeMap {
             let candidates: Vec<&Node> = self
                 .peer_only
                 .iter()
-                .filter(|peer| matches(&swarm, peer))
+                .filter(|peer| may_pair(&swarm, peer) && matches(&swarm, peer))
                 .collect();
             let [peer] = candidates[..] else {
                 continue;

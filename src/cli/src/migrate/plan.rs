@@ -6,7 +6,7 @@
 
 use super::cluster_client::Inventory;
 use super::journal::Phase;
-use super::nodes::{Machine, NodeMap, ROLE_LABEL, is_ready};
+use super::nodes::{Machine, NodeMap, ROLE_LABEL, SWARM_NODE_LABEL, is_ready};
 use super::secret_reader::{READER, is_readable};
 use super::service::ServicePlan;
 use crate::error::CliError;
@@ -377,6 +377,21 @@ impl Plan {
         for node in self.nodes.swarm_only.iter().filter(|node| is_ready(node)) {
             let host = node.hostname();
             let address = &node.status.addr;
+
+            let is_claimed = self.nodes.peer_only.iter().any(|peer| {
+                let is_match = peer.hostname() == host || peer.status.addr == *address;
+                is_match && peer.spec.role == peer_api_types::NodeRole::Worker
+            });
+            if is_claimed {
+                problems.push(format!(
+                    "{host}: a worker reports this hostname or address, but may be another \
+                     machine: take the node's id from `peer status` on {host}, and run peer node \
+                     update --label-add {SWARM_NODE_LABEL}={} ID",
+                    node.id
+                ));
+                continue;
+            }
+
             problems.push(format!(
                 "{host}: no peer node has this hostname or the address {address}: join it to peer"
             ));

@@ -15,6 +15,7 @@ fn node(id: &str, hostname: &str, address: &str, role: &str, state: &str) -> Nod
         "Spec": {"Role": role, "Availability": "active"},
         "Description": {"Hostname": hostname},
         "Status": {"State": state, "Addr": address},
+        "PeerStatus": {"Admission": {"Source": address}},
     }))
 }
 
@@ -124,6 +125,29 @@ fn nodes_pair_by_hostname_or_address_and_prefer_ready_nodes() {
     ] {
         assert_eq!(map.rewrite_constraint(unchanged), None);
     }
+}
+
+#[test]
+fn worker_that_joined_from_another_address_pairs_only_when_confirmed() {
+    let swarm = [node("s1", "db", "10.0.0.1", "manager", "down")];
+    let pair_count = |peer: &Node| {
+        let map = NodeMap::new(&swarm, std::slice::from_ref(peer));
+        map.machines.len()
+    };
+    assert_eq!(
+        pair_count(&node("p1", "db", "10.0.0.1", "worker", "ready")),
+        1
+    );
+
+    let mut claimant = node("p2", "db", "10.6.6.6", "worker", "ready");
+    claimant.status.addr = "10.0.0.1".to_owned();
+    assert_eq!(pair_count(&claimant), 0);
+
+    claimant
+        .spec
+        .labels
+        .insert("swarm-node".into(), "s1".into());
+    assert_eq!(pair_count(&claimant), 1);
 }
 
 #[test]
