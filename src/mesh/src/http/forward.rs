@@ -19,6 +19,7 @@ use super::body::{InFlight, ProxiedBody, RequestBody, ResponseBody};
 use super::headers::{is_idempotent, requested_upgrade, rewrite_request, rewrite_response};
 use super::outcome::{await_response, is_caused_by_client_or_tunnel, record_response};
 use super::pool::{PooledConnection, with_handshake_timeout};
+use super::validate::validate_request;
 use super::{ClientInfo, ProxyContext};
 use crate::copy::{IDLE_TIMEOUT, copy};
 use crate::retry::{Attempts, MAX_ATTEMPTS};
@@ -127,6 +128,9 @@ async fn forward(
     let h2 = context.routing.options(client_info.port).protocol == AppProtocol::H2c;
     let on_upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
+    validate_request(&parts)
+        .map_err(|reason| error(reason.status(), &format!("invalid request: {reason}")))?;
+
     let requested_protocol = if h2 { None } else { requested_upgrade(&parts) };
     let client_upgrade = requested_protocol.is_some().then_some(on_upgrade);
 

@@ -3,11 +3,12 @@
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
 use hyper::header::{
-    CONNECTION, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE,
+    TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
-use hyper::{Method, Uri, Version};
+use hyper::{Method, StatusCode, Uri, Version};
 use std::net::{IpAddr, SocketAddr};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -27,6 +28,26 @@ pub enum InvalidRequest {
     Host,
     #[error("missing Host header")]
     NoHost,
+    #[error("more than one Host header")]
+    SeveralHosts,
+    #[error("the Host header differs from :authority")]
+    HostMismatch,
+    #[error("invalid or repeated Content-Length header")]
+    ContentLength,
+    #[error("a header value starts or ends with whitespace")]
+    Whitespace,
+    #[error("unsupported Transfer-Encoding: use only chunked")]
+    TransferCoding,
+}
+
+impl InvalidRequest {
+    /// Returns the status of the response.
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::TransferCoding => StatusCode::NOT_IMPLEMENTED,
+            _ => StatusCode::BAD_REQUEST,
+        }
+    }
 }
 
 /// Returns true if `method` is idempotent (RFC 9110, 9.2.2), so that a request may be retried.
@@ -50,8 +71,8 @@ fn tokens<'a>(
     headers
         .get_all(name.clone())
         .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
+        .filter_map(|item| std::str::from_utf8(item).ok())
         .map(str::trim)
 }
 
@@ -65,13 +86,20 @@ pub fn requested_upgrade(parts: &Parts) -> Option<HeaderValue> {
         return None;
     }
 
+    // After an upgrade to h2c, further requests would bypass the proxy's checks and balancing.
+    if has_token(&parts.headers, &UPGRADE, "h2c") {
+        return None;
+    }
+
     parts.headers.get(UPGRADE).cloned()
 }
 
 /// Removes the standard hop-by-hop headers and those that `Connection` lists.
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let listed: Vec<HeaderName> = tokens(headers, &CONNECTION)
-        .filter_map(|item| item.parse().ok())
+        .filter_map(|item| item.parse::<HeaderName>().ok())
+        // The replica must receive the host that was validated.
+        .filter(|name| *name != HOST)
         .collect();
     let standard = [
         CONNECTION,
@@ -208,6 +236,11 @@ fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: IpAddr, authority: 
 
 /// Rewrites response headers for the client. Keeps the upgrade headers only if `upgraded` is set.
 pub fn rewrite_response(headers: &mut HeaderMap, upgraded: bool) {
+    // The transfer coding determined the body's length, so the header is wrong (RFC 9112, 6.3).
+    if headers.contains_key(TRANSFER_ENCODING) {
+        headers.remove(CONTENT_LENGTH);
+    }
+
     let upgrade = headers.get(UPGRADE).filter(|_| upgraded).cloned();
     remove_hop_by_hop(headers);
     if let Some(protocol) = upgrade {

@@ -21,6 +21,7 @@ mod outcome;
 mod pool;
 #[cfg(test)]
 mod tests;
+mod validate;
 
 pub use forward::MAX_BUFFERED_BODIES;
 pub use pool::Pool;
