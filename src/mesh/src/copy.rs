@@ -45,6 +45,15 @@ pub fn configure_socket<'s>(socket: impl Into<socket2::SockRef<'s>>) {
     let _ = socket.set_tcp_keepalive(&keepalive);
 }
 
+/// Limits how many unsent bytes the kernel accepts. By default it accepts megabytes, and a slow
+/// download would look stalled until a third of them is sent.
+pub fn limit_unsent_bytes(stream: &TcpStream) {
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(64 * 1024);
+    #[cfg(not(target_os = "linux"))]
+    let _ = stream;
+}
+
 /// Makes closing `stream` send a TCP reset, so that the peer does not mistake truncated data for
 /// complete data.
 pub fn reset_on_close(stream: &TcpStream) {

@@ -72,7 +72,7 @@ mod udp_framing;
 mod userspace;
 mod view;
 
-pub use copy::configure_socket;
+pub use copy::{configure_socket, limit_unsent_bytes};
 pub use tunnel::{TUNNEL_TIMEOUT, TunnelFuture, TunnelKind, TunnelOpener};
 pub use userspace::UserspaceDataPlane;
 pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};

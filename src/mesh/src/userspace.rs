@@ -12,7 +12,7 @@ use super::copy::{
     IDLE_TIMEOUT, close_gracefully, configure_socket, copy_with_timeout, cork_until_close,
     reset_on_close,
 };
-use super::http::{self, ClientInfo, Pool, ProxyContext};
+use super::http::{self, ClientInfo, ConnectionUsage, NodeBudget, Pool, PortBudget, ProxyContext};
 use super::retry::Attempts;
 use super::routing::{RoutingState, Selection, TrackedConnection};
 use super::tunnel::{self, TunnelKind, TunnelOpener};
@@ -40,8 +40,11 @@ const MAX_CONNECTIONS: usize = 16_384;
 /// Maximum number of concurrent connections per port. It is below the node's limit, so that one
 /// port cannot starve the others.
 const MAX_PORT_CONNECTIONS: usize = 12_288;
-/// Maximum number of concurrent requests across all HTTP-aware ports.
-const MAX_REQUESTS: usize = 16_384;
+/// A port may have this many connections for each one that the node has left, so that several full
+/// ports cannot starve the others either.
+const PORT_CONNECTIONS_PER_FREE: usize = 3;
+/// Interval between checks whether a port is below its share of the connections again.
+const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval between warnings that a port has reached a connection limit.
 const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Time that traffic in progress gets to finish when the agent stops.
@@ -103,7 +106,7 @@ impl UserspaceDataPlane {
             routing: routing.clone(),
             connector: Connector::new(tunnels),
             pool: Pool::start(routing.clone(), stop.clone()),
-            request_permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            budget: Arc::new(NodeBudget::default()),
             buffered_body_permits: Arc::new(Semaphore::new(http::MAX_BUFFERED_BODIES)),
             stop: stop.clone(),
         });
@@ -468,6 +471,9 @@ impl ConnectionLimits {
     /// Waits for a permit from both limits. Meanwhile, new clients wait in the listener's backlog.
     async fn acquire(&mut self) -> Option<ConnectionPermits> {
         self.warn_if_reached();
+        while self.exceeds_share() {
+            tokio::time::sleep(SHARE_POLL_INTERVAL).await;
+        }
 
         Some(ConnectionPermits {
             _port: self.port_permits.clone().acquire_owned().await.ok()?,
@@ -475,11 +481,17 @@ impl ConnectionLimits {
         })
     }
 
+    /// Returns true if the port must leave the node's remaining connections to other ports.
+    fn exceeds_share(&self) -> bool {
+        let open = MAX_PORT_CONNECTIONS - self.port_permits.available_permits();
+        open > PORT_CONNECTIONS_PER_FREE * self.node_permits.available_permits()
+    }
+
     /// Logs that a limit is reached, at most once per [`LIMIT_WARNING_INTERVAL`].
     fn warn_if_reached(&mut self) {
         let scope = if self.port_permits.available_permits() == 0 {
             "this port"
-        } else if self.node_permits.available_permits() == 0 {
+        } else if self.node_permits.available_permits() == 0 || self.exceeds_share() {
             "this node's mesh"
         } else {
             return;
@@ -508,6 +520,8 @@ async fn accept_loop(
     http_clients: TaskTracker,
     stop: CancellationToken,
 ) {
+    let budget = PortBudget::new(context.budget.clone());
+
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -544,6 +558,7 @@ async fn accept_loop(
                 port,
                 remote_addr: from,
                 local_addr: to,
+                usage: ConnectionUsage::new(budget.clone()),
                 _permits: permits,
             };
             http_clients.spawn(http::serve(client, context, client_info, stop.clone()));
@@ -676,5 +691,33 @@ async fn transfer(
     match copied {
         Ok(()) => close_gracefully(client),
         Err(_) => replica.reset_on_close(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn full_ports_leave_connections_for_another_port() {
+        let node_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let mut held = Vec::new();
+
+        for share in [12_288, 3_072, 768] {
+            let mut limits = ConnectionLimits {
+                port: 80,
+                port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
+                node_permits: node_permits.clone(),
+                last_warning: None,
+            };
+
+            let before = held.len();
+            while let Ok(permits) = timeout(Duration::from_secs(1), limits.acquire()).await {
+                held.push(permits);
+            }
+
+            let accepted = held.len() - before;
+            assert!(accepted.abs_diff(share) <= 1, "{accepted} of {share}");
+        }
     }
 }

@@ -3,6 +3,7 @@
 //! To *replay* a body is to send it again in a retry. An [`Attempt`] counts the request's result
 //! for the analysis of a canary release.
 
+use super::metered::{Upload, UploadError};
 use super::outcome::record_frame;
 use super::pool::PooledConnection;
 use crate::routing::{ByteCounter, TrackedConnection};
@@ -13,7 +14,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
-use tokio::sync::OwnedSemaphorePermit;
 
 /// The body of a request to a replica.
 pub enum RequestBody {
@@ -22,7 +22,7 @@ pub enum RequestBody {
     /// A body that is streamed from the client. It cannot be replayed.
     Stream {
         /// The client's body.
-        body: Incoming,
+        body: Upload,
         /// Counts the forwarded bytes.
         byte_counter: ByteCounter,
         /// Set when the whole body has been forwarded.
@@ -32,12 +32,12 @@ pub enum RequestBody {
 
 impl Body for RequestBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = UploadError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
         match self.get_mut() {
             Self::Buffered(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Stream {
@@ -90,8 +90,6 @@ pub struct InFlight {
     pub connection: TrackedConnection,
     /// The connection on which the response arrives.
     pub pooled: PooledConnection,
-    /// Counts the request against the node's limit.
-    pub permit: OwnedSemaphorePermit,
 }
 
 /// A replica's response body. The request counts as open until the body has ended or is dropped.
@@ -125,7 +123,6 @@ impl ProxiedBody {
     fn finish(&mut self) {
         if let Some(in_flight) = self.in_flight.take() {
             drop(in_flight.connection);
-            drop(in_flight.permit);
             in_flight.pooled.release();
         }
     }

@@ -16,10 +16,14 @@
 //! The [crate's documentation](crate#terms) defines *backend*, *tunnel* and *drain*.
 
 use super::body::{InFlight, ProxiedBody, RequestBody, ResponseBody};
-use super::headers::{is_idempotent, requested_upgrade, rewrite_request, rewrite_response};
+use super::headers::{
+    InvalidRequest, is_idempotent, requested_upgrade, rewrite_request, rewrite_response,
+};
+use super::metered::{Download, Upload, UploadError};
 use super::outcome::{await_response, is_caused_by_client_or_tunnel, record_response};
-use super::pool::{PooledConnection, with_handshake_timeout};
-use super::validate::validate_request;
+use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
+use super::usage::RequestUsage;
+use super::validate::{has_unsupported_coding, validate_request};
 use super::{ClientInfo, ProxyContext};
 use crate::copy::{IDLE_TIMEOUT, copy};
 use crate::retry::{Attempts, MAX_ATTEMPTS};
@@ -30,10 +34,10 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
-use hyper::header::{CONTENT_TYPE, EXPECT, HeaderValue};
+use hyper::header::{CONTENT_TYPE, EXPECT, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use peer_model::spec::AppProtocol;
 use peer_routing::Backend;
@@ -84,13 +88,21 @@ impl ProxyError {
     }
 }
 
-/// Forwards `request` and returns the replica's response, or a plain-text error response.
+/// Forwards `request` and returns the replica's response, or a plain-text error response. `usage`
+/// is `None` if the request was not admitted.
 pub async fn handle_request(
     context: Arc<ProxyContext>,
     client_info: Arc<ClientInfo>,
     request: Request<Incoming>,
-) -> Response<ResponseBody> {
-    match forward(&context, &client_info, request).await {
+    usage: Option<Arc<RequestUsage>>,
+) -> Response<Download> {
+    let Some(usage) = usage else {
+        context.routing.record_client_failure(client_info.port);
+        let response = overload_response(&client_info, request.version());
+        return response.map(|body| Download { body, usage: None });
+    };
+
+    let response = match forward(&context, &client_info, request, &usage).await {
         Ok(response) => response,
         Err(error) => {
             tracing::debug!(
@@ -104,21 +116,38 @@ pub async fn handle_request(
             }
             error.into_response()
         }
+    };
+
+    usage.record_response(response.status() == StatusCode::SWITCHING_PROTOCOLS);
+    response.map(|body| Download {
+        body,
+        usage: Some(usage),
+    })
+}
+
+/// Returns the response to a request for which the port has no memory left.
+fn overload_response(client_info: &ClientInfo, version: Version) -> Response<ResponseBody> {
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let error = ProxyError::on_port(client_info, status, "too many requests at once");
+    let mut response = error.into_response();
+
+    // A body would keep the stream in memory for as long as the client's window is closed.
+    if version == Version::HTTP_2 {
+        *response.body_mut() = ResponseBody::Generated(None);
     }
+    response
 }
 
 async fn forward(
     context: &ProxyContext,
     client_info: &Arc<ClientInfo>,
     mut request: Request<Incoming>,
+    usage: &Arc<RequestUsage>,
 ) -> Result<Response<ResponseBody>, ProxyError> {
     let error = |status, reason: &str| ProxyError::on_port(client_info, status, reason);
-    let Ok(permit) = context.request_permits.clone().try_acquire_owned() else {
-        return Err(error(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "too many requests at once",
-        ));
-    };
+    let invalid =
+        |reason: InvalidRequest| error(reason.status(), &format!("invalid request: {reason}"));
+
     if request.method() == Method::CONNECT {
         let reason = "CONNECT is not supported on published ports";
         return Err(error(StatusCode::NOT_IMPLEMENTED, reason));
@@ -128,9 +157,9 @@ async fn forward(
     let h2 = context.routing.options(client_info.port).protocol == AppProtocol::H2c;
     let on_upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
-    validate_request(&parts)
-        .map_err(|reason| error(reason.status(), &format!("invalid request: {reason}")))?;
+    validate_request(&parts).map_err(invalid)?;
 
+    let body = Upload::new(body, parts.version, usage);
     let requested_protocol = if h2 { None } else { requested_upgrade(&parts) };
     let client_upgrade = requested_protocol.is_some().then_some(on_upgrade);
 
@@ -141,17 +170,19 @@ async fn forward(
         h2,
         requested_protocol,
     )
-    .map_err(|reason| {
-        error(
-            StatusCode::BAD_REQUEST,
-            &format!("invalid request: {reason}"),
-        )
-    })?;
+    .map_err(invalid)?;
+
+    // Without this header, hyper would drop a GET or HEAD request's body of unknown length.
+    if !h2 && !body.is_end_stream() && body.size_hint().exact().is_none() {
+        let chunked = HeaderValue::from_static("chunked");
+        parts.headers.insert(TRANSFER_ENCODING, chunked);
+    }
     let body = ClientBody::read(context, &mut parts, body).await?;
 
     let mut request = OutgoingRequest {
         context,
         client_info,
+        usage,
         h2,
         parts,
         body,
@@ -165,7 +196,7 @@ async fn forward(
             context,
             client_info,
             response,
-            permit,
+            usage,
             client_upgrade,
         )),
         None => Err(request.last_error),
@@ -176,6 +207,7 @@ async fn forward(
 struct OutgoingRequest<'a> {
     context: &'a ProxyContext,
     client_info: &'a ClientInfo,
+    usage: &'a RequestUsage,
     /// True if the replicas use h2c.
     h2: bool,
     parts: Parts,
@@ -257,8 +289,15 @@ impl OutgoingRequest<'_> {
         };
 
         match result {
+            Ok(Ok(response)) if has_undecodable_body(&response) => {
+                attempt.finish(true);
+                let reason = "the replica used a Transfer-Encoding other than chunked";
+                self.set_error(StatusCode::BAD_GATEWAY, reason);
+                Err(NextStep::GiveUp)
+            }
             Ok(Ok(response)) => {
                 record_response(&response, &mut attempt);
+                self.record_read_ahead(&backend, &response);
                 Ok(ReplicaResponse {
                     response,
                     connection,
@@ -274,6 +313,18 @@ impl OutgoingRequest<'_> {
                 Err(NextStep::GiveUp)
             }
         }
+    }
+
+    /// Records how much of `response` the agent holds if the client does not read it.
+    fn record_read_ahead(&self, backend: &Backend, response: &Response<Incoming>) {
+        let mut bytes = read_ahead_bytes(backend, self.h2);
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS
+            && let Some(length) = response.body().size_hint().exact()
+        {
+            bytes = bytes.min(usize::try_from(length).unwrap_or(usize::MAX));
+        }
+
+        self.usage.set_read_ahead(bytes);
     }
 
     /// Takes a connection to `backend` from the pool, or opens a new one.
@@ -383,13 +434,31 @@ impl OutgoingRequest<'_> {
     }
 }
 
+/// Returns true if the response's body has a transfer coding that the client would not learn of.
+fn has_undecodable_body(response: &Response<Incoming>) -> bool {
+    !response.body().is_end_stream() && has_unsupported_coding(response.headers())
+}
+
+/// Reads a whole body into one buffer. A list of its chunks would let a client that sends single
+/// bytes occupy many times the body's size.
+async fn read_to_end(mut body: Upload) -> Result<Bytes, UploadError> {
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        if let Some(data) = frame?.data_ref() {
+            bytes.extend_from_slice(data);
+        }
+    }
+
+    Ok(Bytes::from(bytes))
+}
+
 /// The client's request body, either buffered for retries or streamed once.
 enum ClientBody {
     /// The buffered bytes and their permit from [`ProxyContext::buffered_body_permits`]. `None` for
     /// an empty body.
     Buffered(Option<(Bytes, OwnedSemaphorePermit)>),
     /// `None` while an attempt has the body.
-    Stream(Option<Incoming>),
+    Stream(Option<Upload>),
 }
 
 impl ClientBody {
@@ -397,7 +466,7 @@ impl ClientBody {
     async fn read(
         context: &ProxyContext,
         parts: &mut Parts,
-        body: Incoming,
+        body: Upload,
     ) -> Result<Self, ProxyError> {
         let is_small = body
             .size_hint()
@@ -416,9 +485,8 @@ impl ClientBody {
         // Reading the body sends "100 Continue" to the client, so the replica must not send it
         // again.
         parts.headers.remove(EXPECT);
-        match timeout(BODY_TIMEOUT, body.collect()).await {
-            Ok(Ok(body)) => {
-                let bytes = body.to_bytes();
+        match timeout(BODY_TIMEOUT, read_to_end(body)).await {
+            Ok(Ok(bytes)) => {
                 if bytes.is_empty() {
                     Ok(Self::Buffered(None))
                 } else {
@@ -489,7 +557,7 @@ fn proxy_response(
     context: &ProxyContext,
     client_info: &Arc<ClientInfo>,
     replica_response: ReplicaResponse,
-    permit: OwnedSemaphorePermit,
+    usage: &Arc<RequestUsage>,
     client_upgrade: Option<OnUpgrade>,
 ) -> Response<ResponseBody> {
     let ReplicaResponse {
@@ -502,11 +570,7 @@ fn proxy_response(
     rewrite_response(response.headers_mut(), upgraded && client_upgrade.is_some());
 
     if !upgraded {
-        let in_flight = InFlight {
-            connection,
-            pooled,
-            permit,
-        };
+        let in_flight = InFlight { connection, pooled };
         return response
             .map(|body| ResponseBody::Proxied(ProxiedBody::new(body, in_flight, attempt)));
     }
@@ -522,14 +586,18 @@ fn proxy_response(
 
     let replica_upgrade = hyper::upgrade::on(&mut response);
     let client_info = client_info.clone();
+    let usage = usage.clone();
+    let routing = context.routing.clone();
     let stop = context.stop.clone();
     tokio::spawn(async move {
         tokio::select! {
             () = relay_upgraded(connection, client_upgrade, replica_upgrade) => {}
+            () = client_info.usage.watch(&routing, client_info.port) => {}
             () = stop.cancelled() => {}
         }
 
-        // Release the connection's permits only now.
+        // Release the connection's permits and memory only now.
+        drop(usage);
         drop(client_info);
     });
 

@@ -9,30 +9,43 @@
 //!   requests when the port is removed or the agent stops.
 //!
 //! A request without a response is retried on another replica if that is safe. See [`forward`].
+//! [`validate`] refuses ambiguous requests. [`usage`] and [`budget`] bound what slow clients hold.
 //!
 //! The [crate's documentation](crate#terms) defines *HTTP-aware*, *route table* and *drain*.
 
 mod body;
+mod budget;
 #[cfg(test)]
 mod canary_tests;
 mod forward;
 mod headers;
+#[cfg(test)]
+mod hostile_tests;
+mod metered;
 mod outcome;
 mod pool;
+mod stall;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod validate;
 
+pub use budget::{NodeBudget, PortBudget};
 pub use forward::MAX_BUFFERED_BODIES;
 pub use pool::Pool;
+pub use usage::ConnectionUsage;
 
 use super::connector::Connector;
-use super::copy::{IDLE_TIMEOUT, reset_on_close};
+use super::copy::{IDLE_TIMEOUT, limit_unsent_bytes, reset_on_close};
 use super::routing::RoutingState;
 use super::userspace::ConnectionPermits;
+use futures_util::FutureExt;
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use metered::StreamExecutor;
 use peer_routing::Port;
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -54,6 +67,10 @@ const MAX_HEAD_BYTES: usize = 64 * 1024;
 const MAX_HEADERS: usize = 128;
 /// Maximum number of concurrent requests on one h2c client connection.
 const MAX_STREAMS: u32 = 128;
+/// How much of its request bodies an h2c client may send before the replicas read them.
+const CONNECTION_WINDOW: u32 = 1024 * 1024;
+/// How much of one response is queued for an h2c client before the proxy stops reading it.
+const MAX_STREAM_QUEUE_BYTES: usize = 64 * 1024;
 /// Idle time after which an h2c client is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -68,8 +85,8 @@ pub struct ProxyContext {
     pub connector: Connector,
     /// Reusable HTTP connections to replicas.
     pub pool: Arc<Pool>,
-    /// Limits concurrent requests across all connections.
-    pub request_permits: Arc<Semaphore>,
+    /// Limits the memory of all HTTP-aware ports.
+    pub budget: Arc<NodeBudget>,
     /// Limits the number of request bodies that are buffered for retries.
     pub buffered_body_permits: Arc<Semaphore>,
     /// Cancelled when the agent stops. Aborts all HTTP connections.
@@ -84,6 +101,8 @@ pub struct ClientInfo {
     pub remote_addr: SocketAddr,
     /// The local address to which the client connected.
     pub local_addr: SocketAddr,
+    /// The memory that the connection holds, and the progress of its transfers.
+    pub usage: Arc<ConnectionUsage>,
     /// Counts the connection against the limits. An upgraded connection keeps it.
     pub _permits: ConnectionPermits,
 }
@@ -95,6 +114,8 @@ pub async fn serve(
     client_info: ClientInfo,
     stop: CancellationToken,
 ) {
+    limit_unsent_bytes(&client);
+
     let activity = Arc::new(ClientActivity {
         started: Instant::now(),
         last_active_ms: AtomicU64::new(0),
@@ -104,18 +125,23 @@ pub async fn serve(
     let io = TokioIo::new(MonitoredStream {
         inner: client,
         activity: activity.clone(),
+        usage: client_info.usage.clone(),
     });
 
     let client_info = Arc::new(client_info);
-    let service = service_fn(|request| {
+    let service = service_fn(|request: Request<Incoming>| {
         activity.received_request.store(true, Ordering::Relaxed);
-        let response = forward::handle_request(context.clone(), client_info.clone(), request);
-        async move { Ok::<_, Infallible>(response.await) }
+
+        // Admit the request before its task is spawned, so that a burst of streams counts at once.
+        let usage = client_info.usage.admit(&request);
+        forward::handle_request(context.clone(), client_info.clone(), request, usage)
+            .map(Ok::<_, Infallible>)
     });
 
-    let server = new_server();
+    let server = new_server(StreamExecutor(client_info.usage.clone()));
     let mut connection = pin!(server.serve_connection_with_upgrades(io, service));
     let mut timer = pin!(tokio::time::sleep(HEAD_TIMEOUT));
+    let mut evicted = pin!(client_info.usage.watch(&context.routing, client_info.port));
     let mut closing = false;
 
     let may_be_truncated = loop {
@@ -123,6 +149,8 @@ pub async fn serve(
             biased;
             // The agent may stop in the middle of a response.
             () = context.stop.cancelled() => break true,
+            // This comes first, because a flood can use up the task's budget in every poll.
+            () = evicted.as_mut() => break true,
             // The client detects errors on its own connection. But if the response body failed, a
             // body that is delimited by end of file would look complete.
             result = connection.as_mut() => break result.is_err_and(|e| is_body_error(&*e)),
@@ -151,8 +179,8 @@ pub async fn serve(
 }
 
 /// Returns a server for HTTP/1.1 and h2c with the proxy's limits and timeouts.
-fn new_server() -> auto::Builder<TokioExecutor> {
-    let mut server = auto::Builder::new(TokioExecutor::new());
+fn new_server(executor: StreamExecutor) -> auto::Builder<StreamExecutor> {
+    let mut server = auto::Builder::new(executor);
     server
         .http1()
         .timer(TokioTimer::new())
@@ -163,6 +191,8 @@ fn new_server() -> auto::Builder<TokioExecutor> {
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_STREAMS)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_send_buf_size(MAX_STREAM_QUEUE_BYTES)
         .max_header_list_size(MAX_HEAD_BYTES as u32)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
@@ -209,11 +239,25 @@ impl ClientActivity {
 struct MonitoredStream {
     inner: TcpStream,
     activity: Arc<ClientActivity>,
+    usage: Arc<ConnectionUsage>,
+}
+
+impl MonitoredStream {
+    fn record_write(&self, polled: &Poll<std::io::Result<usize>>) {
+        match polled {
+            Poll::Ready(Ok(_)) => {
+                self.activity.touch();
+                self.usage.record_write();
+            }
+            Poll::Ready(Err(_)) => {}
+            Poll::Pending => self.usage.record_blocked_write(),
+        }
+    }
 }
 
 impl Drop for MonitoredStream {
     fn drop(&mut self) {
-        if self.activity.truncated.load(Ordering::Relaxed) {
+        if self.activity.truncated.load(Ordering::Relaxed) || self.usage.is_evicted() {
             reset_on_close(&self.inner);
         }
     }
@@ -229,6 +273,7 @@ impl AsyncRead for MonitoredStream {
         let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
         if buf.filled().len() > before {
             self.activity.touch();
+            self.usage.record_read(buf.filled().len() - before);
         }
         polled
     }
@@ -241,9 +286,7 @@ impl AsyncWrite for MonitoredStream {
         bytes: &[u8],
     ) -> Poll<std::io::Result<usize>> {
         let polled = Pin::new(&mut self.inner).poll_write(cx, bytes);
-        if matches!(polled, Poll::Ready(Ok(_))) {
-            self.activity.touch();
-        }
+        self.record_write(&polled);
         polled
     }
 
@@ -253,9 +296,7 @@ impl AsyncWrite for MonitoredStream {
         bytes: &[std::io::IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
         let polled = Pin::new(&mut self.inner).poll_write_vectored(cx, bytes);
-        if matches!(polled, Poll::Ready(Ok(_))) {
-            self.activity.touch();
-        }
+        self.record_write(&polled);
         polled
     }
 

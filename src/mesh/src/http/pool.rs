@@ -15,7 +15,7 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use peer_model::ids::TaskId;
-use peer_routing::{Backend, Port, RouteTable};
+use peer_routing::{Backend, BackendAddress, Port, RouteTable};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,8 +32,8 @@ const MAX_IDLE: usize = 256;
 /// How long to wait for a connection that has just finished a response to become ready again.
 const READY_WAIT: Duration = Duration::from_millis(50);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum size of a response head.
-const MAX_HEAD_BYTES: usize = 256 * 1024;
+/// Maximum size of a response head. It also limits each buffer of a connection to a replica.
+const MAX_HEAD_BYTES: usize = 64 * 1024;
 const MAX_HEADERS: usize = 256;
 
 /// Maximum number of concurrent requests on one h2c connection. Servers usually allow at least 100,
@@ -42,6 +42,22 @@ const MAX_STREAMS: usize = 64;
 /// HTTP/2 receive window per response. The connection window is the sum of all stream windows, so
 /// slow clients cannot block other responses.
 const STREAM_WINDOW: u32 = 256 * 1024;
+/// The receive window of a tunnel, which the transport sets.
+const TUNNEL_WINDOW_BYTES: usize = 1024 * 1024;
+
+/// Returns how much of one response from `backend` the agent can receive before the proxy reads it.
+pub fn read_ahead_bytes(backend: &Backend, h2: bool) -> usize {
+    if h2 {
+        return STREAM_WINDOW as usize;
+    }
+
+    // hyper holds one chunk for the body, and its read buffer.
+    let buffers = 2 * MAX_HEAD_BYTES;
+    match backend.address {
+        BackendAddress::Local(_) => buffers,
+        BackendAddress::Remote { .. } => buffers + TUNNEL_WINDOW_BYTES,
+    }
+}
 
 /// Identifies the connections that can serve the same requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -264,6 +280,7 @@ impl Pool {
             client
                 .timer(TokioTimer::new())
                 .max_header_list_size(MAX_HEAD_BYTES as u32)
+                .max_send_buf_size(MAX_HEAD_BYTES)
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS as u32);
 

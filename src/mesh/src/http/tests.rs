@@ -28,8 +28,8 @@ type TextBody = Full<Bytes>;
 
 /// A replica that responds with its name and the request's version, method, path and headers. A
 /// request for `/held` blocks until `release` is cancelled.
-struct Server {
-    port: u16,
+pub struct Server {
+    pub port: u16,
     /// Number of open connections.
     open: watch::Receiver<usize>,
     release: CancellationToken,
@@ -39,7 +39,7 @@ struct Server {
     _alive: DropGuard,
 }
 
-async fn server(name: &'static str) -> Server {
+pub async fn server(name: &'static str) -> Server {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let (counter, open) = watch::channel(0);

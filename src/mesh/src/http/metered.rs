@@ -1,0 +1,210 @@
+//! Adapters that report the activity of hyper's bodies and tasks to [`super::usage`].
+
+use super::body::ResponseBody;
+use super::usage::{ConnectionUsage, RequestUsage, UploadState};
+use bytes::{Buf, Bytes};
+use hyper::Version;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+/// Spawns the task of each HTTP/2 stream, and keeps a handle that can reset the stream.
+///
+/// A body cannot time out by itself, because hyper does not poll it while the window is closed.
+#[derive(Clone)]
+pub struct StreamExecutor(pub Arc<ConnectionUsage>);
+
+impl<F> hyper::rt::Executor<F> for StreamExecutor
+where
+    F: Future + Send + 'static,
+    F::Output: Send + 'static,
+{
+    fn execute(&self, stream: F) {
+        // hyper calls this directly after the service, which has admitted the stream's request.
+        self.0.set_stream_task(tokio::spawn(stream).abort_handle());
+    }
+}
+
+/// The reason why a client's request body failed.
+#[derive(Debug, thiserror::Error)]
+pub enum UploadError {
+    #[error("cannot read the request body")]
+    Read(#[from] hyper::Error),
+    #[error("the client reset the stream before the end of the request body")]
+    Truncated,
+}
+
+/// A client's request body.
+pub struct Upload {
+    body: Incoming,
+    is_h2: bool,
+    /// `None` once the body has ended.
+    usage: Option<Arc<RequestUsage>>,
+}
+
+impl Upload {
+    /// Wraps the `body` of a request that arrived with `version`.
+    pub fn new(body: Incoming, version: Version, usage: &Arc<RequestUsage>) -> Self {
+        let mut upload = Self {
+            body,
+            is_h2: version == Version::HTTP_2,
+            usage: None,
+        };
+
+        if !upload.body.is_end_stream() {
+            upload.usage = Some(usage.clone());
+            upload.record(0, UploadState::AwaitingReplica);
+        }
+        upload
+    }
+
+    fn record(&mut self, bytes: usize, next: UploadState) {
+        if let Some(usage) = &self.usage {
+            usage.record_upload(bytes, next);
+        }
+        if next == UploadState::Done {
+            self.usage = None;
+        }
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = UploadError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
+        let this = self.get_mut();
+        let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
+            this.record(0, UploadState::AwaitingClient);
+            return Poll::Pending;
+        };
+
+        if let Some(Ok(frame)) = &frame {
+            let bytes = frame.data_ref().map_or(0, Bytes::len);
+            let next = if this.body.is_end_stream() {
+                UploadState::Done
+            } else {
+                UploadState::AwaitingReplica
+            };
+            this.record(bytes, next);
+        } else {
+            let was_open = this.usage.is_some();
+            this.record(0, UploadState::Done);
+
+            // hyper reports a reset with the code NO_ERROR as the end of the body. The replica
+            // would then accept a truncated body as complete.
+            let is_h2_end = this.is_h2 && frame.is_none();
+            if is_h2_end && was_open && !this.body.is_end_stream() {
+                return Poll::Ready(Some(Err(UploadError::Truncated)));
+            }
+        }
+
+        Poll::Ready(frame.map(|result| result.map_err(UploadError::Read)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.record(0, UploadState::Done);
+    }
+}
+
+/// A response body for a client.
+pub struct Download {
+    /// The body.
+    pub body: ResponseBody,
+    /// `None` if the request was refused.
+    pub usage: Option<Arc<RequestUsage>>,
+}
+
+impl Body for Download {
+    type Data = Chunk;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Chunk>, hyper::Error>>> {
+        let this = self.get_mut();
+        let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
+
+        let to_chunk = |bytes| Chunk::new(bytes, this.usage.clone());
+        Poll::Ready(frame.map(|result| result.map(|frame| frame.map_data(to_chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A part of a response body. It counts against its request until hyper has written it.
+pub struct Chunk {
+    bytes: Bytes,
+    initial_len: usize,
+    usage: Option<Arc<RequestUsage>>,
+}
+
+impl Chunk {
+    fn new(bytes: Bytes, usage: Option<Arc<RequestUsage>>) -> Self {
+        if let Some(usage) = &usage {
+            usage.record_chunk_queued(bytes.len());
+        }
+
+        Self {
+            initial_len: bytes.len(),
+            bytes,
+            usage,
+        }
+    }
+
+    fn release(&mut self) {
+        if let Some(usage) = self.usage.take() {
+            usage.record_chunk_released(self.initial_len);
+        }
+    }
+}
+
+impl Buf for Chunk {
+    fn remaining(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+
+        if let Some(usage) = &self.usage {
+            usage.record_chunk_progress(count);
+        }
+
+        // h2 may keep a chunk that it has completely written, which must not look like a stall.
+        if self.bytes.is_empty() {
+            self.release();
+        }
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        self.release();
+    }
+}

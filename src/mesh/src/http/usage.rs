@@ -1,0 +1,535 @@
+//! Memory accounting and stall detection for one client connection.
+//!
+//! A connection estimates what it holds, and charges everything above [`UNCHARGED_BYTES`] to its
+//! [`PortBudget`]. A request counts until its last byte is written to the socket, which can be long
+//! after hyper has dropped its body.
+//!
+//! A response that waits for its replica is not [delayed](super::stall), so long polls and idle
+//! streams have no timeout here.
+//!
+//! The data path only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
+//! a transfer is waiting.
+
+use super::budget::{PortBudget, Pressure};
+use super::stall::{Delay, Progress};
+use super::{CONNECTION_WINDOW, MAX_HEAD_BYTES, MAX_STREAMS};
+use crate::routing::RoutingState;
+use hyper::body::{Body, Incoming};
+use hyper::header::CONTENT_TYPE;
+use hyper::{Request, Version};
+use peer_routing::Port;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+/// Interval between the checks of a connection that has a waiting transfer.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Time that a reset stream gets to release its memory. Then its connection is closed, because
+/// hyper cannot reset a stream whose last bytes it has already queued.
+const RESET_GRACE: Duration = Duration::from_secs(5);
+
+/// The memory that a connection holds without a charge, which is enough for one ordinary request.
+/// The limits on connections bound the sum.
+const UNCHARGED_BYTES: usize = 32 * 1024;
+/// Estimated memory of a request without its head: its task and its connection to a replica.
+const REQUEST_BYTES: usize = 20 * 1024;
+/// Estimated memory of a header field or of a queued chunk, without its content.
+const ENTRY_BYTES: usize = 128;
+/// Estimated part of a request body that is buffered for a replica that does not read it.
+const UPLOAD_BUFFER_BYTES: usize = 192 * 1024;
+
+/// Maximum number of requests on a connection. It exceeds [`MAX_STREAMS`] because a cancelled
+/// stream holds its memory for a moment longer.
+const MAX_REQUESTS: usize = 2 * MAX_STREAMS as usize;
+/// Maximum number of requests on a connection while the port is under pressure.
+const MAX_REQUESTS_UNDER_PRESSURE: usize = 8;
+/// While the port is under pressure, a connection whose slow requests hold more is closed at once.
+const MAX_SLOW_BYTES: usize = 2 * 1024 * 1024;
+/// Maximum number of requests that a client may cancel before their response, per
+/// [`CANCEL_WINDOW`]. Each can cost a connection to a replica (rapid reset, CVE-2023-44487).
+const MAX_CANCELS: usize = 512;
+const CANCEL_WINDOW: Duration = Duration::from_secs(10);
+
+/// What one client connection holds, and the progress of its transfers.
+pub struct ConnectionUsage {
+    budget: Arc<PortBudget>,
+    state: Mutex<ConnectionState>,
+    /// Starts the periodic checks.
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct ConnectionState {
+    requests: BTreeMap<u64, RequestState>,
+    last_request_id: u64,
+    /// The sum of [`RequestState::held_bytes`].
+    request_bytes: usize,
+    /// Bytes that may belong to an incomplete request head.
+    head_bytes: usize,
+    /// Estimated request bodies in the HTTP/2 receive window.
+    window_bytes: usize,
+    /// The current charge to the port's budget.
+    charged_bytes: usize,
+    total_read_bytes: usize,
+    is_h2: bool,
+    /// When a check first found a large incomplete head.
+    large_head_since: Option<Instant>,
+    /// Present while the socket accepts no more bytes.
+    blocked_write: Option<Progress>,
+    cancels: usize,
+    cancels_since: Option<Instant>,
+    /// True while the periodic checks run.
+    is_watched: bool,
+    is_evicted: bool,
+}
+
+#[derive(Default)]
+struct RequestState {
+    /// The memory that the request holds from start to end.
+    fixed_bytes: usize,
+    /// The memory of the response chunks that are not completely written.
+    queued_bytes: usize,
+    /// The estimated memory in other buffers. The periodic check updates it.
+    backlog_bytes: usize,
+    /// How much of the response can pile up between the replica and the proxy.
+    read_ahead_bytes: usize,
+    uploaded_bytes: usize,
+    download: Progress,
+    upload: Progress,
+    upload_state: UploadState,
+    has_known_length: bool,
+    is_streaming_rpc: bool,
+    has_response: bool,
+    is_upgraded: bool,
+    /// The task of an HTTP/2 stream. Aborting it resets the stream.
+    task: Option<AbortHandle>,
+    reset_at: Option<Instant>,
+}
+
+/// What a request body is waiting for.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub enum UploadState {
+    /// The body has ended, or there is none.
+    #[default]
+    Done,
+    /// The client has to send more.
+    AwaitingClient,
+    /// The replica has to accept more.
+    AwaitingReplica,
+}
+
+/// The result of one periodic check.
+#[derive(Default)]
+struct Findings {
+    /// The reason to close the connection, if there is one.
+    eviction: Option<&'static str>,
+    streams_to_reset: Vec<AbortHandle>,
+    /// True if a transfer is waiting, so that the checks must continue.
+    is_waiting: bool,
+}
+
+impl RequestState {
+    fn new(request: &Request<Incoming>) -> Self {
+        let uri = request.uri();
+        let mut head_bytes = uri.path().len() + uri.query().map_or(0, str::len);
+        head_bytes += uri.host().map_or(0, str::len) + request.method().as_str().len();
+        for (name, value) in request.headers() {
+            head_bytes += ENTRY_BYTES + name.as_str().len() + value.len();
+        }
+
+        let content_type = request.headers().get(CONTENT_TYPE);
+        let content_type = content_type.map_or(&b""[..], |value| value.as_bytes());
+
+        Self {
+            // The head exists once as it was received, and once as it is sent.
+            fixed_bytes: REQUEST_BYTES + 2 * head_bytes,
+            has_known_length: request.body().size_hint().exact().is_some(),
+            is_streaming_rpc: content_type.starts_with(b"application/grpc")
+                || content_type.starts_with(b"application/connect+"),
+            ..Self::default()
+        }
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.fixed_bytes + self.queued_bytes + self.backlog_bytes
+    }
+
+    /// Returns true if the request body is a stream of messages, in which a pause is normal.
+    fn may_pause_upload(&self) -> bool {
+        if self.has_known_length {
+            return false;
+        }
+
+        self.is_streaming_rpc || self.has_response
+    }
+
+    /// Returns the delay of the request body, or `None` if it is not waiting.
+    fn observe_upload(&mut self, now: Instant) -> Option<Delay> {
+        match self.upload_state {
+            UploadState::Done => None,
+            UploadState::AwaitingClient if self.may_pause_upload() => {
+                self.upload = Progress::default();
+                None
+            }
+            UploadState::AwaitingClient => Some(self.upload.observe(now)),
+            // The client did not cause this delay, so it matters only under pressure.
+            UploadState::AwaitingReplica => Some(self.upload.observe(now).without_stall()),
+        }
+    }
+
+    /// Returns the delay of the response, or `None` if it is not waiting for the client. `socket`
+    /// is the delay of the connection.
+    fn observe_download(&mut self, now: Instant, socket: Option<Delay>) -> Option<Delay> {
+        if self.is_upgraded {
+            return socket;
+        }
+        if self.queued_bytes == 0 {
+            return None;
+        }
+
+        Some(self.download.observe(now))
+    }
+
+    /// Resets the request's stream, or evicts the connection if that is not possible.
+    fn reset(&mut self, now: Instant, findings: &mut Findings) {
+        if let Some(task) = self.task.take() {
+            self.reset_at = Some(now);
+            findings.streams_to_reset.push(task);
+            return;
+        }
+
+        if self.reset_at.is_none_or(|at| now - at >= RESET_GRACE) {
+            findings.eviction = Some("a request or response made no progress");
+        }
+    }
+}
+
+impl ConnectionState {
+    fn check(&mut self, now: Instant, pressure: Pressure) -> Findings {
+        let mut findings = Findings::default();
+
+        let socket = self.blocked_write.as_mut().map(|write| write.observe(now));
+        if let Some(delay) = socket {
+            findings.is_waiting = true;
+            if delay.has_timed_out(pressure) {
+                findings.eviction = Some("the client does not read");
+            }
+        }
+
+        self.check_head(now, pressure, &mut findings);
+        self.check_requests(now, pressure, socket, &mut findings);
+        findings
+    }
+
+    /// Evicts a connection with a large incomplete head under pressure. Otherwise, the timeout for
+    /// request heads applies.
+    fn check_head(&mut self, now: Instant, pressure: Pressure, findings: &mut Findings) {
+        if self.head_bytes <= UNCHARGED_BYTES || !self.requests.is_empty() {
+            self.large_head_since = None;
+            return;
+        }
+
+        findings.is_waiting = true;
+        let waited = now - *self.large_head_since.get_or_insert(now);
+        if pressure.is_too_slow(waited) {
+            findings.eviction = Some("the request head is incomplete");
+        }
+    }
+
+    /// Updates the backlog of each request, and resets those that have timed out.
+    fn check_requests(
+        &mut self,
+        now: Instant,
+        pressure: Pressure,
+        socket: Option<Delay>,
+        findings: &mut Findings,
+    ) {
+        let mut slow_bytes = 0;
+        self.request_bytes = 0;
+        self.window_bytes = 0;
+
+        for request in self.requests.values_mut() {
+            let download = request.observe_download(now, socket);
+            let upload = request.observe_upload(now);
+            if download.is_some() || upload.is_some() {
+                findings.is_waiting = true;
+            }
+
+            // The buffers in front of a slow receiver are probably full.
+            request.backlog_bytes = 0;
+            if download.is_some_and(Delay::is_slow) {
+                request.backlog_bytes += request.read_ahead_bytes;
+                slow_bytes += request.held_bytes();
+            }
+            let awaits_replica = request.upload_state == UploadState::AwaitingReplica;
+            if awaits_replica && upload.is_some_and(Delay::is_slow) {
+                request.backlog_bytes += request.uploaded_bytes.min(UPLOAD_BUFFER_BYTES);
+                if self.is_h2 {
+                    self.window_bytes = self.total_read_bytes.min(CONNECTION_WINDOW as usize);
+                }
+            }
+            self.request_bytes += request.held_bytes();
+
+            let mut delays = [download, upload].into_iter().flatten();
+            if delays.any(|delay| delay.has_timed_out(pressure)) {
+                request.reset(now, findings);
+            }
+        }
+
+        if pressure != Pressure::Low && slow_bytes > MAX_SLOW_BYTES {
+            findings.eviction = Some("unread responses hold too much memory");
+        }
+    }
+
+    /// Counts a request that ended before its response.
+    fn record_cancel(&mut self) {
+        let now = Instant::now();
+        if self
+            .cancels_since
+            .is_none_or(|at| now - at >= CANCEL_WINDOW)
+        {
+            self.cancels_since = Some(now);
+            self.cancels = 0;
+        }
+
+        self.cancels += 1;
+    }
+}
+
+impl ConnectionUsage {
+    /// Starts the accounting for a new connection.
+    pub fn new(budget: Arc<PortBudget>) -> Arc<Self> {
+        Arc::new(Self {
+            budget,
+            state: Mutex::default(),
+            changed: Notify::new(),
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ConnectionState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Applies `change`, updates the charge, and starts the periodic checks.
+    fn update<T>(&self, change: impl FnOnce(&mut ConnectionState) -> T) -> T {
+        let mut state = self.lock();
+        let result = change(&mut state);
+        self.charge(&mut state);
+
+        let was_watched = std::mem::replace(&mut state.is_watched, true);
+        drop(state);
+        if !was_watched {
+            self.changed.notify_one();
+        }
+
+        result
+    }
+
+    fn charge(&self, state: &mut ConnectionState) {
+        let held = state.request_bytes + state.head_bytes + state.window_bytes;
+        let charge = held.saturating_sub(UNCHARGED_BYTES);
+        self.budget.replace_charge(state.charged_bytes, charge);
+        state.charged_bytes = charge;
+    }
+
+    /// Starts the accounting for `request`. Returns `None` if the request must be refused.
+    pub fn admit(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Arc<RequestUsage>> {
+        let max_requests = match self.budget.pressure() {
+            Pressure::Low => MAX_REQUESTS,
+            Pressure::High => MAX_REQUESTS_UNDER_PRESSURE,
+            Pressure::Full => 0,
+        };
+        let request_state = RequestState::new(request);
+
+        let id = self.update(|state| {
+            state.last_request_id += 1;
+            state.head_bytes = 0;
+            state.is_h2 = request.version() == Version::HTTP_2;
+            if state.requests.len() >= max_requests || state.cancels > MAX_CANCELS {
+                return None;
+            }
+
+            state.request_bytes += request_state.held_bytes();
+            state.requests.insert(state.last_request_id, request_state);
+            Some(state.last_request_id)
+        })?;
+
+        Some(Arc::new(RequestUsage {
+            connection: self.clone(),
+            id,
+        }))
+    }
+
+    /// Records the task that serves the request of the last call to [`Self::admit`].
+    pub fn set_stream_task(&self, task: AbortHandle) {
+        let mut state = self.lock();
+        let id = state.last_request_id;
+        if let Some(request) = state.requests.get_mut(&id) {
+            request.task = Some(task);
+        }
+    }
+
+    /// Records a read from the socket.
+    pub fn record_read(&self, bytes: usize) {
+        self.update(|state| {
+            state.total_read_bytes = state.total_read_bytes.saturating_add(bytes);
+
+            // With a request in progress, the bytes are usually a body or an upgraded protocol.
+            if state.requests.is_empty() {
+                state.head_bytes = MAX_HEAD_BYTES.min(state.head_bytes + bytes);
+            }
+        });
+    }
+
+    /// Records a write to the socket.
+    pub fn record_write(&self) {
+        self.update(|state| {
+            state.blocked_write = None;
+
+            // The proxy has responded to what it read, for example to an HTTP/2 ping.
+            state.head_bytes = 0;
+        });
+    }
+
+    /// Records that the socket accepts no more bytes.
+    pub fn record_blocked_write(&self) {
+        self.update(|state| {
+            state.blocked_write.get_or_insert_default();
+        });
+    }
+
+    /// Returns true if [`Self::watch`] has completed.
+    pub fn is_evicted(&self) -> bool {
+        self.lock().is_evicted
+    }
+
+    /// Resets the streams that time out. Completes when the whole connection must be closed. Both
+    /// count as failures of `port`.
+    pub async fn watch(&self, routing: &RoutingState, port: Port) {
+        loop {
+            let is_watched = self.lock().is_watched;
+            if !is_watched {
+                self.changed.notified().await;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+
+            let findings = self.check();
+            for task in findings.streams_to_reset {
+                task.abort();
+                routing.record_client_failure(port);
+            }
+
+            if let Some(reason) = findings.eviction {
+                tracing::debug!(port = port.1, reason, "reset a client connection");
+                routing.record_client_failure(port);
+                return;
+            }
+        }
+    }
+
+    fn check(&self) -> Findings {
+        let mut state = self.lock();
+        let mut findings = state.check(Instant::now(), self.budget.pressure());
+        if state.cancels > MAX_CANCELS {
+            findings.eviction = Some("the client cancels too many requests");
+        }
+
+        self.charge(&mut state);
+        state.is_watched = findings.is_waiting;
+        state.is_evicted = findings.eviction.is_some();
+        findings
+    }
+}
+
+impl Drop for ConnectionUsage {
+    fn drop(&mut self) {
+        let charged_bytes = self.lock().charged_bytes;
+        self.budget.replace_charge(charged_bytes, 0);
+    }
+}
+
+/// Counts one request against its connection until it is dropped. The request's bodies and their
+/// chunks share it.
+pub struct RequestUsage {
+    connection: Arc<ConnectionUsage>,
+    id: u64,
+}
+
+impl RequestUsage {
+    fn update(&self, change: impl FnOnce(&mut RequestState)) {
+        self.connection.update(|state| {
+            let Some(request) = state.requests.get_mut(&self.id) else {
+                return;
+            };
+
+            state.request_bytes -= request.held_bytes();
+            change(request);
+            state.request_bytes += request.held_bytes();
+        });
+    }
+
+    /// Records that `bytes` of the request body were read, and what the body waits for next.
+    pub fn record_upload(&self, bytes: usize, next: UploadState) {
+        self.update(|request| {
+            request.uploaded_bytes = request.uploaded_bytes.saturating_add(bytes);
+            request.upload.advance(bytes);
+
+            if request.upload_state != next {
+                request.upload_state = next;
+                request.upload.clear_stall();
+            }
+        });
+    }
+
+    /// Records how much of the response can pile up between the replica and the proxy.
+    pub fn set_read_ahead(&self, bytes: usize) {
+        self.update(|request| request.read_ahead_bytes = bytes);
+    }
+
+    /// Records that the response head is ready. `is_upgraded` is true if it switches protocols.
+    pub fn record_response(&self, is_upgraded: bool) {
+        self.update(|request| {
+            request.has_response = true;
+            request.is_upgraded = is_upgraded;
+        });
+    }
+
+    /// Records that hyper has received a response chunk of `bytes`.
+    pub fn record_chunk_queued(&self, bytes: usize) {
+        self.update(|request| request.queued_bytes += ENTRY_BYTES + bytes);
+    }
+
+    /// Records that `bytes` of a chunk were written.
+    pub fn record_chunk_progress(&self, bytes: usize) {
+        self.update(|request| request.download.advance(bytes));
+    }
+
+    /// Records that hyper has dropped a chunk that had `bytes` at first.
+    pub fn record_chunk_released(&self, bytes: usize) {
+        self.update(|request| {
+            request.queued_bytes -= ENTRY_BYTES + bytes;
+
+            if request.queued_bytes == 0 {
+                request.download = Progress::default();
+            }
+        });
+    }
+}
+
+impl Drop for RequestUsage {
+    fn drop(&mut self) {
+        self.connection.update(|state| {
+            let Some(request) = state.requests.remove(&self.id) else {
+                return;
+            };
+
+            state.request_bytes -= request.held_bytes();
+            if !request.has_response {
+                state.record_cancel();
+            }
+        });
+    }
+}
