@@ -7,7 +7,7 @@
 //!
 //! - Listeners: `socket`, [`read_only_socket`] and [`tls_listener`], which uses [`server_tls`] and
 //!   [`relay`]. `mode_switch` selects `standby` or `router`,
-//!   depending on whether the node is a member of a cluster.
+//!   depending on whether the node is a member of a cluster. [`http_server`] has their limits.
 //! - Permissions: `access` checks every request of a `caller` before it is routed.
 //! - Consistency: `consistency` puts a barrier before each route that reads or changes the cluster.
 //! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
@@ -39,6 +39,7 @@ pub mod doctor;
 pub mod events;
 mod filters;
 mod handlers;
+pub mod http_server;
 pub mod images;
 pub mod logs;
 mod lookup;

@@ -3,6 +3,7 @@
 //! The engine driver owns each container's socket and passes the accepted connections on.
 
 use crate::caller::Caller;
+use crate::http_server::{self, WriteTimeout};
 use crate::{Api, router};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, State};
@@ -51,7 +52,7 @@ async fn serve_connection(api: Arc<Api>, connection: TaskConnection) {
     });
 
     // Client disconnects are normal and are not logged.
-    let _ = hyper::server::conn::http1::Builder::new()
-        .serve_connection(TokioIo::new(stream), service)
+    let _ = http_server::builder()
+        .serve_connection(TokioIo::new(WriteTimeout::new(stream)), service)
         .await;
 }

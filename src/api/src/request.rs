@@ -1,20 +1,19 @@
 //! Request parsing: the path, the query and a body of limited size.
 
 use super::ApiVersion;
+use super::http_server::BODY_TIMEOUT;
 use super::response::ApiError;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Uri};
+use http_body_util::{BodyExt, Limited};
 use peer_api_types::from_any_case;
 use peer_model::limits::MAX_API_BODY_BYTES;
 use peer_model::record::Hlc;
 use percent_encoding::percent_decode_str;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-/// Timeout for receiving the whole request body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of `X-Registry-Auth`, which is base64-encoded JSON with a user name and a token.
 /// Real tokens have up to a few kilobytes.
 const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
@@ -245,8 +244,12 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, ApiError> {
 
 /// Reads and discards a body, within the usual limits, so that the client can receive the response.
 pub async fn discard(body: Body) {
+    // The client may have no permissions, so nothing is buffered.
+    let mut body = Limited::new(body, MAX_API_BODY_BYTES);
+    let reading = async { while let Some(Ok(_)) = body.frame().await {} };
+
     // A read error does not change the response.
-    let _ = read_body(body).await;
+    let _ = tokio::time::timeout(BODY_TIMEOUT, reading).await;
 }
 
 #[cfg(test)]

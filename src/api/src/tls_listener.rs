@@ -8,6 +8,7 @@
 use super::access;
 use super::caller::Caller;
 use super::handlers::cert;
+use super::http_server::{self, WriteTimeout};
 use super::passthrough::UpgradeTracker;
 use super::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};
 use super::response::ApiError;
@@ -19,9 +20,8 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use peer_identity::certs::{self, ClientIdentity};
 use peer_io_util::accept_loop;
 use peer_io_util::conn_limit::{ConnectionLimiter, ConnectionSlot};
@@ -45,11 +45,11 @@ use tokio_rustls::server::TlsStream;
 
 /// Maximum number of authenticated connections. Further connections are rejected.
 const MAX_CONNECTIONS: usize = 256;
+/// How many of those read-only clients may have, so that they cannot lock out an administrator.
+const MAX_READ_ONLY_CONNECTIONS: usize = 192;
 /// Maximum number of concurrent TLS handshakes. On a worker, it limits the relayed connections.
 const MAX_HANDSHAKES: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the request headers. The body has its own timeout.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Binds the TCP listener.
@@ -68,7 +68,16 @@ pub struct TlsServer {
     api: Arc<Api>,
     handshakes: Arc<ConnectionLimiter>,
     authenticated: Semaphore,
+    read_only: Semaphore,
     log_throttle: Mutex<LogThrottle>,
+}
+
+/// A connection whose client the cluster lists.
+struct Authenticated<S> {
+    tls: TlsStream<S>,
+    client: ClientIdentity,
+    /// The client's role at the time of the handshake.
+    role: ClientRole,
 }
 
 /// Where a connection comes from.
@@ -96,6 +105,7 @@ impl TlsServer {
             api,
             handshakes: ConnectionLimiter::new(MAX_HANDSHAKES),
             authenticated: Semaphore::new(MAX_CONNECTIONS),
+            read_only: Semaphore::new(MAX_READ_ONLY_CONNECTIONS),
             log_throttle: Mutex::default(),
         })
     }
@@ -111,6 +121,7 @@ impl TlsServer {
                 continue;
             };
 
+            peer_mesh::limit_unsent_bytes(&stream);
             let serving =
                 self.clone()
                     .serve_or_forward(stream, addr, names.clone(), relay.clone(), slot);
@@ -217,7 +228,7 @@ impl TlsServer {
             }
             result = timeout(HANDSHAKE_TIMEOUT, self.authenticate(stream, names)) => result,
         };
-        let (tls, client) = match authenticated {
+        let Authenticated { tls, client, role } = match authenticated {
             Ok(Ok(authenticated)) => authenticated,
             Ok(Err(error)) => return self.log_rejection(source, error),
             Err(_) => return self.log_rejection(source, "handshake timed out"),
@@ -228,6 +239,19 @@ impl TlsServer {
             let reason =
                 format!("{MAX_CONNECTIONS} client connections are already open (MAX_CONNECTIONS)");
             return self.log_rejection(source, reason);
+        };
+
+        let _read_only_permit = if role == ClientRole::Read {
+            let Ok(permit) = self.read_only.try_acquire() else {
+                let reason = format!(
+                    "{MAX_READ_ONLY_CONNECTIONS} read-only connections are already open \
+                     (MAX_READ_ONLY_CONNECTIONS)"
+                );
+                return self.log_rejection(source, reason);
+            };
+            Some(permit)
+        } else {
+            None
         };
 
         tracing::debug!(from = %source, client = client.name, "API client connected");
@@ -247,7 +271,7 @@ impl TlsServer {
         &self,
         stream: S,
         names: Vec<String>,
-    ) -> anyhow::Result<(TlsStream<S>, ClientIdentity)>
+    ) -> anyhow::Result<Authenticated<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -272,12 +296,13 @@ impl TlsServer {
             role = cert::role_of(&self.api, &client).await;
         }
 
-        if let Err(error) = role {
-            refuse_first_request(tls, &error).await;
-            return Err(anyhow!(error.body.message));
+        match role {
+            Ok(role) => Ok(Authenticated { tls, client, role }),
+            Err(error) => {
+                refuse_first_request(tls, &error).await;
+                Err(anyhow!(error.body.message))
+            }
         }
-
-        Ok((tls, client))
     }
 
     fn log_rejection(&self, source: Source, reason: impl Display) {
@@ -306,7 +331,7 @@ where
     });
 
     // The client may be gone.
-    let _ = http1::Builder::new()
+    let _ = http_server::builder()
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), refuse)
         .await;
@@ -380,13 +405,9 @@ pub(super) async fn serve_client<S>(
         async move { Ok::<_, Infallible>(responding.await) }
     });
 
-    let mut builder = http1::Builder::new();
-    builder
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT);
     let serving = async {
-        if let Err(error) = builder
-            .serve_connection(TokioIo::new(stream), service)
+        if let Err(error) = http_server::builder()
+            .serve_connection(TokioIo::new(WriteTimeout::new(stream)), service)
             .with_upgrades()
             .await
         {

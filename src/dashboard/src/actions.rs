@@ -3,9 +3,9 @@
 
 use super::DashboardState;
 use axum::Json;
-use axum::extract::rejection::JsonRejection;
-use axum::extract::{Path, State};
-use axum::http::HeaderMap;
+use axum::extract::{FromRequest, Path, State};
+use axum::http::{HeaderMap, StatusCode};
+use peer_api::http_server::BODY_TIMEOUT;
 use peer_api::{ApiError, ApiResult, ok};
 use peer_core::io::{BarrierKind, Request};
 use peer_core::view::{RevisionView, ServiceView};
@@ -75,10 +75,16 @@ pub enum Action {
 /// Handles `POST /actions`. Requires the token.
 pub async fn perform(
     State(dashboard): State<Arc<DashboardState>>,
-    headers: HeaderMap,
-    body: Result<Json<Action>, JsonRejection>,
+    request: axum::extract::Request,
 ) -> ApiResult {
-    dashboard.authorizer.require_token(&headers)?;
+    // The token is checked first, so that an anonymous client cannot make the agent buffer a body.
+    dashboard.authorizer.require_token(request.headers())?;
+
+    let reading = Json::<Action>::from_request(request, &());
+    let Ok(body) = tokio::time::timeout(BODY_TIMEOUT, reading).await else {
+        let reason = "timed out reading the request body";
+        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, reason));
+    };
     let Json(action) = body.map_err(|error| ApiError::invalid(error.body_text()))?;
 
     // The action is based on the current version of its object.

@@ -42,10 +42,11 @@ use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use peer_api::agent_handle::{ACTOR, AgentHandle};
 use peer_api::events::EventLog;
+use peer_api::http_server::{self, WriteTimeout};
 use peer_api::logs::LogSource;
 use peer_api::network_probe::Routers;
 use peer_api::request_id;
@@ -72,8 +73,8 @@ pub const DEFAULT_ADDR: SocketAddr =
 
 /// Maximum number of concurrent connections. This covers all update streams plus short requests.
 const MAX_CONNECTIONS: usize = 512;
-/// Timeout for the TLS handshake, and for the request headers.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running dashboard server.
 pub struct DashboardServer {
@@ -232,8 +233,7 @@ async fn with_request_id(request: Request, next: Next) -> Response {
     response
 }
 
-/// Accepts connections. Clients are not authenticated yet, so their number is limited and their
-/// headers have a timeout.
+/// Accepts connections. Clients are not authenticated yet, so their number is limited.
 async fn accept_connections(
     listener: TcpListener,
     router: Router,
@@ -246,6 +246,7 @@ async fn accept_connections(
             continue;
         };
 
+        peer_mesh::limit_unsent_bytes(&stream);
         let serving = serve_client(stream, from, router.clone(), tls.clone());
         let stop = stop.clone();
         tokio::spawn(async move {
@@ -270,7 +271,7 @@ async fn serve_client(
         return serve_connection(stream, from, router).await;
     };
 
-    match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, &tls)).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept_tls(stream, &tls)).await {
         Ok(Ok(stream)) => serve_connection(stream, from, router).await,
         Ok(Err(error)) => tracing::debug!(%from, "dashboard handshake failed: {error:#}"),
         Err(_) => {}
@@ -309,11 +310,8 @@ async fn serve_connection(
     from: SocketAddr,
     router: Router,
 ) {
-    let mut builder = hyper::server::conn::http1::Builder::new();
-    builder
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT);
-    let serving = builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    let io = TokioIo::new(WriteTimeout::new(stream));
+    let serving = http_server::builder().serve_connection(io, TowerToHyperService::new(router));
 
     let actor = Actor {
         client: "dashboard".to_owned(),

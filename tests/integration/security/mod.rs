@@ -11,6 +11,7 @@ mod forged_close;
 mod forgery;
 mod harness;
 mod hosts;
+mod http_clients;
 mod images;
 mod joining;
 mod key_rotation;
