@@ -309,7 +309,7 @@ async fn slow_download_outlives_stall_timeout() {
 }
 
 #[tokio::test]
-async fn port_with_unread_responses_refuses_requests_and_other_port_serves() {
+async fn port_with_unread_responses_sheds_load_and_other_port_serves() {
     let replica = server("a").await;
     let attacked = free_port().await;
     let other = free_port().await;
@@ -323,6 +323,7 @@ async fn port_with_unread_responses_refuses_requests_and_other_port_serves() {
     // The replica echoes the header, so each request holds it three times.
     let padding = "x".repeat(60_000);
     let headers = [("x-padding", padding.as_str())];
+    let mut clients = Vec::new();
     let mut unread = Vec::new();
     loop {
         assert!(unread.len() < 1_024, "the port admits every request");
@@ -330,7 +331,12 @@ async fn port_with_unread_responses_refuses_requests_and_other_port_serves() {
         let client = H2Client::connect(attacked, 0).await;
         let responses = join_all((0..32).map(|_| client.get(&headers))).await;
         unread.extend(responses.into_iter().flatten());
-        if unread.iter().any(|response| response.status() == 503) {
+        clients.push(client);
+
+        // Which of the two comes first depends on when the periodic checks run.
+        let is_refused = unread.iter().any(|response| response.status() == 503);
+        let is_evicted = clients.iter().any(|client| client.0.is_closed());
+        if is_refused || is_evicted {
             break;
         }
     }
