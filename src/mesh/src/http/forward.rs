@@ -102,7 +102,10 @@ pub async fn handle_request(
         return response.map(|body| Download { body, usage: None });
     };
 
-    let response = match forward(&context, &client_info, request, &usage).await {
+    // The future is large. Without the box, every stream's task would have its size, even that of a
+    // refused request or of a response that only waits for its client.
+    let forwarding = Box::pin(forward(&context, &client_info, request, &usage));
+    let response = match forwarding.await {
         Ok(response) => response,
         Err(error) => {
             tracing::debug!(
