@@ -5,7 +5,7 @@ use crate::support::cli::{CliCommand, peer, wait_for_output};
 use crate::support::{free_port, wait_until};
 use serde_json::Value;
 
-const FORMAT: &str = "{{.Client}}|{{.Node}}|{{.Action}}|{{.Object}}|{{.Revision}}|{{.Outcome}}";
+const FORMAT: &str = "{{.Client}}|{{.Node}}|{{.Action}}|{{.Object}}|{{.Revision}}";
 
 async fn wait_for_entries(agent: &AgentProcess, args: &str, expected: &[&str]) {
     let mut command = agent.peer(&format!("audit --format {FORMAT} {args}"));
@@ -60,8 +60,8 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
 
     let user = format!("uid {}", rustix::process::geteuid().as_raw());
     let web = [
-        &*format!("{user}|node1|service.create|web|1|applied"),
-        "ann|node2|service.update|web|2|applied",
+        &*format!("{user}|node1|service.create|web|1"),
+        "ann|node2|service.update|web|2",
     ];
 
     for agent in [&first, &second] {
@@ -71,13 +71,13 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
     wait_for_entries(
         &second,
         "--filter type=secret",
-        &[&format!("{user}|node1|secret.create|password||applied")],
+        &[&format!("{user}|node1|secret.create|password|")],
     )
     .await;
     wait_for_entries(
         &second,
         "--filter type=cert",
-        &[&format!("{user}|node1|cert.issue|ann||applied")],
+        &[&format!("{user}|node1|cert.issue|ann|")],
     )
     .await;
     wait_for_entries(&first, "--since 2200-01-01T00:00:00Z", &[]).await;

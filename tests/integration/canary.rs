@@ -306,7 +306,7 @@ async fn second_update_fails_the_first_command_and_stable_secret_stays_in_use() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn abort_without_quorum_is_pending_but_returns_the_traffic() {
+async fn abort_without_quorum_is_refused_and_succeeds_after_recovery() {
     let mut cluster = Cluster::start_with(3, "--constraint node.hostname==node2").await;
     cluster
         .cli
@@ -328,10 +328,24 @@ async fn abort_without_quorum_is_pending_but_returns_the_traffic() {
     for node in [0, 2] {
         cluster.cli.demo.kill(node).await;
     }
-    assert_eq!(
-        cluster.cli.try_run(1, "service abort web").await.code,
-        Some(4)
-    );
+    let has_no_leader = |core: &Core| core.query().cluster().leader.is_none();
+    wait_for_core(
+        cluster.cli.demo.agent(1).unwrap(),
+        "there is no leader",
+        has_no_leader,
+    )
+    .await;
+
+    let refused = cluster.cli.try_run(1, "service abort web").await;
+    refused.expect_error("no quorum");
+    cluster.wait_for_split(cluster.port, 10).await;
+
+    let recover = http::request("POST", "/peer/recover", None);
+    recover
+        .send(&cluster.cli.demo.socket(1))
+        .await
+        .expect_json(200);
+    cluster.cli.run(1, "service abort web").await;
     cluster.wait_for_split(cluster.port, 0).await;
 }
 

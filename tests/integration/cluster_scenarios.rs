@@ -930,7 +930,7 @@ async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn write_without_quorum_is_pending_and_applied_later() {
+async fn node_without_quorum_refuses_writes_and_restarts_containers() {
     let mut cluster = TestCluster::start(3).await;
     let id = cluster.create("demo/greeter:1", 3).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
@@ -957,20 +957,17 @@ async fn write_without_quorum_is_pending_and_applied_later() {
         })
         .await;
 
-    let receipt = cluster.update(0, id, "demo/greeter:2", 3).await;
-    assert!(
-        receipt
-            .pending()
-            .is_some_and(|w| w.message.contains("pending: stored on 1 of 3 nodes")),
-        "{receipt:?}"
-    );
-    cluster
-        .wait_until(0, "the write is shown as pending", move |core| {
-            core.query()
-                .service(id)
-                .is_some_and(|s| s.pending.is_some())
-        })
-        .await;
+    let update = Request::UpdateService {
+        id,
+        version: None,
+        spec_json: cluster.spec("demo/greeter:2", 3, serde_json::Value::Null),
+        auth: None,
+    };
+    let refusal = RequestError::NoQuorum {
+        missing: vec!["node2".to_owned(), "node3".to_owned()],
+        voters: 3,
+    };
+    assert_eq!(cluster.request(0, update).await, Err(refusal));
 
     // The node restarts a crashed container without a leader, and the port still responds.
     let task = *local_tasks.first().unwrap();
@@ -991,25 +988,17 @@ async fn write_without_quorum_is_pending_and_applied_later() {
 
     cluster.demo.restart(1).await.unwrap();
     cluster.demo.restart(2).await.unwrap();
-    cluster.wait_until_serving(1, "demo/greeter:2", 3).await;
+
+    // The refused update left no revision, so the next one is the second.
     cluster
-        .wait_until(0, "nothing is pending", move |core| {
-            core.query()
-                .service(id)
-                .is_some_and(|s| s.pending.is_none())
+        .wait_until(1, "there is a leader", |core| {
+            core.query().cluster().leader.is_some()
         })
         .await;
-
-    // After a restart, the node has no record yet of which peers store its write. The write was
-    // applied, so it must not be reported as pending.
-    cluster.demo.kill(0).await;
-    cluster.demo.restart(0).await.unwrap();
-    assert_eq!(
-        cluster
-            .query(0, move |core| core.query().service(id).map(|s| s.pending))
-            .await,
-        Some(None)
-    );
+    cluster.update(1, id, "demo/greeter:2", 3).await;
+    let revisions = cluster.query(1, move |core| core.query().revisions(id));
+    assert_eq!(revisions.await.len(), 2);
+    cluster.wait_until_serving(1, "demo/greeter:2", 3).await;
     cluster.demo.shutdown().await;
 }
 

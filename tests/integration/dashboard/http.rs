@@ -502,7 +502,7 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
         "peer_service_replicas_desired{service=\"greeters\"} 3",
         "peer_quorum 1",
         // The requests are the join token, the second node's admission and the service.
-        "peer_request_seconds_count{result=\"acknowledged\"} 3",
+        "peer_request_seconds_count{result=\"applied\"} 3",
         "peer_engine_call_errors_total{call=\"create\"} 0",
         "# TYPE peer_mesh_connections counter",
         "# TYPE peer_mesh_failures counter",

@@ -1,21 +1,27 @@
 //! Golden bytes of the messages between members.
 
 use super::{
-    NODE, OTHER_NODE, OTHER_TASK, STAMP, TASK, TERM, hlc, id, lineage, records, voter_set, wall,
+    NODE, OTHER_NODE, OTHER_TASK, TASK, TERM, hlc, id, position, records, voter_set, wall,
 };
+use peer_model::command_log::{LogMessage, Nonce};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, LogId, RevisionId, Value};
 use peer_model::sealed::{DataKey, DataKeyId, KeyId};
 use peer_model::traffic::{LatencyHistogram, SplitCounts, TrafficCounts};
 use peer_model::wire::message::{
-    CommittedVersion, LeaseMessage, MemberEntry, MemberState, Message, PermitRequest,
-    RecoveryState, Scope, TrafficReport, VersionVector,
+    LeaseMessage, MemberEntry, MemberState, Message, PermitRequest, RecoveryState, Scope,
+    TrafficReport, VersionVector,
 };
 use std::fmt::Debug;
 
 const LOG: LogId = LogId {
     author: NODE,
     generation: 70_000,
+};
+
+const NONCE: Nonce = Nonce {
+    run: 4_001,
+    sequence: 4_002,
 };
 
 fn versions(number: u32) -> VersionVector {
@@ -57,7 +63,6 @@ fn messages() -> Vec<Message> {
         bucket_count: 512,
         indexes: vec![3, 300],
     };
-    let key = || Key::Volume("data".into());
     vec![
         Message::Gossip(vec![1, 2, 255]),
         Message::Members {
@@ -77,6 +82,7 @@ fn messages() -> Vec<Message> {
         Message::Lease(LeaseMessage::Promise { ballot: TERM }),
         Message::CompareHash {
             hash: 0x0102_0304_0506_0708,
+            log_hash: 0x2122_2324,
         },
         Message::HashMatch {
             hash: 0x1112_1314_1516_1718,
@@ -132,16 +138,7 @@ fn messages() -> Vec<Message> {
             leadership_id: 1_010,
             tasks: vec![TASK, OTHER_TASK],
         },
-        Message::CommitRequest {
-            key: key(),
-            after: STAMP,
-        },
-        Message::Committed(CommittedVersion {
-            key: key(),
-            stamp: STAMP,
-            lineage: lineage(),
-            is_deleted: true,
-        }),
+        Message::Log(LogMessage::BarrierRequest(NONCE)),
         Message::ClockRequest,
         Message::ClockResponse { wall: wall(1) },
         Message::DataKeyRequest {
@@ -156,7 +153,6 @@ fn messages() -> Vec<Message> {
                 bytes: [2; 32],
             }],
         },
-        Message::KeyGrantRequest,
         Message::CanaryTraffic(TrafficReport {
             service: ServiceId::from_u128(id(0xc7)),
             canary: RevisionId {
@@ -193,6 +189,7 @@ fn lease_messages() -> Vec<LeaseMessage> {
     vec![
         LeaseMessage::Prepare {
             ballot: TERM,
+            last: position(2_012),
             voter_set: voter_set(),
         },
         LeaseMessage::Promise { ballot: TERM },
@@ -220,6 +217,8 @@ fn lease_messages() -> Vec<LeaseMessage> {
             promised: TERM,
             voter_set: voter_set(),
             state: RecoveryState::Restored,
+            applied: position(2_013),
+            last: position(2_014),
         },
         LeaseMessage::Renew {
             round: 2_006,
@@ -230,6 +229,10 @@ fn lease_messages() -> Vec<LeaseMessage> {
         LeaseMessage::Renewed {
             round: 2_010,
             seq: 2_011,
+        },
+        LeaseMessage::LogBehind {
+            ballot: TERM,
+            required: position(2_015),
         },
     ]
 }

@@ -15,11 +15,11 @@ mod messages;
 mod records;
 mod schema;
 
+use peer_model::command_log::{LeaderTerm, LogPosition};
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::lineage::{Lineage, WriteId};
 use peer_model::record::{Hlc, Stamp, Term};
 use peer_model::time::WallTime;
-use peer_model::voter_set::{VoterSet, VoterSetId};
+use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
 
 /// Returns an id whose bytes differ from each other, so that a changed byte order shows.
 const fn id(first_byte: u8) -> u128 {
@@ -33,6 +33,14 @@ const OTHER_TASK: TaskId = TaskId::from_u128(id(0xb2));
 const TERM: Term = Term {
     round: 301,
     node: OTHER_NODE,
+};
+const EPOCH: Epoch = Epoch {
+    number: 2,
+    node: NODE,
+};
+const LEADER_TERM: LeaderTerm = LeaderTerm {
+    epoch: EPOCH,
+    ballot: TERM,
 };
 const STAMP: Stamp = Stamp {
     term: TERM,
@@ -48,22 +56,16 @@ const fn hlc(offset_ms: u64) -> Hlc {
     Hlc(wall(offset_ms).0 << 16 | 7)
 }
 
-fn lineage() -> Lineage {
-    Lineage::new(
-        WriteId {
-            hlc: hlc(3),
-            author: NODE,
-        },
-        &[WriteId {
-            hlc: hlc(2),
-            author: OTHER_NODE,
-        }],
-    )
+fn position(index: u64) -> LogPosition {
+    LogPosition {
+        term: LEADER_TERM,
+        index,
+    }
 }
 
 fn voter_set() -> VoterSet {
     let id = VoterSetId {
-        epoch: 2,
+        epoch: EPOCH,
         term: Term {
             round: 300,
             node: NODE,

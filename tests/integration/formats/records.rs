@@ -1,8 +1,8 @@
 //! Golden bytes of the records, which are the same on the network and on the disk.
 
-use super::{NODE, OTHER_NODE, OTHER_TASK, STAMP, TASK, hlc, id, lineage, voter_set, wall};
+use super::{NODE, OTHER_NODE, OTHER_TASK, STAMP, TASK, hlc, id, voter_set, wall};
 use peer_model::access::{ApiCa, ApiClient, ClientCertificate, ClientRole};
-use peer_model::audit::{Actor, AuditEntry, AuditOutcome};
+use peer_model::audit::{Actor, AuditEntry};
 use peer_model::backup::FormerNode;
 use peer_model::canary::{
     Canary, CanaryCommand, CanaryOutcome, CanaryPhase, CanaryReport, Sample, TrafficSummary,
@@ -10,7 +10,6 @@ use peer_model::canary::{
 };
 use peer_model::disk::DiskSpace;
 use peer_model::ids::{ObjectId, PublicId, ServiceId, TokenId};
-use peer_model::lineage::{Lineage, WriteId};
 use peer_model::network::{
     Attachments, NetworkSettings, NetworkSupport, NodeBlocks, NodeNetwork, StandaloneContainer,
     Subnet, VirtualIps,
@@ -19,7 +18,7 @@ use peer_model::node::{Availability, EngineState, NodeDescription, NodeSpec};
 use peer_model::object::{Object, ObjectKind};
 use peer_model::pushed_image::{ImageVersion, PushedImage};
 use peer_model::rebalance::{Rebalance, RebalancePolicy};
-use peer_model::record::{ClusterSettings, Key, Record, RevisionId, SwarmSettings, Value};
+use peer_model::record::{ClusterSettings, Key, Record, RevisionId, SwarmSettings, Value, WriteId};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken, Sealed};
 use peer_model::service::{Revision, Service};
@@ -37,7 +36,7 @@ const SERVICE: ServiceId = ServiceId::from_u128(id(0xc1));
 const NETWORK: ObjectId = ObjectId::from_u128(id(0xd1));
 const CONFIG: ObjectId = ObjectId::from_u128(id(0xd2));
 
-/// Returns a record without a lineage.
+/// Returns a record with a fixed stamp.
 pub fn record(key: Key, value: Option<Value>) -> Record {
     Record {
         key,
@@ -45,7 +44,6 @@ pub fn record(key: Key, value: Option<Value>) -> Record {
         extension: None,
         stamp: STAMP,
         seq: 0x0102_0304_0000_0005,
-        lineage: Lineage::default(),
     }
 }
 
@@ -469,14 +467,6 @@ fn trust_samples() -> Vec<(Key, Value)> {
         action: "service.update".into(),
         object: "web".into(),
         revision: Some(3_016),
-        outcome: AuditOutcome::Conflict,
-        proposals: vec![(
-            Key::Service(SERVICE),
-            WriteId {
-                hlc: hlc(77),
-                author: OTHER_NODE,
-            },
-        )],
     };
 
     let former = FormerNode {
@@ -493,6 +483,10 @@ fn trust_samples() -> Vec<(Key, Value)> {
         (Key::JoinToken(token.id()), Value::JoinToken(token)),
         (Key::ApiClient("alice".into()), Value::ApiClient(client)),
         (Key::ApiCa, Value::ApiCa(ca)),
+        (
+            Key::AccessAudit(entry.id),
+            Value::AccessAudit(entry.clone()),
+        ),
         (Key::Audit(entry.id), Value::Audit(entry)),
         (Key::FormerNode(NODE), Value::FormerNode(former)),
     ]
@@ -504,7 +498,6 @@ fn key_samples() -> Vec<(Key, Value)> {
         id,
         generation: 3_017,
         grants: [(NODE, KeyGrant(b"first grant".to_vec()))].into(),
-        excluded: [OTHER_NODE].into(),
         older_ids: [KeyId(3_018)].into(),
         older_keys: Sealed(b"older keys".to_vec()),
     };
@@ -520,7 +513,6 @@ fn key_samples() -> Vec<(Key, Value)> {
             Value::KeyGrant(KeyGrant(b"later grant".to_vec())),
         ),
         (Key::CurrentKey, Value::CurrentKey(id)),
-        (Key::KeyRotation, Value::KeyRotation(3_019)),
         (Key::MetricsToken, Value::MetricsToken(metrics_token)),
         (
             Key::UnlockKey,
@@ -585,13 +577,6 @@ fn every_form_of_envelope_matches_golden_bytes() {
 
     peer_golden::check("envelopes.txt", |golden| {
         golden.value("tombstone", &record(Key::Task(TASK), None));
-        golden.value(
-            "proposal",
-            &Record {
-                lineage: lineage(),
-                ..known.clone()
-            },
-        );
         golden.value(
             "extended-value",
             &Record {

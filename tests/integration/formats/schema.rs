@@ -7,8 +7,8 @@
 //! An id appears as `[F64; 2]`, because it passes its 16 bytes to serde as two floats.
 
 use peer_model::access::ClientRole;
-use peer_model::audit::AuditOutcome;
 use peer_model::canary::{CanaryOutcome, CanaryPhase, Verdict};
+use peer_model::command_log::LogMessage;
 use peer_model::network::NetworkSupport;
 use peer_model::node::{Availability, EngineState};
 use peer_model::object::ObjectKind;
@@ -38,6 +38,7 @@ fn trace() -> Registry {
         RecoveryState,
         Scope,
         LeaseMessage,
+        LogMessage,
         Message
     );
     trace_enums!(
@@ -52,7 +53,6 @@ fn trace() -> Registry {
         IpAddr,
         Role,
         ClientRole,
-        AuditOutcome,
         CanaryPhase,
         CanaryOutcome,
         Verdict

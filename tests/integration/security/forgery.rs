@@ -1,7 +1,7 @@
 //! Tests with a malicious member that forges certificates, records and messages of other nodes.
 //! Each test covers one forgery from the threat model.
 
-use super::harness::{RunningAgent, start_pair, start_transport_only};
+use super::harness::{RunningAgent, marker_record, start_pair, start_transport_only};
 use crate::support::TIMEOUT;
 use crate::support::net::{Node, RogueClient, assert_not_a_member, certificate, endorsed_by};
 use peer_core::io::Request;
@@ -18,7 +18,6 @@ use peer_model::wire::message::{
 };
 use peer_transport::NetEvent;
 use quinn::ConnectionError;
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -75,7 +74,6 @@ impl Attacker {
             },
             seq: log.seq(self.records_written),
             extension: None,
-            lineage: Default::default(),
         }
     }
 
@@ -134,29 +132,15 @@ impl Attacker {
     /// Pushes `forged_records` and a valid marker record in one message, then waits until the
     /// marker is applied. At that point the node has processed all records of the message.
     async fn push_and_wait(&mut self, receiver: &RunningAgent, forged_records: Vec<Record>) {
-        let id = self.id();
-        let label = format!("{}", self.generation);
-        let labels = BTreeMap::from([("marker".to_owned(), label.clone())]);
-        let spec = NodeSpec {
-            labels,
-            ..NodeSpec::new(id)
+        let log = LogId {
+            author: self.id(),
+            generation: self.generation,
         };
-        let marker = self.new_record(
-            Key::NodeSpec(id),
-            Value::NodeSpec(spec),
-            Term::ZERO,
-            next_timestamp(),
-        );
+        let marker = marker_record(log, self.records_written + 1, next_timestamp());
 
-        let records = forged_records.into_iter().chain([marker]).collect();
+        let records = forged_records.into_iter().chain([marker.clone()]).collect();
         self.send(receiver, &Message::Push { records });
-        receiver
-            .wait_until("the marker record is applied", move |core| {
-                core.query()
-                    .node(id)
-                    .is_some_and(|node| node.spec.labels.get("marker") == Some(&label))
-            })
-            .await;
+        receiver.wait_for_record(&marker).await;
 
         self.generation += 1;
         self.records_written = 0;
@@ -196,6 +180,17 @@ async fn create_running_service(node: &RunningAgent, replicas: u32) {
         core.query().tasks().iter().filter(|t| running(t)).count() == replicas as usize
     })
     .await;
+}
+
+/// Makes `author` write a record that spreads by gossip, and waits until `observer` has it.
+async fn assert_own_write_replicates(author: &RunningAgent, observer: &RunningAgent) {
+    author.commit(Request::RecordBackup).await;
+    observer
+        .wait_until("the other node has the write", |core| {
+            let log = core.query().audit_log(peer_model::time::WallTime(0));
+            log.iter().any(|entry| entry.action == "cluster.backup")
+        })
+        .await;
 }
 
 /// Returns the id and status of one task that is assigned to `node`.
@@ -300,6 +295,16 @@ async fn records_owned_by_another_writer_are_rejected() {
             Term::ZERO,
             next_timestamp(),
         ),
+        // An operator's record changes only through the command log.
+        attacker.new_record(
+            Key::NodeSpec(id),
+            Value::NodeSpec(NodeSpec {
+                availability: Availability::Drain,
+                ..NodeSpec::new(id)
+            }),
+            Term::ZERO,
+            next_timestamp(),
+        ),
         // Forge the assignment once with the leader's term and once without a term.
         attacker.new_record(
             Key::Task(task),
@@ -321,7 +326,7 @@ async fn records_owned_by_another_writer_are_rejected() {
         .await;
     assert_eq!(
         rejected_after - rejected_before,
-        4,
+        5,
         "every forged record must be counted as rejected"
     );
 
@@ -411,7 +416,6 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
         },
         seq: log.seq(number),
         extension: None,
-        lineage: Default::default(),
     };
 
     // Forge a record in the log of the node's current generation. The node is the only writer of
@@ -452,21 +456,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     );
 
     // The forged record must not affect the sequence numbers of the node's own writes.
-    let update = Request::UpdateNode {
-        id,
-        version: None,
-        availability: Some(Availability::Pause),
-        labels: None,
-        name: None,
-        role: None,
-    };
-    let warnings = node2.request(update).await.unwrap().warnings;
-    assert!(warnings.is_empty(), "{warnings:?}");
-    node1
-        .wait_until("the other node has the write", move |core| {
-            core.query().node(id).unwrap().spec.availability == Availability::Pause
-        })
-        .await;
+    assert_own_write_replicates(&node2, &node1).await;
 
     // Forge a record in the log of another generation. The node cannot rule out that this
     // generation existed, so it overwrites the record with its real description.
@@ -522,20 +512,7 @@ async fn forged_version_vector_has_no_effect_after_author_restarts() {
     }
 
     let node2 = node2.restart().await;
-    let update = Request::UpdateNode {
-        id,
-        version: None,
-        availability: Some(Availability::Pause),
-        labels: None,
-        name: None,
-        role: None,
-    };
-    node2.request(update).await.unwrap();
-    node1
-        .wait_until("the other node has the write", move |core| {
-            core.query().node(id).unwrap().spec.availability == Availability::Pause
-        })
-        .await;
+    assert_own_write_replicates(&node2, &node1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -597,6 +574,8 @@ async fn ballot_forged_for_another_node_is_ignored() {
         .query(|core| core.inspect().lease().voter_set().clone())
         .await;
 
+    let last = node1.query(|core| core.inspect().log().last()).await;
+
     for node in [&node1, &node2] {
         let ballot = Term {
             round: 1 << 40,
@@ -605,6 +584,7 @@ async fn ballot_forged_for_another_node_is_ignored() {
         for message in [
             LeaseMessage::Prepare {
                 ballot,
+                last,
                 voter_set: voter_set.clone(),
             },
             LeaseMessage::Propose {

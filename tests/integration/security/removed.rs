@@ -1,6 +1,8 @@
 //! Attacks with the disk of a removed node, and with the key of another cluster's member.
 
-use super::harness::{RunningAgent, start, start_pair, start_transport_only, start_trio};
+use super::harness::{
+    RunningAgent, marker_record, start, start_pair, start_transport_only, start_trio,
+};
 use super::joining::assert_token_rejected;
 use crate::support::agent_process::identity_on_disk;
 use crate::support::net::{
@@ -11,10 +13,12 @@ use peer_core::io::Request;
 use peer_crypto::{ClusterSecret, Keyring};
 use peer_identity::Identity;
 use peer_io_util::clock::wall;
-use peer_model::ids::NodeId;
-use peer_model::node::{Availability, NodeSpec};
+use peer_model::audit::Actor;
+use peer_model::command_log::LogMessage;
+use peer_model::ids::{CommandId, NodeId};
+use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
-use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
+use peer_model::record::{Hlc, Key, LogId, Record, Value};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
@@ -53,30 +57,23 @@ async fn assert_sends_removal_record(removed: &Identity, node: &RunningAgent) {
     .await;
 }
 
-/// Encodes a write by `author` that drains `node`.
-fn drain_message(node: NodeId, author: NodeId) -> Vec<u8> {
-    let record = Record {
-        key: Key::NodeSpec(node),
-        value: Some(Value::NodeSpec(NodeSpec {
-            availability: Availability::Drain,
-            ..NodeSpec::new(node)
-        })),
-        stamp: Stamp {
-            term: Term::ZERO,
-            hlc: Hlc::new(wall(), u16::MAX),
-            author,
-        },
-        seq: LogId {
-            author,
-            generation: 1,
-        }
-        .seq(1),
-        extension: None,
-        lineage: Default::default(),
+/// Encodes a command that drains `node`.
+fn drain_message(node: NodeId) -> Vec<u8> {
+    let request = Request::UpdateNode {
+        id: node,
+        version: None,
+        availability: Some(Availability::Drain),
+        labels: None,
+        name: None,
+        role: None,
     };
-    codec::encode(&Message::Push {
-        records: vec![record],
-    })
+
+    // A command is a request and its actor.
+    codec::encode(&Message::Log(LogMessage::Submit {
+        id: CommandId::from_u128(1),
+        since: 0,
+        command: codec::encode(&(request, None::<Actor>)),
+    }))
 }
 
 /// Returns the secrets in `records` whose cluster key an attacker with `identity` can get from
@@ -167,7 +164,7 @@ async fn disk_of_removed_node_gives_no_link_identity_token_write_or_new_secret()
     attacker.net.send(
         node1.id(),
         node1.agent.addr,
-        drain_message(node2.id(), id),
+        drain_message(node2.id()),
         false,
     );
     attacker.removal_record().await;
@@ -196,16 +193,18 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
     let mut removed_node = start_transport_only(joined.identity.clone());
     let id = removed_node.id();
 
+    let log = LogId {
+        author: id,
+        generation: 1,
+    };
+    let marker = marker_record(log, 1, Hlc::new(wall(), 0));
+    let push = codec::encode(&Message::Push {
+        records: vec![marker.clone()],
+    });
     removed_node
         .net
-        .send(node1.id(), node1.agent.addr, drain_message(id, id), false);
-    node1
-        .wait_until("the member's write is applied", move |core| {
-            core.query()
-                .node(id)
-                .is_some_and(|node| node.spec.availability == Availability::Drain)
-        })
-        .await;
+        .send(node1.id(), node1.agent.addr, push, false);
+    node1.wait_for_record(&marker).await;
 
     let remove_request = Request::RemoveNode {
         id: removed_node.id(),

@@ -1,12 +1,14 @@
 //! Replay attacks: recorded datagrams that are sent again, and messages that a member repeats.
 
-use super::harness::{RunningAgent, start_pair, start_transport_only};
+use super::harness::{marker_record, start_pair, start_transport_only};
 use crate::support::net::{founder, loopback, member_of, start, start_killable};
 use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
-use peer_model::ids::NodeId;
-use peer_model::node::{Availability, NodeSpec};
-use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
+use peer_model::audit::Actor;
+use peer_model::command_log::LogMessage;
+use peer_model::ids::CommandId;
+use peer_model::node::Availability;
+use peer_model::record::{Hlc, LogId};
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
 use std::net::SocketAddr;
@@ -149,115 +151,63 @@ async fn replayed_datagrams_open_no_connection_after_server_restart() {
     assert_eq!(server.net.connection_count(sender.id()), 0);
 }
 
-fn node_spec_record(
-    node: NodeId,
-    author: NodeId,
-    number: u32,
-    availability: Availability,
-    hlc: Hlc,
-) -> Record {
-    let log = LogId {
-        author,
-        generation: 7,
-    };
-    Record {
-        key: Key::NodeSpec(node),
-        value: Some(Value::NodeSpec(NodeSpec {
-            availability,
-            ..NodeSpec::new(node)
-        })),
-        stamp: Stamp {
-            term: Term::ZERO,
-            hlc,
-            author,
-        },
-        seq: log.seq(number),
-        extension: None,
-        lineage: Default::default(),
-    }
-}
-
-async fn availability(node: NodeId, observer: &RunningAgent) -> Availability {
-    observer
-        .query(move |core| core.query().node(node).unwrap().spec.availability)
-        .await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_message_does_not_undo_later_write() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2) = start_pair(dir.path()).await;
     let member = start_transport_only(node1.try_join(&node1.token().await).await.unwrap().identity);
-    let id = node2.id();
-    let hlc = Hlc::new(peer_io_util::clock::wall(), 0);
-    let first = Message::Push {
-        records: vec![node_spec_record(
-            id,
-            member.id(),
-            1,
-            Availability::Drain,
-            hlc,
-        )],
-    };
     let send = |message: &Message| {
         member
             .net
             .send(node1.id(), node1.agent.addr, codec::encode(message), false)
     };
 
-    send(&first);
-    node1
-        .wait_until("the record is applied", move |core| {
-            core.query().node(id).unwrap().spec.availability == Availability::Drain
-        })
-        .await;
-
-    let update = Request::UpdateNode {
+    let id = node2.id();
+    let set_availability = |availability| Request::UpdateNode {
         id,
         version: None,
-        availability: Some(Availability::Active),
+        availability: Some(availability),
         labels: None,
         name: None,
         role: None,
     };
-    node1.request(update).await.unwrap();
+    let availability = async || {
+        node1
+            .query(move |core| core.query().node(id).unwrap().spec.availability)
+            .await
+    };
 
-    let records = node1.query(|core| core.query().cluster().records).await;
-    for _ in 0..20 {
-        send(&first);
-    }
-
-    // Send the old record again with a new marker record. Once the marker is applied, the replay
-    // has been processed.
-    let marker = node_spec_record(
-        member.id(),
-        member.id(),
-        2,
-        Availability::Pause,
-        Hlc(hlc.0 + 1),
-    );
-    send(&Message::Push {
-        records: vec![
-            node_spec_record(id, member.id(), 1, Availability::Drain, hlc),
-            marker,
-        ],
+    // A command is a request and its actor.
+    let drain = Message::Log(LogMessage::Submit {
+        id: CommandId::from_u128(1),
+        since: 0,
+        command: codec::encode(&(set_availability(Availability::Drain), None::<Actor>)),
     });
-    let member_id = member.id();
-    node1
-        .wait_until("the marker record is applied", move |core| {
-            core.query()
-                .node(member_id)
-                .is_some_and(|n| n.spec.availability == Availability::Pause)
-        })
-        .await;
-
-    assert_eq!(availability(id, &node1).await, Availability::Active);
-    assert_eq!(
-        node1.query(|core| core.query().cluster().records).await,
-        records + 1
-    );
-    wait_until("the member is connected", async || {
-        member.net.is_connected(node1.id())
+    wait_until("the command is applied", async || {
+        send(&drain);
+        availability().await == Availability::Drain
     })
     .await;
+    node1.commit(set_availability(Availability::Active)).await;
+
+    let log = LogId {
+        author: member.id(),
+        generation: 7,
+    };
+    let hlc = Hlc::new(peer_io_util::clock::wall(), 0);
+    let version = |number: u32| marker_record(log, number, Hlc(hlc.0 + u64::from(number)));
+    for number in 1..=20 {
+        send(&drain);
+
+        // The first version follows the latest one, so it would win if the order decided.
+        send(&Message::Push {
+            records: vec![version(number), version(1)],
+        });
+        node1.wait_for_record(&version(number)).await;
+    }
+
+    // The leader decides commands in order, so this one follows the replays.
+    node1.commit(Request::RotateMetricsToken).await;
+    assert_eq!(availability().await, Availability::Active);
+    assert!(member.net.is_connected(node1.id()));
 }

@@ -143,7 +143,10 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
     other.net.send(
         node.id(),
         node.agent.addr,
-        codec::encode(&Message::CompareHash { hash: 1 }),
+        codec::encode(&Message::CompareHash {
+            hash: 1,
+            log_hash: 1,
+        }),
         false,
     );
     wait_until("the other member is connected", async || {

@@ -328,7 +328,6 @@ async fn hostile_worker_gets_only_the_keys_of_its_own_tasks() {
             false,
         )
     };
-    send(Message::KeyGrantRequest);
     send(Message::DataKeyRequest { tasks: vec![other] });
     send(Message::DataKeyRequest {
         tasks: vec![other, own, other],

@@ -7,12 +7,13 @@ use crate::support::net::Node;
 use crate::support::wait_until;
 use peer_core::io::Request;
 use peer_io_util::clock::wall;
+use peer_model::command_log::{LeaderTerm, LogPosition};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::{Liveness, NodeDescription, NodeSpec};
 use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::trust::{Admission, Role};
-use peer_model::voter_set::{VoterSet, VoterSetId};
+use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
 use peer_model::wire::codec;
 use peer_model::wire::message::{
     LeaseMessage, MemberEntry, MemberState, Message, Scope, VersionVector,
@@ -83,7 +84,6 @@ impl HostileWorker {
             stamp,
             seq,
             extension: None,
-            lineage: Default::default(),
         }
     }
 
@@ -339,15 +339,26 @@ async fn worker_cannot_vote_lead_or_change_members() {
     };
     let voter_set = VoterSet {
         id: VoterSetId {
-            epoch: 5,
+            epoch: Epoch {
+                number: 5,
+                node: me,
+            },
             term: ballot,
             version: 0,
         },
         voters: [me].into(),
     };
+    let last = LogPosition {
+        term: LeaderTerm {
+            epoch: voter_set.id.epoch,
+            ballot,
+        },
+        index: 1_000,
+    };
     let lease_messages = [
         LeaseMessage::Prepare {
             ballot,
+            last,
             voter_set: voter_set.clone(),
         },
         LeaseMessage::Propose {
