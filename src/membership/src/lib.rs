@@ -173,6 +173,10 @@ pub struct MemberHealth {
 
 /// An action or notification for the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "most outputs are messages, so a box would only add an allocation"
+)]
 pub enum Output {
     /// Send a message to a member.
     Send {
