@@ -251,12 +251,15 @@ fn backup_without_current_revision_names_the_service() {
 #[test]
 fn revision_keeps_its_number_when_older_ones_are_deleted() {
     let mut node = SingleNode::new_leader();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
     let service: ServiceId = node
         .publish("web", "9901/tcp/host")
         .unwrap()
         .id
         .parse()
         .unwrap();
+    node.advance(Duration::from_secs(1));
+
     for n in 2..=limits::MAX_REVISIONS + 5 {
         let spec_json = SPEC.replace("nginx", &format!("nginx:{n}"));
         node.request(Request::UpdateService {
