@@ -4,8 +4,12 @@
 ///
 /// The first attempt sends a random ID, in the format of a task's ID. A retry sends the
 /// [`crate::ErrorBody::request_id`] of the error, which is `<id>-<log index>`. A client that
-/// received no response sends `<id>-0`.
+/// received no response appends a [`LOG_INDEX_HEADER`] from before its first attempt, or else 0.
 pub const REQUEST_ID_HEADER: &str = "peer-request-id";
+
+/// Response header with the index of the latest log entry that the node has applied. No entry up to
+/// that index has a request that the client first sends after this response.
+pub const LOG_INDEX_HEADER: &str = "peer-log-index";
 
 /// Request header, with any value. Without a quorum, the node stores the request and responds with
 /// [`crate::ErrorCode::Queued`].

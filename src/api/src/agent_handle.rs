@@ -136,6 +136,12 @@ impl AgentHandle {
         self.condition.is_worker.load(Ordering::Relaxed)
     }
 
+    /// Returns the index of the latest log entry that this node has applied. It does not wait for
+    /// the agent loop.
+    pub fn applied_index(&self) -> u64 {
+        self.condition.applied_index.load(Ordering::Relaxed)
+    }
+
     /// Submits a request and waits for the result.
     pub async fn request(&self, request: Request) -> Reply {
         let mut options = RequestOptions {
@@ -165,9 +171,8 @@ impl AgentHandle {
 
     /// Returns the ticket that repeats a command which is about to be sent.
     fn ticket_for_retry(&self, ticket: Ticket) -> Ticket {
-        let applied_index = self.condition.applied_index.load(Ordering::Relaxed);
         Ticket {
-            since: ticket.since.or(Some(applied_index)),
+            since: ticket.since.or(Some(self.applied_index())),
             ..ticket
         }
     }

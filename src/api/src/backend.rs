@@ -380,6 +380,9 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns whether this node is a worker.
     fn is_worker(&self) -> bool;
 
+    /// Returns the index of the latest log entry that this node has applied.
+    fn applied_index(&self) -> u64;
+
     /// Returns the audit log from the time `since` on, oldest entry first.
     fn audit_log(&self, since: WallTime) -> BoxFuture<'_, Result<Vec<AuditEntry>, RequestError>>;
 
@@ -503,6 +506,10 @@ impl Backend for AgentHandle {
 
     fn is_worker(&self) -> bool {
         AgentHandle::is_worker(self)
+    }
+
+    fn applied_index(&self) -> u64 {
+        AgentHandle::applied_index(self)
     }
 
     fn audit_log(&self, since: WallTime) -> BoxFuture<'_, Result<Vec<AuditEntry>, RequestError>> {

@@ -255,6 +255,11 @@ impl Api {
             &self.agent_version,
             response.headers_mut(),
         );
+
+        let log_index = self.backend.applied_index();
+        response
+            .headers_mut()
+            .insert(peer_api_types::LOG_INDEX_HEADER, log_index.into());
         response
     }
 

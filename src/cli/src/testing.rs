@@ -7,7 +7,8 @@ use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use peer_api_types::{
-    ErrorBody, ErrorCode, QUEUE_HEADER, REQUEST_ID_HEADER, ResourceKind, STALE_HEADER,
+    ErrorBody, ErrorCode, LOG_INDEX_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, ResourceKind,
+    STALE_HEADER,
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -32,6 +33,10 @@ pub struct FakeRequest {
 pub const HANG_UP: u16 = 0;
 /// A field that makes the fake agent mark its response as stale, if the value is `true`.
 pub const STALE: &str = "stale response";
+/// A field whose number the fake agent reports as its log index.
+pub const LOG_INDEX: &str = "log index";
+/// The log index in the response to a ping. The fake agent handles pings itself, and logs none.
+pub const PING_LOG_INDEX: u64 = 5_000;
 
 /// An HTTP server on a temporary Unix socket that responds using a closure.
 pub struct FakeAgent {
@@ -90,6 +95,11 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
     handler: Arc<Mutex<F>>,
     log: Arc<Mutex<Vec<String>>>,
 ) -> Result<hyper::Response<Full<Bytes>>, Box<dyn std::error::Error + Send + Sync>> {
+    if request.uri().path() == "/_ping" {
+        let response = hyper::Response::builder().header(LOG_INDEX_HEADER, PING_LOG_INDEX);
+        return Ok(response.body(Full::default())?);
+    }
+
     let (head, body) = request.into_parts();
     let bytes = body.collect().await?.to_bytes();
     let received = FakeRequest {
@@ -138,6 +148,9 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
         .header("content-type", content_type);
     if value.get(STALE) == Some(&Value::Bool(true)) {
         response = response.header(STALE_HEADER, "true");
+    }
+    if let Some(index) = value.get(LOG_INDEX).and_then(Value::as_u64) {
+        response = response.header(LOG_INDEX_HEADER, index);
     }
     Ok(response.body(Full::new(Bytes::from(body))).unwrap())
 }

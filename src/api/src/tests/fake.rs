@@ -425,6 +425,10 @@ impl Backend for FakeAgent {
         false
     }
 
+    fn applied_index(&self) -> u64 {
+        views::snapshot().log.applied_index
+    }
+
     fn join_tokens(&self) -> BoxFuture<'_, Result<Vec<(JoinToken, TokenState)>, RequestError>> {
         Box::pin(ready(Ok(Vec::new())))
     }

@@ -112,6 +112,7 @@ async fn ping_reports_api_version() {
         assert_eq!(response.headers["ostype"], "linux");
         assert_eq!(response.headers["docker-experimental"], "false");
         assert_eq!(response.headers["swarm"], "active/manager");
+        assert_eq!(response.headers["peer-log-index"], "12");
     }
     server.stop().await;
 }

@@ -45,8 +45,9 @@ impl RequestId {
         self.since.is_some()
     }
 
-    /// Returns the id for the attempt after one that failed with `error`.
-    fn for_retry(self, error: &ApiError) -> Self {
+    /// Returns the id for the attempt after one that failed with `error`. `index_before` is a log
+    /// index from before the first attempt.
+    fn for_retry(self, error: &ApiError, index_before: u64) -> Self {
         let from_agent = error
             .body()
             .and_then(|body| body.request_id.as_deref())
@@ -54,10 +55,9 @@ impl RequestId {
             .filter(|id| id.command == self.command)
             .and_then(|id| id.since);
 
-        // Without an index from the agent, any entry of the log may have the command.
         Self {
             command: self.command,
-            since: Some(self.since.or(from_agent).unwrap_or(0)),
+            since: Some(self.since.or(from_agent).unwrap_or(index_before)),
         }
     }
 }
@@ -119,14 +119,20 @@ impl Default for CommandPolicy {
 impl CommandPolicy {
     /// Calls `attempt` until the command has a result, or until the time for retries has passed.
     ///
-    /// `request` describes the command in messages, and `report` prints progress.
+    /// `request` describes the command in messages, and `report` prints progress. `log_index`
+    /// returns an index that the log has reached, and is awaited before the first attempt.
     pub(super) async fn send<F: Future<Output = ApiResult<String>>>(
         &self,
         request: &str,
+        log_index: impl Future<Output = ApiResult<u64>>,
         attempt: impl Fn(RequestId) -> F,
         report: impl Fn(&str),
     ) -> ApiResult<String> {
-        let mut id = self.next_id()?;
+        let (mut id, index_before) = match self.take_given_id() {
+            // An earlier run has sent this id, so the current index may be after its entry.
+            Some(id) => (id, 0),
+            None => (RequestId::random()?, log_index.await?),
+        };
         let mut deadline = None;
 
         loop {
@@ -134,7 +140,7 @@ impl CommandPolicy {
                 Err(error) if leaves_outcome_open(&error, id) => error,
                 result => return result,
             };
-            id = id.for_retry(&error);
+            id = id.for_retry(&error, index_before);
 
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + self.retry_time);
             if Instant::now() >= deadline {
@@ -149,14 +155,11 @@ impl CommandPolicy {
         }
     }
 
-    fn next_id(&self) -> ApiResult<RequestId> {
-        let given_id = self
-            .given_id
+    fn take_given_id(&self) -> Option<RequestId> {
+        self.given_id
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .take();
-
-        given_id.map_or_else(RequestId::random, Ok)
+            .take()
     }
 
     /// Returns the error for a command whose last attempt failed with `last_error`.
@@ -201,7 +204,9 @@ fn leaves_outcome_open(error: &ApiError, id: RequestId) -> bool {
 mod tests {
     use super::*;
     use crate::client::Client;
-    use crate::testing::{FakeAgent, FakeRequest, HANG_UP, console, error_response};
+    use crate::testing::{
+        FakeAgent, FakeRequest, HANG_UP, LOG_INDEX, PING_LOG_INDEX, console, error_response,
+    };
     use peer_api_types::ErrorBody;
     use serde_json::{Value, json};
     use std::sync::Arc;
@@ -263,7 +268,42 @@ mod tests {
         remove_web(&agent.client()).await.unwrap();
 
         let ids = ids.lock().unwrap();
-        assert_eq!(ids[1], format!("{}-0", ids[0]));
+        assert_eq!(ids[1], format!("{}-{PING_LOG_INDEX}", ids[0]));
+    }
+
+    #[tokio::test]
+    async fn broken_connection_is_retried_with_index_from_before_first_attempt() {
+        let (agent, ids) = agent(|request, _| match request {
+            1 => (200, json!({ LOG_INDEX: 9_000 })),
+            2 => (HANG_UP, Value::Null),
+            3 => (503, json!({ LOG_INDEX: 9_001 })),
+            _ => (200, json!({})),
+        });
+        let client = agent.client();
+
+        client.get_text("/services/web").await.unwrap();
+        remove_web(&client).await.unwrap();
+
+        let ids = ids.lock().unwrap();
+        let retry = format!("{}-9000", ids[1]);
+        assert_eq!(ids[2..], [retry.as_str(); 2]);
+    }
+
+    #[tokio::test]
+    async fn given_id_is_not_retried_with_current_index() {
+        let given = CommandId::from_u128(5).to_string();
+        let (agent, ids) = agent(|attempt, _| match attempt {
+            1 => (HANG_UP, Value::Null),
+            _ => (200, json!({})),
+        });
+        let client = agent.client().with_policy(CommandPolicy {
+            given_id: Mutex::new(given.parse().ok()),
+            ..CommandPolicy::default()
+        });
+
+        remove_web(&client).await.unwrap();
+
+        assert_eq!(ids.lock().unwrap()[1], format!("{given}-0"));
     }
 
     #[tokio::test]

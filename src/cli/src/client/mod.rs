@@ -26,13 +26,15 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_api_types::{ErrorBody, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER, percent_encode};
+use peer_api_types::{
+    ErrorBody, LOG_INDEX_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER, percent_encode,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use socket::discover_socket;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
@@ -54,6 +56,8 @@ pub struct Client {
     policy: Option<Arc<CommandPolicy>>,
     /// Receives the progress of retries and the warning about stale reads.
     notices: Option<Arc<Mutex<Console>>>,
+    /// The log index in the latest response that had one. Clones share it.
+    log_index: Arc<Mutex<Option<u64>>>,
 }
 
 #[derive(Debug, Clone)]
@@ -120,6 +124,7 @@ impl Client {
             host_source: None,
             policy: Some(Arc::default()),
             notices: None,
+            log_index: Arc::default(),
         }
     }
 
@@ -271,7 +276,34 @@ impl Client {
         };
         let report = |text: &str| self.notify(|console| console.note_once(text));
         let description = format!("{method} {path}");
-        policy.send(&description, attempt, report).await
+        policy
+            .send(&description, self.fetch_log_index(), attempt, report)
+            .await
+    }
+
+    /// Returns an index that the cluster's log has reached, or 0 if the agent reports none. Pings
+    /// the agent unless an earlier response had an index.
+    async fn fetch_log_index(&self) -> ApiResult<u64> {
+        if let Some(index) = *self.lock_log_index() {
+            return Ok(index);
+        }
+
+        let ping = build_request(Method::GET, "/_ping", None, None)?;
+        let response = with_timeout(TIMEOUT, self.round_trip(ping)).await;
+
+        // The command has not been sent. If the agent refuses the ping, the response to the command
+        // gives the reason.
+        if let Err(ApiError::Unreachable { error, .. }) = response {
+            return Err(ApiError::Unreachable { error, sent: false });
+        }
+
+        Ok(self.lock_log_index().unwrap_or(0))
+    }
+
+    fn lock_log_index(&self) -> MutexGuard<'_, Option<u64>> {
+        self.log_index
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a GET request and returns the body as a stream. Only the response headers have a
@@ -392,6 +424,9 @@ impl Client {
         if response.headers().contains_key(STALE_HEADER) {
             self.notify(|console| console.warn_once(STALE_WARNING));
         }
+        if let Some(index) = parse_log_index(&response) {
+            *self.lock_log_index() = Some(index);
+        }
 
         Ok((response, connection))
     }
@@ -474,6 +509,11 @@ impl Drop for ResponseStream {
     fn drop(&mut self) {
         self.connection.abort();
     }
+}
+
+fn parse_log_index(response: &Response<Incoming>) -> Option<u64> {
+    let value = response.headers().get(LOG_INDEX_HEADER)?;
+    value.to_str().ok()?.parse().ok()
 }
 
 async fn with_timeout<T>(
