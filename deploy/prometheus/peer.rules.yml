@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: A node cannot reach a majority of the voters
-          description: "Containers keep running, but no new tasks are scheduled and changes stay pending. `peer status` lists the missing voters. If they are permanently lost, run `peer cluster recover`."
+          description: "Containers keep running, but changes are refused and only provisional replicas are scheduled. `peer status` lists the missing voters. If they are permanently lost, run `peer cluster recover`."
       - alert: PeerNoLeader
         expr: sum by (job) (peer_is_leader) == 0
         for: 30s

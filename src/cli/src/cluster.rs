@@ -276,6 +276,9 @@ fn format_network(network: &NetworkStatus) -> String {
 fn format_quorum(status: &ClusterStatus) -> String {
     let voters = status.voters.len();
     let alive = count_alive(&status.voters);
+    if !status.quorum && alive == 0 {
+        return "NO: no voter is reachable".to_owned();
+    }
     if !status.quorum {
         return format!("NO: only {alive} of {voters} voters reachable");
     }
@@ -364,7 +367,8 @@ fn format_tasks(status: &ClusterStatus) -> String {
 
 /// Lists the names of the voters, each followed by its liveness unless it is alive.
 fn format_voters(voters: &[NodeSummary]) -> String {
-    let names: Vec<String> = voters.iter().map(format_voter).collect();
+    let mut names: Vec<String> = voters.iter().map(format_voter).collect();
+    names.sort();
     names.join(", ")
 }
 
@@ -389,6 +393,11 @@ async fn recover(
 ) -> Result<(), CliError> {
     let status: ClusterStatus = client.get("/peer/status").await?;
     let name = &status.node.hostname;
+    if status.role == NodeRole::Worker {
+        let message = format!("{name} is a worker, so it cannot recover the cluster");
+        return Err(CliError::new(message).hint("run this command on a surviving full node"));
+    }
+
     console.note(&format!(
         "The voters of cluster {} are: {}\n\
          Unless a majority of them responds, this node ({name}) takes the latest changes from the \
@@ -504,6 +513,23 @@ mod tests {
 
         assert!(err.contains("node1, node2 (down)"), "{err}");
         assert!(out.starts_with("Recovered: node1 is the leader"), "{out}");
+    }
+
+    #[tokio::test]
+    async fn recover_on_worker_fails_without_plan() {
+        let agent = FakeAgent::start(|_| {
+            let mut status = sample_status();
+            status["Role"] = json!(NodeRole::Worker);
+            (200, status)
+        });
+        let (mut console, _, err) = console(false);
+
+        let error = recover(&RecoverArgs { yes: true }, &agent.client(), &mut console)
+            .await
+            .unwrap_err();
+
+        assert!(error.message().contains("is a worker"), "{error}");
+        assert_eq!(err.text(), "");
     }
 
     #[tokio::test]

@@ -60,7 +60,8 @@ pub async fn leave(
     let once = client.without_retries();
 
     // A worker cannot change its own availability, so it is never drained.
-    let removal = if args.force || status.role == NodeRole::Worker {
+    let skips_drain = args.force || status.role == NodeRole::Worker;
+    let removal = if skips_drain {
         once.post_empty("/swarm/leave?force=1").await
     } else {
         check_quorum(&status)?;
@@ -70,7 +71,11 @@ pub async fn leave(
         once.delete(&with_query(&node::node_path(id), &[("force", "1")]))
             .await
     };
-    let agent_state = confirm_removal(removal, client, console).await?;
+    let agent_state = match confirm_removal(removal, client, console).await {
+        Ok(agent_state) => agent_state,
+        Err(error) if skips_drain || error.hint_text().is_some() => return Err(error),
+        Err(error) => return Err(error.hint(drained_hint(name))),
+    };
 
     console.line(&format!("Node {name} left the cluster."))?;
     console.note(next_steps(agent_state, &status));
@@ -230,13 +235,10 @@ async fn drain(
     )
     .await?;
 
-    let drained_hint = format!(
-        "the node stays drained; reactivate it with: peer node update --availability active {name}"
-    );
     let drained = tokio::select! {
         drained = wait_until_drained(id, args.timeout, client, console) => drained?,
         _ = tokio::signal::ctrl_c() => {
-            console.note(&drained_hint);
+            console.note(&drained_hint(name));
             return Err(CliError::interrupted());
         }
     };
@@ -247,7 +249,13 @@ async fn drain(
     Err(CliError::new(format!(
         "timed out: {name} still runs tasks and has not left the cluster"
     ))
-    .hint(drained_hint))
+    .hint(drained_hint(name)))
+}
+
+fn drained_hint(name: &str) -> String {
+    format!(
+        "the node stays drained; reactivate it with: peer node update --availability active {name}"
+    )
 }
 
 /// Waits until no task runs on the node. Returns false on timeout.

@@ -605,6 +605,14 @@ fn no_quorum_text(missing: &[String], voters: usize) -> String {
             .to_owned();
     }
 
+    if let ([voter], 1) = (missing, voters) {
+        return format!(
+            "no quorum: nothing was changed, because this node cannot reach the only voter \
+             ({voter}): start or reconnect it; if it will never return, run `peer cluster recover` \
+             on one surviving node"
+        );
+    }
+
     format!(
         "no quorum: nothing was changed, because this node cannot reach {} of {voters} voters ({}): \
          start or reconnect them, or use a node that reaches them; if they will never return, run \

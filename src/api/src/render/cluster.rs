@@ -154,16 +154,18 @@ fn quorum_warnings(snapshot: &Snapshot) -> Vec<String> {
     let mut warnings = Vec::new();
 
     if !snapshot.cluster.has_quorum {
-        let missing: Vec<&str> = snapshot
+        let mut missing: Vec<&str> = snapshot
             .nodes
             .iter()
             .filter(|node| node.is_voter && node.liveness >= Liveness::Away)
             .filter_map(|node| Some(node.description.as_ref()?.hostname.as_str()))
             .collect();
+        missing.sort_unstable();
+
         warnings.push(format!(
-            "no majority of the voters is alive (missing: {}): running containers continue, but \
-             changes are refused and only provisional replicas are scheduled; if the voters are \
-             permanently lost, run `peer cluster recover`",
+            "this node cannot reach a majority of the voters (missing: {}): running containers \
+             continue, but changes are refused and only provisional replicas are scheduled; if the \
+             voters are permanently lost, run `peer cluster recover`",
             missing.join(", ")
         ));
     }

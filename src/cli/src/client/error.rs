@@ -95,9 +95,6 @@ fn rejection_error(body: &ErrorBody) -> CliError {
         (Some(ErrorCode::AlreadyExists), resource) => {
             CliError::new(message).hint(already_exists_hint(resource.as_ref()))
         }
-        (Some(ErrorCode::NoQuorum), _) => {
-            CliError::new(message).hint("see which voters are missing with: peer status")
-        }
         (Some(ErrorCode::OutcomeUnknown), _) => {
             CliError::outcome_unknown(message).hint(CHECK_BEFORE_REPEATING)
         }
