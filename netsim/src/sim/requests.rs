@@ -129,6 +129,7 @@ impl Requests {
             options: RequestOptions {
                 actor: Some(actor),
                 ticket: Some(attempt.ticket),
+                fingerprint: None,
                 queue: false,
             },
         };

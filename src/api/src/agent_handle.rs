@@ -1,7 +1,7 @@
 //! Channel handle to the agent loop, for write requests and read-only queries.
 
 use peer_core::Core;
-use peer_core::io::{Reply, Request, RequestError, RequestOptions, Ticket};
+use peer_core::io::{Fingerprint, Reply, Request, RequestError, RequestOptions, Ticket};
 use peer_identity::random;
 use peer_model::audit::Actor;
 use std::cell::Cell;
@@ -30,6 +30,8 @@ tokio::task_local! {
 pub(crate) struct ClientOptions {
     /// The client's id for the command.
     pub ticket: Option<Ticket>,
+    /// Identifies the HTTP request, if its route has one command.
+    pub fingerprint: Option<Fingerprint>,
     /// True if the command is stored for later if there is no quorum.
     pub queue: bool,
 }
@@ -45,6 +47,11 @@ pub(crate) async fn with_client_options<T>(
 /// Returns the client's options, or the default ones once a command has used them.
 pub(crate) fn client_options() -> ClientOptions {
     CLIENT_OPTIONS.try_with(Cell::get).unwrap_or_default()
+}
+
+/// Replaces the client's options. Does nothing outside of [`with_client_options`].
+pub(crate) fn set_client_options(options: ClientOptions) {
+    _ = CLIENT_OPTIONS.try_with(|cell| cell.set(options));
 }
 
 /// Returns the value of [`ACTOR`]. Outside its scope, the actor is the agent itself.
@@ -151,6 +158,7 @@ impl AgentHandle {
         if request.is_command() {
             let client = CLIENT_OPTIONS.try_with(Cell::take).unwrap_or_default();
             options.ticket = client.ticket.or_else(new_ticket);
+            options.fingerprint = client.fingerprint;
             options.queue = client.queue;
         }
         let retry = options.ticket.map(|ticket| self.ticket_for_retry(ticket));

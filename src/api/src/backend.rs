@@ -8,7 +8,7 @@ use crate::filters::Filters;
 use crate::{attempts, caller};
 use futures_util::future::BoxFuture;
 use peer_api_types::{CanaryStatus, QueuedRequest};
-use peer_core::io::{Reply, Request, RequestError};
+use peer_core::io::{Fingerprint, Reply, Request, RequestError};
 use peer_core::view::{
     ClusterView, LogStatus, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError,
     RevisionView, ServiceView, TaskView, VolumeView,
@@ -402,8 +402,12 @@ pub trait Backend: Send + Sync + 'static {
         role: Role,
     ) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>>;
 
-    /// Returns the stored reply to a command, if this node has applied it.
-    fn command_reply(&self, id: CommandId) -> BoxFuture<'_, Result<Option<Reply>, RequestError>>;
+    /// Returns the reply to a request with this id, if this node has applied or queued the id.
+    fn command_reply(
+        &self,
+        id: CommandId,
+        fingerprint: Option<Fingerprint>,
+    ) -> BoxFuture<'_, Result<Option<Reply>, RequestError>>;
 
     /// Submits a request and waits for the result.
     fn request(&self, request: Request) -> BoxFuture<'_, Reply>;
@@ -531,8 +535,12 @@ impl Backend for AgentHandle {
         Box::pin(self.query(move |core| core.query().standing_token(role).ok()))
     }
 
-    fn command_reply(&self, id: CommandId) -> BoxFuture<'_, Result<Option<Reply>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().command_reply(id)))
+    fn command_reply(
+        &self,
+        id: CommandId,
+        fingerprint: Option<Fingerprint>,
+    ) -> BoxFuture<'_, Result<Option<Reply>, RequestError>> {
+        Box::pin(self.query(move |core| core.query().reply_to_retry(id, fingerprint)))
     }
 
     fn request(&self, request: Request) -> BoxFuture<'_, Reply> {

@@ -9,6 +9,7 @@
 //!   client's ticket belongs to that command.
 //! - A retry gets the result of the first attempt, even if that attempt has changed the state that
 //!   the handler checks. A retry is refused only once no earlier attempt can take effect.
+//! - A request that differs from the first one with its id is refused.
 
 use crate::Api;
 use crate::agent_handle::{self, ClientOptions};
@@ -16,7 +17,9 @@ use crate::response::{self, ApiError, ApiResult};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use peer_api_types::{NetworkCreateResponse, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
-use peer_core::io::{BarrierKind, Request, RequestError, Ticket, WriteReceipt};
+use peer_core::io::{BarrierKind, Fingerprint, Request, RequestError, Ticket, WriteReceipt};
+use ring::digest::{Context, SHA256};
+use std::collections::BTreeMap;
 
 /// What a route needs from the other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,7 +104,7 @@ pub async fn admit<'a>(
     };
 
     let options = if kind.has_one_command() {
-        parse_options(headers)?
+        parse_options(method, segments, headers)?
     } else {
         ClientOptions::default()
     };
@@ -170,16 +173,59 @@ impl Admitted<'_> {
     }
 }
 
-fn parse_options(headers: &HeaderMap) -> Result<ClientOptions, ApiError> {
+fn parse_options(
+    method: &str,
+    segments: &[&str],
+    headers: &HeaderMap,
+) -> Result<ClientOptions, ApiError> {
     let ticket = match headers.get(REQUEST_ID_HEADER) {
         Some(value) => Some(parse_ticket(value)?),
         None => None,
     };
 
+    let fingerprint = Fingerprint {
+        route: digest(segments.iter().copied().chain([method])),
+        content: None,
+    };
+
     Ok(ClientOptions {
         ticket,
+        fingerprint: Some(fingerprint),
         queue: headers.contains_key(QUEUE_HEADER),
     })
+}
+
+/// Adds the parameters and the body of the current request to its fingerprint.
+pub fn record_content(parameters: &BTreeMap<String, String>, body: &str) {
+    let mut options = agent_handle::client_options();
+    let is_retry = options.ticket.is_some_and(|ticket| ticket.since.is_some());
+    let Some(fingerprint) = &mut options.fingerprint else {
+        return;
+    };
+
+    // `peer --request-id` reads the object again. Its version or step, and the spec that the CLI
+    // derives from it, may have changed since the first attempt.
+    if is_retry && !parameters.is_empty() {
+        return;
+    }
+
+    let texts = parameters
+        .iter()
+        .flat_map(|(key, value)| [key.as_str(), value.as_str()]);
+    fingerprint.content = Some(digest(texts.chain([body])));
+    agent_handle::set_client_options(options);
+}
+
+/// Returns the truncated SHA-256 digest of a list of texts.
+fn digest<'a>(texts: impl Iterator<Item = &'a str>) -> [u8; 16] {
+    let mut context = Context::new(&SHA256);
+    for text in texts {
+        context.update(&(text.len() as u64).to_be_bytes());
+        context.update(text.as_bytes());
+    }
+
+    let digest = context.finish();
+    std::array::from_fn(|i| digest.as_ref()[i])
 }
 
 fn parse_ticket(value: &HeaderValue) -> Result<Ticket, ApiError> {
@@ -210,6 +256,13 @@ async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestE
         return Ok(());
     }
 
+    // The core repeats a reply that this node has, and sends nothing.
+    if let Some(ticket) = options.ticket
+        && let Ok(Some(_)) = api.backend.command_reply(ticket.command, None).await
+    {
+        return Ok(());
+    }
+
     // An earlier attempt may have taken effect, or may still do so.
     match options.ticket {
         Some(ticket) if ticket.since.is_some() => Err(RequestError::OutcomeUnknown { ticket }),
@@ -221,7 +274,8 @@ async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestE
 /// command. Returns `None` if no such attempt has taken effect or ever will, or if the handler has
 /// already sent its command, whose reply covers the earlier attempts.
 pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestError> {
-    let Some(ticket) = agent_handle::client_options().ticket else {
+    let options = agent_handle::client_options();
+    let Some(ticket) = options.ticket else {
         return Ok(None);
     };
 
@@ -230,7 +284,9 @@ pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestE
     let reply = if ticket.since.is_some() {
         Some(api.backend.request(Request::Withdraw).await)
     } else {
-        api.backend.command_reply(ticket.command).await?
+        api.backend
+            .command_reply(ticket.command, options.fingerprint)
+            .await?
     };
 
     match reply {
@@ -242,6 +298,34 @@ pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestE
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the fingerprint of `POST /services/ID/update`, with a version and a body.
+    async fn fingerprint(service: &str, since: &str, version: &str, body: &str) -> Fingerprint {
+        let id = format!("{}{since}", "0".repeat(25));
+        let mut headers = HeaderMap::new();
+        headers.insert(REQUEST_ID_HEADER, id.parse().unwrap());
+        let options = parse_options("POST", &["services", service, "update"], &headers).unwrap();
+
+        let parameters = BTreeMap::from([("version".to_owned(), version.to_owned())]);
+        let handler = async {
+            record_content(&parameters, body);
+            agent_handle::client_options().fingerprint.unwrap()
+        };
+        agent_handle::with_client_options(options, handler).await
+    }
+
+    #[tokio::test]
+    async fn fingerprint_covers_content_unless_retry_has_reread_the_object() {
+        let first = fingerprint("web", "", "1", "a").await;
+
+        assert_eq!(fingerprint("web", "", "1", "a").await, first);
+        assert_ne!(fingerprint("api", "", "1", "a").await, first);
+        assert_ne!(fingerprint("web", "", "2", "a").await, first);
+        assert_ne!(fingerprint("web", "", "1", "b").await, first);
+
+        let retry = fingerprint("web", "-7", "2", "b").await;
+        assert_eq!((retry.route, retry.content), (first.route, None));
+    }
 
     #[test]
     fn routes_that_work_without_quorum_have_no_barrier() {

@@ -1,6 +1,7 @@
 //! Request parsing: the path, the query and a body of limited size.
 
 use super::ApiVersion;
+use super::consistency;
 use super::http_server::BODY_TIMEOUT;
 use super::response::ApiError;
 use axum::body::Body;
@@ -41,9 +42,12 @@ impl ParsedRequest {
         let (parts, body) = request.into_parts();
         let body = read_body(body).await?;
 
+        let query = Query::from_uri(&parts.uri)?;
+        consistency::record_content(&query.0, &body);
+
         let version = version_prefix(&parts.uri);
         Ok(Self {
-            query: Query::from_uri(&parts.uri)?,
+            query,
             body,
             version,
             headers: parts.headers,

@@ -5,6 +5,7 @@
 
 use crate::cluster::{ClusterKeys, ClusterState};
 use crate::io::{Reply, Request, RequestError};
+use crate::ticket::{self, Fingerprint};
 use peer_model::audit::Actor;
 use peer_model::command_log::Entry;
 use peer_model::limits::{MAX_ENTRY_BYTES, MAX_ERROR_CHARS, MAX_REPLY_BYTES};
@@ -17,8 +18,10 @@ use serde::{Deserialize, Serialize};
 
 /// The context of a sealed reply.
 const REPLY_CONTEXT: &[u8] = b"reply";
-/// The size that a reply may have before it is sealed and tagged.
-const MAX_PLAIN_REPLY_BYTES: usize = MAX_REPLY_BYTES - 2 * Sealed::OVERHEAD;
+/// The context of a sealed fingerprint.
+const FINGERPRINT_CONTEXT: &[u8] = b"fingerprint";
+/// The size that a reply may have before it is sealed, tagged and given a fingerprint.
+const MAX_PLAIN_REPLY_BYTES: usize = MAX_REPLY_BYTES - 4 * Sealed::OVERHEAD;
 
 /// Records to write (`Some`) or delete (`None`).
 pub type Changes = Vec<(Key, Option<Value>)>;
@@ -30,6 +33,8 @@ pub struct Command {
     pub request: Request,
     /// The client that the audit log names.
     pub actor: Option<Actor>,
+    /// Identifies the client's request. It is stored with the reply.
+    pub fingerprint: Option<Fingerprint>,
 }
 
 /// A reply as every node stores it.
@@ -38,6 +43,11 @@ enum StoredReply {
     Plain(Reply),
     /// The encoded reply, sealed under the cluster key.
     Sealed(Sealed),
+    /// The encoding of one of the other variants, and the fingerprint of its request.
+    Fingerprinted {
+        reply: Vec<u8>,
+        fingerprint: Sealed,
+    },
 }
 
 /// Returns the stamp of the next entry that this node appends as the leader of `term`.
@@ -113,15 +123,53 @@ pub fn encode_reply(reply: Reply, is_confidential: bool, keys: &mut ClusterKeys)
     codec::encode(&StoredReply::Plain(reply))
 }
 
-/// Decodes a reply. Returns `None` if this node lacks its key, or if it is from a later release.
-pub fn decode_reply(bytes: &[u8], keys: &ClusterKeys) -> Option<Reply> {
-    match codec::decode(bytes, MAX_REPLY_BYTES).ok()? {
+/// Adds the fingerprint of its request to an encoded reply.
+pub fn add_fingerprint(
+    reply: Vec<u8>,
+    fingerprint: Option<Fingerprint>,
+    keys: &mut ClusterKeys,
+) -> Vec<u8> {
+    if let Some(fingerprint) = fingerprint
+        && let Ok(fingerprint) = keys.seal(FINGERPRINT_CONTEXT, &codec::encode(&fingerprint))
+    {
+        return codec::encode(&StoredReply::Fingerprinted { reply, fingerprint });
+    }
+
+    reply
+}
+
+/// Decodes the reply for the request with the fingerprint `request`. That is a refusal if the
+/// stored reply belongs to another request.
+///
+/// Returns `None` if this node lacks the reply's key, or if the reply is from a later release.
+pub fn decode_reply(
+    bytes: &[u8],
+    request: Option<Fingerprint>,
+    keys: &ClusterKeys,
+) -> Option<Reply> {
+    let mut stored: StoredReply = codec::decode(bytes, MAX_REPLY_BYTES).ok()?;
+
+    if let StoredReply::Fingerprinted { reply, fingerprint } = stored {
+        // A node that has demoted itself cannot open the fingerprint, but needs the reply.
+        if ticket::is_other_request(open_fingerprint(&fingerprint, keys), request) {
+            return Some(Err(RequestError::RequestIdReused));
+        }
+        stored = codec::decode(&reply, MAX_REPLY_BYTES).ok()?;
+    }
+
+    match stored {
         StoredReply::Plain(reply) => Some(reply),
         StoredReply::Sealed(sealed) => {
             let plaintext = keys.keyring().open(REPLY_CONTEXT, &sealed).ok()?;
             codec::decode(&plaintext, MAX_REPLY_BYTES).ok()
         }
+        StoredReply::Fingerprinted { .. } => None,
     }
+}
+
+fn open_fingerprint(sealed: &Sealed, keys: &ClusterKeys) -> Option<Fingerprint> {
+    let plaintext = keys.keyring().open(FINGERPRINT_CONTEXT, sealed).ok()?;
+    codec::decode(&plaintext, MAX_REPLY_BYTES).ok()
 }
 
 /// Shortens a reply that is too large to store: drops the last warnings, or cuts the error's text.

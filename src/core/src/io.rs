@@ -30,7 +30,7 @@
 
 pub use crate::batch::Batch;
 pub use crate::request_error::{AdmissionError, CanaryError, QueueError, RequestError};
-pub use crate::ticket::{InvalidTicket, Ticket};
+pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
 use peer_model::access::{ClientCertificate, UnsealedApiCa};
@@ -237,6 +237,8 @@ pub struct RequestOptions {
     pub actor: Option<Actor>,
     /// The client's id for the command. Without one, the core generates it.
     pub ticket: Option<Ticket>,
+    /// Identifies the client's request. Without one, any request with the ticket is a retry.
+    pub fingerprint: Option<Fingerprint>,
     /// True if the command is stored for later if the cluster has no quorum.
     pub queue: bool,
 }

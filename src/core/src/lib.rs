@@ -664,6 +664,7 @@ impl Core {
         let RequestOptions {
             actor,
             ticket,
+            fingerprint,
             queue,
         } = options;
         let ticket = ticket.unwrap_or_else(|| Ticket {
@@ -711,7 +712,11 @@ impl Core {
                     .write(vec![(key, value)], Term::ZERO, now);
             }
             _ => {
-                let command = entries::Command { request, actor };
+                let command = entries::Command {
+                    request,
+                    actor,
+                    fingerprint,
+                };
                 return self.start_command(id, &command, ticket, queue, now);
             }
         }
@@ -742,11 +747,20 @@ impl Core {
 
         // The client has missed the reply to its first attempt.
         if requests.queue.is_open(ticket.command) {
+            requests
+                .queue
+                .check_retry(ticket.command, command.fingerprint, cluster)?;
             requests.confirm_queued(id, ticket.command, cluster, outbox, now.mono);
             return Ok(());
         }
 
         let submission = Submission::new(command, ticket, cluster)?;
+
+        // A command that this node has applied needs no quorum to repeat its reply.
+        if cluster.log.reply(ticket.command).is_some() {
+            requests.submit(id, submission, cluster, now.mono);
+            return Ok(());
+        }
 
         // A retry is not queued, because its first attempt may have been sent.
         if may_queue && ticket.since.is_none() {

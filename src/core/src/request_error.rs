@@ -361,6 +361,12 @@ pub enum RequestError {
     /// The request cannot be queued, or cannot be removed from the queue.
     #[error(transparent)]
     Queue(#[from] QueueError),
+    /// The ticket belongs to a request with another [`crate::io::Fingerprint`].
+    #[error(
+        "this request id was already used for a different request, so nothing was changed now: \
+         see `peer audit` and `peer queue ls` for that request, and use a new id for a new one"
+    )]
+    RequestIdReused,
 }
 
 impl RequestError {
@@ -403,6 +409,7 @@ impl RequestError {
             | Self::Canary(_)
             | Self::IngressExists
             | Self::Withdrawn
+            | Self::RequestIdReused
             | Self::UpgradeRequired { .. }
             | Self::OutdatedAgent(_)
             | Self::UnknownRequest

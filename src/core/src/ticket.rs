@@ -17,6 +17,27 @@ pub struct Ticket {
     pub since: Option<u64>,
 }
 
+/// Digests of a client's request. They distinguish a retry from another request with the same id.
+///
+/// The digest of a secret's content permits guessing it, so a stored fingerprint is sealed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fingerprint {
+    /// The digest of the method and the path.
+    pub route: [u8; 16],
+    /// The digest of the parameters and the body. `None` matches any content.
+    pub content: Option<[u8; 16]>,
+}
+
+/// Returns true if two fingerprints are known, and belong to different requests.
+pub fn is_other_request(first: Option<Fingerprint>, second: Option<Fingerprint>) -> bool {
+    let (Some(first), Some(second)) = (first, second) else {
+        return false;
+    };
+
+    let contents = first.content.zip(second.content);
+    first.route != second.route || contents.is_some_and(|(first, second)| first != second)
+}
+
 /// Error for a text that is not a [`Ticket`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(

@@ -4,7 +4,7 @@ use super::views;
 use crate::backend::{Backend, Selection, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
 use peer_api_types::CanaryStatus;
-use peer_core::io::{Reply, Request, RequestError, ResourceKind, WriteReceipt};
+use peer_core::io::{Fingerprint, Reply, Request, RequestError, ResourceKind, WriteReceipt};
 use peer_core::view::{ObjectView, RevisionView, ServiceView};
 use peer_model::access::{ApiClient, UnsealedApiCa};
 use peer_model::audit::AuditEntry;
@@ -451,7 +451,11 @@ impl Backend for FakeAgent {
         Box::pin(ready(Ok(Some(peer_crypto::TokenSecret(secret)))))
     }
 
-    fn command_reply(&self, _: CommandId) -> BoxFuture<'_, Result<Option<Reply>, RequestError>> {
+    fn command_reply(
+        &self,
+        _: CommandId,
+        _: Option<Fingerprint>,
+    ) -> BoxFuture<'_, Result<Option<Reply>, RequestError>> {
         Box::pin(ready(Ok(None)))
     }
 

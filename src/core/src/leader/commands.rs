@@ -11,7 +11,7 @@
 
 use crate::cluster::ClusterState;
 use crate::entries::{self, Command};
-use crate::io::{Reply, Request, RequestError};
+use crate::io::{Fingerprint, Reply, Request, RequestError};
 use crate::requests::{self, Description, ValidatedWrite};
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::limits::MAX_ENTRY_BYTES;
@@ -78,11 +78,13 @@ impl CommandDecider {
         let id = next.id;
         let origin = next.origin;
         let Ok(command) = codec::decode::<Command>(&next.bytes, MAX_ENTRY_BYTES) else {
-            decide(Err(RequestError::UnknownRequest), false, term, cluster, now);
+            let refusal = Err(RequestError::UnknownRequest);
+            decide(refusal, false, None, term, cluster, now);
             return true;
         };
 
         let is_confidential = may_quote_environment(&command.request);
+        let fingerprint = command.fingerprint;
         let mut outcome = validate(command, origin, cluster, now);
         if let Ok(write) = &outcome
             && let Some(node) = write.departing
@@ -98,7 +100,7 @@ impl CommandDecider {
             }
         }
 
-        decide(outcome, is_confidential, term, cluster, now);
+        decide(outcome, is_confidential, fingerprint, term, cluster, now);
         true
     }
 
@@ -137,7 +139,7 @@ fn validate(
     cluster: &mut ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
-    let Command { request, actor } = command;
+    let Command { request, actor, .. } = command;
     if let Request::Batch(batch) = &request {
         return requests::batch::validate(batch, actor.as_ref(), origin, cluster, now);
     }
@@ -156,6 +158,7 @@ fn validate(
 fn decide(
     outcome: Result<ValidatedWrite, RequestError>,
     is_confidential: bool,
+    fingerprint: Option<Fingerprint>,
     term: Term,
     cluster: &mut ClusterState,
     now: Now,
@@ -166,6 +169,7 @@ fn decide(
     };
 
     let reply = entries::encode_reply(reply, is_confidential, &mut cluster.keys);
+    let reply = entries::add_fingerprint(reply, fingerprint, &mut cluster.keys);
     cluster.log.decide(reply, changes, now.mono);
 }
 

@@ -3,7 +3,7 @@
 use super::Query;
 use super::view::LogStatus;
 use crate::entries;
-use crate::io::{Reply, RequestError};
+use crate::io::{Fingerprint, Reply, RequestError};
 use peer_api_types::QueuedRequest;
 use peer_model::audit::AuditEntry;
 use peer_model::backup::Backup;
@@ -20,7 +20,23 @@ impl Query<'_> {
 
     /// Returns the reply to a command, if this node has applied it recently.
     pub fn command_reply(&self, command: CommandId) -> Option<Reply> {
-        entries::decode_reply(self.cluster.log.reply(command)?, &self.cluster.keys)
+        entries::decode_reply(self.cluster.log.reply(command)?, None, &self.cluster.keys)
+    }
+
+    /// Returns the reply to a request that has the id `command`, if this node has applied or queued
+    /// a command with that id.
+    pub fn reply_to_retry(
+        &self,
+        command: CommandId,
+        fingerprint: Option<Fingerprint>,
+    ) -> Option<Reply> {
+        if self.queue.is_open(command) {
+            let checked = self.queue.check_retry(command, fingerprint, self.cluster);
+            return Some(checked.and(Err(RequestError::Queued { command })));
+        }
+
+        let bytes = self.cluster.log.reply(command)?;
+        entries::decode_reply(bytes, fingerprint, &self.cluster.keys)
     }
 
     /// Returns the requests in this node's queue and their outcomes, oldest first.

@@ -16,8 +16,8 @@ use super::queue::{self, RequestQueue};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::{self, Command};
 use crate::io::{
-    BarrierKind, Effect, PersistId, Reply, Request, RequestError, RequestId, Ticket, Warning,
-    WarningCode, WriteReceipt,
+    BarrierKind, Effect, Fingerprint, PersistId, Reply, Request, RequestError, RequestId, Ticket,
+    Warning, WarningCode, WriteReceipt,
 };
 use crate::outbox::Outbox;
 use crate::routing::Routes;
@@ -61,7 +61,11 @@ enum Stage {
         check_quorum_at: Option<MonoTime>,
     },
     /// Waits for the leader's decision.
-    Submitted { ticket: Ticket, target: Target },
+    Submitted {
+        ticket: Ticket,
+        fingerprint: Option<Fingerprint>,
+        target: Target,
+    },
     /// The entry `index` is applied. Waits for a second copy, if the cluster has a single voter.
     Applied {
         receipt: WriteReceipt,
@@ -95,6 +99,7 @@ enum AfterBarrier {
 /// A command that has not been sent yet.
 pub struct Submission {
     ticket: Ticket,
+    fingerprint: Option<Fingerprint>,
     target: Target,
     bytes: Vec<u8>,
 }
@@ -143,6 +148,7 @@ impl Submission {
         entries::check_entry_size(&bytes)?;
         Ok(Self {
             ticket,
+            fingerprint: command.fingerprint,
             target,
             bytes,
         })
@@ -285,7 +291,8 @@ impl OpenRequests {
         self.enter(id, stage, now + timeout);
     }
 
-    fn submit(
+    /// Sends a command without a barrier.
+    pub fn submit(
         &mut self,
         id: RequestId,
         submission: Submission,
@@ -306,6 +313,7 @@ impl OpenRequests {
                 command,
                 since: Some(since),
             },
+            fingerprint: submission.fingerprint,
             target: submission.target,
         };
         self.enter(id, stage, now + COMMIT_TIMEOUT);
@@ -351,7 +359,12 @@ impl OpenRequests {
         outbox: &mut Outbox,
         now: MonoTime,
     ) {
-        let Some(&Stage::Submitted { ticket, target }) = self.stage(id) else {
+        let Some(&Stage::Submitted {
+            ticket,
+            fingerprint,
+            target,
+        }) = self.stage(id)
+        else {
             return;
         };
         self.requests.remove(&id);
@@ -364,7 +377,7 @@ impl OpenRequests {
             reply(id, Err(RequestError::OutcomeUnknown { ticket }), outbox);
             return;
         };
-        match entries::decode_reply(&bytes, &cluster.keys) {
+        match entries::decode_reply(&bytes, fingerprint, &cluster.keys) {
             Some(Ok(receipt)) => {
                 let stage = Stage::Applied {
                     receipt,
@@ -490,7 +503,16 @@ impl OpenRequests {
             AfterBarrier::Submit(Submission { ticket, .. }) if ticket.since.is_some() => {
                 Some(Err(RequestError::OutcomeUnknown { ticket }))
             }
-            AfterBarrier::SubmitOrQueue(_, item) if outbox.disk_error().is_none() => {
+            AfterBarrier::SubmitOrQueue(submission, item) if outbox.disk_error().is_none() => {
+                // Another request with this id may have been queued during the barrier.
+                let command = submission.ticket.command;
+                if let Err(error) = self
+                    .queue
+                    .check_retry(command, submission.fingerprint, cluster)
+                {
+                    return Some(Err(error));
+                }
+
                 match self.queue.add(*item, outbox) {
                     Ok(command) => {
                         self.confirm_queued(id, command, cluster, outbox, now);

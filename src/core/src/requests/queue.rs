@@ -17,6 +17,7 @@ use crate::disk;
 use crate::entries::{self, Command};
 use crate::io::{PersistId, QueueError, Reply, Request, RequestError, Warning, WarningCode};
 use crate::outbox::Outbox;
+use crate::ticket::{self, Fingerprint};
 use peer_api_types::{QueueState, QueuedRequest};
 use peer_log::Outcome;
 use peer_model::ids::{CommandId, ObjectId, ServiceId};
@@ -138,6 +139,21 @@ impl Item {
         self.open_request().is_some()
     }
 
+    /// Returns the fingerprint of the request while it has no outcome.
+    fn fingerprint(&self, cluster: &ClusterState) -> Option<Fingerprint> {
+        let keyring = cluster.keys.keyring();
+        let bytes = keyring
+            .open(&context(self.command), self.open_request()?)
+            .ok()?;
+        let command: Command = codec::decode(&bytes, bytes.len()).ok()?;
+        command.fingerprint
+    }
+
+    /// Decodes a reply that the log has for this item's id.
+    fn decode_reply(&self, bytes: &[u8], cluster: &ClusterState) -> Option<Reply> {
+        entries::decode_reply(bytes, self.fingerprint(cluster), &cluster.keys)
+    }
+
     fn size(&self) -> usize {
         self.open_request().map_or(0, |request| request.0.len())
     }
@@ -151,7 +167,7 @@ impl Item {
 
         // The decision can arrive after this node has stopped waiting for it, or has restarted.
         let stored = cluster.log.reply(self.command);
-        if let Some(reply) = stored.and_then(|bytes| entries::decode_reply(bytes, &cluster.keys)) {
+        if let Some(reply) = stored.and_then(|bytes| self.decode_reply(bytes, cluster)) {
             return Some(State::decided(self.command, reply, cluster));
         }
 
@@ -304,6 +320,22 @@ impl RequestQueue {
     /// Returns true if the command is in the queue and has no outcome yet.
     pub fn is_open(&self, command: CommandId) -> bool {
         self.open_items().any(|item| item.command == command)
+    }
+
+    /// Fails if the id `command` belongs to an open request with another fingerprint.
+    pub fn check_retry(
+        &self,
+        command: CommandId,
+        fingerprint: Option<Fingerprint>,
+        cluster: &ClusterState,
+    ) -> Result<(), RequestError> {
+        let item = self.open_items().find(|item| item.command == command);
+        let first = item.and_then(|item| item.fingerprint(cluster));
+
+        if ticket::is_other_request(first, fingerprint) {
+            return Err(RequestError::RequestIdReused);
+        }
+        Ok(())
     }
 
     fn open_items(&self) -> impl Iterator<Item = &Item> {
@@ -536,7 +568,7 @@ impl RequestQueue {
             return;
         };
         let reply = match outcome {
-            Outcome::Decided { reply, .. } => entries::decode_reply(&reply, &cluster.keys),
+            Outcome::Decided { reply, .. } => item.decode_reply(&reply, cluster),
             Outcome::Forgotten => None,
         };
         let state = match reply {

@@ -3,8 +3,8 @@
 use super::{ME, SPEC, SingleNode, set_voters};
 use crate::Core;
 use crate::io::{
-    Boot, Effect, Event, QueueError, Reply, Request, RequestError, RequestId, RequestOptions,
-    Ticket,
+    Boot, Effect, Event, Fingerprint, QueueError, Reply, Request, RequestError, RequestId,
+    RequestOptions, Ticket,
 };
 use peer_api_types::QueueState;
 use peer_model::ids::{CommandId, NodeId};
@@ -21,10 +21,14 @@ const MAX_TICKS: usize = 600;
 
 fn node_without_quorum() -> SingleNode {
     let mut node = SingleNode::new_leader();
-    let voters = [ME, NodeId::from_u128(2), NodeId::from_u128(3)];
-    set_voters(&mut node, &voters, 1);
-    node.advance(Duration::from_secs(5));
+    lose_quorum(&mut node);
     node
+}
+
+fn lose_quorum(node: &mut SingleNode) {
+    let voters = [ME, NodeId::from_u128(2), NodeId::from_u128(3)];
+    set_voters(node, &voters, 1);
+    node.advance(Duration::from_secs(5));
 }
 
 fn create(name: &str) -> Request {
@@ -286,4 +290,50 @@ fn full_queue_refuses_requests_until_some_have_an_outcome() {
 
     assert_eq!(enqueue(&mut node, 1_000, create("web")), queued(1_000));
     assert_eq!(states(&node).len(), MAX_QUEUED_REQUESTS);
+}
+
+/// Returns the options of a request with the id 1 and the given digests.
+fn fingerprinted(route: u8, content: Option<u8>) -> RequestOptions {
+    let fingerprint = Fingerprint {
+        route: [route; 16],
+        content: content.map(|byte| [byte; 16]),
+    };
+    RequestOptions {
+        fingerprint: Some(fingerprint),
+        ..queueable(1, None)
+    }
+}
+
+#[test]
+fn id_of_applied_or_queued_request_is_refused_for_another_request() {
+    for mut node in [SingleNode::new_leader(), node_without_quorum()] {
+        let first = send(&mut node, create("web"), fingerprinted(1, Some(1)));
+        assert!(first.is_ok() || first == queued(1), "{first:?}");
+
+        for other in [fingerprinted(2, None), fingerprinted(1, Some(2))] {
+            let stored = node
+                .core
+                .query()
+                .reply_to_retry(command(1), other.fingerprint);
+            assert_eq!(stored, Some(Err(RequestError::RequestIdReused)));
+            assert_eq!(Some(send(&mut node, create("api"), other)), stored);
+        }
+        for retry in [fingerprinted(1, None), fingerprinted(1, Some(1))] {
+            assert_eq!(send(&mut node, create("web"), retry), first);
+        }
+
+        recover(&mut node);
+        assert_eq!(service_count(&node), 1);
+    }
+}
+
+#[test]
+fn retry_of_applied_request_without_quorum_gets_its_result() {
+    let mut node = SingleNode::new_leader();
+    let receipt = enqueue(&mut node, 1, create("web")).unwrap();
+    lose_quorum(&mut node);
+
+    let retry = send(&mut node, create("web"), queueable(1, Some(0)));
+
+    assert_eq!(retry.unwrap().id, receipt.id);
 }

@@ -547,6 +547,7 @@ fn worker_can_submit_no_command_but_its_own_leave() {
         codec::encode(&entries::Command {
             request,
             actor: None,
+            fingerprint: None,
         })
     };
 

@@ -149,16 +149,27 @@ fn oversized_reply_is_abridged() {
         services: vec!["\u{1f600}".repeat(20); 1_000],
     };
 
+    let fingerprint = io::Fingerprint {
+        route: [0xff; 16],
+        content: Some([0xff; 16]),
+    };
+
     for is_confidential in [false, true] {
         let bytes = entries::encode_reply(Ok(receipt.clone()), is_confidential, keys);
+        let bytes = entries::add_fingerprint(bytes, Some(fingerprint), keys);
         assert!(bytes.len() <= limits::MAX_REPLY_BYTES, "{}", bytes.len());
-        let stored = entries::decode_reply(&bytes, keys).unwrap().unwrap();
+        let stored = entries::decode_reply(&bytes, Some(fingerprint), keys)
+            .unwrap()
+            .unwrap();
         assert_eq!(stored.id, receipt.id);
         assert!((50..1_000).contains(&stored.warnings.len()));
 
         let bytes = entries::encode_reply(Err(error.clone()), is_confidential, keys);
+        let bytes = entries::add_fingerprint(bytes, Some(fingerprint), keys);
         assert!(bytes.len() <= limits::MAX_REPLY_BYTES, "{}", bytes.len());
-        let stored = entries::decode_reply(&bytes, keys).unwrap().unwrap_err();
+        let stored = entries::decode_reply(&bytes, Some(fingerprint), keys)
+            .unwrap()
+            .unwrap_err();
         assert!(
             stored.to_string().starts_with("image app is in use"),
             "{stored}"
