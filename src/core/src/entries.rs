@@ -5,6 +5,7 @@
 
 use crate::cluster::{ClusterKeys, ClusterState};
 use crate::io::{Reply, Request, RequestError};
+use crate::requests::Pin;
 use crate::ticket::{self, Fingerprint};
 use peer_model::audit::Actor;
 use peer_model::command_log::Entry;
@@ -35,6 +36,8 @@ pub struct Command {
     pub actor: Option<Actor>,
     /// Identifies the client's request. It is stored with the reply.
     pub fingerprint: Option<Fingerprint>,
+    /// The objects that the request is meant for.
+    pub pins: Vec<Pin>,
 }
 
 /// A reply as every node stores it.

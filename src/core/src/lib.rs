@@ -713,6 +713,7 @@ impl Core {
             }
             _ => {
                 let command = entries::Command {
+                    pins: requests::Pin::all_of(&request, &self.cluster.store),
                     request,
                     actor,
                     fingerprint,

@@ -139,7 +139,19 @@ fn validate(
     cluster: &mut ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
-    let Command { request, actor, .. } = command;
+    let Command {
+        request,
+        actor,
+        pins,
+        ..
+    } = command;
+
+    // The origin comes first, so that a refusal reveals nothing to a worker.
+    requests::check_origin(&request, origin, cluster)?;
+    for pin in pins {
+        pin.check(&cluster.store)?;
+    }
+
     if let Request::Batch(batch) = &request {
         return requests::batch::validate(batch, actor.as_ref(), origin, cluster, now);
     }

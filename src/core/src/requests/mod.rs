@@ -20,6 +20,7 @@ mod networks;
 mod nodes;
 mod objects;
 pub mod open;
+mod pins;
 mod placement;
 mod ports;
 pub mod queue;
@@ -30,6 +31,7 @@ mod write;
 pub use describe::Description;
 pub use nodes::{quorum_at_risk, removal_changes};
 pub use open::OpenRequests;
+pub use pins::Pin;
 pub use write::ValidatedWrite;
 
 use crate::cluster::ClusterState;

@@ -441,3 +441,35 @@ fn sole_voter_replies_when_second_node_has_the_change_or_warns() {
     let warnings = cluster.request(0, create_service("b")).unwrap().warnings;
     assert!(warnings[0].message.contains("single voter"), "{warnings:?}");
 }
+
+#[test]
+fn queued_update_without_version_spares_later_service_of_same_name() {
+    let mut cluster = Cluster::new(&[Full; 3]);
+    let (service, _) = create_web(&mut cluster);
+    pass_barrier(&mut cluster, 2);
+
+    for other in [0, 1] {
+        cluster.cut.extend([(2, other), (other, 2)]);
+    }
+    let options = RequestOptions {
+        queue: true,
+        ..with_actor()
+    };
+    let reply = cluster.request_with(2, update_image(service, None, "stale"), options);
+    let Err(RequestError::Queued { command }) = reply else {
+        panic!("expected a queued request: {reply:?}");
+    };
+
+    let removal = Request::RemoveService {
+        id: service,
+        created: None,
+    };
+    cluster.request(0, removal).unwrap();
+    create_web(&mut cluster);
+    cluster.cut.clear();
+    cluster.run_until(|cluster| cluster.cores[0].query().command_reply(command).is_some());
+
+    let reply = cluster.cores[0].query().command_reply(command).unwrap();
+    assert!(matches!(reply, Err(RequestError::NotFound(_))), "{reply:?}");
+    assert!(has_image(&cluster, 0, service, "nginx"));
+}

@@ -548,6 +548,7 @@ fn worker_can_submit_no_command_but_its_own_leave() {
             request,
             actor: None,
             fingerprint: None,
+            pins: Vec::new(),
         })
     };
 
