@@ -181,7 +181,7 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
 
         ("GET", ["swarm"]) => swarm::inspect(api).await,
         ("POST", ["swarm", "update"]) => swarm::update(api, call).await,
-        ("POST", ["swarm", "init" | "join"]) => swarm::reject_already_member(api).await,
+        ("POST", ["swarm", "init" | "join"]) => swarm::reject_already_member(api, call).await,
         ("POST", ["swarm", "leave"]) => swarm::leave(api, call).await,
         ("GET", ["swarm", "unlockkey"]) => autolock::unlock_key(api).await,
         ("POST", ["swarm", "unlock"]) => autolock::unlock(),

@@ -6,7 +6,7 @@ use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, render, swarm_settings};
-use peer_api_types::{Warning, WarningCode};
+use peer_api_types::{InitRequest, Warning, WarningCode};
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_model::trust::Role;
 use std::collections::BTreeSet;
@@ -71,7 +71,17 @@ fn tokens_to_rotate(query: &Query) -> BTreeSet<Role> {
 }
 
 /// Rejects `swarm init` and `swarm join` on a node that is already a member.
-pub async fn reject_already_member(api: &Api) -> ApiResult {
+pub async fn reject_already_member(api: &Api, call: &ParsedRequest) -> ApiResult {
+    // Docker's advice to leave would erase what may be the last copy of the cluster's state.
+    let body = request::json::<InitRequest>(&call.body);
+    if body.is_ok_and(|body| body.force_new_cluster) {
+        return Err(ApiError::unsupported_field(
+            "ForceNewCluster",
+            "if the cluster has permanently lost a majority of its voters, run `peer cluster \
+             recover` on one surviving full node",
+        ));
+    }
+
     let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
     let cluster = snapshot.cluster.id;
 

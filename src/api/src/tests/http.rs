@@ -771,3 +771,14 @@ async fn invalid_template_is_accepted_with_a_warning() {
     );
     server.stop().await;
 }
+
+#[tokio::test]
+async fn force_new_cluster_on_member_names_recovery_command() {
+    let server = Server::start(None).await;
+
+    let body = r#"{"ForceNewCluster": true}"#;
+    let response = server.call("POST", "/swarm/init", body).await;
+
+    assert!(response.message().contains("peer cluster recover"));
+    server.stop().await;
+}
