@@ -14,9 +14,9 @@
 use crate::Api;
 use crate::agent_handle::{self, ClientOptions};
 use crate::response::{self, ApiError, ApiResult};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use peer_api_types::{NetworkCreateResponse, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
+use peer_api_types::{QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
 use peer_core::io::{BarrierKind, Fingerprint, Request, RequestError, Ticket, WriteReceipt};
 use ring::digest::{Context, SHA256};
 use std::collections::BTreeMap;
@@ -159,14 +159,7 @@ impl Admitted<'_> {
     fn render(&self, receipt: WriteReceipt) -> ApiResult {
         match (self.method, self.segments) {
             ("DELETE", ["configs" | "networks" | "secrets", _]) => Ok(response::no_content()),
-            ("POST", ["networks", "create"]) => {
-                let body = NetworkCreateResponse {
-                    id: receipt.id,
-                    warning: String::new(),
-                    peer_warnings: receipt.warnings,
-                };
-                Ok(response::json(StatusCode::CREATED, &body))
-            }
+            ("POST", ["networks", "create"]) => response::network_created(receipt),
             ("POST", [_, "create"]) => response::created(receipt),
             _ => response::updated(receipt),
         }

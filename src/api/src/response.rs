@@ -10,7 +10,8 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use peer_api_types::{
-    CreateResponse, ErrorBody, ErrorCode, ResourceKind, UpdateResponse, Warnings,
+    CreateResponse, ErrorBody, ErrorCode, NetworkCreateResponse, ResourceKind, UpdateResponse,
+    Warnings,
 };
 use peer_core::io::{RequestError, WriteReceipt};
 use peer_model::network::NetworkSpecError;
@@ -245,6 +246,22 @@ pub fn created(receipt: WriteReceipt) -> ApiResult {
     let body = CreateResponse {
         id: receipt.id,
         warnings: Warnings::new(receipt.warnings),
+    };
+    Ok(json(StatusCode::CREATED, &body))
+}
+
+/// Builds Docker's 201 response for a created network, which has all warnings in one text.
+pub fn network_created(receipt: WriteReceipt) -> ApiResult {
+    let messages: Vec<&str> = receipt
+        .warnings
+        .iter()
+        .map(|warning| warning.message.as_str())
+        .collect();
+
+    let body = NetworkCreateResponse {
+        id: receipt.id,
+        warning: messages.join("; "),
+        peer_warnings: receipt.warnings,
     };
     Ok(json(StatusCode::CREATED, &body))
 }

@@ -19,8 +19,8 @@ use axum::http::StatusCode;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, civil};
 use peer_api_types::{
-    ErrorBody, ErrorCode, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse,
-    NetworkPeer, NetworkPruneResponse, ResourceKind, Scope, Warning, WarningCode,
+    ErrorBody, ErrorCode, IpamConfig, Network, NetworkCreateRequest, NetworkPeer,
+    NetworkPruneResponse, ResourceKind, Scope, Warning, WarningCode,
 };
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::NetworkView;
@@ -796,8 +796,7 @@ async fn create_cluster_network(
             data: Vec::new(),
         }
     };
-    let receipt = api.backend.request(request).await?;
-    let mut warnings = receipt.warnings;
+    let mut receipt = api.backend.request(request).await?;
 
     // After a timeout the network exists anyway, and gets its subnet when there is a leader.
     let is_overlay = spec.driver.as_deref() == Some(OVERLAY);
@@ -805,17 +804,8 @@ async fn create_cluster_network(
         let _ = tokio::time::timeout(SUBNET_TIMEOUT, wait_for_subnet(api, id)).await;
     }
 
-    warnings.extend(ignored);
-    let messages: Vec<&str> = warnings
-        .iter()
-        .map(|warning| warning.message.as_str())
-        .collect();
-    let body = NetworkCreateResponse {
-        id: receipt.id,
-        warning: messages.join("; "),
-        peer_warnings: warnings,
-    };
-    Ok(response::json(StatusCode::CREATED, &body))
+    receipt.warnings.extend(ignored);
+    response::network_created(receipt)
 }
 
 /// Waits until a network has its subnet, cannot get one, or no longer exists.
