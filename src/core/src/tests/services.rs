@@ -297,8 +297,19 @@ fn revision_keeps_its_number_when_older_ones_are_deleted() {
         "{revisions:?}"
     );
 
-    // Once the leader has replaced those tasks, it deletes the first revision too.
-    node.advance(Duration::from_secs(120));
+    // Once those tasks are deleted, the leader deletes the first revision too.
+    let now = node.now();
+    let ClusterState { store, lease, .. } = &mut node.core.cluster;
+    let deletions = store
+        .tasks_of(service)
+        .filter(|task| task.revision.number() == 1)
+        .map(|task| (Key::Task(task.id), None))
+        .collect();
+    store.write(deletions, lease.held_term(now.mono).unwrap(), now);
+    for _ in 0..120 {
+        node.advance(Duration::from_secs(1));
+    }
+
     let store = &node.core.cluster.store;
     let revisions = node.core.query().revisions(service);
     assert!(store.tasks_of(service).next().is_some());
