@@ -94,8 +94,7 @@ impl fmt::Debug for Object {
 }
 
 impl ObjectId {
-    /// Derives the id from the kind and name, so that two network partitions that create the same
-    /// object write the same record.
+    /// Derives the id from the kind and name, so that a lookup by name needs no index.
     pub fn from_name(cluster: ClusterId, kind: ObjectKind, name: &str) -> Self {
         Self::from_unique_name(cluster, &format!("{}/{name}", kind.as_str()))
     }

@@ -322,7 +322,7 @@ pub enum Value {
 pub struct Record {
     /// The key.
     pub key: Key,
-    /// The value, or `None` for a tombstone.
+    /// The value, or `None` for a tombstone or for a deletion in an entry of the command log.
     pub value: Option<Value>,
     /// The fields that a later release has appended to the value.
     pub extension: Option<Box<RawValue>>,
