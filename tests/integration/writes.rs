@@ -647,20 +647,25 @@ async fn retry_never_returns_a_credential_that_was_not_stored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retry_without_quorum_has_an_unknown_outcome() {
+async fn retry_without_quorum_has_an_unknown_outcome_unless_the_node_applied_it() {
     let mut cluster = Cluster::start(2).await;
-    let ticket = format!("{}-0", new_ticket());
-    let first = cluster.attempt(1, create_service("web"), &ticket).await;
+    let applied = format!("{}-0", new_ticket());
+    let first = cluster.attempt(1, create_service("web"), &applied).await;
     cluster.isolate(1, &[0]).await;
 
-    let retry = cluster.attempt(1, create_service("web"), &ticket).await;
+    let retry = cluster.attempt(1, create_service("web"), &applied).await;
+    assert_eq!(retry.expect_json(201), first.expect_json(201));
+
+    // The node cannot rule out that the voter has decided an earlier attempt.
+    let unknown = format!("{}-0", new_ticket());
+    let retry = cluster.attempt(1, create_service("db"), &unknown).await;
     assert_error(&retry, 503, "outcome_unknown");
-    assert_eq!(retry.json()["RequestId"], ticket);
+    assert_eq!(retry.json()["RequestId"], unknown);
 
     cluster.demo.restart(0).await.unwrap();
     cluster.wait_for_quorum(1).await;
-    let retry = cluster.attempt(1, create_service("web"), &ticket).await;
-    assert_eq!(retry.expect_json(201), first.expect_json(201));
+    let retry = cluster.attempt(1, create_service("db"), &unknown).await;
+    retry.expect_json(201);
     cluster.demo.shutdown().await;
 }
 

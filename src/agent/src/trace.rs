@@ -116,10 +116,7 @@ mod tests {
         let entry = || TraceEntry {
             at: 1,
             wall: WallTime(2),
-            events: vec![TraceEvent::WriteAccepted {
-                index: Hlc(3),
-                pending: false,
-            }],
+            events: vec![TraceEvent::WriteAccepted { index: Hlc(3) }],
         };
         trace.remaining_bytes = 200;
         for _ in 0..10 {
