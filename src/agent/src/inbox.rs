@@ -103,7 +103,10 @@ mod tests {
 
     #[tokio::test]
     async fn gossip_and_lease_messages_overtake_records() {
-        let first = Message::CompareHash { hash: 1 };
+        let first = Message::CompareHash {
+            hash: 1,
+            log_hash: 0,
+        };
         let second = Message::Push {
             records: Vec::new(),
         };
