@@ -18,7 +18,7 @@ use peer_core::io::Request;
 use peer_crypto::TokenSecret;
 use peer_model::canary::CanaryPhase;
 use peer_model::ids::{ObjectId, ServiceId};
-use peer_model::network::NetworkSettings;
+use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rollout::Rollout;
@@ -460,13 +460,13 @@ fn build_request(
             subnet_prefix_len,
             encrypted,
         } => {
-            let settings = NetworkSettings {
-                address_pools: vec![pool.parse().ok()?],
-                subnet_prefix_len: *subnet_prefix_len,
-                encrypted: *encrypted,
-                direct_ports: false,
+            let change = NetworkSettingsChange {
+                address_pools: Some(vec![pool.parse().ok()?]),
+                subnet_prefix_len: Some(*subnet_prefix_len),
+                encrypted: Some(*encrypted),
+                direct_ports: None,
             };
-            Some(Request::SetNetworkSettings(settings))
+            Some(Request::SetNetworkSettings(change))
         }
 
         Op::CreateSecret { secret } => Some(builder.create_secret(secret)),

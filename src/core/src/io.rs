@@ -38,7 +38,7 @@ use peer_model::audit::Actor;
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use peer_model::limits;
-use peer_model::network::{Attachments, NetworkSettings, NetworkSupport};
+use peer_model::network::{Attachments, NetworkSettings, NetworkSettingsChange, NetworkSupport};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rebalance::{Moves, RebalancePolicy};
@@ -563,8 +563,8 @@ pub enum Request {
     },
     /// Removes the ingress network. Fails while a service publishes a port through it.
     RemoveIngress,
-    /// Replaces the cluster's network settings.
-    SetNetworkSettings(NetworkSettings),
+    /// Changes some of the cluster's network settings.
+    SetNetworkSettings(NetworkSettingsChange),
     /// Changes the bindings of volumes in one write.
     UpdateVolumes {
         /// The names of the volumes, and the expected `Version.Index` of their bindings. `None`

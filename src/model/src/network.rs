@@ -172,7 +172,7 @@ impl NetworkSettings {
 }
 
 /// A change of the [`NetworkSettings`]. A field that is `None` keeps its value.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NetworkSettingsChange {
     /// Replaces [`NetworkSettings::address_pools`].
     pub address_pools: Option<Vec<Ipv4Net>>,

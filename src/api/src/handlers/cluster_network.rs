@@ -26,10 +26,7 @@ pub async fn settings(api: &Api) -> ApiResult {
 pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     let change = NetworkSettingsChange::parse(&request::json(&call.body)?)?;
 
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
-    let settings = change.apply_to(snapshot.network_status.settings)?;
-
-    let request = CoreRequest::SetNetworkSettings(settings);
+    let request = CoreRequest::SetNetworkSettings(change);
     response::updated(api.backend.request(request).await?)
 }
 

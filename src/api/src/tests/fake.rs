@@ -225,8 +225,9 @@ impl FakeAgent {
                 state.cluster.trust_root = ca.cert_pem;
                 accept(String::new(), Hlc(0))
             }
-            Request::SetNetworkSettings(settings) => {
-                state.network_status.settings = settings;
+            Request::SetNetworkSettings(change) => {
+                let old = state.network_status.settings.clone();
+                state.network_status.settings = change.apply_to(old).unwrap();
                 accept(String::new(), Hlc(0))
             }
             _ => accept(String::new(), Hlc(0)),

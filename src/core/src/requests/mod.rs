@@ -203,7 +203,7 @@ fn to_write(
         )?,
         Request::CreateIngress { spec_json } => networks::create_ingress(spec_json, cluster, now)?,
         Request::RemoveIngress => networks::remove_ingress(cluster)?,
-        Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
+        Request::SetNetworkSettings(change) => networks::set_settings(&change, cluster)?,
 
         // Placement and images.
         Request::UpdateVolumes { volumes, change } => {

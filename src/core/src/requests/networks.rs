@@ -8,7 +8,7 @@ use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, Warning, WarningCode};
 use peer_model::ids::ObjectId;
-use peer_model::network::{NetworkSettings, NetworkSpec, NetworkSupport, is_node_local};
+use peer_model::network::{NetworkSettingsChange, NetworkSpec, NetworkSupport, is_node_local};
 use peer_model::object::{Object, ObjectKind, parse_object_meta};
 use peer_model::record::{Key, Value};
 use peer_model::spec::PublishMode;
@@ -78,12 +78,14 @@ pub fn check_unused(network: &Object, cluster: &ClusterState) -> Result<(), Requ
     Ok(())
 }
 
-/// Validates new network settings. Existing networks keep their subnets.
+/// Validates a change of the network settings. Existing networks keep their subnets.
 pub fn set_settings(
-    settings: NetworkSettings,
+    change: &NetworkSettingsChange,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    settings.validate().map_err(SubnetError::from)?;
+    let old = cluster.store.network_settings();
+    let settings = change.apply_to(old).map_err(SubnetError::from)?;
+
     let value = Value::NetworkSettings(settings);
     Ok(ValidatedWrite::put(cluster.id, Key::NetworkSettings, value))
 }

@@ -4,6 +4,7 @@ use super::cluster::{SEC, id};
 use super::*;
 use crate::io::BarrierKind;
 use peer_model::command_log::LogMessage;
+use peer_model::network::NetworkSettingsChange;
 use peer_model::record::Hlc;
 use peer_model::trust::Role::{Full, Worker};
 
@@ -472,4 +473,28 @@ fn queued_update_without_version_spares_later_service_of_same_name() {
     let reply = cluster.cores[0].query().command_reply(command).unwrap();
     assert!(matches!(reply, Err(RequestError::NotFound(_))), "{reply:?}");
     assert!(has_image(&cluster, 0, service, "nginx"));
+}
+
+#[test]
+fn concurrent_changes_of_different_network_settings_both_apply() {
+    let mut cluster = Cluster::new(&[Full; 3]);
+    let encryption = NetworkSettingsChange {
+        encrypted: Some(false),
+        ..NetworkSettingsChange::default()
+    };
+    let subnet_size = NetworkSettingsChange {
+        subnet_prefix_len: Some(22),
+        ..NetworkSettingsChange::default()
+    };
+
+    let replies = cluster.race([
+        (1, Request::SetNetworkSettings(encryption)),
+        (2, Request::SetNetworkSettings(subnet_size)),
+    ]);
+    assert!(replies.iter().all(Result::is_ok), "{replies:?}");
+
+    cluster.run_until(Cluster::has_converged);
+    let settings = crate::cluster::StoreExt::network_settings(cluster.store(0));
+    assert!(!settings.encrypted);
+    assert_eq!(settings.subnet_prefix_len, 22);
 }
