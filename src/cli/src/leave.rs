@@ -65,6 +65,7 @@ pub async fn leave(
         once.post_empty("/swarm/leave?force=1").await
     } else {
         check_quorum(&status)?;
+        check_other_node_is_up(&status)?;
         drain(id, name, args, client, console).await?;
 
         // Unlike the request above, this one fails if the node has become the last node meanwhile.
@@ -187,6 +188,18 @@ fn check_quorum(status: &ClusterStatus) -> Result<(), CliError> {
          peer cluster recover\n\
          to erase only this node's state: peer leave --force",
     ))
+}
+
+/// Fails if all other nodes are down. The drain would never end, and the removal would be refused.
+fn check_other_node_is_up(status: &ClusterStatus) -> Result<(), CliError> {
+    let nodes = &status.nodes;
+    if nodes.down + nodes.away + 1 < nodes.total || status.voters.is_empty() {
+        return Ok(());
+    }
+
+    let message = format!("cannot drain {}: no other node is up", status.node.hostname);
+    Err(CliError::new(message)
+        .hint("start another node, or remove those that will not return with: peer node rm NODE"))
 }
 
 /// Returns the agent's status once it has discovered its cluster, or after [`DISCOVERY_TIMEOUT`].
@@ -399,6 +412,24 @@ mod tests {
             error.hint_text(),
             Some("to leave anyway: peer leave --force")
         );
+        assert_eq!(agent.requests(), ["GET /peer/status"]);
+    }
+
+    #[tokio::test]
+    async fn leave_of_only_live_node_fails_before_drain() {
+        let agent = FakeAgent::start(|_| {
+            let nodes = json!({ "Total": 2, "Ready": 1, "Down": 1 });
+            let voters = json!([{ "ID": "n1" }]);
+            let status = json!({ "Nodes": nodes, "Voters": voters, "Quorum": true });
+            (200, status)
+        });
+        let (mut console, _, _) = console(false);
+
+        let error = leave(&args(false), &agent.client(), &mut console)
+            .await
+            .unwrap_err();
+
+        assert!(error.message().ends_with("no other node is up"), "{error}");
         assert_eq!(agent.requests(), ["GET /peer/status"]);
     }
 
