@@ -109,7 +109,7 @@ fn unresponsive(node: &NodeView) -> Finding {
             "the node is down, locked or cut off",
             format!(
                 "start it, allow UDP port {} between the nodes, and run `peer doctor` there; if it \
-                 will not return, run `peer node rm NODE`",
+                 will not return, run `peer node rm NODE`, which needs a quorum",
                 port(node)
             ),
         ),
