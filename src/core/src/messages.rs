@@ -249,7 +249,8 @@ impl Core {
         let still_matches = self.cluster.store.handle_hash_match(from, hash);
 
         if still_matches && is_from_full_node {
-            self.resync.mark_in_sync();
+            self.resync
+                .mark_in_sync(&mut self.cluster, &mut self.rng, now.mono);
             self.is_synchronized = true;
             self.housekeeping
                 .orphans

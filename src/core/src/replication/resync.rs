@@ -29,6 +29,7 @@ use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
 use crate::worker_filter::{Permission, permission};
 use peer_model::ids::NodeId;
+use peer_model::probes;
 use peer_model::record::{Key, LogId, Record};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::{Scope, VersionVector};
@@ -85,7 +86,11 @@ impl Resync {
         rng: &mut ChaCha8Rng,
         now: MonoTime,
     ) {
+        let doubtful = self.doubtful_logs(cluster, now);
         let has_overdue_tail = self.update_tails(scope, versions, &cluster.store, now);
+        if !doubtful.is_subset(&self.doubtful_logs(cluster, now)) {
+            request_check(cluster, rng, now);
+        }
 
         // The backoff ends only when no tail is overdue, not even one outside this scope.
         if !self.tails.values().any(|tail| tail.is_overdue(now)) {
@@ -95,14 +100,24 @@ impl Resync {
         if !has_overdue_tail || now < self.not_before {
             return;
         }
-        let Some((leader, _)) = cluster.leader(now) else {
+        if cluster.leader(now).is_none() {
             return;
-        };
+        }
 
         self.not_before = now + PATIENCE * (1 << self.attempts.min(MAX_BACKOFF_EXPONENT));
         self.attempts += 1;
-        let nonce = rng.random_range(1..u64::MAX);
-        cluster.store.request_snapshot(leader, nonce);
+        request_snapshot(cluster, rng, now);
+    }
+
+    /// Returns the logs of other workers whose tails are so old that their authors may revert them.
+    /// Such a tail is from before a demotion.
+    fn doubtful_logs(&self, cluster: &ClusterState, now: MonoTime) -> BTreeSet<LogId> {
+        self.tails
+            .iter()
+            .filter(|(log, _)| log.author != cluster.me() && cluster.is_worker(log.author))
+            .filter(|(_, tail)| now.since(tail.since) >= PATIENCE / 2)
+            .map(|(log, _)| *log)
+            .collect()
     }
 
     /// Updates the unreplicated tails of the logs in `scope`. Returns true if one of those is
@@ -142,7 +157,16 @@ impl Resync {
     }
 
     /// Records that a full node has the same version vector.
-    pub fn mark_in_sync(&mut self) {
+    pub fn mark_in_sync(
+        &mut self,
+        cluster: &mut ClusterState,
+        rng: &mut ChaCha8Rng,
+        now: MonoTime,
+    ) {
+        if !self.doubtful_logs(cluster, now).is_empty() {
+            request_check(cluster, rng, now);
+        }
+
         self.tails.clear();
         self.attempts = 0;
     }
@@ -194,6 +218,21 @@ impl Resync {
 
         self.tails.retain(|log, _| !lost_logs.contains(log));
         lost_logs
+    }
+}
+
+/// Checks a doubtful tail that the full nodes have passed. They may not have received it: once its
+/// author has reverted a refused record, they accept the log with a gap at that position.
+fn request_check(cluster: &mut ClusterState, rng: &mut ChaCha8Rng, now: MonoTime) {
+    probes::hit("a worker checked the records of a demoted node");
+    request_snapshot(cluster, rng, now);
+}
+
+/// Requests all records of the leader, if there is one.
+fn request_snapshot(cluster: &mut ClusterState, rng: &mut ChaCha8Rng, now: MonoTime) {
+    if let Some((leader, _)) = cluster.leader(now) {
+        let nonce = rng.random_range(1..u64::MAX);
+        cluster.store.request_snapshot(leader, nonce);
     }
 }
 
