@@ -42,7 +42,8 @@ exemptions! {
     RestoredNodeIsolated = "restored-node-isolated",
     /// Operators replace a machine whose clock was days ahead.
     ClockWasAhead = "clock-was-ahead",
-    /// After a disk rollback, operators remove the ids of destroyed machines.
+    /// After a disk rollback, operators remove the ids of destroyed machines, or recover the
+    /// cluster if it has no leader.
     LostMachinesAfterRestore = "lost-machines-after-restore",
     /// Operators power off a removed node that has no member left to contact.
     StrandedNode = "stranded-node",

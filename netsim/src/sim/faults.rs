@@ -10,7 +10,7 @@ use super::exemptions::Exemption;
 use super::net::{Degradation, NetworkStall};
 use super::node::{Node, Nodes, ProcessEnd};
 use super::plan::{Fault, Plan, PlannedFault};
-use super::recovery::Recovery;
+use super::recovery::{PATIENCE_US, Recovery};
 use super::releases::NEXT_RELEASE;
 use super::trace::TimelineEvent;
 use peer_core::Core;
@@ -36,6 +36,8 @@ pub struct FaultInjector {
     degradations: BTreeSet<usize>,
     /// The recovery from the loss of the quorum, while it is in progress.
     recovery: Option<Recovery>,
+    /// The true time at which the fault phase ends.
+    ends_at: u64,
 }
 
 impl FaultInjector {
@@ -51,6 +53,7 @@ impl FaultInjector {
             cuts: BTreeMap::new(),
             degradations: BTreeSet::new(),
             recovery: None,
+            ends_at: plan.secs * SECOND,
         }
     }
 
@@ -176,8 +179,16 @@ impl FaultInjector {
         schedule_end(ctx, fault_index, fault);
     }
 
-    /// Continues the recovery from a lost quorum. Must be called once per second.
+    /// Starts or continues the recovery from a lost quorum. Must be called once per second.
     pub fn advance_recovery(&mut self, ctx: &mut Context, cluster: &mut Cluster) {
+        let is_patience_over = ctx.now >= self.ends_at + PATIENCE_US;
+        if self.recovery.is_none() && is_patience_over {
+            self.recovery = Recovery::unblock_restored_voter(ctx, cluster);
+        }
+        if self.recovery.is_none() && is_patience_over {
+            self.recovery = Recovery::replace_majority_ahead(ctx, cluster);
+        }
+
         let Some(recovery) = &mut self.recovery else {
             return;
         };
@@ -801,7 +812,7 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
         .replaced
         .iter()
         .copied()
-        .filter(|id| !has_removal(core, *id))
+        .filter(|id| core.query().node(*id).is_some() && !core.query().is_removed(*id))
         .collect();
     if remaining.is_empty() || !ctx.is_exempt(Exemption::LostMachinesAfterRestore) {
         return;
@@ -810,13 +821,6 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
     for id in remaining {
         cluster.request(ctx, node, Request::RemoveNode { id, force: true });
     }
-}
-
-/// Returns whether `core` has the record that removes node `id`.
-fn has_removal(core: &Core, id: NodeId) -> bool {
-    let record = core.inspect().store().record(&Key::NodeSpec(id));
-    let value = record.and_then(|record| record.value.as_ref());
-    matches!(value, Some(Value::NodeSpec(spec)) if spec.removed)
 }
 
 /// Powers off a removed node that cannot discover its removal, as its operator would.

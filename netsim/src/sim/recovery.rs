@@ -4,7 +4,11 @@ use super::clock::SECOND;
 use super::cluster::Cluster;
 use super::context::Context;
 use super::event::SimEvent;
+use super::exemptions::Exemption;
 use peer_core::io::{Request, RequestId};
+
+/// How long operators wait after the faults, before they force a recovery.
+pub const PATIENCE_US: u64 = 90 * SECOND;
 
 /// A recovery that has not succeeded yet.
 #[derive(Debug)]
@@ -43,17 +47,77 @@ impl Recovery {
             return None;
         }
 
+        Some(Self::after_destroying(
+            ctx, cluster, victims, node, after_us,
+        ))
+    }
+
+    /// Starts a recovery if there is no leader because a restored voter waits for destroyed
+    /// machines. Without a quorum, operators cannot remove those.
+    pub fn unblock_restored_voter(ctx: &mut Context, cluster: &Cluster) -> Option<Self> {
+        let nodes = &cluster.nodes;
+        if nodes.replaced.is_empty() || nodes.leader(ctx.now).is_some() {
+            return None;
+        }
+
+        let (node, _) = nodes.running_cores().find(|(n, core)| {
+            let lease = core.inspect().lease();
+            nodes[*n].was_restored && lease.is_voter() && lease.is_recovering()
+        })?;
+        if !ctx.is_exempt(Exemption::LostMachinesAfterRestore) {
+            return None;
+        }
+
+        Some(Self {
+            node,
+            starts_at: ctx.now,
+            request: None,
+        })
+    }
+
+    /// Replaces the voters whose clocks were days ahead and starts a recovery, if they are the
+    /// majority. They outvote the correct voters about the time, so they cannot be removed.
+    pub fn replace_majority_ahead(ctx: &mut Context, cluster: &mut Cluster) -> Option<Self> {
+        let nodes = &cluster.nodes;
+        let ahead: Vec<usize> = cluster
+            .voters
+            .iter()
+            .filter_map(|voter| nodes.index_of(*voter))
+            .filter(|n| nodes[*n].writes_rejected)
+            .collect();
+        if ahead.len() * 2 <= cluster.voters.len() {
+            return None;
+        }
+
+        let node = nodes
+            .responsive(0, ctx.now)
+            .find(|n| !nodes[*n].is_worker() && !nodes[*n].writes_rejected)?;
+        if !ctx.is_exempt(Exemption::ClockWasAhead) {
+            return None;
+        }
+
+        Some(Self::after_destroying(ctx, cluster, ahead, node, SECOND))
+    }
+
+    /// Destroys the machines `victims`, and plans a recovery through `node` after `after_us`.
+    fn after_destroying(
+        ctx: &mut Context,
+        cluster: &mut Cluster,
+        victims: Vec<usize>,
+        node: usize,
+        after_us: u64,
+    ) -> Self {
         for n in victims {
             ctx.log(Some(n), || "DESTROYED".to_owned());
             cluster.replace_machine(ctx, n);
             ctx.schedule_in(after_us, SimEvent::Start { node: n });
         }
 
-        Some(Self {
+        Self {
             node,
             starts_at: ctx.now + after_us,
             request: None,
-        })
+        }
     }
 
     /// Makes the next attempt if one is due. Returns true once the recovery has succeeded. Must be

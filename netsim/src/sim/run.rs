@@ -66,7 +66,7 @@ pub enum TraceLevel {
     Off,
     /// Records faults, operator requests and the notices of the cores.
     Events,
-    /// Also records each record write and each failed client request.
+    /// Also records each record write, each failed client request and the coverage probes.
     Verbose,
 }
 
@@ -117,7 +117,7 @@ fn collect_outcome(plan: &Plan, world: World) -> Outcome {
         message: violation.message,
     });
     let converged_at_secs = convergence.converged_at.map_or(0, |at| at / SECOND);
-    let trace_text = if ctx.trace.enabled {
+    let mut trace_text = if ctx.trace.enabled {
         ctx.trace.render(cluster.nodes.len())
     } else {
         String::new()
@@ -125,6 +125,11 @@ fn collect_outcome(plan: &Plan, world: World) -> Outcome {
 
     let mut coverage = ctx.coverage;
     coverage.add(&Coverage(probes::take_hits()));
+    if ctx.trace.verbose {
+        for (probe, count) in &coverage.0 {
+            trace_text += &format!("probe: {probe} ({count})\n");
+        }
+    }
 
     Outcome {
         violation,

@@ -250,7 +250,7 @@ fn second_update_supersedes_release_and_keeps_stable_revision() {
 }
 
 #[test]
-fn abort_takes_effect_without_leader() {
+fn abort_without_quorum_is_refused_and_never_takes_effect() {
     let outage = Fault::PowerOffOthers {
         survivors: vec![OPERATOR_NODE, 2],
         down_ms: 15_000,
@@ -264,7 +264,7 @@ fn abort_takes_effect_without_leader() {
     assert_ends_with(
         &outcome,
         4,
-        "app:1",
-        &["a node applied an abort without a leader"],
+        "app:2",
+        &["a request found no quorum"],
     );
 }

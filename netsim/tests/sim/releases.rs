@@ -85,7 +85,8 @@ fn unknown_records_survive_upgrade_and_downgrade_until_they_are_deleted() {
             "an older node restarted with an unknown record on its disk",
             2 * 3,
         ),
-        ("the tombstone of an unknown record was collected", 3 * 3),
+        // The ordered kind has no tombstone.
+        ("the tombstone of an unknown record was collected", 2 * 3),
     ] {
         assert_eq!(
             outcome.coverage.0.get(probe),

@@ -205,7 +205,7 @@ fn large_cluster_collects_tombstones() {
     assert!(secs.is_some_and(|secs| secs > 10.0), "{secs:?}");
 }
 
-/// The first node leads at the start, and the update gives it something to write.
+/// The first node leads at the start, and the new service gives it tasks to write.
 #[test]
 fn leader_that_cannot_make_progress_is_replaced() {
     const DAYS_MS: i64 = 3 * 24 * 60 * 60 * 1_000;
@@ -231,9 +231,9 @@ fn leader_that_cannot_make_progress_is_replaced() {
     ] {
         let mut plan = generate_plan(1, Profile::Calm, SIZE);
         plan.conditions.workers.clear();
-        let op = Op::Availability {
-            target: 4,
-            to: "pause".to_owned(),
+        let op = Op::Create {
+            service: "web".to_owned(),
+            spec: ServiceParams::plain(3, 0),
         };
         plan.ops = vec![planned_op(16_000, 1, op)];
         plan.faults = vec![PlannedFault {
@@ -417,7 +417,7 @@ fn overload_of_all_nodes_marks_none_down_and_detection_recovers() {
             "{nodes} nodes, {cost_ms} ms per event"
         );
 
-        let (times, false_positives) = cluster.measure_crash_detection(1);
+        let (times, false_positives) = cluster.measure_crash_detection(3);
         assert!(
             times.quantile(0.5) < 3.5 && false_positives == 0,
             "{nodes} nodes: {times:?}"

@@ -62,8 +62,10 @@ impl Release {
 struct CanaryTask {
     /// The releases that it has belonged to.
     releases: BTreeSet<RevisionId>,
-    /// The highest term whose leader had the task when it wrote a release.
-    known_in: Term,
+    /// The term in which it was created.
+    created_in: Term,
+    /// The terms whose leaders had the task when they wrote a release.
+    known_in: BTreeSet<Term>,
 }
 
 /// The history of all canary releases.
@@ -97,7 +99,7 @@ impl CanaryChecker {
     pub fn is_unknown_in(&self, task: TaskId, term: Term) -> bool {
         self.canary_tasks
             .get(&task)
-            .is_some_and(|task| task.known_in < term)
+            .is_some_and(|task| task.created_in < term && !task.known_in.contains(&term))
     }
 
     /// Records a change of an entry that `core` has just committed.
@@ -235,7 +237,7 @@ impl CanaryChecker {
             let Some(known) = self.canary_tasks.get_mut(&task.id) else {
                 continue;
             };
-            known.known_in = known.known_in.max(term);
+            known.known_in.insert(term);
 
             // A release with other steps takes over the tasks that already run its revision.
             if task.desired.is_live() && has_same_tasks(core, task.revision, rollout.to) {
@@ -261,7 +263,8 @@ impl CanaryChecker {
             if is_canary {
                 let known = CanaryTask {
                     releases: [canary.id].into(),
-                    known_in: stamp.term,
+                    created_in: stamp.term,
+                    known_in: BTreeSet::new(),
                 };
                 self.canary_tasks.insert(task.id, known);
             }

@@ -274,9 +274,14 @@ impl ConvergenceChecker {
             if without_logs(first_vector, &expiring) != without_logs(vector, &expiring) {
                 return Some(format!("n{first} and n{n} have different digests"));
             }
-            if has_unmatched_record(first_core, core) || has_unmatched_record(core, first_core) {
+
+            let unmatched =
+                unmatched_record(first_core, core).or_else(|| unmatched_record(core, first_core));
+            if let Some(Record { key, .. }) = unmatched {
                 return Some(format!(
-                    "n{first} and n{n} have equal digests and different records"
+                    "n{first} and n{n} have equal digests, but the records {:?} and {:?}",
+                    first_core.inspect().store().record(key),
+                    core.inspect().store().record(key)
                 ));
             }
         }
@@ -383,14 +388,14 @@ fn without_logs(vector: &VersionVector, ignored: &BTreeSet<LogId>) -> Vec<(LogId
         .collect()
 }
 
-/// Returns whether `core` has a record that `other` lacks or has in another version.
-fn has_unmatched_record(core: &Core, other: &Core) -> bool {
+/// Returns a record of `core` that `other` lacks or has in another version.
+fn unmatched_record<'a>(core: &'a Core, other: &Core) -> Option<&'a Record> {
     let other_store = other.inspect().store();
     core.inspect()
         .store()
         .records()
-        .any(|record| match other_store.record(&record.key) {
-            Some(stored) => stored != record,
+        .find(|record| match other_store.record(&record.key) {
+            Some(stored) => stored != *record,
             // One node may have collected a tombstone that the other still has.
             None => record.value.is_some(),
         })

@@ -102,7 +102,9 @@ impl KeyChecker {
         match (&record.key, &record.value) {
             (_, Some(Value::ClusterKey(key))) => grantees.extend(key.grants.keys().copied()),
             (Key::KeyGrant(_, node), Some(_)) => grantees.push(*node),
-            (_, Some(Value::CurrentKey(_))) => ctx.coverage.hit("the cluster key was replaced"),
+            (_, Some(Value::CurrentKey(_))) if record.seq > 1 => {
+                ctx.coverage.hit("the cluster key was replaced")
+            }
             (_, Some(value)) if self.has_plaintext => self.record_key_needs(value),
             _ => {}
         }

@@ -50,22 +50,17 @@ pub fn check_sizes(ctx: &mut Context, nodes: &Nodes, n: usize) {
         check_size(ctx, n, name, size, limit);
     }
 
-    // Check only the leader: it prunes revisions, and the other nodes converge to its state
-    // (S1). The factor of two allows for revisions added since its last plan.
-    let now = nodes[n].clock.now(ctx.now).mono;
-    let is_leader = core.inspect().is_active_leader(now);
+    // The factor of two allows for revisions added since the leader's last collection.
     let limit = 2 * MAX_REVISIONS;
-    if is_leader {
-        let count = max_unused_revisions(core);
-        check_size(ctx, n, "revisions of a service", count, limit);
+    let now = nodes[n].clock.now(ctx.now).mono;
+    if !core.inspect().is_active_leader(now) {
+        return;
     }
 
+    let count = max_unused_revisions(core);
+    check_size(ctx, n, "revisions of a service", count, limit);
     if max_revisions(core, &BTreeSet::new()) > limit {
-        ctx.coverage.hit(if is_leader {
-            "tasks kept more revisions than the limit"
-        } else {
-            "a follower had more revisions than the limit"
-        });
+        ctx.coverage.hit("tasks kept more revisions than the limit");
     }
 }
 
