@@ -226,6 +226,41 @@ fn names_of_another_network_do_not_resolve() {
     assert_eq!(from_remote_task, Answer::Refuse);
 }
 
+/// Regression: two leaders gave one address to two tasks on one node, and one of them resolved the
+/// names of the other's networks.
+#[test]
+fn address_of_two_local_containers_resolves_only_their_common_networks() {
+    let mut builder = builder();
+    set_service(&mut builder, 1, BACK, &["db"], true, &[ready(10)]);
+
+    // The older task wins the address. It is on both networks.
+    let older = Task {
+        created: WallTime(0),
+        addresses: Addresses::from([(id(FRONT), ip(FRONT, CLIENT)), (id(BACK), ip(BACK, 11))]),
+        ..task(200)
+    };
+    let input = TaskInput {
+        task: &older,
+        node: node_id(1),
+        name: "other.1.x".to_owned(),
+        hostname: None,
+        is_routable: true,
+        awaits_ports: false,
+        canary_percent: None,
+        liveness: Liveness::Alive,
+        dns: DnsClient {
+            networks: vec![id(FRONT), id(BACK)],
+            forwards: true,
+        },
+    };
+    builder.update_task(ServiceId::from_u128(2), older.id, Some(&input));
+    builder.merge_claims();
+    assert_eq!(query(&builder, "db", QueryType::A), Answer::Forward);
+
+    set_service(&mut builder, 0, FRONT, &["client"], false, &[]);
+    assert_eq!(resolve(&builder, "db"), [VIRTUAL_IP]);
+}
+
 #[test]
 fn only_ready_tasks_receive_traffic_but_all_are_routed() {
     let mut builder = builder();

@@ -256,7 +256,6 @@ impl ServiceReconciler<'_> {
         let oldest = serving
             .into_iter()
             .min_by_key(|task| (task.created, task.id))?;
-        probes::hit("the serving revision became the rollback target");
         Some(oldest.revision)
     }
 

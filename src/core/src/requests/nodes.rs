@@ -9,7 +9,7 @@
 //! A *member* is a node that has not been removed. It is *reachable* if the failure detector
 //! considers it alive or suspect. It is *present* unless it is down, so a node whose agent was
 //! stopped gracefully is present but not reachable. A node's *admission* is the record that holds
-//! its role. `probes::hit` only marks a branch for the simulator's tests.
+//! its role.
 //!
 //! # Invariants
 //!
@@ -25,7 +25,6 @@ use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
 use peer_model::node::{Availability, NodeSpec};
-use peer_model::probes;
 use peer_model::record::{Hlc, Key, SwarmSettings, Value};
 use peer_model::trust::{Admission, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,7 +160,6 @@ pub fn validate_removal(
 
     // `--force` does not skip this check.
     if !remaining_voters(id, cluster).is_majority() {
-        probes::hit("the removal of a running voter was refused");
         return Err(quorum_at_risk(id, cluster));
     }
 

@@ -34,7 +34,6 @@ use peer_model::network::{
     Addresses, Attachments, NetworkSettings, NodeBlocks, NodeNetwork, Subnet, VirtualIps,
 };
 use peer_model::object::Object;
-use peer_model::probes;
 use peer_model::record::{Key, Value};
 use peer_model::task::{DesiredState, Task};
 use peer_model::time::WallTime;
@@ -721,10 +720,6 @@ impl Plan<'_> {
         if network == self.usage.ingress {
             task.addresses.remove(&network);
             return;
-        }
-
-        if !self.usage.subnets.contains_key(&network) {
-            probes::hit("a live task lost the subnet of its network");
         }
 
         // A container's address cannot change, so the orchestrator must replace it.

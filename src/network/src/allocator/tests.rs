@@ -286,6 +286,35 @@ fn newer_task_is_replaced_when_two_leaders_allocated_one_address() {
 }
 
 #[test]
+fn task_is_stopped_when_its_network_loses_its_subnet() {
+    let mut records = Records::with_nodes(1);
+    let older = records.add_network("older", &subnet_field("10.9.0.0/24"));
+    records.attached.clear();
+    let newer = records.add_network("newer", &subnet_field("10.9.0.0/24"));
+
+    // A leader gave the subnet to the newer network, and another leader to the older one.
+    let older_network = records.networks.remove(0);
+    records.add_tasks(1);
+    records.settle(0);
+    assert!(records.tasks[0].0.addresses.contains_key(&newer));
+
+    let subnet = Subnet {
+        network: older,
+        name: older_network.name.clone(),
+        network_created: older_network.created,
+        ..records.subnet(newer).unwrap().clone()
+    };
+    records
+        .values
+        .insert(Key::Subnet(older), Value::Subnet(subnet));
+    records.networks.push(older_network);
+    records.settle(1);
+
+    assert_eq!(records.subnet(newer), None);
+    assert_eq!(records.tasks[0].0.desired, DesiredState::Shutdown);
+}
+
+#[test]
 fn running_task_gets_ingress_address_when_port_is_published() {
     let mut records = Records::with_nodes(1);
     records.add_tasks(1);

@@ -25,7 +25,6 @@ use names::{NameClaims, NameRank};
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{Addresses, Attachments, NodeBlocks, Subnet};
 use peer_model::node::Liveness;
-use peer_model::probes;
 use peer_model::task::{DesiredState, Task};
 use peer_model::time::WallTime;
 use replicas::{Replica, Replicas, Seniority};
@@ -583,10 +582,6 @@ fn contest(first: AddressClaim, second: AddressClaim) -> AddressClaim {
     if let Target::Container(client) = &mut winner.address.target
         && let Target::Container(other) = &loser.address.target
     {
-        if probes::ENABLED && client.networks != other.networks {
-            probes::hit("local containers on different networks shared an address");
-        }
-
         client
             .networks
             .retain(|network| other.networks.contains(network));

@@ -259,6 +259,25 @@ fn concurrent_updates_after_failed_rollout_keep_good_rollback_target() {
     assert_eq!((rollout.from, rollout.to), (Some(good), latest));
 }
 
+/// Regression: two updates were applied before one plan, and the second rolled back to the first.
+#[test]
+fn revision_that_never_ran_is_no_rollback_target() {
+    let deploy = |tag| Deployment {
+        tag,
+        ..Deployment::default()
+    };
+    let mut harness = Harness::running(3, &deploy("1"));
+    let good = harness.service.current;
+
+    let never_ran = harness.deploy(&deploy("2"));
+    let latest = harness.deploy(&deploy("3"));
+    assert_eq!(harness.service.previous, Some(never_ran));
+    harness.reconcile_and_apply();
+
+    let rollout = harness.rollout.as_ref().unwrap();
+    assert_eq!((rollout.from, rollout.to), (Some(good), latest));
+}
+
 /// Regression: a container was killed during one rollout. Its task recovered, but paused every
 /// later rollout of the same image.
 #[test]
