@@ -455,7 +455,13 @@ mod tests {
                 },
                 "records",
             ),
-            (Message::CompareHash { hash: 1, log_hash: 1 }, "records"),
+            (
+                Message::CompareHash {
+                    hash: 1,
+                    log_hash: 1,
+                },
+                "records",
+            ),
             (
                 Message::HashMismatch {
                     buckets: Vec::new(),
