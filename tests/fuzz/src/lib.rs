@@ -161,7 +161,7 @@ impl Node {
     pub fn request(&mut self, request: Request) {
         self.feed(Event::Request {
             id: RequestId(1),
-            actor: None,
+            options: Default::default(),
             request,
         });
     }
