@@ -261,10 +261,5 @@ fn abort_without_quorum_is_refused_and_never_takes_effect() {
         vec![(9_000, Op::AbortCanary { service: web() })],
         vec![(3_000, outage)],
     );
-    assert_ends_with(
-        &outcome,
-        4,
-        "app:2",
-        &["a request found no quorum"],
-    );
+    assert_ends_with(&outcome, 4, "app:2", &["a request found no quorum"]);
 }
