@@ -95,7 +95,6 @@ pub const ALL: &[&str] = &[
     "a canary release was aborted",
     "a canary release was superseded",
     "the abort of a canary release was committed",
-    "a node applied an abort without a leader",
     "a failed canary task caused a rollback",
     "another leader continued a starting canary step",
     "another leader continued a running canary step",

@@ -64,8 +64,8 @@ struct CanaryTask {
     releases: BTreeSet<RevisionId>,
     /// The term in which it was created.
     created_in: Term,
-    /// The terms whose leaders had the task when they wrote a release.
-    known_in: BTreeSet<Term>,
+    /// For each term, the first release record that its leader wrote while it had the task.
+    known_since: BTreeMap<Term, Stamp>,
 }
 
 /// The history of all canary releases.
@@ -95,11 +95,15 @@ impl CanaryChecker {
             .any(|id| self.releases[id].was_promoted)
     }
 
-    /// Returns whether a canary task is from before this term, whose leader has not had it yet.
-    pub fn is_unknown_in(&self, task: TaskId, term: Term) -> bool {
-        self.canary_tasks
-            .get(&task)
-            .is_some_and(|task| task.created_in < term && !task.known_in.contains(&term))
+    /// Returns whether a canary task is from an earlier term than the rollout record with this
+    /// stamp, and the leader did not have the task when it wrote that record.
+    pub fn was_unknown_at(&self, task: TaskId, rollout: Stamp) -> bool {
+        let Some(task) = self.canary_tasks.get(&task) else {
+            return false;
+        };
+
+        let known_since = task.known_since.get(&rollout.term);
+        task.created_in < rollout.term && known_since.is_none_or(|since| rollout < *since)
     }
 
     /// Records a change of an entry that `core` has just committed.
@@ -222,14 +226,14 @@ impl CanaryChecker {
             release.stamp = stamp;
         }
 
-        self.record_known_tasks(core, stamp.term, rollout, new.id);
+        self.record_known_tasks(core, stamp, rollout, new.id);
     }
 
-    /// Records the canary tasks that the leader of `term` had when it wrote a release.
+    /// Records the canary tasks that the leader had when it wrote a release with this stamp.
     fn record_known_tasks(
         &mut self,
         core: &Core,
-        term: Term,
+        stamp: Stamp,
         rollout: &Rollout,
         release: RevisionId,
     ) {
@@ -237,7 +241,7 @@ impl CanaryChecker {
             let Some(known) = self.canary_tasks.get_mut(&task.id) else {
                 continue;
             };
-            known.known_in.insert(term);
+            known.known_since.entry(stamp.term).or_insert(stamp);
 
             // A release with other steps takes over the tasks that already run its revision.
             if task.desired.is_live() && has_same_tasks(core, task.revision, rollout.to) {
@@ -264,7 +268,7 @@ impl CanaryChecker {
                 let known = CanaryTask {
                     releases: [canary.id].into(),
                     created_in: stamp.term,
-                    known_in: BTreeSet::new(),
+                    known_since: BTreeMap::new(),
                 };
                 self.canary_tasks.insert(task.id, known);
             }

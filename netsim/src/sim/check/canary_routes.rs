@@ -98,12 +98,6 @@ pub fn check_routes(
     let store = core.inspect().store();
     for service in history.services.iter().filter_map(|id| store.service(*id)) {
         let split = ExpectedSplit::of(core, service.id);
-        let awaits_leader =
-            split.is_some_and(|split| split.is_aborted && split.canary.phase.is_active());
-        if awaits_leader && nodes.leader(ctx.now).is_none() {
-            ctx.coverage.hit("a node applied an abort without a leader");
-        }
-
         let routes = ServiceRoutes {
             nodes,
             core,
@@ -234,7 +228,7 @@ impl ServiceRoutes<'_> {
         let Some(rollout) = store.record(&Key::Rollout(self.service)) else {
             return false;
         };
-        if ctx.is_fault_free() || !self.history.is_unknown_in(task.id, rollout.stamp.term) {
+        if ctx.is_fault_free() || !self.history.was_unknown_at(task.id, rollout.stamp) {
             return false;
         }
 
