@@ -160,11 +160,16 @@ mod tests {
     /// previous one.
     #[test]
     fn simplify_accumulates_all_changes() {
-        let text = include_str!("../../seeds/unresponsive-voter-removal-loses-quorum.toml");
+        let text = include_str!("../../seeds/scale-during-failing-update.toml");
         let mut plan = Plan::parse(text).unwrap();
+        plan.secs = 600;
+        plan.nodes = 5;
+        plan.conditions.loss_permille = 5;
+        plan.conditions.keep_nodes_down = true;
+
         simplify(&mut plan, |_| true);
         assert!(
-            plan.secs < 300
+            plan.secs <= 300
                 && plan.nodes == 4
                 && plan.conditions.loss_permille == 0
                 && !plan.conditions.keep_nodes_down
