@@ -181,7 +181,7 @@ impl FaultInjector {
 
     /// Starts or continues the recovery from a lost quorum. Must be called once per second.
     pub fn advance_recovery(&mut self, ctx: &mut Context, cluster: &mut Cluster) {
-        let is_patience_over = ctx.now >= self.ends_at + PATIENCE_US;
+        let is_patience_over = ctx.now.saturating_sub(self.ends_at) >= PATIENCE_US;
         if self.recovery.is_none() && is_patience_over {
             self.recovery = Recovery::unblock_restored_voter(ctx, cluster);
         }
