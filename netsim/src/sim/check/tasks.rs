@@ -53,6 +53,8 @@ pub struct TaskChecker {
     provisional: BTreeSet<TaskId>,
     /// Each node's version of each rollout after its last event.
     rollout_versions: Vec<BTreeMap<ServiceId, Stamp>>,
+    /// The tasks that a leader has let run on a node.
+    started: BTreeSet<TaskId>,
     /// Number of events in which a leader wrote a task.
     decisions: u64,
 }
@@ -66,6 +68,7 @@ impl TaskChecker {
             task_nodes: BTreeMap::new(),
             provisional: BTreeSet::new(),
             rollout_versions,
+            started: BTreeSet::new(),
             decisions: 0,
         }
     }
@@ -157,7 +160,7 @@ impl TaskChecker {
         }
     }
 
-    /// Checks P2 for a task that the leader `n` has just written. If this is the task's first
+    /// Checks P2 and V4 for a task that the leader `n` has just written. If this is the task's first
     /// assignment, also checks its node and its revision.
     fn check_assignment(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, task: &Task) {
         if !task.desired.is_live() {
@@ -167,6 +170,13 @@ impl TaskChecker {
             ctx.coverage.hit("a task was waiting for a node");
             return;
         };
+
+        if task.desired == DesiredState::Running
+            && self.started.insert(task.id)
+            && let Some(core) = &nodes[n].core
+        {
+            ctx.report_for_node(n, super::volumes::missing_binding(core, task));
+        }
 
         if let Some(first_node) = self.task_nodes.get(&task.id) {
             if *first_node != target {

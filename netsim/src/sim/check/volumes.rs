@@ -1,9 +1,10 @@
-//! Checks of bound volumes. They compare the data on the simulated engines, not the bindings.
+//! Checks of bound volumes. V1 and V2 compare the data on the simulated engines.
 //!
 //! - V1: a container starts only on the latest data of its volume, unless an operator has released
 //!   the volume.
 //! - V2: two containers of one slot never run on one volume at the same time.
 //! - V3: no hold outlasts the operation that needs it.
+//! - V4: the leader lets a task run only once its volumes' bindings are committed.
 
 use crate::invariants::Violation;
 use crate::sim::context::Context;
@@ -12,6 +13,7 @@ use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::{Key, Value};
+use peer_model::task::Task;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of the volumes' data.
@@ -111,4 +113,31 @@ pub fn remaining_hold(core: &Core) -> Option<Violation> {
         .find(|binding| binding.hold.is_some())?;
     let message = format!("volume {} is still held", held.name);
     Some(Violation::new("V3", message))
+}
+
+/// Describes a volume without a binding, to which a task writes that the leader has just let run
+/// (V4). A stored binding is a committed one.
+pub fn missing_binding(core: &Core, task: &Task) -> Option<Violation> {
+    let store = core.inspect().store();
+    let service = store.service(task.service)?;
+
+    // The claims of a task of another revision also depend on the service's current spec.
+    let is_rolled_back = store
+        .rollout(service.id)
+        .is_some_and(|rollout| rollout.state.is_rollback());
+    if task.revision != service.current || is_rolled_back {
+        return None;
+    }
+
+    let spec = core.inspect().parsed_spec(task.revision)?;
+    let claims = spec.volume_claims(spec, service.public_id(), task.slot);
+    let unbound = claims
+        .iter()
+        .find(|claim| claim.is_writable && store.volume(&claim.name).is_none())?;
+
+    let message = format!(
+        "{:?} may run, but volume {} has no binding",
+        task.id, unbound.name
+    );
+    Some(Violation::new("V4", message))
 }
