@@ -266,7 +266,7 @@ impl Client {
     ) -> ApiResult<String> {
         let Some(policy) = self.policy.as_ref().filter(|_| method != Method::GET) else {
             let request = build_request(method, path, body, auth)?;
-            return with_timeout(timeout, self.round_trip(request)).await;
+            return with_timeout(timeout, Box::pin(self.round_trip(request))).await;
         };
 
         let attempt = |id: RequestId| {
@@ -276,9 +276,9 @@ impl Client {
         };
         let report = |text: &str| self.notify(|console| console.note_once(text));
         let description = format!("{method} {path}");
-        policy
-            .send(&description, self.fetch_log_index(), attempt, report)
-            .await
+
+        // This future is large, and every command's future would contain it several times.
+        Box::pin(policy.send(&description, self.fetch_log_index(), attempt, report)).await
     }
 
     /// Returns an index that the cluster's log has reached, or 0 if the agent reports none. Pings
