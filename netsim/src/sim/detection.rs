@@ -1,6 +1,7 @@
 //! Detection of injected bugs: finds a seed that detects a bug, and measures how many seeds do.
 
 use super::generate::{Profile, RunSize, generate_plan};
+use super::plan::Plan;
 use super::run::{TraceLevel, run};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ impl DetectionRates {
         for profile in Profile::ALL {
             let mut detections = 0;
             for seed in 1..=seeds_per_profile {
-                if let Some(invariant) = violated_invariant(profile, seed) {
+                if let Some(invariant) = violated_invariant(&generate_plan(seed, profile, SIZE)) {
                     detections += 1;
                     *rates.invariants.entry(invariant).or_default() += 1;
                 }
@@ -50,7 +51,7 @@ impl DetectionRates {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Detection {
-    /// The name of the fault profile.
+    /// The name of the fault profile, or `written` for a plan in a file.
     pub profile: String,
     /// The seed from which the plan is generated.
     pub seed: u64,
@@ -66,7 +67,7 @@ impl Detection {
     pub fn search() -> Option<Self> {
         for seed in 1..=Self::MAX_SEED {
             for profile in Profile::ALL {
-                if let Some(invariant) = violated_invariant(profile, seed) {
+                if let Some(invariant) = violated_invariant(&generate_plan(seed, profile, SIZE)) {
                     return Some(Self {
                         profile: profile.name().to_owned(),
                         seed,
@@ -79,6 +80,15 @@ impl Detection {
         None
     }
 
+    /// Returns the detection by a written plan, for a bug that generated plans rarely trigger.
+    pub fn by_plan(plan: &Plan) -> Option<Self> {
+        Some(Self {
+            profile: "written".to_owned(),
+            seed: plan.seed,
+            invariant: violated_invariant(plan)?,
+        })
+    }
+
     /// Repeats the run, and returns whether it still violates the same invariant. A change to the
     /// core can shift the run so that it no longer does.
     pub fn is_reproducible(&self) -> bool {
@@ -86,7 +96,8 @@ impl Detection {
             return false;
         };
 
-        violated_invariant(profile, self.seed).is_some_and(|invariant| invariant == self.invariant)
+        let plan = generate_plan(self.seed, profile, SIZE);
+        violated_invariant(&plan).is_some_and(|invariant| invariant == self.invariant)
     }
 }
 
@@ -105,19 +116,18 @@ impl fmt::Display for Detection {
     }
 }
 
-/// Returns the id of the invariant that the injected bug violates in this seed. Ignores a violation
+/// Returns the id of the invariant that the injected bug violates in this plan. Ignores a violation
 /// that also occurs without the bug.
 #[cfg(feature = "inject-bugs")]
-fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
+fn violated_invariant(plan: &Plan) -> Option<String> {
     use peer_model::injected_bugs::{Bug, inject, is_injected};
 
-    let plan = generate_plan(seed, profile, SIZE);
-    let invariant = run(&plan, TraceLevel::Off).violation?.invariant;
+    let invariant = run(plan, TraceLevel::Off).violation?.invariant;
 
     // Repeat the run without the bug.
     let injected = Bug::ALL.iter().copied().find(|bug| is_injected(*bug));
     inject(None);
-    let baseline = run(&plan, TraceLevel::Off).violation;
+    let baseline = run(plan, TraceLevel::Off).violation;
     inject(injected);
 
     baseline
@@ -127,8 +137,8 @@ fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
 
 /// Fallback without the `inject-bugs` feature. The commands fail before they reach this.
 #[cfg(not(feature = "inject-bugs"))]
-fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
-    run(&generate_plan(seed, profile, SIZE), TraceLevel::Off)
+fn violated_invariant(plan: &Plan) -> Option<String> {
+    run(plan, TraceLevel::Off)
         .violation
         .map(|violation| violation.invariant)
 }

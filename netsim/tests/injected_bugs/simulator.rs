@@ -1,5 +1,5 @@
 //! Tests the simulator itself: each injected bug must violate an invariant within the first 200
-//! seeds.
+//! seeds, or in its written plan.
 //!
 //! The test tries the seeds in `seeds/injected/detections.toml` first. It becomes slow when they
 //! are out of date; `netsim detect --save` updates them. `netsim injected` prints detection rates.

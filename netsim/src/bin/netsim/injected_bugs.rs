@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, bail};
 use netsim::model_check::injected_bugs::needs_model_checker;
 use netsim::sim::detection::{Detection, DetectionRates};
+use netsim::sim::plan::Plan;
 use peer_model::injected_bugs::Bug;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -124,9 +125,17 @@ fn run_for_bug(args: &[&str], bug: &str) -> Result<String> {
 pub fn detect_bug(bug: &str, file: &Path) -> Result<()> {
     inject_bug(bug)?;
 
-    let text = std::io::read_to_string(
-        std::fs::File::open(file).with_context(|| file.display().to_string())?,
-    )?;
+    let plan_file = file.with_file_name(format!("{bug}.toml"));
+    if plan_file.exists() {
+        let plan = Plan::parse(&read_file(&plan_file)?)?;
+        let Some(detection) = Detection::by_plan(&plan) else {
+            bail!("{} no longer detects the bug", plan_file.display());
+        };
+        println!("{bug} = {detection}");
+        return Ok(());
+    }
+
+    let text = read_file(file)?;
     let stored: BTreeMap<String, Detection> =
         toml::from_str(&text).with_context(|| file.display().to_string())?;
     if let Some(detection) = stored.get(bug)
@@ -141,6 +150,12 @@ pub fn detect_bug(bug: &str, file: &Path) -> Result<()> {
     };
     println!("{bug} = {detection}");
     Ok(())
+}
+
+fn read_file(path: &Path) -> Result<String> {
+    let name = || path.display().to_string();
+    let file = std::fs::File::open(path).with_context(name)?;
+    std::io::read_to_string(file).with_context(name)
 }
 
 /// Checks that some seed detects each bug. With `save`, stores these seeds in `file`.
