@@ -152,14 +152,13 @@ fn removed_nodes_and_names_leave_only_node_ids_and_old_keys() {
         }
     );
 
-    // Each removal adds at most a node id and a cluster key with its id. The last key's record also
-    // names the recent removals.
-    assert!(after.disk_bytes <= before.disk_bytes + (16 + 41) * NODES + 16 * NODES.min(300) + 256);
+    // Each removal adds at most a node id and a cluster key with its id.
+    assert!(after.disk_bytes <= before.disk_bytes + (16 + 41) * NODES + 256);
     assert_eq!(banned_by_new_node, NODES);
 }
 
-/// Two nodes create each name again at the same time. The delays cover every step from the
-/// tombstone to the collection of its release.
+/// Two nodes create each name again at the same time. The delays cover every step of the
+/// collection of the removed service's records.
 #[test]
 fn invariants_hold_when_names_are_created_again_during_collection() {
     for (seed, profile) in [(1, Profile::Calm), (2, Profile::One), (3, Profile::Swarm)] {

@@ -7,6 +7,9 @@ use crate::sim::world::World;
 use peer_core::inspect::key_on_disk;
 use peer_model::record::{Key, Record};
 
+/// The start of the disk keys under which the command log stores its replies.
+const REPLY_KEY_PREFIX: &[u8] = b"Lr";
+
 /// The nodes that stay. They are enough for a full voter set.
 const PERMANENT_NODES: usize = 5;
 /// The number of nodes that join together.
@@ -32,7 +35,8 @@ pub struct StateSize {
     pub members: usize,
     /// Remembered acknowledgements of other nodes.
     pub acks: usize,
-    /// Bytes of all keys and values on disk, except for the audit log.
+    /// Bytes of all keys and values on disk, except for the audit log and the stored replies. Both
+    /// have a fixed maximum length.
     pub disk_bytes: usize,
 }
 
@@ -145,6 +149,7 @@ fn state_size(world: &World) -> StateSize {
             .to_map()
             .iter()
             .filter(|(key, _)| !matches!(key_on_disk(key), Some(Key::Audit(_))))
+            .filter(|(key, _)| !key.starts_with(REPLY_KEY_PREFIX))
             .map(|(key, value)| key.len() + value.len())
             .sum();
 
