@@ -232,3 +232,10 @@ pub fn marker_record(log: LogId, number: u32, hlc: Hlc) -> Record {
         extension: None,
     }
 }
+
+/// Encodes a command as a node forwards it to the leader: a request without an actor, a
+/// fingerprint or pins.
+pub fn encode_command(request: peer_core::io::Request) -> Vec<u8> {
+    let command = (request, None::<()>, None::<()>, Vec::<()>::new());
+    peer_model::wire::codec::encode(&command)
+}

@@ -13,7 +13,6 @@ use peer_core::io::Request;
 use peer_crypto::{ClusterSecret, Keyring};
 use peer_identity::Identity;
 use peer_io_util::clock::wall;
-use peer_model::audit::Actor;
 use peer_model::command_log::LogMessage;
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::node::Availability;
@@ -72,7 +71,7 @@ fn drain_message(node: NodeId) -> Vec<u8> {
     codec::encode(&Message::Log(LogMessage::Submit {
         id: CommandId::from_u128(1),
         since: 0,
-        command: codec::encode(&(request, None::<Actor>)),
+        command: super::harness::encode_command(request),
     }))
 }
 

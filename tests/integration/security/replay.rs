@@ -4,7 +4,6 @@ use super::harness::{marker_record, start_pair, start_transport_only};
 use crate::support::net::{founder, loopback, member_of, start, start_killable};
 use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
-use peer_model::audit::Actor;
 use peer_model::command_log::LogMessage;
 use peer_model::ids::CommandId;
 use peer_model::node::Availability;
@@ -177,11 +176,10 @@ async fn replayed_message_does_not_undo_later_write() {
             .await
     };
 
-    // A command is a request and its actor.
     let drain = Message::Log(LogMessage::Submit {
         id: CommandId::from_u128(1),
         since: 0,
-        command: codec::encode(&(set_availability(Availability::Drain), None::<Actor>)),
+        command: super::harness::encode_command(set_availability(Availability::Drain)),
     });
     wait_until("the command is applied", async || {
         send(&drain);
