@@ -148,6 +148,7 @@ impl Lease {
             log_at_commit,
             retirement,
             change,
+            fallback,
             no_change_before,
             last_accepted,
             promised_higher,
@@ -157,7 +158,7 @@ impl Lease {
         let lease_duration = self.timing.lease_duration;
 
         (2u8, ballot, seq, committed, promised_higher).hash(hasher);
-        log_at_commit.hash(hasher);
+        (log_at_commit, fallback).hash(hasher);
         if let Some(Retirement {
             node,
             wait_for_spare_until,

@@ -120,6 +120,9 @@ pub(super) struct Leading {
     pub retirement: Option<Retirement>,
     /// The change of the voter set that is not committed yet.
     pub change: Option<PendingChange>,
+    /// The voters from before the latest change, if that change is committed and has added a voter
+    /// to an odd-sized set. They are restored if the lease expires.
+    pub fallback: Option<BTreeSet<NodeId>>,
     /// The earliest time for the next change. Set after a change is reverted.
     pub no_change_before: MonoTime,
     /// When each voter or spare last accepted a proposal in this term.
@@ -189,6 +192,7 @@ impl Leading {
             log_at_commit: LogPosition::START,
             retirement: None,
             change: None,
+            fallback: None,
             no_change_before: now,
             last_accepted: BTreeMap::new(),
             promised_higher: BTreeSet::new(),
@@ -405,6 +409,7 @@ impl Lease {
             self.campaign.record_failure();
         }
         self.revert_pending_change();
+        self.restore_fallback();
         self.step_down(now);
     }
 
@@ -823,7 +828,10 @@ impl Lease {
         if leading.committed != Some(voter_set.id) {
             leading.committed = Some(voter_set.id);
             leading.log_at_commit = self.log.own.last;
-            leading.change = None;
+
+            let previous = leading.change.take().and_then(|change| change.previous);
+            leading.fallback = previous.filter(|previous| raises_majority(previous, voter_set));
+
             self.outputs
                 .push_back(Output::VoterSetCommitted(voter_set.clone()));
         }
@@ -847,6 +855,7 @@ impl Lease {
         // The acceptances of the proposals in flight must not count for the changed voter set.
         leading.proposals.clear();
         leading.change = Some(change);
+        leading.fallback = None;
 
         self.store_next_voter_set(voters);
         self.propose(now);
@@ -863,6 +872,17 @@ impl Lease {
         }
     }
 
+    /// Drops the voter that was added last, if the set has an even size because of it.
+    ///
+    /// A set passes through such a size on its way from one voter to three. If the second voter
+    /// fails just then, the third can no longer be added. The revert is safe for the same reason as
+    /// that of an uncommitted change, which may also have been accepted by a majority.
+    fn restore_fallback(&mut self) {
+        if let Some(voters) = self.leading().and_then(|leading| leading.fallback.take()) {
+            self.store_next_voter_set(voters);
+        }
+    }
+
     /// Stores `voters` under the next version of the id. The id is unique because it contains this
     /// node's own ballot, which no other node uses.
     fn store_next_voter_set(&mut self, voters: BTreeSet<NodeId>) {
@@ -872,4 +892,10 @@ impl Lease {
         self.change_gate.record_change();
         self.save();
     }
+}
+
+/// Returns true if `next` needs a larger majority than `previous`. It then has one more voter, but
+/// tolerates no more failures.
+fn raises_majority(previous: &BTreeSet<NodeId>, next: &VoterSet) -> bool {
+    next.majority() > previous.len() / 2 + 1
 }

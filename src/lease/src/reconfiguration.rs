@@ -17,7 +17,8 @@
 //! set) before the next one starts. A step that is not committed soon, or before the lease ends, is
 //! reverted: the leader restores the previous voters under a higher id. Nodes may then have the
 //! previous set, the attempted set or the restored set. The majorities of all three intersect
-//! pairwise, as after any step.
+//! pairwise, as after any step. A committed step that has raised the majority is reverted too, if
+//! the lease expires before the next step.
 //!
 //! A node is *responsive* if it has recently accepted a proposal, and *silent* for as long as it
 //! has not. A voter is *dead* once it has been both down and silent for a while. A spare is

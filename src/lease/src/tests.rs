@@ -929,6 +929,29 @@ fn adding_voter_is_reverted_when_it_crashes() {
 }
 
 #[test]
+fn second_voter_is_dropped_when_it_crashes_before_third_is_added() {
+    for seed in 0..10 {
+        let mut world = World::all_up(seed, 3, 1);
+        let is_adding = |world: &World| {
+            let lease = world.nodes[0].lease.as_ref();
+            lease.is_some_and(|lease| lease.voter_set().voters.len() == 2)
+        };
+        assert!(world.run_until(20 * SECOND, is_adding));
+
+        // The core permits the next step only after the second voter has stored an entry.
+        world.call(0, |lease, _| lease.forbid_changes());
+        assert!(world.run_until(SECOND, |world| world.voters().len() == 2));
+        let second_voter = world.voters().into_iter().max().unwrap();
+        world.crash(second_voter);
+
+        world.run(5 * SECOND);
+        assert_eq!(world.leader(), Some(0), "seed {seed}");
+        assert_eq!(world.voters(), [0].into(), "seed {seed}");
+        world.assert_no_violation();
+    }
+}
+
+#[test]
 fn forced_recovery_elects_leader_after_quorum_loss() {
     let mut world = World::all_up(6, 5, 5);
     expect_leader(&mut world, 2 * SECOND);
