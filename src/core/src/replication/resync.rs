@@ -13,6 +13,12 @@
 //! of the leader. It then *reverts* the records in question: it replaces each with the snapshot's
 //! version, or deletes it if the snapshot has none.
 //!
+//! Equal version vectors do not prove that a worker has the same records. Once an author has
+//! reverted a refused record, the full nodes pass its position, but another worker may have
+//! accepted it. A worker therefore also fetches a snapshot while it has a *doubtful* record (see
+//! [`is_doubtful`]) that no snapshot has confirmed. That condition depends only on the stored
+//! records, so it survives lost messages and restarts.
+//!
 //! # Terms
 //!
 //! - A *log* is the numbered sequence of records that one node wrote in one run of its agent. A
@@ -53,6 +59,10 @@ pub struct Resync {
     not_before: MonoTime,
     /// The number of snapshots that were requested since a tail became overdue.
     attempts: u32,
+    /// The positions of the doubtful records that the latest snapshot contained.
+    confirmed: BTreeSet<(LogId, u32)>,
+    /// The earliest time of the next search for doubtful records, which reads the whole store.
+    next_check: MonoTime,
 }
 
 /// The end of a log that this worker has and the full nodes lack.
@@ -86,11 +96,7 @@ impl Resync {
         rng: &mut ChaCha8Rng,
         now: MonoTime,
     ) {
-        let doubtful = self.doubtful_logs(cluster, now);
         let has_overdue_tail = self.update_tails(scope, versions, &cluster.store, now);
-        if !doubtful.is_subset(&self.doubtful_logs(cluster, now)) {
-            request_check(cluster, rng, now);
-        }
 
         // The backoff ends only when no tail is overdue, not even one outside this scope.
         if !self.tails.values().any(|tail| tail.is_overdue(now)) {
@@ -107,17 +113,6 @@ impl Resync {
         self.not_before = now + PATIENCE * (1 << self.attempts.min(MAX_BACKOFF_EXPONENT));
         self.attempts += 1;
         request_snapshot(cluster, rng, now);
-    }
-
-    /// Returns the logs of other workers whose tails are so old that their authors may revert them.
-    /// Such a tail is from before a demotion.
-    fn doubtful_logs(&self, cluster: &ClusterState, now: MonoTime) -> BTreeSet<LogId> {
-        self.tails
-            .iter()
-            .filter(|(log, _)| log.author != cluster.me() && cluster.is_worker(log.author))
-            .filter(|(_, tail)| now.since(tail.since) >= PATIENCE / 2)
-            .map(|(log, _)| *log)
-            .collect()
     }
 
     /// Updates the unreplicated tails of the logs in `scope`. Returns true if one of those is
@@ -156,19 +151,40 @@ impl Resync {
         has_overdue_tail
     }
 
-    /// Records that a full node has the same version vector.
+    /// Records that a full node has the same version vector. Requests a snapshot if this worker may
+    /// still have a record that the full node lacks.
     pub fn mark_in_sync(
         &mut self,
         cluster: &mut ClusterState,
         rng: &mut ChaCha8Rng,
         now: MonoTime,
     ) {
-        if !self.doubtful_logs(cluster, now).is_empty() {
-            request_check(cluster, rng, now);
-        }
-
         self.tails.clear();
         self.attempts = 0;
+
+        if !cluster.is_worker(cluster.me()) || now < self.next_check {
+            return;
+        }
+
+        // Another request would cancel a snapshot whose pages are still arriving.
+        if cluster.store.is_receiving_delta(now) {
+            return;
+        }
+
+        self.next_check = now + PATIENCE;
+        if self.has_unconfirmed_record(cluster) {
+            probes::hit("a worker checked the records of a demoted node");
+            request_snapshot(cluster, rng, now);
+        }
+    }
+
+    /// Returns true if this worker has a doubtful record that the latest snapshot did not contain.
+    fn has_unconfirmed_record(&self, cluster: &ClusterState) -> bool {
+        cluster
+            .store
+            .records()
+            .filter(|record| is_doubtful(record, cluster))
+            .any(|record| !self.confirmed.contains(&record.position()))
     }
 
     /// Handles one page of a snapshot, and reverts the lost records when it is complete.
@@ -194,6 +210,13 @@ impl Resync {
         // The order matters: which statuses are permitted depends on the tasks that remain.
         let mut count = revert_replaced_and_lost(lost_logs, &snapshot, &mut cluster.store);
         count += revert_refused(&snapshot, cluster);
+
+        self.confirmed = snapshot
+            .records
+            .values()
+            .filter(|record| is_doubtful(record, cluster))
+            .map(Record::position)
+            .collect();
 
         if count > 0 {
             outbox.warn(format!("discarded records that no full node has: {count}"));
@@ -221,11 +244,22 @@ impl Resync {
     }
 }
 
-/// Checks a doubtful tail that the full nodes have passed. They may not have received it: once its
-/// author has reverted a refused record, they accept the log with a gap at that position.
-fn request_check(cluster: &mut ClusterState, rng: &mut ChaCha8Rng, now: MonoTime) {
-    probes::hit("a worker checked the records of a demoted node");
-    request_snapshot(cluster, rng, now);
+/// Returns true if the full nodes may have refused this record of another node: a worker may not
+/// write it, and its author may have been a worker when they received it.
+fn is_doubtful(record: &Record, cluster: &ClusterState) -> bool {
+    let author = record.stamp.author;
+    if record.key.is_ordered() || author == cluster.me() {
+        return false;
+    }
+
+    // An admission changes only with the role, so the author may have been promoted since.
+    let admission = cluster.store.record(&Key::Admission(author));
+    let predates_role = admission.is_some_and(|admission| record.stamp.hlc < admission.stamp.hlc);
+    if !cluster.is_worker(author) && !predates_role {
+        return false;
+    }
+
+    permission(record, &cluster.store) != Permission::Granted
 }
 
 /// Requests all records of the leader, if there is one.

@@ -341,6 +341,61 @@ fn worker_reverts_task_that_no_full_node_has() {
     assert!(cluster.store(3).task(lost).is_none() && cluster.store(3).status(lost).is_none());
 }
 
+/// Returns a cluster whose node 1 was demoted and has reverted a record. Only the worker 2, which
+/// was stopped in the meantime, still has that record. Also returns the record's key.
+fn cluster_with_reverted_record() -> (Cluster, Key) {
+    let mut cluster = Cluster::new(&[Full, Full, Worker]);
+    cluster.loss = Some(|from, to, message| {
+        let has_records = matches!(message, Message::Push { .. } | Message::Delta { .. });
+        from == 1 && to == 0 && has_records
+    });
+    cluster
+        .request_with(1, Request::RecordBackup, with_actor())
+        .unwrap();
+    let key = cluster
+        .store(1)
+        .records()
+        .map(|record| record.key.clone())
+        .find(|key| matches!(key, Key::AccessAudit(_)))
+        .unwrap();
+    cluster.run_until(|cluster| cluster.store(2).get(&key).is_some());
+
+    cluster.stopped.insert(2);
+    cluster.set_role(0, 1, Worker).unwrap();
+    cluster.loss = None;
+    cluster.run_until(Cluster::has_converged);
+    assert!(cluster.store(0).get(&key).is_none());
+
+    (cluster, key)
+}
+
+#[test]
+fn worker_reverts_record_of_demoted_node_after_lost_snapshots() {
+    let (mut cluster, key) = cluster_with_reverted_record();
+
+    cluster.loss = Some(|_, to, message| {
+        to == 2 && matches!(message, Message::Delta { nonce, .. } if *nonce != 0)
+    });
+    cluster.restart(2);
+    cluster.run(30 * SEC);
+    assert!(cluster.store(2).get(&key).is_some());
+
+    cluster.loss = None;
+    cluster.run_until(Cluster::has_converged);
+    assert!(cluster.store(2).get(&key).is_none());
+}
+
+#[test]
+fn worker_reverts_record_of_demoted_node_that_was_promoted_again() {
+    let (mut cluster, key) = cluster_with_reverted_record();
+    cluster.set_role(0, 1, Full).unwrap();
+
+    cluster.restart(2);
+    cluster.run_until(Cluster::has_converged);
+
+    assert!(cluster.store(2).get(&key).is_none());
+}
+
 #[test]
 fn worker_starts_no_provisional_replica() {
     let mut cluster = Cluster::new(&[Full, Worker, Worker]);
