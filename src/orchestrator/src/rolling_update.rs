@@ -349,7 +349,7 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Advances a slot that has no successor. Cancels an unplaced task of an old revision, and
+    /// Advances a slot that has no successor. Cancels an unplaced task that is superseded, and
     /// starts a prepared task once nothing delays it.
     fn advance_slot_without_successor(&mut self, current: &Task, soft_state: &SoftState) {
         if self.is_superseded(current) {
@@ -376,9 +376,35 @@ impl ServiceReconciler<'_> {
         self.start(current.id);
     }
 
-    /// Returns whether the task has no node yet, and a new task would get another revision.
+    /// Returns whether the task has no node yet, and a new task would run or be placed differently.
     fn is_superseded(&self, task: &Task) -> bool {
-        task.node.is_none() && task.revision != self.revision_for_empty_slot(task.slot)
+        if task.node.is_some() {
+            return false;
+        }
+
+        let revision = self.revision_for_empty_slot(task.slot);
+        if task.revision == revision {
+            return false;
+        }
+
+        match (self.specs.get(&task.revision), self.specs.get(&revision)) {
+            (Some(old), Some(new)) => !self.creates_same_task(old, new, task.slot),
+            _ => true,
+        }
+    }
+
+    /// Returns whether two specs run and place the task of `slot` in the same way.
+    fn creates_same_task(&self, old: &ServiceSpec, new: &ServiceSpec, slot: Slot) -> bool {
+        // A service's labels can name its volumes, or mark them as disposable.
+        let service = self.service.public_id();
+        let has_same_storage = old.has_local_data() == new.has_local_data()
+            && old.volume_claims(new, service, slot) == new.volume_claims(new, service, slot);
+
+        has_same_storage
+            && old.task == new.task
+            && old.mode == new.mode
+            && old.ports == new.ports
+            && old.endpoint_mode == new.endpoint_mode
     }
 
     /// Returns whether other tasks can stop waiting for this one: it has ended, its node is lost,

@@ -1,5 +1,6 @@
 //! Tests of services, their revisions and the objects that they use.
 
+use super::cluster::SEC;
 use super::*;
 
 /// Regression: after `service rm` and `service create` with the same name, the old revisions were
@@ -641,4 +642,36 @@ fn removal_of_removed_service_spares_its_successor() {
 
     let result = node.request(remove());
     assert!(matches!(result, Err(io::RequestError::NotFound(_))));
+}
+
+/// Regression: every update replaced a task that had no node, which left tombstones.
+#[test]
+fn pending_task_survives_label_update_but_not_constraint_update() {
+    let spec = |label: &str, hostname: &str| {
+        let placement = format!(r#""Placement": {{"Constraints": ["node.hostname=={hostname}"]}}"#);
+        let fields = format!(r#""Labels": {{"a": "{label}"}}, "TaskTemplate": {{{placement}, "#);
+        SPEC.replace(r#""TaskTemplate": {"#, &fields)
+    };
+    let mut cluster = Cluster::new(&[peer_model::trust::Role::Full]);
+    let create = Request::CreateService {
+        spec_json: spec("1", "absent"),
+        auth: None,
+    };
+    let id: ServiceId = cluster.request(0, create).unwrap().id.parse().unwrap();
+    let update = |spec_json| Request::UpdateService {
+        id,
+        version: None,
+        spec_json,
+        auth: None,
+    };
+    cluster.run_until(|cluster| cluster.store(0).tasks().count() == 1);
+    let pending = cluster.store(0).tasks().next().unwrap().clone();
+    assert_eq!(pending.node, None);
+
+    cluster.request(0, update(spec("2", "absent"))).unwrap();
+    cluster.run(5 * SEC);
+    assert_eq!(Vec::from_iter(cluster.store(0).tasks()), [&pending]);
+
+    cluster.request(0, update(spec("2", "node0"))).unwrap();
+    cluster.run_until(|cluster| cluster.store(0).tasks().any(|task| task.node.is_some()));
 }
