@@ -114,15 +114,12 @@ pub use requests::admission::ValidToken;
 
 use cluster::ClusterState;
 use cluster_events::{ChangeTracker, ClusterEvent};
-use io::{Effect, Event, MeshEvent, NetworkEvent, Request, RequestError, RequestId};
-use io::{RequestOptions, Ticket};
+use io::{Effect, Event, MeshEvent, NetworkEvent};
 use outbox::Loopback;
-use peer_model::ids::{CommandId, TaskId};
-use peer_model::record::{Key, Term, Value};
+use peer_model::ids::TaskId;
 use peer_model::time::{MonoTime, Now};
 use rand::rngs::ChaCha8Rng;
-use requests::open::{self, Recovery, Submission};
-use requests::{Description, queue};
+use requests::open;
 
 /// The state machine of one node. A driver feeds it [`Event`]s and carries out its [`Effect`]s.
 pub struct Core {
@@ -610,169 +607,6 @@ impl Core {
         self.cluster.update_heartbeat_peers(now.mono);
     }
 
-    /// Starts an operator's request. Its reply follows, unless this function fails.
-    fn start_request(
-        &mut self,
-        id: RequestId,
-        request: Request,
-        options: RequestOptions,
-        now: Now,
-    ) -> Result<(), RequestError> {
-        if let Err(error) = requests::check_origin(&request, self.cluster.me(), &self.cluster) {
-            return Err(local_refusal(error, options.ticket));
-        }
-
-        match request {
-            Request::Barrier(kind) => {
-                self.requests
-                    .start_barrier(id, kind, &mut self.cluster, now.mono)
-            }
-            Request::Stop => {
-                let ClusterState { members, lease, .. } = &mut self.cluster;
-                self.shutdown.stop(members, lease, now.mono);
-
-                let receipt = open::empty_receipt(&self.cluster, Vec::new());
-                open::reply(id, Ok(receipt), &mut self.outbox);
-            }
-            request => {
-                self.check_disk(options.ticket)?;
-                self.start_write(id, request, options, now)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails while the disk is failing. This node could then not send a command, nor record a
-    /// local one.
-    fn check_disk(&self, ticket: Option<Ticket>) -> Result<(), RequestError> {
-        let Some(reason) = self.outbox.disk_error() else {
-            return Ok(());
-        };
-
-        let reason = reason.to_owned();
-        Err(local_refusal(RequestError::DiskFailing { reason }, ticket))
-    }
-
-    /// Starts a request that changes the cluster, or this node's disk.
-    fn start_write(
-        &mut self,
-        id: RequestId,
-        request: Request,
-        options: RequestOptions,
-        now: Now,
-    ) -> Result<(), RequestError> {
-        let RequestOptions {
-            actor,
-            ticket,
-            fingerprint,
-            queue,
-        } = options;
-        let ticket = ticket.unwrap_or_else(|| Ticket {
-            command: CommandId::from_u128(self.cluster.keys.random()),
-            since: None,
-        });
-        let describe = |request, cluster| Description::new(request, actor.clone()?, cluster);
-
-        let mut warnings = Vec::new();
-        match &request {
-            Request::Recover => {
-                // This node has no state to recover the cluster from.
-                if self.cluster.log.applied().index == 0 {
-                    return Err(RequestError::SettingsMissing);
-                }
-
-                let recovery = Recovery {
-                    command: ticket.command,
-                    description: describe(&request, &self.cluster),
-                    warnings: Vec::new(),
-                };
-                self.requests
-                    .start_recovery(id, recovery, &mut self.cluster, now.mono);
-                return Ok(());
-            }
-            Request::Abandon => self.end_membership_without_entry(now),
-            Request::RemoveQueued(command) => {
-                warnings.extend(self.requests.queue.remove(*command, &mut self.outbox)?);
-            }
-            Request::RecordBackup => {
-                if let Some(description) = describe(&request, &self.cluster) {
-                    description.record_access("", &mut self.cluster, now);
-                }
-            }
-            Request::RecordContainerAccess { slot, .. } => {
-                if let Some(description) = describe(&request, &self.cluster) {
-                    description.record_access(slot, &mut self.cluster, now);
-                }
-            }
-            Request::WriteUnknown { key, value } if !key.is_ordered() => {
-                let key = Key::Unknown(Box::new(key.clone()));
-                let value = value.clone().map(|value| Value::Unknown(Box::new(value)));
-                self.cluster
-                    .store
-                    .write(vec![(key, value)], Term::ZERO, now);
-            }
-            _ => {
-                let command = entries::Command {
-                    pins: requests::Pin::all_of(&request, &self.cluster.store),
-                    request,
-                    actor,
-                    fingerprint,
-                };
-                return self.start_command(id, &command, ticket, queue, now);
-            }
-        }
-
-        // The disk write that the reply must wait for is among the store's outputs.
-        self.drain_store(now);
-        self.requests
-            .start_local(id, self.outbox.last_persist(), warnings, now.mono);
-        Ok(())
-    }
-
-    /// Starts a request that the leader decides. If `may_queue` is set, it is queued if there is no
-    /// quorum.
-    fn start_command(
-        &mut self,
-        id: RequestId,
-        command: &entries::Command,
-        ticket: Ticket,
-        may_queue: bool,
-        now: Now,
-    ) -> Result<(), RequestError> {
-        let Self {
-            cluster,
-            requests,
-            outbox,
-            ..
-        } = self;
-
-        // The client has missed the reply to its first attempt.
-        if requests.queue.is_open(ticket.command) {
-            requests
-                .queue
-                .check_retry(ticket.command, command.fingerprint, cluster)?;
-            requests.confirm_queued(id, ticket.command, cluster, outbox, now.mono);
-            return Ok(());
-        }
-
-        let submission = Submission::new(command, ticket, cluster)?;
-
-        // A command that this node has applied needs no quorum to repeat its reply.
-        if cluster.log.reply(ticket.command).is_some() {
-            requests.submit(id, submission, cluster, now.mono);
-            return Ok(());
-        }
-
-        // A retry is not queued, because its first attempt may have been sent.
-        if may_queue && ticket.since.is_none() {
-            let item = queue::Item::new(command, ticket.command, cluster, now.wall)?;
-            return requests.start_queueable(id, submission, item, cluster, outbox, now.mono);
-        }
-
-        requests.start_command(id, submission, cluster, now.mono);
-        Ok(())
-    }
-
     /// Handles a report from the routing mesh, which serves the published ports.
     fn on_mesh(&mut self, event: MeshEvent, now: Now) {
         match event {
@@ -822,14 +656,5 @@ impl Core {
                 self.routes.set_network_failure(failure, &mut self.outbox)
             }
         }
-    }
-}
-
-/// Returns the reply to a request that this node does not forward because of `error`. An earlier
-/// attempt of a retried request may still take effect, so a refusal would not be true.
-fn local_refusal(error: RequestError, ticket: Option<Ticket>) -> RequestError {
-    match ticket {
-        Some(ticket) if ticket.since.is_some() => RequestError::OutcomeUnknown { ticket },
-        _ => error,
     }
 }

@@ -25,6 +25,7 @@ mod placement;
 mod ports;
 pub mod queue;
 mod services;
+mod start;
 mod versions;
 mod write;
 
