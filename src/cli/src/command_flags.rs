@@ -3,10 +3,11 @@
 //! Both flags describe one request. A command whose requests depend on each other, such as
 //! `peer stack deploy`, accepts neither.
 
-use crate::client::{CommandPolicy, RequestId};
+use crate::client::CommandPolicy;
 use crate::error::CliError;
 use crate::{global_flag, innermost};
 use clap::{Arg, ArgAction, ArgMatches};
+use peer_model::ticket::Ticket;
 use std::sync::Mutex;
 
 const QUEUE_ARG: &str = "queue";
@@ -58,7 +59,7 @@ pub fn args() -> [Arg; 2] {
             "Repeat a change whose outcome was unknown, without applying it twice",
         )
         .value_name("ID")
-        .value_parser(clap::value_parser!(RequestId)),
+        .value_parser(clap::value_parser!(Ticket)),
     ]
 }
 
@@ -84,7 +85,7 @@ pub fn policy(matches: &ArgMatches) -> Result<CommandPolicy, CliError> {
     }
 
     let accepts_request_id = is_queueable || ONLY_REPEATABLE.contains(&command.as_str());
-    let given_id: Option<RequestId> = innermost(matches, REQUEST_ID_ARG);
+    let given_id: Option<Ticket> = innermost(matches, REQUEST_ID_ARG);
     if given_id.is_some() && !accepts_request_id {
         return Err(
             CliError::usage(format!("--request-id cannot be used with peer {command}")).hint(

@@ -13,7 +13,7 @@
 //! - How it is stored and sent: [`record`], [`command_log`] and [`wire`].
 //! - Records of the past: [`audit`] and [`backup`].
 //! - The interface to the container engine: [`engine`].
-//! - Basic types: [`ids`], [`time`], [`units`] and [`limits`].
+//! - Basic types: [`ids`], [`ticket`], [`time`], [`units`] and [`limits`].
 //! - Support for the simulator: [`invariants`], [`injected_bugs`] and [`probes`].
 //!
 //! # Terms
@@ -76,6 +76,7 @@ pub mod sealed;
 pub mod service;
 pub mod spec;
 pub mod task;
+pub mod ticket;
 pub mod time;
 pub mod traffic;
 pub mod trust;

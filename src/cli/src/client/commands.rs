@@ -7,9 +7,8 @@ use super::{ApiError, ApiResult};
 use crate::error::CliError;
 use peer_api_types::ErrorCode;
 use peer_model::ids::CommandId;
+use peer_model::ticket::Ticket;
 use ring::rand::{SecureRandom, SystemRandom};
-use std::fmt;
-use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -19,76 +18,33 @@ const RETRY_TIME: Duration = Duration::from_secs(30);
 /// The wait between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The value of the header `Peer-Request-Id`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RequestId {
-    command: CommandId,
-    /// Present in a retry: an index of the command log up to which no entry has this command.
-    since: Option<u64>,
+/// Returns the id for the first attempt of a command.
+fn random_id() -> ApiResult<Ticket> {
+    let mut bytes = [0; 16];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| {
+        let error = CliError::new("cannot create a request id: no random numbers available");
+        ApiError::Unreachable { error, sent: false }
+    })?;
+
+    Ok(Ticket {
+        command: CommandId::from_u128(u128::from_le_bytes(bytes)),
+        since: None,
+    })
 }
 
-impl RequestId {
-    fn random() -> ApiResult<Self> {
-        let mut bytes = [0; 16];
-        SystemRandom::new().fill(&mut bytes).map_err(|_| {
-            let error = CliError::new("cannot create a request id: no random numbers available");
-            ApiError::Unreachable { error, sent: false }
-        })?;
+/// Returns the id for the attempt after the one with `id`, which failed with `error`.
+/// `index_before` is a log index from before the first attempt.
+fn id_for_retry(id: Ticket, error: &ApiError, index_before: u64) -> Ticket {
+    let from_agent = error
+        .body()
+        .and_then(|body| body.request_id.as_deref())
+        .and_then(|text| text.parse::<Ticket>().ok())
+        .filter(|ticket| ticket.command == id.command)
+        .and_then(|ticket| ticket.since);
 
-        Ok(Self {
-            command: CommandId::from_u128(u128::from_le_bytes(bytes)),
-            since: None,
-        })
-    }
-
-    fn is_retry(self) -> bool {
-        self.since.is_some()
-    }
-
-    /// Returns the id for the attempt after one that failed with `error`. `index_before` is a log
-    /// index from before the first attempt.
-    fn for_retry(self, error: &ApiError, index_before: u64) -> Self {
-        let from_agent = error
-            .body()
-            .and_then(|body| body.request_id.as_deref())
-            .and_then(|text| text.parse::<Self>().ok())
-            .filter(|id| id.command == self.command)
-            .and_then(|id| id.since);
-
-        Self {
-            command: self.command,
-            since: Some(self.since.or(from_agent).unwrap_or(index_before)),
-        }
-    }
-}
-
-impl fmt::Display for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.since {
-            Some(since) => write!(f, "{}-{since}", self.command),
-            None => write!(f, "{}", self.command),
-        }
-    }
-}
-
-/// A text that is not a request id.
-#[derive(Debug, thiserror::Error)]
-#[error("expected the id that a command printed when its outcome was unknown")]
-pub struct InvalidRequestId;
-
-impl FromStr for RequestId {
-    type Err = InvalidRequestId;
-
-    fn from_str(text: &str) -> Result<Self, InvalidRequestId> {
-        let (command, since) = match text.split_once('-') {
-            Some((command, since)) => (command, Some(since.parse().map_err(|_| InvalidRequestId)?)),
-            None => (text, None),
-        };
-
-        Ok(Self {
-            command: command.parse().map_err(|_| InvalidRequestId)?,
-            since,
-        })
+    Ticket {
+        command: id.command,
+        since: Some(id.since.or(from_agent).unwrap_or(index_before)),
     }
 }
 
@@ -100,7 +56,7 @@ pub struct CommandPolicy {
     /// True if the running CLI command accepts `--request-id`.
     pub accepts_request_id: bool,
     /// The value of `--request-id`, until the first command has taken it.
-    pub given_id: Mutex<Option<RequestId>>,
+    pub given_id: Mutex<Option<Ticket>>,
     /// How long a command without a result is retried.
     pub retry_time: Duration,
 }
@@ -125,13 +81,13 @@ impl CommandPolicy {
         &self,
         request: &str,
         log_index: impl Future<Output = ApiResult<u64>>,
-        attempt: impl Fn(RequestId) -> F,
+        attempt: impl Fn(Ticket) -> F,
         report: impl Fn(&str),
     ) -> ApiResult<String> {
         let (mut id, index_before) = match self.take_given_id() {
             // An earlier run has sent this id, so the current index may be after its entry.
             Some(id) => (id, 0),
-            None => (RequestId::random()?, log_index.await?),
+            None => (random_id()?, log_index.await?),
         };
         let mut deadline = None;
 
@@ -140,7 +96,7 @@ impl CommandPolicy {
                 Err(error) if leaves_outcome_open(&error, id) => error,
                 result => return result,
             };
-            id = id.for_retry(&error, index_before);
+            id = id_for_retry(id, &error, index_before);
 
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + self.retry_time);
             if Instant::now() >= deadline {
@@ -155,7 +111,7 @@ impl CommandPolicy {
         }
     }
 
-    fn take_given_id(&self) -> Option<RequestId> {
+    fn take_given_id(&self) -> Option<Ticket> {
         self.given_id
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -163,7 +119,7 @@ impl CommandPolicy {
     }
 
     /// Returns the error for a command whose last attempt failed with `last_error`.
-    fn give_up(&self, request: &str, id: RequestId, last_error: &ApiError) -> ApiError {
+    fn give_up(&self, request: &str, id: Ticket, last_error: &ApiError) -> ApiError {
         // The agent's other errors describe only the last attempt, which changed nothing.
         let cause = match last_error {
             ApiError::Unreachable { error, .. } => error.message(),
@@ -188,15 +144,17 @@ pub(super) const CHECK_BEFORE_REPEATING: &str = "the change may still take effec
     status` shows a leader, check `peer audit` before you repeat the command";
 
 /// Returns true if the command may take effect although its attempt with `id` failed with `error`.
-fn leaves_outcome_open(error: &ApiError, id: RequestId) -> bool {
+fn leaves_outcome_open(error: &ApiError, id: Ticket) -> bool {
+    let is_retry = id.since.is_some();
+
     match error {
         ApiError::OutcomeUnknown(_) => true,
-        ApiError::InvalidResponse(_) => id.is_retry(),
-        ApiError::Unreachable { sent, .. } => *sent || id.is_retry(),
+        ApiError::InvalidResponse(_) => is_retry,
+        ApiError::Unreachable { sent, .. } => *sent || is_retry,
         ApiError::Rejected { .. } if error.is(ErrorCode::OutcomeUnknown) => true,
         ApiError::Rejected { .. } if error.is(ErrorCode::Queued) => false,
         // An agent that cannot serve a retry reports nothing about the earlier attempt.
-        ApiError::Rejected { status, .. } => id.is_retry() && matches!(status, 502..=504),
+        ApiError::Rejected { status, .. } => is_retry && matches!(status, 502..=504),
     }
 }
 

@@ -8,7 +8,7 @@ mod commands;
 mod error;
 mod socket;
 
-pub use commands::{CommandPolicy, RequestId};
+pub use commands::CommandPolicy;
 pub use error::{ApiError, ApiResult, no_such};
 pub use socket::{
     SYSTEM_SOCKET, connect_error, default_agent_socket, default_data_dir, has_local_agent,
@@ -29,6 +29,7 @@ use hyper_util::rt::TokioIo;
 use peer_api_types::{
     ErrorBody, LOG_INDEX_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER, percent_encode,
 };
+use peer_model::ticket::Ticket;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -269,7 +270,7 @@ impl Client {
             return with_timeout(timeout, Box::pin(self.round_trip(request))).await;
         };
 
-        let attempt = |id: RequestId| {
+        let attempt = |id: Ticket| {
             let request = build_request(method.clone(), path, body, auth)
                 .and_then(|request| into_command(request, id, policy.queue));
             async move { with_timeout(timeout, self.round_trip(request?)).await }
@@ -585,7 +586,7 @@ fn build_request(
 /// Adds the headers of a request that changes the cluster.
 fn into_command(
     mut request: Request<RequestBody>,
-    id: RequestId,
+    id: Ticket,
     queue: bool,
 ) -> ApiResult<Request<RequestBody>> {
     let id = HeaderValue::from_str(&id.to_string())
