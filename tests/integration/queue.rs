@@ -69,3 +69,34 @@ async fn command_repeated_with_request_id_gets_first_result() {
     assert_eq!(cli.run(0, "config ls -q").await, "");
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_id_with_other_arguments_is_refused() {
+    let cli = CliHarness::start(PEER, 1).await;
+    cli.run(0, "service create -d --no-resolve-image --name web nginx")
+        .await;
+
+    let cases = [
+        ("service scale -d web=2", "service scale -d web=3"),
+        (
+            "service update -d --label-add a=1 web",
+            "service update -d --label-add a=2 web",
+        ),
+    ];
+    for (number, (command, other)) in (1..).zip(cases) {
+        let flag = format!("--request-id {}-0", CommandId::from_u128(number));
+        cli.run(0, &format!("{flag} {command}")).await;
+
+        // The repetition reads a later version of the service.
+        cli.run(0, &format!("{flag} {command}")).await;
+
+        let refused = cli.try_run(0, &format!("{flag} {other}")).await;
+        assert_eq!(refused.code, Some(1), "{}", refused.text());
+        assert!(
+            refused.stderr.contains("different request"),
+            "{}",
+            refused.text()
+        );
+    }
+    cli.demo.shutdown().await;
+}

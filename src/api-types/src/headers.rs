@@ -7,6 +7,12 @@
 /// received no response appends a [`LOG_INDEX_HEADER`] from before its first attempt, or else 0.
 pub const REQUEST_ID_HEADER: &str = "peer-request-id";
 
+/// Request header with any text that identifies the change which the client intends. The agent then
+/// compares this text, and not the parameters and the body, with that of the ID's first attempt.
+///
+/// It serves a client that reads the object again for a retry, and so sends another version.
+pub const INTENT_HEADER: &str = "peer-request-intent";
+
 /// Response header with the index of the latest log entry that the node has applied. No entry up to
 /// that index has a request that the client first sends after this response.
 pub const LOG_INDEX_HEADER: &str = "peer-log-index";

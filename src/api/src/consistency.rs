@@ -16,7 +16,7 @@ use crate::agent_handle::{self, ClientOptions};
 use crate::response::{self, ApiError, ApiResult};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use peer_api_types::{QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
+use peer_api_types::{INTENT_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
 use peer_core::io::{BarrierKind, Fingerprint, Request, RequestError, Ticket, WriteReceipt};
 use ring::digest::{Context, SHA256};
 use std::collections::BTreeMap;
@@ -176,9 +176,14 @@ fn parse_options(
         None => None,
     };
 
+    // The digest of an intent has two texts, and that of parameters and a body has an odd number.
+    let intent = headers.get(INTENT_HEADER).map(|value| {
+        let text = String::from_utf8_lossy(value.as_bytes());
+        digest([INTENT_HEADER, &*text].into_iter())
+    });
     let fingerprint = Fingerprint {
         route: digest(segments.iter().copied().chain([method])),
-        content: None,
+        content: intent,
     };
 
     Ok(ClientOptions {
@@ -191,14 +196,12 @@ fn parse_options(
 /// Adds the parameters and the body of the current request to its fingerprint.
 pub fn record_content(parameters: &BTreeMap<String, String>, body: &str) {
     let mut options = agent_handle::client_options();
-    let is_retry = options.ticket.is_some_and(|ticket| ticket.since.is_some());
     let Some(fingerprint) = &mut options.fingerprint else {
         return;
     };
 
-    // `peer --request-id` reads the object again. Its version or step, and the spec that the CLI
-    // derives from it, may have changed since the first attempt.
-    if is_retry && !parameters.is_empty() {
+    // The client has named its intent, which takes their place.
+    if fingerprint.content.is_some() {
         return;
     }
 
@@ -292,11 +295,19 @@ pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestE
 mod tests {
     use super::*;
 
-    /// Returns the fingerprint of `POST /services/ID/update`, with a version and a body.
-    async fn fingerprint(service: &str, since: &str, version: &str, body: &str) -> Fingerprint {
-        let id = format!("{}{since}", "0".repeat(25));
+    /// Returns the fingerprint of a retry of `POST /services/ID/update`.
+    async fn fingerprint(
+        service: &str,
+        intent: Option<&str>,
+        version: &str,
+        body: &str,
+    ) -> Fingerprint {
+        let id = format!("{}-7", "0".repeat(25));
         let mut headers = HeaderMap::new();
         headers.insert(REQUEST_ID_HEADER, id.parse().unwrap());
+        if let Some(intent) = intent {
+            headers.insert(INTENT_HEADER, intent.parse().unwrap());
+        }
         let options = parse_options("POST", &["services", service, "update"], &headers).unwrap();
 
         let parameters = BTreeMap::from([("version".to_owned(), version.to_owned())]);
@@ -308,16 +319,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fingerprint_covers_content_unless_retry_has_reread_the_object() {
-        let first = fingerprint("web", "", "1", "a").await;
+    async fn fingerprint_of_retry_covers_parameters_and_body() {
+        let first = fingerprint("web", None, "1", "a").await;
 
-        assert_eq!(fingerprint("web", "", "1", "a").await, first);
-        assert_ne!(fingerprint("api", "", "1", "a").await, first);
-        assert_ne!(fingerprint("web", "", "2", "a").await, first);
-        assert_ne!(fingerprint("web", "", "1", "b").await, first);
+        assert_eq!(fingerprint("web", None, "1", "a").await, first);
+        assert_ne!(fingerprint("api", None, "1", "a").await, first);
+        assert_ne!(fingerprint("web", None, "2", "a").await, first);
+        assert_ne!(fingerprint("web", None, "1", "b").await, first);
+    }
 
-        let retry = fingerprint("web", "-7", "2", "b").await;
-        assert_eq!((retry.route, retry.content), (first.route, None));
+    #[tokio::test]
+    async fn fingerprint_with_intent_covers_it_in_place_of_content() {
+        let first = fingerprint("web", Some("x"), "1", "a").await;
+
+        assert_eq!(fingerprint("web", Some("x"), "2", "b").await, first);
+        assert_ne!(fingerprint("web", Some("y"), "1", "a").await, first);
+        assert_ne!(fingerprint("api", Some("x"), "1", "a").await, first);
     }
 
     #[test]

@@ -5,7 +5,8 @@
 
 use crate::client::CommandPolicy;
 use crate::error::CliError;
-use crate::{global_flag, innermost};
+use crate::{global_flag, innermost, is_global_flag};
+use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 use peer_model::ticket::Ticket;
 use std::sync::Mutex;
@@ -45,6 +46,9 @@ const ONLY_REPEATABLE: [&str; 9] = [
 
 /// The positional arguments with which those commands name several objects.
 const OBJECT_LISTS: [&str; 4] = ["services", "nodes", "names", "networks"];
+
+/// The flags that affect only the output of those commands, or how long they wait.
+const OUTPUT_FLAGS: [&str; 3] = ["detach", "quiet", "format"];
 
 /// Returns the definitions of the flags.
 pub fn args() -> [Arg; 2] {
@@ -101,9 +105,44 @@ pub fn policy(matches: &ArgMatches) -> Result<CommandPolicy, CliError> {
     Ok(CommandPolicy {
         queue,
         accepts_request_id,
+        arguments: change_arguments(&command, leaf),
         given_id: Mutex::new(given_id),
         ..CommandPolicy::default()
     })
+}
+
+/// Returns the command's name and the arguments that determine its change, as `ID=VALUE`. The
+/// order of different flags and their spelling do not affect the result.
+fn change_arguments(command: &str, matches: &ArgMatches) -> Vec<String> {
+    let mut ids: Vec<&str> = matches.ids().map(clap::Id::as_str).collect();
+    ids.sort_unstable();
+
+    let mut arguments = vec![command.to_owned()];
+    for id in ids {
+        if !determines_change(id) || matches.value_source(id) == Some(ValueSource::DefaultValue) {
+            continue;
+        }
+
+        for value in matches.get_raw(id).into_iter().flatten() {
+            arguments.push(format!("{id}={}", value.to_string_lossy()));
+        }
+    }
+    arguments
+}
+
+/// Returns false for an argument that may differ between a command and its repetition.
+fn determines_change(id: &str) -> bool {
+    // clap adds a group for each struct of arguments, under the name of the struct.
+    if id.starts_with(char::is_uppercase) {
+        return false;
+    }
+
+    // A repetition names only one of the objects. The path of its request identifies that object.
+    if OBJECT_LISTS.contains(&id) {
+        return false;
+    }
+
+    !is_global_flag(id) && !OUTPUT_FLAGS.contains(&id)
 }
 
 fn names_several_objects(matches: &ArgMatches) -> bool {
@@ -160,5 +199,26 @@ mod tests {
         ] {
             assert_eq!(policy_of(&line).unwrap_err().code(), 2, "{line}");
         }
+    }
+
+    #[test]
+    fn arguments_differ_only_if_change_differs() {
+        let arguments = |line: &str| policy_of(line).unwrap().arguments;
+        let first = arguments("peer service update --image a --force web");
+
+        let repeated =
+            format!("peer service update -d --force --image=a -H /s --request-id {ID} web");
+        assert_eq!(arguments(&repeated), first);
+        assert_eq!(arguments("peer node rm a b"), arguments("peer node rm b"));
+
+        assert_ne!(
+            arguments("peer service update --image b --force web"),
+            first
+        );
+        assert_ne!(arguments("peer service update --image a web"), first);
+        assert_ne!(
+            arguments("peer node promote a"),
+            arguments("peer node demote a")
+        );
     }
 }

@@ -398,6 +398,14 @@ fn with_global_flags(command: clap::Command) -> clap::Command {
         .mut_subcommands(with_global_flags)
 }
 
+/// Returns true if `id` belongs to a flag that [`with_global_flags`] adds.
+fn is_global_flag(id: &str) -> bool {
+    let mut others = context_and_tls_args()
+        .into_iter()
+        .chain(command_flags::args());
+    id == HOST_ARG || others.any(|arg| arg.get_id().as_str() == id)
+}
+
 /// Returns the flag `-H/--host` for `command`. Only the root command reads `PEER_HOST`.
 fn host_arg(command: &clap::Command, is_root: bool) -> Arg {
     let mut arg = Arg::new(HOST_ARG)

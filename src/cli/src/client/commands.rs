@@ -8,6 +8,7 @@ use crate::error::CliError;
 use peer_api_types::ErrorCode;
 use peer_model::ids::CommandId;
 use peer_model::ticket::Ticket;
+use ring::digest::{Context, SHA256};
 use ring::rand::{SecureRandom, SystemRandom};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -55,6 +56,8 @@ pub struct CommandPolicy {
     pub queue: bool,
     /// True if the running CLI command accepts `--request-id`.
     pub accepts_request_id: bool,
+    /// The arguments that determine the change, if the CLI command accepts `--request-id`.
+    pub arguments: Vec<String>,
     /// The value of `--request-id`, until the first command has taken it.
     pub given_id: Mutex<Option<Ticket>>,
     /// How long a command without a result is retried.
@@ -66,6 +69,7 @@ impl Default for CommandPolicy {
         Self {
             queue: false,
             accepts_request_id: false,
+            arguments: Vec::new(),
             given_id: Mutex::new(None),
             retry_time: RETRY_TIME,
         }
@@ -109,6 +113,21 @@ impl CommandPolicy {
             ));
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Returns the value of the header `Peer-Request-Intent`: a digest of the command line and of
+    /// `input`. Returns `None` if no later run of the CLI can repeat the command.
+    pub(super) fn intent(&self, input: &str) -> Option<String> {
+        if !self.accepts_request_id {
+            return None;
+        }
+
+        let mut context = Context::new(&SHA256);
+        for text in self.arguments.iter().map(String::as_str).chain([input]) {
+            context.update(&(text.len() as u64).to_be_bytes());
+            context.update(text.as_bytes());
+        }
+        Some(hex::encode(context.finish()))
     }
 
     fn take_given_id(&self) -> Option<Ticket> {

@@ -27,7 +27,8 @@ use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use peer_api_types::{
-    ErrorBody, LOG_INDEX_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER, percent_encode,
+    ErrorBody, INTENT_HEADER, LOG_INDEX_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER,
+    percent_encode,
 };
 use peer_model::ticket::Ticket;
 use serde::Serialize;
@@ -55,6 +56,8 @@ pub struct Client {
     host_source: Option<&'static str>,
     /// `None` if requests have no id and are sent only once.
     policy: Option<Arc<CommandPolicy>>,
+    /// The input of the client's commands that the policy's arguments do not cover.
+    input: String,
     /// Receives the progress of retries and the warning about stale reads.
     notices: Option<Arc<Mutex<Console>>>,
     /// The log index in the latest response that had one. Clones share it.
@@ -124,6 +127,7 @@ impl Client {
             transport,
             host_source: None,
             policy: Some(Arc::default()),
+            input: String::new(),
             notices: None,
             log_index: Arc::default(),
         }
@@ -153,6 +157,15 @@ impl Client {
         Self {
             policy: Some(Arc::new(policy)),
             ..self
+        }
+    }
+
+    /// Returns a client for a change that depends on `input`, in addition to the command's flags.
+    /// The agent refuses a `--request-id` whose first attempt had another input.
+    pub(crate) fn with_input(&self, input: String) -> Self {
+        Self {
+            input,
+            ..self.clone()
         }
     }
 
@@ -270,9 +283,15 @@ impl Client {
             return with_timeout(timeout, Box::pin(self.round_trip(request))).await;
         };
 
+        // `--request-id` reads the object again, so the parameters and a body that is derived from
+        // the object may differ from the first attempt. A body without parameters is the user's
+        // own input, such as the content of a file, and the agent compares it.
+        let is_user_input = body.is_some() && !path.contains('?');
+        let intent = policy.intent(&self.input).filter(|_| !is_user_input);
+
         let attempt = |id: Ticket| {
             let request = build_request(method.clone(), path, body, auth)
-                .and_then(|request| into_command(request, id, policy.queue));
+                .and_then(|request| into_command(request, id, intent.as_deref(), policy.queue));
             async move { with_timeout(timeout, self.round_trip(request?)).await }
         };
         let report = |text: &str| self.notify(|console| console.note_once(text));
@@ -587,13 +606,20 @@ fn build_request(
 fn into_command(
     mut request: Request<RequestBody>,
     id: Ticket,
+    intent: Option<&str>,
     queue: bool,
 ) -> ApiResult<Request<RequestBody>> {
-    let id = HeaderValue::from_str(&id.to_string())
-        .map_err(|error| request_error(request.uri().path(), &error))?;
+    let path = request.uri().path();
+    let header =
+        |text: &str| HeaderValue::from_str(text).map_err(|error| request_error(path, &error));
+    let id = header(&id.to_string())?;
+    let intent = intent.map(header).transpose()?;
 
     let headers = request.headers_mut();
     headers.insert(REQUEST_ID_HEADER, id);
+    if let Some(intent) = intent {
+        headers.insert(INTENT_HEADER, intent);
+    }
     if queue {
         headers.insert(QUEUE_HEADER, HeaderValue::from_static("true"));
     }

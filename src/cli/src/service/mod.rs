@@ -327,6 +327,9 @@ struct SentUpdate {
 /// Reads the service, applies the flags and writes it back. Retries if another client updated the
 /// service in between.
 async fn send_update(args: &update::Update, client: &Client) -> Result<SentUpdate, CliError> {
+    // `--env-add KEY` takes its value from the environment.
+    let client = &client.with_input(args.added_env().join("\0"));
+
     let options = &args.shared.options;
     let send_auth = options.with_registry_auth == Some(true);
     let mut pinned: Option<ServiceSpec> = None;
@@ -463,6 +466,8 @@ async fn scale_one(
     client: &Client,
     console: &mut Console,
 ) -> Result<ScaledService, CliError> {
+    let client = &client.with_input(replicas.to_string());
+
     let mut attempt = 1;
     loop {
         let current = fetch_service(service, client).await?;

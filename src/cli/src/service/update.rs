@@ -190,6 +190,11 @@ impl Update {
         self.shared.apply(spec)
     }
 
+    /// Returns the variables of `--env-add`, with their values.
+    pub fn added_env(&self) -> &[String] {
+        &self.lists.env_add
+    }
+
     /// Returns a hint for each `--publish-rm` that was given a published port instead of a target
     /// port.
     pub fn publish_rm_hints(&self, spec: &ServiceSpec) -> Vec<String> {
