@@ -10,6 +10,7 @@
 //! - A retry gets the result of the first attempt, even if that attempt has changed the state that
 //!   the handler checks. A retry is refused only once no earlier attempt can take effect.
 //! - A request that differs from the first one with its id is refused.
+//! - A route with several steps refuses a ticket, and never returns one.
 
 use crate::Api;
 use crate::agent_handle::{self, ClientOptions};
@@ -35,6 +36,8 @@ enum RouteKind {
     CommandOrLocal,
     /// Changes the cluster in several steps. Each is a command of its own, without a ticket.
     Steps,
+    /// Like [`Self::Steps`], but has a step only in some cases. Its barrier is that of a read.
+    ReadOrSteps,
 }
 
 impl RouteKind {
@@ -48,10 +51,11 @@ impl RouteKind {
             | ("POST", ["swarm", "init" | "join" | "leave" | "unlock"])
             | ("POST", ["peer", "backup" | "recover" | "stop"]) => Self::Local,
 
-            // Pruning and exporting send commands only in some cases.
-            ("POST", ["networks", "prune"])
-            | ("POST", ["peer", "volumes", _, "export"])
-            | ("POST", ["peer", "secrets", _, "compare"])
+            ("POST", ["networks", "prune"]) | ("POST", ["peer", "volumes", _, "export"]) => {
+                Self::ReadOrSteps
+            }
+
+            ("POST", ["peer", "secrets", _, "compare"])
             | ("GET", ["networks" | "distribution", ..]) => Self::Read,
 
             ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Self::CommandOrLocal,
@@ -103,6 +107,7 @@ pub async fn admit<'a>(
         RouteKind::of(method, segments)
     };
 
+    check_headers(kind, headers)?;
     let options = if kind.has_one_command() {
         parse_options(method, segments, headers)?
     } else {
@@ -112,7 +117,7 @@ pub async fn admit<'a>(
     let mut is_stale = false;
     match kind {
         RouteKind::Local | RouteKind::CommandOrLocal => {}
-        RouteKind::Read => is_stale = !is_current(api).await,
+        RouteKind::Read | RouteKind::ReadOrSteps => is_stale = !is_current(api).await,
         RouteKind::Command | RouteKind::Steps => write_barrier(api, options).await?,
     }
 
@@ -164,6 +169,21 @@ impl Admitted<'_> {
             _ => response::updated(receipt),
         }
     }
+}
+
+/// Refuses the headers of a single command on a route with several steps, which cannot honour them.
+fn check_headers(kind: RouteKind, headers: &HeaderMap) -> Result<(), ApiError> {
+    if !matches!(kind, RouteKind::Steps | RouteKind::ReadOrSteps) {
+        return Ok(());
+    }
+
+    if headers.contains_key(REQUEST_ID_HEADER) || headers.contains_key(QUEUE_HEADER) {
+        return Err(ApiError::invalid(
+            "this request has several steps, so it cannot be queued or identified by one id: send \
+             it without the headers Peer-Request-Id and Peer-Queue",
+        ));
+    }
+    Ok(())
 }
 
 fn parse_options(
@@ -363,6 +383,28 @@ mod tests {
                 RouteKind::Local,
                 "{route}"
             );
+        }
+    }
+
+    #[test]
+    fn route_with_several_steps_refuses_headers_of_command() {
+        for path in [
+            "networks/prune",
+            "peer/volumes/data/move",
+            "peer/volumes/data/import",
+            "peer/volumes/data/export",
+            "peer/images/push",
+            "peer/images/upload",
+        ] {
+            let segments: Vec<&str> = path.split('/').collect();
+            let kind = RouteKind::of("POST", &segments);
+            assert_eq!(check_headers(kind, &HeaderMap::new()), Ok(()), "{path}");
+
+            for name in [REQUEST_ID_HEADER, QUEUE_HEADER] {
+                let mut headers = HeaderMap::new();
+                headers.insert(name, HeaderValue::from_static("1"));
+                assert!(check_headers(kind, &headers).is_err(), "{path}: {name}");
+            }
         }
     }
 }

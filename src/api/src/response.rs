@@ -100,6 +100,21 @@ impl ApiError {
         Self::new(StatusCode::CONFLICT, message).with_code(ErrorCode::AlreadyExists)
     }
 
+    /// Converts the error of one command in a request with several steps. An unknown outcome gets
+    /// no request id, because the client cannot repeat that command alone.
+    pub fn from_step(error: RequestError) -> Self {
+        if !matches!(error, RequestError::OutcomeUnknown { .. }) {
+            return error.into();
+        }
+
+        Self::unavailable(
+            "outcome unknown: the cluster did not confirm a step of this request in time, and it \
+             may still take effect: check `peer status` and the current state before you repeat \
+             the request",
+        )
+        .with_code(ErrorCode::OutcomeUnknown)
+    }
+
     /// Creates a 503 error.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)

@@ -7,7 +7,7 @@ use super::client::{Client, ResponseStream, parse_response, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
-use super::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, Upload};
+use super::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, Upload, reported_failure};
 use super::units::format_ago;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -299,7 +299,7 @@ async fn follow_progress(
             break Ok(result);
         }
         if let Some(error) = progress.error {
-            let error = CliError::new(format!("cannot push {name}: {}", error.plain_message()));
+            let error = reported_failure(&format!("cannot push {name}"), &error);
             break Err(error.hint("it is safe to repeat the command"));
         }
 

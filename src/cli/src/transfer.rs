@@ -5,6 +5,7 @@ use crate::client::ResponseStream;
 use crate::console::Console;
 use crate::error::CliError;
 use hyper::body::{Body, Bytes, Frame};
+use peer_api_types::{ErrorBody, ErrorCode};
 use std::io::IsTerminal;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -69,6 +70,16 @@ pub async fn next_part(response: &mut ResponseStream) -> Result<Option<Bytes>, C
             "the agent sent nothing for {} s",
             IDLE_TIMEOUT.as_secs()
         ))),
+    }
+}
+
+/// Converts the error in the last line of progress. `context` precedes its message.
+pub fn reported_failure(context: &str, error: &ErrorBody) -> CliError {
+    let message = format!("{context}: {}", error.plain_message());
+    if error.is(ErrorCode::OutcomeUnknown) {
+        CliError::outcome_unknown(message)
+    } else {
+        CliError::new(message)
     }
 }
 

@@ -5,7 +5,9 @@ use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
 use super::list::{self, ListArgs, Row};
-use super::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, Upload, next_part};
+use super::transfer::{
+    IDLE_TIMEOUT, ProgressLines, StatusLine, Upload, next_part, reported_failure,
+};
 use super::units::capitalize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -409,11 +411,7 @@ async fn transfer(
             }
             TransferStage::Failed => {
                 status.clear(console);
-                let error = error.unwrap_or_default();
-                return Err(CliError::new(format!(
-                    "{volume}: {}",
-                    error.plain_message()
-                )));
+                return Err(reported_failure(&volume, &error.unwrap_or_default()));
             }
             TransferStage::Other(_) => {}
         }
@@ -531,4 +529,34 @@ async fn copy_archive(
 
     out.flush().await.map_err(write_error)?;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeAgent, console, json_lines_response};
+    use peer_api_types::{ErrorBody, ErrorCode};
+    use serde_json::{Value, json};
+
+    /// Returns the exit status of a move that gets this response.
+    async fn exit_status(status: u16, lines: &[Value]) -> u8 {
+        let body = json_lines_response(lines);
+        let agent = FakeAgent::start(move |_| (status, body.clone()));
+        let (mut console, _, _) = console(false);
+
+        let path = "/peer/volumes/data/move";
+        let result = transfer(path, None, &agent.client(), &mut console).await;
+        result.unwrap_err().code()
+    }
+
+    #[tokio::test]
+    async fn move_exits_with_5_if_outcome_of_step_is_unknown() {
+        let failed = |code| json!({ "Stage": "failed", "Error": ErrorBody::new(code, "text") });
+
+        assert_eq!(
+            exit_status(200, &[failed(ErrorCode::OutcomeUnknown)]).await,
+            5
+        );
+        assert_eq!(exit_status(200, &[failed(ErrorCode::NoQuorum)]).await, 1);
+    }
 }

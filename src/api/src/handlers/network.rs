@@ -208,7 +208,9 @@ async fn prune(api: &Api, request: Request) -> ApiResult {
     for view in selected {
         match remove(api, view).await {
             Ok(()) => deleted.push(view.object.name.clone()),
-            Err(error @ RequestError::OutcomeUnknown { .. }) => return Err(error.into()),
+            Err(error @ RequestError::OutcomeUnknown { .. }) => {
+                return Err(ApiError::from_step(error));
+            }
             Err(error) if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::NoQuorum) => {
                 // This error means that nothing changed, which must be true of the whole request.
                 if deleted.is_empty() {

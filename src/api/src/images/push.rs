@@ -219,7 +219,8 @@ impl ImageService {
                 name: name.to_owned(),
                 version,
             })
-            .await?;
+            .await
+            .map_err(ApiError::from_step)?;
 
         Ok(PushResult {
             reference,

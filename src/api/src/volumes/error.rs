@@ -193,7 +193,7 @@ impl From<VolumeError> for ApiError {
         use VolumeError::*;
 
         let status = match error {
-            Request(error) => return error.into(),
+            Request(error) => return ApiError::from_step(error),
             NotBound(_)
             | Missing { .. }
             | Incomplete { .. }
@@ -217,5 +217,27 @@ impl From<VolumeError> for ApiError {
         };
 
         ApiError::new(status, error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_api_types::ErrorCode;
+    use peer_core::io::Ticket;
+    use peer_model::ids::CommandId;
+
+    #[test]
+    fn unknown_outcome_of_step_has_no_request_id() {
+        let ticket = Ticket {
+            command: CommandId::from_u128(5),
+            since: Some(9),
+        };
+
+        let error = ApiError::from(VolumeError::from(RequestError::OutcomeUnknown { ticket }));
+
+        assert_eq!(error.body.code, Some(ErrorCode::OutcomeUnknown));
+        assert_eq!(error.body.request_id, None);
+        assert!(!error.body.message.contains(&ticket.to_string()));
     }
 }
