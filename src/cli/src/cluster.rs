@@ -412,7 +412,11 @@ async fn recover(
         return Err(CliError::new("recovery cancelled: nothing was changed"));
     }
 
-    let response: UpdateResponse = client.without_retries().post_empty("/peer/recover").await?;
+    let response: UpdateResponse = client
+        .without_retries()
+        .post_empty("/peer/recover")
+        .await
+        .map_err(|error| error.for_single_attempt())?;
     console.print_warnings(&response.warnings);
 
     let had_quorum = response

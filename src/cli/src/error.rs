@@ -67,6 +67,11 @@ impl CliError {
         }
     }
 
+    /// Converts the reason why the result of a change did not arrive (exit code 5).
+    pub fn into_outcome_unknown(self) -> Self {
+        Self::outcome_unknown(format!("the outcome is unknown: {}", self.message))
+    }
+
     /// Creates the error for Ctrl-C (exit code 130). It has no message; the caller prints any
     /// explanation.
     pub fn interrupted() -> Self {

@@ -3,7 +3,7 @@
 //! A push reads the image with the `docker` program. It therefore uses the same engine as the
 //! user's `docker build`, whichever context or `DOCKER_HOST` selects it.
 
-use super::client::{Client, ResponseStream, parse_response, with_query};
+use super::client::{ApiError, Client, ResponseStream, parse_response, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
@@ -217,7 +217,8 @@ async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(),
     let result = match client.post_stream(&path, None, IDLE_TIMEOUT).await {
         // The agent's engine does not have the image.
         Err(error) if error.is_not_found() => upload(&name, &local, client, console).await,
-        response => follow_progress(response?, &name, local.size, console).await,
+        Err(error) => Err(error.for_single_attempt().into()),
+        Ok(response) => follow_progress(response, &name, local.size, console).await,
     };
     let PushResult {
         reference,
@@ -270,7 +271,8 @@ async fn upload(
     let path = with_query("/peer/images/upload", &[("name", name)]);
     let response = client
         .post_stream(&path, Some(archive), IDLE_TIMEOUT)
-        .await?;
+        .await
+        .map_err(ApiError::for_single_attempt)?;
     follow_progress(response, name, local.size, console).await
 }
 
@@ -288,7 +290,7 @@ async fn follow_progress(
         let line = match lines.next().await {
             Ok(line) => line,
             Err(error) => {
-                break Err(error.hint(
+                break Err(error.into_outcome_unknown().hint(
                     "see the pushed images with: peer image ls; it is safe to repeat the command",
                 ));
             }

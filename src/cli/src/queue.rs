@@ -107,7 +107,7 @@ async fn remove(args: &RmArgs, client: &Client, console: &mut Console) -> Result
                 console.print_warnings(&response.warnings);
                 console.line(id)?;
             }
-            Err(error) => errors.push(error.into()),
+            Err(error) => errors.push(error.for_single_attempt().into()),
         }
     }
 

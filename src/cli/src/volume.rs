@@ -1,6 +1,6 @@
 //! `peer volume`: commands that show where the data of services is, and that move or copy it.
 
-use super::client::{Client, ResponseStream, parse_response, with_query};
+use super::client::{ApiError, Client, ResponseStream, parse_response, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
@@ -364,7 +364,10 @@ async fn transfer(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let response = client.post_stream(path, archive, IDLE_TIMEOUT).await?;
+    let response = client
+        .post_stream(path, archive, IDLE_TIMEOUT)
+        .await
+        .map_err(ApiError::for_single_attempt)?;
     let mut lines = ProgressLines::new(response);
     let mut status = StatusLine::new();
     let mut copy_started = Instant::now();
@@ -374,7 +377,7 @@ async fn transfer(
             Ok(line) => line,
             Err(error) => {
                 status.clear(console);
-                return Err(error.hint(
+                return Err(error.into_outcome_unknown().hint(
                     "see where the volume is bound with: peer volume ls; it is safe to repeat the \
                      command",
                 ));
@@ -534,7 +537,7 @@ async fn copy_archive(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeAgent, console, json_lines_response};
+    use crate::testing::{FakeAgent, HANG_UP, console, json_lines_response};
     use peer_api_types::{ErrorBody, ErrorCode};
     use serde_json::{Value, json};
 
@@ -558,5 +561,11 @@ mod tests {
             5
         );
         assert_eq!(exit_status(200, &[failed(ErrorCode::NoQuorum)]).await, 1);
+    }
+
+    #[tokio::test]
+    async fn move_exits_with_5_if_connection_ends_without_result() {
+        assert_eq!(exit_status(HANG_UP, &[]).await, 5);
+        assert_eq!(exit_status(200, &[json!({ "Stage": "stopping" })]).await, 5);
     }
 }

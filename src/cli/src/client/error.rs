@@ -54,6 +54,18 @@ impl ApiError {
         self.body().is_some_and(|body| body.is(code))
     }
 
+    /// Converts the error of a change that is sent only once. If the request may have reached the
+    /// agent and no response arrived, its outcome is unknown.
+    pub fn for_single_attempt(self) -> Self {
+        match self {
+            Self::Unreachable { error, sent: true } => {
+                let hint = "check the current state before you repeat the command";
+                Self::OutcomeUnknown(error.into_outcome_unknown().hint(hint))
+            }
+            other => other,
+        }
+    }
+
     /// Returns true for HTTP 404.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Rejected { status: 404, .. })
