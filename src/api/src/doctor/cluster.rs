@@ -9,6 +9,7 @@ use peer_model::ids::NodeId;
 use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::network::NETWORK_MTU;
 use peer_model::node::Liveness;
+use peer_model::trust::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -208,6 +209,9 @@ pub fn cluster_findings(
         findings.push(finding);
     }
 
+    if let Some(finding) = single_voter(snapshot) {
+        findings.push(finding);
+    }
     if let Some(text) = &snapshot.cluster.role_warning {
         findings.push(from_warning(Check::Quorum, text, "; "));
     }
@@ -216,6 +220,31 @@ pub fn cluster_findings(
     }
 
     findings
+}
+
+/// Reports that a cluster with two full nodes depends on one of them.
+fn single_voter(snapshot: &Snapshot) -> Option<Finding> {
+    // Otherwise the finding about the lost quorum names the voter.
+    if !snapshot.cluster.has_quorum {
+        return None;
+    }
+
+    let voters = &snapshot.cluster.voters;
+    let full_nodes = snapshot.nodes.iter().filter(|node| node.role == Role::Full);
+    if voters.len() != 1 || full_nodes.count() != 2 {
+        return None;
+    }
+
+    let names: Vec<String> = voters.iter().map(|id| snapshot.hostname(*id)).collect();
+    let voter = join(&names);
+    Some(Finding::warning(
+        Check::Quorum,
+        format!("{voter} is the only voter of two full nodes, so changes stop if it fails"),
+        format!(
+            "add a third full node; if {voter} is permanently lost before that, run `peer cluster \
+             recover` on the other full node"
+        ),
+    ))
 }
 
 /// Reports the published ports that a node cannot open, unless the node is down.

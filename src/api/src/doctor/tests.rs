@@ -6,6 +6,7 @@ use crate::backend::Snapshot;
 use crate::tests::views::{self, node_id};
 use peer_api_types::{Check, CheckedPath, Finding, NetworkCheck, PathState, Severity};
 use peer_model::node::Liveness;
+use peer_model::trust::Role;
 
 /// A healthy cluster, to which a test adds faults.
 struct Scenario {
@@ -147,6 +148,20 @@ fn down_voter_is_reported_without_its_paths() {
     assert_eq!(scenario.summary(), ["error agent node3", "warning quorum "]);
     scenario.snapshot.cluster.has_quorum = false;
     assert_eq!(scenario.summary(), ["error agent node3", "error quorum "]);
+}
+
+#[test]
+fn single_voter_is_reported_only_with_two_full_nodes() {
+    let mut scenario = Scenario::new(2);
+    scenario.snapshot.cluster.voters = (1..=1).map(node_id).collect();
+
+    assert_eq!(scenario.summary(), ["warning quorum "]);
+    let finding = scenario.findings().remove(0);
+    assert!(finding.problem.starts_with("node1 is the only voter"));
+    assert!(finding.fix.contains("peer cluster recover"));
+
+    scenario.snapshot.nodes[1].role = Role::Worker;
+    assert_eq!(scenario.findings(), []);
 }
 
 #[test]
