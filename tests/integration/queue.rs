@@ -73,7 +73,7 @@ async fn command_repeated_with_request_id_gets_first_result() {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_id_with_other_arguments_is_refused() {
     let cli = CliHarness::start(PEER, 1).await;
-    cli.run(0, "service create -d --no-resolve-image --name web nginx")
+    cli.run(0, "service create -d --name web demo/greeter:1")
         .await;
 
     let cases = [

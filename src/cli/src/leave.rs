@@ -152,7 +152,7 @@ async fn confirm_despite_error(error: ApiError, client: &Client) -> Result<Agent
     }
 
     match wait_for_exit(client).await {
-        AgentState::Running => Err(error.into()),
+        AgentState::Running => Err(error.for_single_attempt().into()),
         agent_state => Ok(agent_state),
     }
 }
