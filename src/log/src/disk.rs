@@ -14,8 +14,8 @@ pub(crate) const APPLIED: &[u8] = b"La";
 pub(crate) const TERM: &[u8] = b"Lt";
 /// Prefix of an uncommitted entry. The index follows.
 const ENTRY_PREFIX: &[u8] = b"Le";
-/// Prefix of a stored reply. The index follows.
-const REPLY_PREFIX: &[u8] = b"Lr";
+/// Prefix of the disk key of a stored reply. The index follows.
+pub const REPLY_PREFIX: &[u8] = b"Lr";
 
 /// The reason why the log on disk cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

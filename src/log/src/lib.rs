@@ -57,7 +57,7 @@ mod tail;
 mod tests;
 mod timer;
 
-pub use disk::LoadError;
+pub use disk::{LoadError, REPLY_PREFIX};
 pub use io::{Command, Election, Leadership, Outcome, Output, Writes};
 
 use catch_up::CatchUp;

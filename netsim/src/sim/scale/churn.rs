@@ -7,9 +7,6 @@ use crate::sim::world::World;
 use peer_core::inspect::key_on_disk;
 use peer_model::record::{Key, Record};
 
-/// The start of the disk keys under which the command log stores its replies.
-const REPLY_KEY_PREFIX: &[u8] = b"Lr";
-
 /// The nodes that stay. They are enough for a full voter set.
 const PERMANENT_NODES: usize = 5;
 /// The number of nodes that join together.
@@ -149,7 +146,7 @@ fn state_size(world: &World) -> StateSize {
             .to_map()
             .iter()
             .filter(|(key, _)| !matches!(key_on_disk(key), Some(Key::Audit(_))))
-            .filter(|(key, _)| !key.starts_with(REPLY_KEY_PREFIX))
+            .filter(|(key, _)| !key.starts_with(peer_log::REPLY_PREFIX))
             .map(|(key, value)| key.len() + value.len())
             .sum();
 

@@ -61,7 +61,10 @@ fn retry_from_before_reply_window_is_forgotten() {
     assert_eq!(cluster.history.len() as u64, REPLY_WINDOW + 3);
 
     for node in &cluster.nodes {
-        let replies = node.disk.keys().filter(|key| key.starts_with(b"Lr"));
+        let replies = node
+            .disk
+            .keys()
+            .filter(|key| key.starts_with(crate::REPLY_PREFIX));
         assert_eq!(replies.count() as u64, REPLY_WINDOW);
     }
 }

@@ -67,7 +67,12 @@ fn longer_log_of_losing_epoch_is_replaced() {
 
     // The replies of the discarded entries are gone from the disk too.
     let disk = &cluster.nodes[0].disk;
-    assert_eq!(disk.keys().filter(|key| key.starts_with(b"Lr")).count(), 1);
+    assert_eq!(
+        disk.keys()
+            .filter(|key| key.starts_with(crate::REPLY_PREFIX))
+            .count(),
+        1
+    );
 }
 
 #[test]
