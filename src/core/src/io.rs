@@ -660,20 +660,6 @@ impl Request {
             Err(parts) => Self::Batch(Batch::new(&parts)),
         }
     }
-
-    /// Returns true if the leader decides this request.
-    pub fn is_command(&self) -> bool {
-        !matches!(
-            self,
-            Self::RecordBackup
-                | Self::RecordContainerAccess { .. }
-                | Self::Recover
-                | Self::Stop
-                | Self::Abandon
-                | Self::RemoveQueued(_)
-                | Self::Barrier(_)
-        )
-    }
 }
 
 /// The purpose of a [`Request::Barrier`], which determines how long it waits.

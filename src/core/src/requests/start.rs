@@ -104,6 +104,13 @@ fn route(request: &Request) -> Route {
     }
 }
 
+impl Request {
+    /// Returns true if the leader decides this request.
+    pub fn is_command(&self) -> bool {
+        matches!(route(self), Route::Command)
+    }
+}
+
 impl Core {
     /// Starts an operator's request. Its reply follows, unless this function fails.
     pub(crate) fn start_request(
