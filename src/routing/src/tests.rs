@@ -252,8 +252,7 @@ fn liveness_preference_applies_per_port() {
     assert_eq!(backend_tasks(router.table(), 81), [1]);
 }
 
-/// Two nodes assigned the port concurrently. Mixing two services on one port would be worse
-/// than leaving one of them unreachable.
+/// Mixing two services on one port would be worse than leaving one of them unreachable.
 #[test]
 fn port_conflict_is_won_by_oldest_service_on_every_node() {
     let both = [port(80, 8080), port(81, 8081)];
