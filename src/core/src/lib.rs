@@ -372,8 +372,13 @@ impl Core {
             self.on_membership(output);
             progressed = true;
         }
-        let ClusterState { members, lease, .. } = &mut self.cluster;
-        let members_changed = members.update_lease(lease, now.mono);
+        let ClusterState {
+            members,
+            lease,
+            store,
+            ..
+        } = &mut self.cluster;
+        let members_changed = members.update_lease(lease, store, now.mono);
         if members_changed {
             self.routes.mark_members_dirty();
         }

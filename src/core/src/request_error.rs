@@ -367,6 +367,12 @@ pub enum RequestError {
          see `peer audit` and `peer queue ls` for that request, and use a new id for a new one"
     )]
     RequestIdReused,
+    /// The node that accepted the request has no admission in the leader's history.
+    #[error(
+        "this node cannot change the cluster, because a recovery has discarded its join: run \
+         `peer leave --force` here, and join again"
+    )]
+    JoinDiscarded,
 }
 
 impl RequestError {
@@ -444,6 +450,7 @@ impl RequestError {
             | Self::VoterChangeTimedOut { .. }
             | Self::NodeRemoved
             | Self::WorkerNode
+            | Self::JoinDiscarded
             | Self::DuplicateNode { .. }
             | Self::SettingsMissing
             | Self::RevisionNotReplicated { .. }

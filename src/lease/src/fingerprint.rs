@@ -118,8 +118,9 @@ impl Lease {
         let Members {
             states,
             removed,
-            // The model has no workers.
+            // In the model, every node may become a voter.
             workers: _,
+            ineligible: _,
         } = members;
 
         // The age of a member's liveness affects only reconfiguration.

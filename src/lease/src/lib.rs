@@ -704,6 +704,16 @@ impl Lease {
         }
     }
 
+    /// Sets whether this node, as the leader, may add `node` to the voter set. By default it may.
+    /// This does not affect a node that is already a voter.
+    pub fn set_eligible(&mut self, node: NodeId, is_eligible: bool) {
+        if is_eligible {
+            self.members.ineligible.remove(&node);
+        } else {
+            self.members.ineligible.insert(node);
+        }
+    }
+
     fn is_worker(&self) -> bool {
         self.members.is_worker(self.me)
     }

@@ -21,6 +21,8 @@ pub(super) struct Members {
     pub removed: BTreeSet<NodeId>,
     /// The workers, which may include this node. They are not in `states`.
     pub workers: BTreeSet<NodeId>,
+    /// The members that this node must not add to the voter set.
+    pub ineligible: BTreeSet<NodeId>,
 }
 
 /// A member's liveness and the time at which it last changed.

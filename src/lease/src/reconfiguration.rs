@@ -314,6 +314,7 @@ impl ReconfigPlanner<'_> {
         self.members.all().filter(move |node| {
             !self.is_voter(*node)
                 && !self.is_retiring(*node)
+                && !self.members.ineligible.contains(node)
                 && self
                     .members
                     .has_been(*node, Liveness::Alive, min_age, self.now)

@@ -207,16 +207,15 @@ pub async fn removal_warnings(
     cluster: ClusterId,
     node: &NodeView,
 ) -> Result<Vec<Warning>, RequestError> {
-    let Some(admission) = &node.admission else {
-        return Ok(Vec::new());
+    let admission = node.admission.as_ref();
+    let host = match (&node.description, admission) {
+        (Some(description), _) => &description.hostname,
+        (None, Some(admission)) => &admission.hostname,
+        (None, None) => return Ok(Vec::new()),
     };
-    let host = node
-        .description
-        .as_ref()
-        .map_or(&admission.hostname, |description| &description.hostname);
 
     let mut messages = Vec::new();
-    if let Some(id) = admission.token {
+    if let Some(id) = admission.and_then(|admission| admission.token) {
         let issued = api.backend.join_tokens().await?;
         let standing = api.backend.standing_token(Role::Worker).await?;
         let is_valid_issued = issued
@@ -228,7 +227,7 @@ pub async fn removal_warnings(
             messages.push(format!(
                 "the token that admitted {host} is still valid: run `peer token revoke {id}`"
             ));
-        } else if admission.role == Role::Worker && is_standing {
+        } else if node.role == Role::Worker && is_standing {
             messages.push(format!(
                 "the token that admitted {host} is still valid: run `docker swarm join-token \
                  --rotate worker`"
@@ -236,7 +235,7 @@ pub async fn removal_warnings(
         }
     }
 
-    if admission.role == Role::Full {
+    if node.role == Role::Full {
         messages.push(format!(
             "{host} was a full node and knew the existing secrets: replace them if you do not \
              trust that machine; the tokens of `docker swarm join-token` change"

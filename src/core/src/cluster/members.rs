@@ -177,11 +177,15 @@ impl Members {
 
     /// Passes the members that were added, removed or changed to the lease. Returns true if there
     /// were any.
-    pub fn update_lease(&mut self, lease: &mut Lease, now: MonoTime) -> bool {
+    pub fn update_lease(&mut self, lease: &mut Lease, store: &Store, now: MonoTime) -> bool {
         let mut changed = std::mem::take(&mut self.liveness_changed);
         changed.append(&mut self.detector.take_added_or_removed());
         if changed.is_empty() {
             return false;
+        }
+
+        for node in &changed {
+            update_eligibility(*node, store, lease);
         }
 
         let updates = changed.into_iter().map(|node| {
@@ -364,4 +368,11 @@ impl Members {
         writes.extend(other_writes);
         self.generation_persist = outbox.persist(writes);
     }
+}
+
+/// Lets a node become a voter only if it has an admission. A node whose join a forced recovery has
+/// discarded can still connect, but gets no new cluster key.
+pub(super) fn update_eligibility(node: NodeId, store: &Store, lease: &mut Lease) {
+    let is_admitted = store.get(&Key::Admission(node)).is_some();
+    lease.set_eligible(node, is_admitted);
 }

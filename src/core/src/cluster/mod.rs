@@ -142,6 +142,8 @@ impl ClusterState {
             return false;
         }
 
+        members::update_eligibility(node, &self.store, &mut self.lease);
+
         let is_worker = self.is_worker(node);
         let has_changed = self.members.set_worker(node, is_worker);
         if !has_changed {

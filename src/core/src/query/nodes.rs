@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long after its admission a node without a description is left out of the list of nodes.
-const START_GRACE: Duration = Duration::from_secs(5);
+pub(super) const START_GRACE: Duration = Duration::from_secs(5);
 
 impl Query<'_> {
     /// Returns all nodes that have not been removed.

@@ -5,6 +5,7 @@
 //! nodes*. [`admission`] describes the two kinds of token, *issued* and *standing*.
 
 use super::Query;
+use super::nodes::START_GRACE;
 use crate::cluster::StoreExt;
 use crate::io::RequestError;
 use crate::requests::admission::{self, ValidToken};
@@ -20,9 +21,56 @@ impl Query<'_> {
         self.cluster.role(node)
     }
 
+    /// Returns the most important warning about the nodes' roles.
+    pub fn role_warning(&self) -> Option<String> {
+        self.discarded_join_warning()
+            .or_else(|| self.few_full_nodes_warning())
+    }
+
+    /// Returns a warning if nodes take part in the cluster without an admission.
+    fn discarded_join_warning(&self) -> Option<String> {
+        let cluster = self.cluster;
+
+        // A node that is catching up can have a description before the admission.
+        let (_, term) = cluster.leader(self.now.mono)?;
+        if cluster.log.applied().term.ballot != term {
+            return None;
+        }
+
+        let mut hostnames = Vec::new();
+        for node in cluster.store.nodes() {
+            if self.lacks_admission(node) {
+                hostnames.push(cluster.store.hostname(node));
+            }
+        }
+        if hostnames.is_empty() {
+            return None;
+        }
+
+        hostnames.sort_unstable();
+        Some(format!(
+            "a recovery has discarded the join of {}: such a node cannot vote or change the \
+             cluster; run `peer node rm --force {}`, and join again",
+            hostnames.join(", "),
+            hostnames.join(" ")
+        ))
+    }
+
+    /// Returns true if a member has started so long ago that its admission would have arrived.
+    fn lacks_admission(&self, node: NodeId) -> bool {
+        let store = &self.cluster.store;
+        if !self.cluster.is_member(node) || store.admission(node).is_some() {
+            return false;
+        }
+
+        store
+            .description(node)
+            .is_some_and(|description| self.now.wall.since(description.joined) >= START_GRACE)
+    }
+
     /// Returns a warning while the cluster has workers, but too few full nodes to tolerate a
     /// failure.
-    pub fn role_warning(&self) -> Option<String> {
+    fn few_full_nodes_warning(&self) -> Option<String> {
         if !self.cluster.has_workers() {
             return None;
         }

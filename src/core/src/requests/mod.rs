@@ -94,8 +94,17 @@ pub fn check_origin(
         request,
         Request::Leave | Request::Abandon | Request::Stop | Request::Barrier(_)
     );
-    if cluster.is_worker(origin) && !concerns_only_origin {
+    if concerns_only_origin {
+        return Ok(());
+    }
+
+    if cluster.is_worker(origin) {
         return Err(RequestError::WorkerNode);
+    }
+
+    // Only the leader is certain to have every admission. Without one, the origin's role is unknown.
+    if cluster.log.is_leading() && cluster.store.get(&Key::Admission(origin)).is_none() {
+        return Err(RequestError::JoinDiscarded);
     }
 
     Ok(())

@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     /// Admits a new node through the first one, and starts it.
-    fn join(&mut self, role: Role) {
+    pub fn join(&mut self, role: Role) {
         let new = self.cores.len();
         let token = self.cores[0].query().standing_token(role).unwrap();
         let candidate = Candidate {

@@ -136,6 +136,38 @@ fn nodes_that_return_from_losing_epoch_report_discarded_changes() {
 }
 
 #[test]
+fn node_whose_join_was_discarded_is_named_and_cannot_vote_or_write() {
+    for role in [Full, Worker] {
+        let mut cluster = Cluster::new(&[Full; 3]);
+        cluster.stopped.insert(2);
+        cluster.join(role);
+        cluster.run(5 * SEC);
+
+        // Node 1 stays down, so only the new node could complete a set of three voters.
+        cluster.stopped.extend([0, 1, 3]);
+        cluster.restart(2);
+        cluster.request(2, Request::Recover).unwrap();
+        cluster.restart(0);
+        cluster.restart(3);
+        cluster.run(60 * SEC);
+
+        assert_eq!(cluster.voters(), [2], "{role:?}");
+        assert!(cluster.request(3, create_service("web")).is_err());
+        for i in [0, 2, 3] {
+            let warning = cluster.cores[i].query().role_warning().unwrap();
+            assert!(warning.contains("peer node rm --force node3"), "{warning}");
+        }
+
+        let removal = Request::RemoveNode {
+            id: id(3),
+            force: true,
+        };
+        cluster.request(2, removal).unwrap();
+        assert_eq!(cluster.cores[2].query().role_warning(), None);
+    }
+}
+
+#[test]
 fn recoveries_on_both_sides_of_a_partition_have_one_winner() {
     let mut cluster = Cluster::new(&[Full; 3]);
     cluster.stopped.insert(0);
