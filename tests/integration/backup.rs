@@ -9,6 +9,7 @@ use crate::support::cli::{CliCommand, wait_for_output};
 use crate::support::{http, wait_until};
 use age::secrecy::ExposeSecret;
 use age::x25519::Identity;
+use peer_model::ids::CommandId;
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -188,6 +189,10 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     })
     .await;
     wait_for_replicas(&second, "db=0/1 web=1/1").await;
+
+    // The original cluster may have applied this command.
+    let retry = format!("--request-id {}-5 service rm web", CommandId::from_u128(1));
+    assert_eq!(second.peer(&retry).run().await.code, Some(5));
 
     assert_eq!(definitions(&second).await, defined);
     assert_eq!(

@@ -226,6 +226,7 @@ impl Core {
 
     /// Commits the first entry of a new cluster, and returns its disk writes.
     fn found_cluster(&mut self, boot: &Boot, first_boot: FirstBoot, now: Now) -> Writes {
+        let index = first_index(&first_boot, now);
         let changes = self
             .initial_values(boot, first_boot, now)
             .into_iter()
@@ -234,7 +235,7 @@ impl Core {
         let stamp = entries::next_stamp(Term::ZERO, &mut self.cluster, now);
 
         let ClusterState { store, log, .. } = &mut self.cluster;
-        log.found(entries::encode_changes(changes, stamp, 1));
+        log.found(index, entries::encode_changes(changes, stamp, index));
 
         let mut all_writes = Writes::new();
         while let Some(output) = log.poll_output() {
@@ -398,4 +399,15 @@ fn read_value<T: serde::de::DeserializeOwned>(
         Ok(value) => Ok(Some(value)),
         Err(reason) => Err(BootError::Value { name, reason }),
     }
+}
+
+/// Returns the index of a new cluster's first entry.
+///
+/// A restored cluster lacks the replies of the original one. It starts at the time in milliseconds,
+/// far above that cluster's indexes, so that a retry of an old command is not decided again.
+fn first_index(first_boot: &FirstBoot, now: Now) -> u64 {
+    let mut keys = first_boot.initial_values.iter().map(|(key, _)| key);
+    let is_restored = keys.any(|key| matches!(key, Key::FormerNode(_)));
+
+    if is_restored { now.wall.0.max(1) } else { 1 }
 }

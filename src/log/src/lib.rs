@@ -140,7 +140,10 @@ impl Log {
 
     /// Creates and applies the first entry of a new cluster. `changes` may have any size. Does
     /// nothing unless the log is empty.
-    pub fn found(&mut self, changes: Vec<u8>) {
+    ///
+    /// The entry gets `index`, which is normally 1. The log treats any lower indexes as entries
+    /// whose replies it has forgotten.
+    pub fn found(&mut self, index: u64, changes: Vec<u8>) {
         if self.last() != LogPosition::START {
             return;
         }
@@ -148,7 +151,7 @@ impl Log {
         let entry = Entry {
             position: LogPosition {
                 term: LeaderTerm::ZERO,
-                index: 1,
+                index,
             },
             decision: None,
             changes,

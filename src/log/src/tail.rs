@@ -71,8 +71,9 @@ impl Tail {
     }
 
     pub fn push(&mut self, entry: Arc<Entry>) {
-        // Only the founder's entry can be this large. Other nodes get it in a snapshot.
-        if !fits_in_message(&entry) {
+        // Only the founder's entry can be this large, or follow a gap. Other nodes get it in a
+        // snapshot.
+        if !fits_in_message(&entry) || entry.position.index != self.end().index + 1 {
             self.reset(entry.position);
             return;
         }

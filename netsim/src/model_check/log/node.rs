@@ -107,7 +107,7 @@ impl Node {
         };
 
         let mut node = Self::start(me, Arc::new(disk), 0, env.scenario);
-        node.run(env, |node| node.log.found(Vec::new()));
+        node.run(env, |node| node.log.found(1, Vec::new()));
         node
     }
 

@@ -104,7 +104,7 @@ fn snapshot_keeps_acknowledged_suffix() {
 fn oversized_first_entry_spreads_by_snapshot_after_it_is_applied() {
     let now = MonoTime(0);
     let mut log = Log::load(id(0), 0, &Disk::new()).unwrap();
-    log.found(vec![0; MAX_ENTRY_BYTES + 1]);
+    log.found(1, vec![0; MAX_ENTRY_BYTES + 1]);
     assert!(log.push_messages(0).is_empty());
 
     let fetch = LogMessage::Fetch {

@@ -110,7 +110,7 @@ impl Cluster {
         };
         cluster.voter_set.voters = (0..voters).map(id).collect();
 
-        cluster.input(0, |log, _| log.found(b"founded".to_vec()));
+        cluster.input(0, |log, _| log.found(1, b"founded".to_vec()));
         for node in 0..size {
             cluster.update_election(node);
             cluster.synchronize(node, 0);
