@@ -61,12 +61,16 @@ async fn admit(agent: AgentHandle, attempt: JoinAttempt) -> Result<JoinApproval,
         labels,
     };
     let request = Request::Admit(Box::new(candidate));
-    agent.request(request).await.map_err(to_rejection)?;
+    agent.request(request).await.map_err(|error| match error {
+        RequestError::OutcomeUnknown { .. } => JoinRejection::OutcomeUnknown,
+        error => to_rejection(error),
+    })?;
 
+    // The node is admitted, so a failure must not look like a refusal.
     agent
         .query(move |core| approval(core, valid))
         .await
-        .map_err(to_rejection)
+        .map_err(|_| JoinRejection::OutcomeUnknown)
 }
 
 /// Returns what a node needs to start after it was admitted with `token`.
@@ -109,7 +113,7 @@ fn to_rejection(error: RequestError) -> JoinRejection {
         RequestError::Admission(AdmissionError::InvalidToken(_)) => {
             JoinRejection::InvalidToken(reason)
         }
-        // The joining node repeats its request with the same keys, which is safe.
+        // This is a step before the admission, so the node was not admitted.
         RequestError::OutcomeUnknown { .. } => JoinRejection::Unavailable(
             "the cluster did not confirm the admission in time: run `peer status` on a member"
                 .to_owned(),

@@ -100,6 +100,7 @@ fn join_messages_match_golden_bytes() {
             JoinResponse::Redirect("192.0.2.3:7003".parse().unwrap()),
         ),
         ("Unavailable", JoinResponse::Unavailable("no leader".into())),
+        ("OutcomeUnknown", JoinResponse::OutcomeUnknown),
     ];
     peer_golden::check("join.txt", |golden| {
         golden.bytes("ALPN", ALPN_JOIN);

@@ -11,8 +11,8 @@ use super::port_probe;
 use super::tls;
 use super::{Timing, quic_config};
 use peer_crypto::{JoinProof, UnlockKey};
-use peer_identity::{Enrollment, Identity, PrivateKeys, Token, random};
-use peer_model::ids::ClusterId;
+use peer_identity::{Enrollment, Identity, PrivateKeys, Token, node_id_from_key, random};
+use peer_model::ids::{ClusterId, NodeId};
 use peer_model::limits::{MAX_MEMBERS, MAX_MESSAGE_BYTES};
 use peer_model::node::Availability;
 use peer_model::time::WallTime;
@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -82,6 +83,8 @@ pub(super) enum JoinResponse {
     Redirect(SocketAddr),
     /// The cluster cannot admit a node at the moment.
     Unavailable(String),
+    /// The admission was proposed, and may still be committed.
+    OutcomeUnknown,
 }
 
 /// The credential and the cluster state for an admitted node.
@@ -212,9 +215,68 @@ pub enum JoinError {
         /// The decoding or validation error.
         reason: String,
     },
+    /// The join failed, but the cluster may have committed one of its attempts.
+    #[error(
+        "the join did not complete ({cause}), but the cluster may have admitted this node as \
+         {node}: if `peer node ls` lists it, remove it with `peer node rm {node}`; a token with a \
+         limited number of uses may be used up"
+    )]
+    OutcomeUnknown {
+        /// The id that this node has if it was admitted.
+        node: NodeId,
+        /// The reason why the last attempt failed, safe to print.
+        cause: String,
+    },
     /// A local operation failed, such as generating a key or opening a socket.
     #[error("this machine cannot join: {0}")]
     Local(String),
+}
+
+/// The state that all attempts of one join share.
+struct Attempts {
+    /// All attempts use the same keys, so that they count as one use of the token.
+    keys: NodeKeys,
+    /// True once an attempt has ended with an unknown outcome.
+    may_be_admitted: AtomicBool,
+}
+
+impl Attempts {
+    /// Records whether the request that ended with `result` may have admitted the node.
+    fn record(&self, result: &Result<JoinResponse, JoinError>) {
+        let is_unknown = match result {
+            Ok(response) => matches!(response, JoinResponse::OutcomeUnknown),
+            // The connection broke or timed out. A busy server has not proposed the admission.
+            Err(error) => matches!(
+                error,
+                JoinError::Unreachable { .. } | JoinError::Rejected { .. }
+            ),
+        };
+
+        if is_unknown {
+            self.may_be_admitted.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the error of the whole join, given the error of its last attempt.
+    fn final_error(&self, last_error: JoinError) -> JoinError {
+        if !self.may_be_admitted.load(Ordering::Relaxed) {
+            return last_error;
+        }
+
+        let cause = match last_error {
+            // The server's reason may state that nothing was changed, which is true only of the
+            // last attempt.
+            JoinError::Unavailable { addr, .. } => {
+                format!("no leader confirmed it through {addr}: run `peer status` on a member")
+            }
+            error => error.to_string(),
+        };
+
+        JoinError::OutcomeUnknown {
+            node: node_id_from_key(&self.keys.signing),
+            cause,
+        }
+    }
 }
 
 /// Joins a cluster through the first address in `addrs` that responds.
@@ -222,25 +284,29 @@ pub enum JoinError {
 /// # Errors
 /// An unreachable address is skipped, and is reported only if it is the last. The join is repeated
 /// for a minute if the leader is busy, and for 15 s if there is none. Any other error is returned
-/// immediately.
+/// immediately. If any attempt may have admitted the node, the error is
+/// [`JoinError::OutcomeUnknown`].
 pub async fn join(
     addrs: &[SocketAddr],
     params: JoinParams<'_>,
     now: WallTime,
 ) -> Result<JoinOutcome, JoinError> {
-    // All attempts use the same keys, so that they count as one use of the token.
     let keys = PrivateKeys::generate().map_err(|e| JoinError::Local(e.to_string()))?;
+    let attempts = Attempts {
+        keys: keys.public(),
+        may_be_admitted: AtomicBool::new(false),
+    };
 
     let mut last_error = JoinError::NoAddress;
     for addr in addrs {
-        match join_with_retries(*addr, params, keys.public()).await {
+        match join_with_retries(*addr, params, &attempts).await {
             Ok(grant) => return to_outcome(*addr, keys, *grant, now),
             Err(error @ JoinError::Unreachable { .. }) => last_error = error,
-            Err(error) => return Err(error),
+            Err(error) => return Err(attempts.final_error(error)),
         }
     }
 
-    Err(last_error)
+    Err(attempts.final_error(last_error))
 }
 
 /// Repeats the join while the cluster is busy or has no leader. Each of these two states has its
@@ -248,14 +314,14 @@ pub async fn join(
 async fn join_with_retries(
     addr: SocketAddr,
     params: JoinParams<'_>,
-    keys: NodeKeys,
+    attempts: &Attempts,
 ) -> Result<Box<JoinGrant>, JoinError> {
     let mut busy_since = None;
     let mut unavailable_since = None;
     let mut delay = FIRST_RETRY_DELAY;
 
     loop {
-        let error = match join_through(addr, params, keys).await {
+        let error = match join_through(addr, params, attempts).await {
             Ok(grant) => return Ok(grant),
             Err(error) => error,
         };
@@ -289,12 +355,12 @@ async fn join_with_retries(
 async fn join_through(
     addr: SocketAddr,
     params: JoinParams<'_>,
-    keys: NodeKeys,
+    attempts: &Attempts,
 ) -> Result<Box<JoinGrant>, JoinError> {
     let unavailable = |reason: String| JoinError::Unavailable { addr, reason };
 
-    let (server, response) = match exchange(addr, params, keys).await? {
-        JoinResponse::Redirect(leader) => match exchange(leader, params, keys).await {
+    let (server, response) = match exchange(addr, params, attempts).await? {
+        JoinResponse::Redirect(leader) => match exchange(leader, params, attempts).await {
             Err(error @ JoinError::Unreachable { .. }) => {
                 return Err(unavailable(format!(
                     "the leader must admit this node, but there is {error}"
@@ -318,6 +384,9 @@ async fn join_through(
         JoinResponse::OtherCluster => Err(JoinError::OtherCluster { addr: server }),
         JoinResponse::Redirect(_) => Err(unavailable("the leader has changed".to_owned())),
         JoinResponse::Unavailable(reason) => Err(unavailable(printable(reason.as_bytes()))),
+        JoinResponse::OutcomeUnknown => Err(unavailable(
+            "the cluster did not confirm the admission in time".to_owned(),
+        )),
     }
 }
 
@@ -325,22 +394,26 @@ async fn join_through(
 async fn exchange(
     addr: SocketAddr,
     params: JoinParams<'_>,
-    keys: NodeKeys,
+    attempts: &Attempts,
 ) -> Result<JoinResponse, JoinError> {
     let endpoint = client_endpoint(addr)?;
     let conn = connect(&endpoint, addr).await?;
 
-    let result = timeout(JOIN_TIMEOUT, send_request(addr, &conn, params, keys)).await;
+    let request = send_request(addr, &conn, params, attempts.keys);
+    let result = timeout(JOIN_TIMEOUT, request).await;
     close_reason::close(&conn, close_reason::JOIN_FINISHED);
     // The connection's task sends the close frame. The server does not depend on it.
     tokio::task::yield_now().await;
 
-    result.unwrap_or_else(|_| {
+    let result = result.unwrap_or_else(|_| {
         Err(unreachable_error(
             addr,
             format!("timed out after {} s", JOIN_TIMEOUT.as_secs()),
         ))
-    })
+    });
+    attempts.record(&result);
+
+    result
 }
 
 /// Performs the QUIC handshake. Fails early if the host reports that the port is closed.

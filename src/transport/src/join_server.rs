@@ -74,7 +74,11 @@ async fn exchange(
 
     let writing = write_response(&mut request.response_stream, &response);
 
-    if matches!(response, JoinResponse::Accepted(_)) {
+    // An eviction would report "busy" to a client that may have been admitted.
+    if matches!(
+        response,
+        JoinResponse::Accepted(_) | JoinResponse::OutcomeUnknown
+    ) {
         return writing.await.ok_or(Interruption::Disconnected);
     }
 
@@ -147,6 +151,7 @@ async fn respond(state: &NetState, bytes: &[u8], binding: &[u8], from: SocketAdd
         Err(JoinRejection::InvalidToken(reason)) => JoinResponse::TokenRejected(reason),
         Err(JoinRejection::Redirect(leader)) => JoinResponse::Redirect(leader),
         Err(JoinRejection::Unavailable(reason)) => JoinResponse::Unavailable(reason),
+        Err(JoinRejection::OutcomeUnknown) => JoinResponse::OutcomeUnknown,
         Err(JoinRejection::Other(reason)) => JoinResponse::Rejected(reason),
     }
 }

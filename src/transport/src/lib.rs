@@ -295,6 +295,8 @@ pub enum JoinRejection {
     Redirect(SocketAddr),
     /// The node should repeat its request, for example after an election.
     Unavailable(String),
+    /// The admission may be committed. The node should repeat its request with the same keys.
+    OutcomeUnknown,
     /// Any other reason.
     Other(String),
 }

@@ -191,6 +191,29 @@ async fn rejection_reason_reaches_joining_node() {
 }
 
 #[tokio::test]
+async fn refusal_after_unknown_outcome_reports_possible_admission() {
+    let identity = founder();
+    let token = Token::generate(identity.cluster()).unwrap().0;
+    let first_node = Arc::new(Mutex::new(None));
+    let recorded = first_node.clone();
+    let service: JoinService = Arc::new(move |attempt: JoinAttempt| {
+        let earlier = recorded.lock().unwrap().replace(attempt.node);
+        let rejection = match earlier {
+            None => JoinRejection::OutcomeUnknown,
+            Some(_) => JoinRejection::Other("refused".to_owned()),
+        };
+        Box::pin(async move { Err(rejection) })
+    });
+    let server = start_with(&identity, |_| {}, service);
+
+    let error = join_as("box", server.addr, &token).await.unwrap_err();
+
+    let node = first_node.lock().unwrap().unwrap();
+    let command = format!("peer node rm {node}");
+    assert!(error.to_string().contains(&command), "{error}");
+}
+
+#[tokio::test]
 async fn repeated_wrong_tokens_block_even_correct_token() {
     let server = start_join_server();
     let wrong_token = Token::generate(server.token.cluster()).unwrap().0;
