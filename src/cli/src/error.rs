@@ -120,6 +120,11 @@ impl CliError {
         }
     }
 
+    /// Returns true if the exit code is 1.
+    pub fn is_general_failure(&self) -> bool {
+        self.code == EXIT_FAILURE
+    }
+
     /// Returns true if the command was interrupted by Ctrl-C.
     pub fn is_interrupt(&self) -> bool {
         self.code == EXIT_INTERRUPTED

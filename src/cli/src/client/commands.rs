@@ -130,6 +130,11 @@ impl CommandPolicy {
         Some(hex::encode(context.finish()))
     }
 
+    /// Returns the value of `--request-id`, unless a command has already been sent with it.
+    pub(super) fn unsent_id(&self) -> Option<Ticket> {
+        *self.given_id.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn take_given_id(&self) -> Option<Ticket> {
         self.given_id
             .lock()
@@ -156,6 +161,25 @@ impl CommandPolicy {
         let message = format!("the outcome of request {id} ({request}) is unknown: {cause}");
         ApiError::OutcomeUnknown(CliError::outcome_unknown(message).hint(hint))
     }
+}
+
+/// Returns the error for a run of the CLI that failed with `error` and did not send `unsent_id`.
+///
+/// Exit code 1 means that nothing was changed. A retry that fails before it sends its request has
+/// no information about the first attempt, which may even be the cause of the failure.
+pub(crate) fn account_for_first_attempt(error: CliError, unsent_id: Option<Ticket>) -> CliError {
+    // An id without a log index is a first attempt.
+    let Some(id) = unsent_id.filter(|id| id.since.is_some()) else {
+        return error;
+    };
+    if !error.is_general_failure() {
+        return error;
+    }
+
+    let message = format!(
+        "{error}; request {id} was not sent again, and its first attempt may have been applied"
+    );
+    CliError::outcome_unknown(message).hint("check its outcome with: peer audit")
 }
 
 /// The hint for an unknown outcome that `--request-id` cannot resolve.
@@ -328,6 +352,23 @@ mod tests {
         let ids = ids.lock().unwrap();
         assert_eq!(ids[..2], ["", given.as_str()]);
         assert!(!ids[2].contains('-'), "{ids:?}");
+    }
+
+    #[tokio::test]
+    async fn failed_retry_exits_with_5_only_before_it_is_sent() {
+        let given = format!("{}-9", CommandId::from_u128(5));
+        let (agent, _) = agent(|_, _| (200, json!({})));
+        let client = agent.client().with_policy(CommandPolicy {
+            given_id: Mutex::new(given.parse().ok()),
+            ..CommandPolicy::default()
+        });
+        let fail = || account_for_first_attempt(CliError::new("gone"), client.unsent_request_id());
+
+        assert_eq!(fail().code(), 5);
+        assert!(fail().message().starts_with("gone; "));
+
+        remove_web(&client).await.unwrap();
+        assert_eq!(fail().code(), 1);
     }
 
     #[tokio::test]

@@ -9,6 +9,7 @@ mod error;
 mod socket;
 
 pub use commands::CommandPolicy;
+pub(crate) use commands::account_for_first_attempt;
 pub use error::{ApiError, ApiResult, no_such};
 pub use socket::{
     SYSTEM_SOCKET, connect_error, default_agent_socket, default_data_dir, has_local_agent,
@@ -158,6 +159,11 @@ impl Client {
             policy: Some(Arc::new(policy)),
             ..self
         }
+    }
+
+    /// Returns the value of `--request-id`, unless a command has already been sent with it.
+    pub(crate) fn unsent_request_id(&self) -> Option<Ticket> {
+        self.policy.as_ref()?.unsent_id()
     }
 
     /// Returns a client for a change that depends on `input`, in addition to the command's flags.
