@@ -522,6 +522,11 @@ async fn roll_back(
     let current = fetch_service(service, client).await?;
     let id = &current.id;
 
+    // With `--request-id`, the earlier rollback may be the first attempt of this very request.
+    let may_be_retry = client.unsent_request_id().is_some();
+    let was_rolled_back = current.update_state().is_some_and(UpdateState::is_rollback);
+    let undoes_rollback = to.is_none() && was_rolled_back && !may_be_retry;
+
     let version = current.version.index.to_string();
     let mut parameters = vec![("version", version.as_str())];
     if let Some(to) = to {
@@ -536,7 +541,7 @@ async fn roll_back(
         .await
         .map_err(|error| rollback_error(error, service, to))?;
 
-    if to.is_none() && current.update_state().is_some_and(UpdateState::is_rollback) {
+    if undoes_rollback {
         let image = current.rollback_spec().map_or("", ServiceSpec::image);
         console.note(&format!(
             "{service} was already rolled back, so this rollback returns it to {image}; list other \
