@@ -373,6 +373,12 @@ pub enum RequestError {
          `peer leave --force` here, and join again"
     )]
     JoinDiscarded,
+    /// The leader has other tasks than the node that planned a rebalancing.
+    #[error("the tasks of {service} changed while its moves were planned: run the command again")]
+    MovesOutdated {
+        /// The service's name.
+        service: String,
+    },
 }
 
 impl RequestError {
@@ -408,7 +414,7 @@ impl RequestError {
             Self::NotFound(_) => ErrorCode::NotFound,
             Self::AlreadyExists(_) => ErrorCode::AlreadyExists,
             Self::Admission(error) => error.code(),
-            Self::OutOfSequence => ErrorCode::OutOfSequence,
+            Self::OutOfSequence | Self::MovesOutdated { .. } => ErrorCode::OutOfSequence,
             Self::ReferenceNotFound { .. } => ErrorCode::ReferenceNotFound,
             Self::PortInUse { .. } => ErrorCode::PortInUse,
             Self::NoFreePort

@@ -3,6 +3,9 @@
 //! The id of a service, secret, config or network derives from its name. While a command waits for
 //! the leader or in the queue, its object can be replaced by another one with the same id. A version
 //! detects that. A request without a version gets the creation time of each object instead.
+//!
+//! The moves of a rebalancing are planned on the accepting node, so they are also tied to the tasks
+//! that this node had.
 
 use crate::io::{Request, RequestError, ResourceKind};
 use peer_model::ids::{ObjectId, ServiceId};
@@ -17,12 +20,16 @@ pub struct Pin {
     target: Target,
     name: String,
     created: WallTime,
+    /// The digest of the live tasks, for [`Target::Placement`].
+    tasks: Option<u128>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 enum Target {
     Service(ServiceId),
     Object(ObjectKind, ObjectId),
+    /// A service together with its live tasks.
+    Placement(ServiceId),
 }
 
 impl Pin {
@@ -43,7 +50,7 @@ impl Pin {
 
     fn new(target: Target, store: &Store) -> Option<Self> {
         let (name, created) = match target {
-            Target::Service(id) => {
+            Target::Service(id) | Target::Placement(id) => {
                 let service = store.service(id)?;
                 (service.name.clone(), service.created)
             }
@@ -53,26 +60,46 @@ impl Pin {
             }
         };
 
+        let tasks = match target {
+            Target::Placement(service) => Some(live_tasks_digest(service, store)),
+            Target::Service(_) | Target::Object(..) => None,
+        };
+
         Some(Self {
             target,
             name,
             created,
+            tasks,
         })
     }
 
-    /// Fails if the object was removed, even if a later one has its name.
+    /// Fails if the object was removed, even if a later one has its name, or if the pinned tasks
+    /// have changed.
     pub fn check(&self, store: &Store) -> Result<(), RequestError> {
         let current = Self::new(self.target, store);
-        if current.is_some_and(|current| current.created == self.created) {
-            return Ok(());
-        }
-
-        let kind = match self.target {
-            Target::Service(_) => ResourceKind::Service,
-            Target::Object(kind, _) => kind.into(),
+        let Some(current) = current.filter(|current| current.created == self.created) else {
+            let kind = match self.target {
+                Target::Service(_) | Target::Placement(_) => ResourceKind::Service,
+                Target::Object(kind, _) => kind.into(),
+            };
+            return Err(RequestError::not_found(kind, &self.name));
         };
-        Err(RequestError::not_found(kind, &self.name))
+
+        if current.tasks != self.tasks {
+            return Err(RequestError::MovesOutdated {
+                service: current.name,
+            });
+        }
+        Ok(())
     }
+}
+
+/// Combines the ids of a service's live tasks. They are random, so this identifies the set.
+fn live_tasks_digest(service: ServiceId, store: &Store) -> u128 {
+    store
+        .tasks_of(service)
+        .filter(|task| task.desired.is_live())
+        .fold(0, |digest, task| digest ^ task.id.as_u128())
 }
 
 /// Returns the objects that a request changes without a version. A removal has its own check.
@@ -85,8 +112,8 @@ fn targets(request: &Request) -> Vec<Target> {
             id, version: None, ..
         }
         | Request::PromoteCanary { id, .. }
-        | Request::AbortCanary { id, .. }
-        | Request::Rebalance { id, .. } => vec![Target::Service(*id)],
+        | Request::AbortCanary { id, .. } => vec![Target::Service(*id)],
+        Request::Rebalance { id, .. } => vec![Target::Placement(*id)],
         Request::UpdateObject {
             kind,
             id,

@@ -498,3 +498,26 @@ fn concurrent_changes_of_different_network_settings_both_apply() {
     assert!(!settings.encrypted);
     assert_eq!(settings.subnet_prefix_len, 22);
 }
+
+#[test]
+fn rebalancing_is_refused_if_it_was_planned_from_other_tasks() {
+    let mut cluster = Cluster::new(&[Full; 3]);
+    let rebalance = |id| Request::Rebalance {
+        id,
+        moves: BTreeMap::new(),
+    };
+
+    // Node 1 receives the service's entry, but not its task.
+    cluster.loss = Some(|_, to, message| {
+        to == 1 && matches!(message, Message::Push { .. } | Message::Delta { .. })
+    });
+    let (web, _) = create_web(&mut cluster);
+    cluster.run(SEC);
+    assert_eq!(cluster.store(1).tasks_of(web).count(), 0);
+
+    let refusal = RequestError::MovesOutdated {
+        service: "web".into(),
+    };
+    assert_eq!(cluster.request(1, rebalance(web)), Err(refusal));
+    cluster.request(2, rebalance(web)).unwrap();
+}
