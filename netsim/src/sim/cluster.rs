@@ -494,6 +494,7 @@ impl Cluster {
             } => self.persist(ctx, n, id, writes, is_retry),
             Effect::Engine { op, operation } => self.engine_submit(ctx, n, op, operation),
             Effect::UpdateRoutes { version, table } => {
+                check::mesh::check_not_emptied(ctx, &self.nodes, &self.net, n, &table);
                 self.nodes[n]
                     .mesh
                     .publish(ctx, &mut self.rng, version, table)

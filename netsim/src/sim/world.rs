@@ -19,7 +19,7 @@
 //! either changes the run of every seed, so that a saved plan may no longer reproduce its bug.
 
 use super::check::convergence::ConvergenceChecker;
-use super::check::mesh::{check_not_emptied, check_ports_open};
+use super::check::mesh::check_ports_open;
 use super::clients::Clients;
 use super::clock::{MS, SECOND};
 use super::cluster::Cluster;
@@ -249,7 +249,6 @@ impl World {
 
         match event {
             MeshSimEvent::Apply(version, table) => {
-                check_not_emptied(ctx, &cluster.nodes, &cluster.net, n, &table);
                 check_ports_open(ctx, &cluster.nodes, n, &table);
                 cluster.nodes[n].mesh.apply(ctx, version, table);
                 clients.retry_waiting(ctx, &mut cluster.nodes, n);

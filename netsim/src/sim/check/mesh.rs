@@ -50,9 +50,10 @@ pub fn check_deregistered(ctx: &mut Context, nodes: &Nodes, n: usize, task: &Tas
     }
 }
 
-/// Checks E4 before node `n` applies the route table `next`.
+/// Checks E4 when node `n` publishes the route table `next`. By the time the mesh applies it, the
+/// node can have later records, by which the table must not be judged.
 pub fn check_not_emptied(ctx: &mut Context, nodes: &Nodes, net: &Net, n: usize, next: &RouteTable) {
-    for (port, backends) in &nodes[n].mesh.table.ports {
+    for (port, backends) in &nodes[n].mesh.published.ports {
         let is_emptied = next.ports.get(port).is_some_and(|after| after.is_empty());
         if !is_emptied {
             continue;
