@@ -564,9 +564,7 @@ impl Store {
     /// clock may be the wrong one. Until the clock is fixed, this node neither stores nor
     /// acknowledges this record or any later record of its log.
     fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
-        let max_drift_ms = limits::MAX_CLOCK_DRIFT.as_millis() as u64;
-        let limit = WallTime(now.wall.0.saturating_add(max_drift_ms));
-        if record.stamp.hlc.wall() <= limit || is_injected(Bug::HlcUnbounded) {
+        if !is_too_far_ahead(record, now) {
             return false;
         }
 
@@ -738,6 +736,13 @@ fn version_order(record: &Record) -> VersionOrder {
 fn has_valid_term(record: &Record) -> bool {
     let has_term = record.stamp.term != Term::ZERO;
     record.key.is_leader_owned() == has_term || record.is_provisional_task()
+}
+
+/// Returns true if the record's timestamp is more than the allowed drift ahead of the local clock.
+fn is_too_far_ahead(record: &Record, now: Now) -> bool {
+    let max_drift_ms = limits::MAX_CLOCK_DRIFT.as_millis() as u64;
+    let limit = WallTime(now.wall.0.saturating_add(max_drift_ms));
+    record.stamp.hlc.wall() > limit && !is_injected(Bug::HlcUnbounded)
 }
 
 /// Returns the reason why a received record is invalid, or `None` if it is valid.

@@ -9,7 +9,7 @@
 //! The [crate's documentation](crate#terms) defines *worker*, *full node*, *log*, *version vector*
 //! and *delta*.
 
-use super::{Delta, Output, Store, disk_record_key, rejection_reason};
+use super::{Delta, Output, Store, disk_record_key, is_too_far_ahead, rejection_reason};
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, LogId, Record};
 use peer_model::time::Now;
@@ -80,7 +80,8 @@ impl Store {
         self.snapshot_request == Some((from, nonce))
     }
 
-    /// Handles one page of a snapshot. Merges and returns the snapshot when it is complete.
+    /// Handles one page of a snapshot. Merges and returns the snapshot when it is complete,
+    /// unless it has a record whose timestamp is too far ahead.
     pub fn handle_snapshot_page(
         &mut self,
         from: NodeId,
@@ -108,6 +109,13 @@ impl Store {
         };
 
         let is_complete = self.merge_delta(from, delta, now);
+
+        // A revert would store the record that the merge has refused.
+        let mut records = snapshot.records.values();
+        if records.any(|record| is_too_far_ahead(record, now)) {
+            return None;
+        }
+
         is_complete.then_some(snapshot)
     }
 

@@ -17,6 +17,32 @@ fn write_with_future_timestamp(cluster: &mut TestCluster) -> Now {
 }
 
 #[test]
+fn snapshot_with_record_from_far_future_is_not_used() {
+    let mut cluster = TestCluster::new(2);
+    let future = write_with_future_timestamp(&mut cluster);
+    let source = &cluster.stores[&node(1)];
+    let records: Vec<Record> = source.records().cloned().collect();
+    let up_to = source.version_vector().clone();
+    let page = || Delta {
+        nonce: 1,
+        scope: Scope::All,
+        base: VersionVector::new(),
+        records: records.clone(),
+        up_to: up_to.clone(),
+        has_more: false,
+    };
+
+    let now = cluster.now();
+    let store = cluster.stores.get_mut(&node(2)).unwrap();
+    assert!(store.handle_snapshot_page(node(1), page(), now).is_none());
+    assert!(
+        store
+            .handle_snapshot_page(node(1), page(), future)
+            .is_some()
+    );
+}
+
+#[test]
 fn record_from_far_future_is_rejected() {
     let mut cluster = TestCluster::new(2);
     write_with_future_timestamp(&mut cluster);
