@@ -52,11 +52,13 @@ impl Recovery {
         ))
     }
 
-    /// Starts a recovery if there is no leader because a restored voter waits for destroyed
-    /// machines. Without a quorum, operators cannot remove those.
+    /// Starts a recovery if there is no leader because a restored voter waits for machines that are
+    /// destroyed or stay down. Without a quorum, operators cannot remove those.
     pub fn unblock_restored_voter(ctx: &mut Context, cluster: &Cluster) -> Option<Self> {
         let nodes = &cluster.nodes;
-        if nodes.replaced.is_empty() || nodes.leader(ctx.now).is_some() {
+        let has_lost_voter = cluster.voters.iter().any(|id| nodes.is_lost(*id));
+        let has_lost_machine = has_lost_voter || !nodes.replaced.is_empty();
+        if !has_lost_machine || nodes.leader(ctx.now).is_some() {
             return None;
         }
 
