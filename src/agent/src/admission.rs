@@ -113,11 +113,6 @@ fn to_rejection(error: RequestError) -> JoinRejection {
         RequestError::Admission(AdmissionError::InvalidToken(_)) => {
             JoinRejection::InvalidToken(reason)
         }
-        // This is a step before the admission, so the node was not admitted.
-        RequestError::OutcomeUnknown { .. } => JoinRejection::Unavailable(
-            "the cluster did not confirm the admission in time: run `peer status` on a member"
-                .to_owned(),
-        ),
         _ if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::NoQuorum) => {
             JoinRejection::Unavailable(reason)
         }
