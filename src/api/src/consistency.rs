@@ -196,7 +196,8 @@ fn parse_options(
         None => None,
     };
 
-    // The digest of an intent has two texts, and that of parameters and a body has an odd number.
+    // An intent cannot have the digest of other content. It is hashed as two texts, and content as
+    // an odd number: a name and a value for each parameter, and the body.
     let intent = headers.get(INTENT_HEADER).map(|value| {
         let text = String::from_utf8_lossy(value.as_bytes());
         digest([INTENT_HEADER, &*text].into_iter())
