@@ -90,7 +90,7 @@ use clap::builder::{Resettable, ValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use client::{CommandPolicy, HostSpec, account_for_first_attempt};
+use client::{CommandPolicy, HostSpec, error_for_unsent_retry};
 use context::AgentChoice;
 use remote::TlsFiles;
 use std::ffi::OsString;
@@ -242,7 +242,7 @@ fn run_client(
             // Do not wait for a read of standard input that is still blocked.
             runtime.shutdown_background();
 
-            result.map_err(|error| account_for_first_attempt(error, client.unsent_request_id()))
+            result.map_err(|error| error_for_unsent_retry(error, client.unsent_request_id()))
         }
     }
 }

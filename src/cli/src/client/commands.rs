@@ -167,7 +167,7 @@ impl CommandPolicy {
 ///
 /// Exit code 1 means that nothing was changed. A retry that fails before it sends its request has
 /// no information about the first attempt, which may even be the cause of the failure.
-pub(crate) fn account_for_first_attempt(error: CliError, unsent_id: Option<Ticket>) -> CliError {
+pub(crate) fn error_for_unsent_retry(error: CliError, unsent_id: Option<Ticket>) -> CliError {
     // An id without a log index is a first attempt.
     let Some(id) = unsent_id.filter(|id| id.since.is_some()) else {
         return error;
@@ -362,7 +362,7 @@ mod tests {
             given_id: Mutex::new(given.parse().ok()),
             ..CommandPolicy::default()
         });
-        let fail = || account_for_first_attempt(CliError::new("gone"), client.unsent_request_id());
+        let fail = || error_for_unsent_retry(CliError::new("gone"), client.unsent_request_id());
 
         assert_eq!(fail().code(), 5);
         assert!(fail().message().starts_with("gone; "));

@@ -9,7 +9,7 @@ mod error;
 mod socket;
 
 pub use commands::CommandPolicy;
-pub(crate) use commands::account_for_first_attempt;
+pub(crate) use commands::error_for_unsent_retry;
 pub use error::{ApiError, ApiResult, no_such};
 pub use socket::{
     SYSTEM_SOCKET, connect_error, default_agent_socket, default_data_dir, has_local_agent,
