@@ -156,7 +156,7 @@ impl Move {
     }
 
     /// Begins the copy if both ends are ready and the source no longer uses the volume.
-    fn try_copy(&mut self, ctx: &Context, cluster: &mut Cluster) {
+    fn try_copy(&mut self, ctx: &mut Context, cluster: &mut Cluster) {
         let nodes = &mut cluster.nodes;
         let (Some(source), Some(target)) =
             (nodes.index_of(self.source), nodes.index_of(self.target))
@@ -174,6 +174,11 @@ impl Move {
 
         let engine = &nodes[source].engine;
         if !source_view.tasks.is_empty() || engine.users_of(&self.volume).next().is_some() {
+            return;
+        }
+
+        if !is_saved(&nodes[source]) {
+            ctx.coverage.hit("a move waited for the source's disk");
             return;
         }
 
@@ -222,6 +227,14 @@ pub fn release_lost(ctx: &mut Context, cluster: &mut Cluster) {
     if let Some(volume) = lost.map(|binding| binding.name.clone()) {
         release(ctx, cluster, leader, &volume);
     }
+}
+
+/// Returns true if everything that the node's queries show is durable.
+fn is_saved(node: &Node) -> bool {
+    node.core.as_ref().is_some_and(|core| {
+        let query = core.query();
+        query.is_durable(query.latest_write())
+    })
 }
 
 fn view_of(node: &Node, volume: &str) -> Option<VolumeView> {

@@ -93,6 +93,11 @@ pub enum VolumeError {
     HoldLost(String),
     #[error("a task may still use volume {0}; repeat the command")]
     NotStopped(String),
+    #[error(
+        "the agent cannot record on its disk that the tasks of volume {0} have stopped; free some \
+         space for its data directory or repair the disk, and repeat the command"
+    )]
+    StopNotSaved(String),
     #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node")]
     Unsuitable {
         volume: String,

@@ -30,6 +30,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long this node may lag behind the coordinator in stopping a held volume's tasks.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long this node's disk may take to store that those tasks have stopped.
+const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Executes the request on a connection, and sends progress messages in the meantime.
@@ -220,10 +222,31 @@ impl Session<'_> {
         }
     }
 
+    /// Waits until the stop of the volume's tasks is on this node's disk. After a restart, the node
+    /// would otherwise start them again on the data that has been copied.
+    async fn wait_for_disk(&self, name: &str) -> Result<(), VolumeError> {
+        let agent = &self.service.agent;
+        let write = agent.query(|core| core.query().latest_write()).await?;
+        let deadline = Instant::now() + DISK_TIMEOUT;
+
+        loop {
+            let is_durable = agent.query(move |core| core.query().is_durable(write));
+            if is_durable.await? {
+                return Ok(());
+            }
+
+            if Instant::now() >= deadline {
+                return Err(VolumeError::StopNotSaved(name.to_owned()));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Sends the archive of a volume. Without a `hold`, the volume may be in use during the read.
     async fn read(&self, name: &str, hold: Option<Hlc>) -> Result<Checksum, VolumeError> {
         if let Some(version) = hold {
             self.wait_for_hold(name, version).await?;
+            self.wait_for_disk(name).await?;
         }
 
         let is_live = hold.is_none();

@@ -24,6 +24,7 @@ mod volumes;
 use crate::cluster::sealing;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events::ChangeTracker;
+use crate::io::PersistId;
 use crate::outbox::Outbox;
 use crate::requests::queue::RequestQueue;
 use crate::routing::Routes;
@@ -87,6 +88,17 @@ impl Query<'_> {
             disk_error: self.outbox.disk_error().map(str::to_owned),
             rejected_records: store.rejected_count(),
         }
+    }
+
+    /// Returns the id of this node's latest disk write. What a query shows now survives a power
+    /// failure once that write [is durable](Self::is_durable).
+    pub fn latest_write(&self) -> PersistId {
+        self.outbox.last_persist()
+    }
+
+    /// Returns true if this disk write and all earlier ones are durable.
+    pub fn is_durable(&self, write: PersistId) -> bool {
+        self.outbox.is_durable(write)
     }
 
     /// Returns when the cluster was created, or zero until its settings have arrived.
