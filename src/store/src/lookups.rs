@@ -354,6 +354,14 @@ impl Store {
             })
     }
 
+    /// Returns a node's admission, if its record has arrived.
+    pub fn admission(&self, node: NodeId) -> Option<&Admission> {
+        match self.get(&Key::Admission(node))? {
+            Value::Admission(admission) => Some(admission),
+            _ => None,
+        }
+    }
+
     /// Iterates over all admissions in id order, including those of recently removed nodes.
     pub fn admissions(&self) -> impl Iterator<Item = &Admission> {
         let values = self.records.values(KeyKind::Admission);

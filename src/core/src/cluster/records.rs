@@ -18,7 +18,7 @@ use peer_model::record::{ClusterSettings, Hlc, Key, RevisionId, Term, Value};
 use peer_model::service::Service;
 use peer_model::task::Task;
 use peer_model::time::WallTime;
-use peer_model::trust::{Admission, JoinToken, RosterEntry};
+use peer_model::trust::{JoinToken, RosterEntry};
 use peer_store::Store;
 
 /// Typed lookups in a [`Store`].
@@ -31,9 +31,6 @@ pub trait StoreExt {
 
     /// Returns a node's description, if its record has arrived.
     fn description(&self, node: NodeId) -> Option<&NodeDescription>;
-
-    /// Returns a node's admission, if its record has arrived.
-    fn admission(&self, node: NodeId) -> Option<&Admission>;
 
     /// Returns the current signing key and role of an admitted node.
     fn roster_entry(&self, node: NodeId) -> Option<RosterEntry>;
@@ -95,14 +92,6 @@ pub trait StoreExt {
 }
 
 impl StoreExt for Store {
-    fn admission(&self, node: NodeId) -> Option<&Admission> {
-        if let Value::Admission(admission) = self.get(&Key::Admission(node))? {
-            Some(admission)
-        } else {
-            None
-        }
-    }
-
     fn roster_entry(&self, node: NodeId) -> Option<RosterEntry> {
         let admission = self.admission(node)?;
 
