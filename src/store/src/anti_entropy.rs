@@ -17,7 +17,8 @@
 //! It therefore does not accept the tombstone again from a node that still has it, and responds
 //! with [`Message::TombstonesCollected`]. That message proves that every member received the
 //! tombstone. Without it, a restarted node could wait forever for an acknowledgement from a member
-//! that has since failed. As a result, the number of nodes that have the tombstone only decreases.
+//! that has since failed. As a result, the number of full nodes that have the tombstone only
+//! decreases. A worker's message proves nothing, so a worker accepts the tombstone again.
 //!
 //! A *bucket* is a group of logs that share a hash. A request's *scope* is either all logs or some
 //! buckets. A *gap* is a missing number in a log. A node that receives a request and lacks records

@@ -19,6 +19,7 @@ use peer_model::limits::MAX_DELTA_PAGES;
 use peer_model::probes;
 use peer_model::record::{Key, LogId, Record};
 use peer_model::time::{MonoTime, Now};
+use peer_model::trust::Role;
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -340,7 +341,7 @@ impl Store {
                 *reached = number;
             }
 
-            if self.is_collected_tombstone(&record) {
+            if self.is_collected_tombstone(&record) && !self.is_worker() {
                 result.collected.push((log, number));
                 continue;
             }
@@ -439,6 +440,13 @@ impl Store {
     fn lacks_base(&self, base: &VersionVector) -> bool {
         base.iter()
             .any(|(log, start)| self.versions.highest_ever(*log) < *start)
+    }
+
+    /// Returns true if this node is a worker. Other nodes do not trust a worker's report that it
+    /// has collected a tombstone. It therefore stores the tombstone again while they still have it.
+    fn is_worker(&self) -> bool {
+        let admission = self.admission(self.me);
+        admission.is_some_and(|admission| admission.role == Role::Worker)
     }
 
     /// Returns true if `record` is a tombstone that this node had and has collected.

@@ -40,9 +40,10 @@ impl Store {
             .retain(|position| self.by_log.contains_key(position));
         self.delete_records(&collectable);
 
-        // Acknowledgements of another node's emptied log are no longer needed.
+        // Acknowledgements of an emptied log are no longer needed. If a worker kept them, it would
+        // collect a tombstone that it has taken back again and again.
         self.peer_progress
-            .retain_logs(|log| log.author == self.me || self.versions.get(log) > 0);
+            .retain_logs(|log| log == self.own_log || self.versions.get(log) > 0);
         collectable.len()
     }
 

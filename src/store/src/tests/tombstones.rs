@@ -2,6 +2,7 @@
 
 use super::*;
 use peer_model::limits::MAX_MESSAGE_DELAY;
+use peer_model::trust::{Admission, NodeKeys, PublicKey, Role};
 
 #[test]
 fn tombstone_is_collected_only_when_expired_and_acked_by_all() {
@@ -126,6 +127,59 @@ fn tombstone_collected_by_one_node_can_be_collected_by_others() {
         && s.collected_by_peers.len() <= 1));
     assert_eq!(collect(&mut cluster, 2, later), 0);
     assert!(cluster.stores[&node(2)].collected_by_peers.is_empty());
+}
+
+/// Returns the record that admits `worker` with the worker role.
+fn worker_admission(worker: NodeId) -> Record {
+    let key = PublicKey([0; 32]);
+    let admission = Admission {
+        node: worker,
+        role: Role::Worker,
+        keys: NodeKeys {
+            signing: key,
+            encryption: key,
+        },
+        hostname: "worker".to_owned(),
+        admitted_by: node(1),
+        token: None,
+        source: None,
+        admitted: time_at(0).wall,
+    };
+
+    Record {
+        key: Key::Admission(worker),
+        value: Some(Value::Admission(admission)),
+        ..audit_record(1, 1, time_at(0))
+    }
+}
+
+/// Only the worker has the acknowledgement of node 3, which then fails permanently. Node 2 does not
+/// trust the worker's report, so it keeps the tombstone.
+#[test]
+fn worker_takes_back_tombstone_that_full_node_cannot_collect() {
+    let mut cluster = TestCluster::new(3);
+    let [worker, full_node, failed] = [node(1), node(2), node(3)];
+    let members = [worker, full_node, failed];
+    let later = time_at(limits::TOMBSTONE_RETENTION.as_millis() as u64 + 1_000);
+
+    let now = cluster.now();
+    let store = cluster.stores.get_mut(&worker).unwrap();
+    store.apply_ordered(vec![worker_admission(worker)]);
+    store.write(vec![(FIRST_KEY, None)], Term::ZERO, now);
+    cluster.process_outputs(worker);
+    cluster.deliver_all();
+    cluster.stores.remove(&failed);
+
+    let store = cluster.stores.get_mut(&worker).unwrap();
+    assert_eq!(collect_after_message_delay(store, &members, later), 1);
+    cluster.process_outputs(worker);
+    cluster.run_anti_entropy();
+
+    assert_eq!(
+        cluster.stores[&worker].version_vector(),
+        cluster.stores[&full_node].version_vector()
+    );
+    assert!(cluster.stores[&worker].record(&FIRST_KEY).is_some());
 }
 
 /// The tombstones need more than one page, and newer records follow them in the same log.
