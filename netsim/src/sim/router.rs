@@ -16,12 +16,14 @@ use peer_model::ids::{NodeId, ObjectId, TaskId};
 use peer_model::network::{Ipv4Net, NetworkSupport, NodeNetwork};
 use peer_network::table::{Name, Target};
 use peer_network::{Change, NetworkTable, dns};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
 
 /// The longest delay of an update without faults. Together with the DNS time to live, it is shorter
 /// than the timeout of a deregistration.
 const MAX_STALL_US: u64 = 1_500 * MS;
+/// How long a new peer may ignore probes before the real router reports it as unreachable.
+const PROBE_GRACE_US: u64 = 9 * SECOND;
 /// The longest delay of an update during a fault. A deregistration times out before it ends.
 const MAX_STALL_DURING_FAULT_US: u64 = 8 * SECOND;
 /// The subnet of the simulated machines.
@@ -58,6 +60,8 @@ pub struct Router {
     table_generation: u32,
     pending: VecDeque<Update>,
     cached: Vec<CachedAnswer>,
+    /// When this router first probed each of its peers.
+    first_probed: BTreeMap<NodeId, u64>,
     /// The peers that were last reported as unreachable.
     reported_unreachable: BTreeSet<NodeId>,
     /// The generation of the agent that got that report.
@@ -77,6 +81,7 @@ impl Router {
             table_generation: 0,
             pending: VecDeque::new(),
             cached: Vec::new(),
+            first_probed: BTreeMap::new(),
             reported_unreachable: BTreeSet::new(),
             reported_generation: 0,
             stall_permille: plan.conditions.router_stall_permille,
@@ -105,6 +110,7 @@ impl Router {
         self.change_count += 1;
         self.pending.clear();
         self.cached.clear();
+        self.first_probed.clear();
     }
 
     /// Returns when the last pending update takes effect, or `None` if there is none.
@@ -269,15 +275,24 @@ impl Router {
 }
 
 /// Probes the peers of node `n`'s router, and reports a changed result to its agent. A peer
-/// responds if no partition is in the way and its own router accepts packets from `n`.
+/// responds if no partition is in the way and its own router accepts packets from `n`. As in the
+/// real router, a new peer has [`PROBE_GRACE_US`] for the latter.
 pub fn probe_peers(ctx: &mut Context, nodes: &mut Nodes, net: &Net, n: usize) {
-    let node = &nodes[n];
-    if node.core.is_none() {
+    if nodes[n].core.is_none() {
         return;
     }
 
+    let router = &mut nodes[n].router;
+    for peer in router.table.peers.keys() {
+        router.first_probed.entry(*peer).or_insert(ctx.now);
+    }
+
+    let node = &nodes[n];
     let responds = |other: usize| {
-        !net.is_cut_any(n, other) && nodes[other].router.table.peers.contains_key(&node.id)
+        let peer = &nodes[other];
+        let first_probed = node.router.first_probed.get(&peer.id);
+        let is_new = first_probed.is_some_and(|at| ctx.now < at + PROBE_GRACE_US);
+        !net.is_cut_any(n, other) && (is_new || peer.router.table.peers.contains_key(&node.id))
     };
     let unreachable: BTreeSet<NodeId> = node
         .router
