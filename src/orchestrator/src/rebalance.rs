@@ -9,7 +9,7 @@
 //! each of its spread groups, and then on the node itself. The *rebalancing delay* is how long a
 //! node must have been ready before it receives tasks without a request.
 
-use super::reservations::Reservations;
+use super::reservations::{Reservation, Reservations};
 use super::soft_state::SoftState;
 use super::{Change, Plan, ReconcileInput, ServiceReconciler};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
@@ -131,6 +131,8 @@ struct Distribution<'a> {
     nodes: &'a BTreeMap<NodeId, NodeInfo>,
     /// The tasks of each node, sorted by slot. Empty if the service has at most one replica.
     tasks: BTreeMap<NodeId, Vec<&'a Task>>,
+    /// What the service's stopping tasks still hold on their nodes.
+    stopping: Vec<Reservation>,
     /// The nodes on which a task of the history failed without ever recovering.
     failing_nodes: BTreeSet<NodeId>,
 }
@@ -152,6 +154,7 @@ impl<'a> Distribution<'a> {
             spec,
             nodes: input.nodes,
             tasks: BTreeMap::new(),
+            stopping: Vec::new(),
             failing_nodes: BTreeSet::new(),
         };
         if replicas <= 1 {
@@ -178,6 +181,8 @@ impl<'a> Distribution<'a> {
                     }
                     _ => is_converged = false,
                 }
+            } else if let Some(reservation) = Reservation::of(task, input) {
+                distribution.stopping.push(reservation);
             } else if let Some(node) = task.node
                 && has_ended_in_crash(status)
                 && is_up_to_date(task, spec, input)
@@ -210,6 +215,11 @@ impl<'a> Distribution<'a> {
         scheduler: &mut Scheduler,
         is_allowed: impl Fn(NodeId) -> bool,
     ) -> Moves {
+        // A task that is about to leave its node does not make that node crowded.
+        for reservation in &self.stopping {
+            scheduler.release_deferred(reservation.node, self.service, &reservation.spec);
+        }
+
         // A node that is not allowed as a target is given a failure. The scheduler selects such a
         // node only if there is no other, and `better_node` then rejects it.
         let excluded: BTreeMap<NodeId, u32> = self

@@ -42,7 +42,7 @@ pub(super) struct Reservation {
 
 impl Reservation {
     /// Returns the reservation that a task should hold according to its records, if any.
-    fn of(task: &Task, input: &ReconcileInput) -> Option<Self> {
+    pub fn of(task: &Task, input: &ReconcileInput) -> Option<Self> {
         let is_finished = |task: &Task| task.is_finished(input.records.status(task));
         if is_finished(task) {
             return None;

@@ -123,9 +123,10 @@ impl RebalanceChecker {
     }
 }
 
-/// Returns the unfinished tasks of a service as they were when its rebalancing was planned.
+/// Returns the live tasks of a service as they were when its rebalancing was planned.
 fn tasks_before_moves<'a>(core: &'a Core, rebalance: &Rebalance) -> Vec<&'a Task> {
-    // The leader may already have created the first successors.
+    // The leader may already have created the first successors, and stopped the first moved tasks.
+    let was_live = |task: &Task| task.desired.is_live() || rebalance.moves.contains_key(&task.id);
     let is_successor = |task: &Task| {
         task.desired.is_live()
             && task
@@ -137,7 +138,7 @@ fn tasks_before_moves<'a>(core: &'a Core, rebalance: &Rebalance) -> Vec<&'a Task
     store
         .tasks()
         .filter(|task| task.service == rebalance.service)
-        .filter(|task| !task.is_finished(store.status_of(task)) && !is_successor(task))
+        .filter(|task| was_live(task) && !is_successor(task))
         .collect()
 }
 

@@ -52,6 +52,21 @@ fn rebalancing_makes_fewest_moves_and_keeps_all_replicas_serving() {
 }
 
 #[test]
+fn stopping_task_causes_no_further_move() {
+    let mut harness = concentrated(3, 1, plain(2));
+    harness.placement.moves = planned_moves(&harness).unwrap();
+    let moved = *harness.placement.moves.keys().next().unwrap();
+
+    harness.run_until("the moved task is stopping", |h| {
+        !h.tasks[&moved].desired.is_live()
+    });
+    harness.placement.moves.clear();
+    assert!(!harness.tasks[&moved].is_finished(harness.status.get(&moved)));
+
+    assert_eq!(planned_moves(&harness), Ok(Moves::new()));
+}
+
+#[test]
 fn rebalancing_follows_spread_preference() {
     let placement = json!({"Placement": {"Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}});
     let mut harness = concentrated(3, 2, spec_with(2, json!({}), placement));
