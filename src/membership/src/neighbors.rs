@@ -215,9 +215,9 @@ impl Membership {
 
     /// Probes the next neighbor. Earlier probes may still be unanswered.
     pub(super) fn probe_next_neighbor(&mut self) {
-        // All neighbors may be on the other side of a partition. Without a message from another
+        // The members that are next in turn may all have failed. Without a message from another
         // member, this node would mark all members as down.
-        if self.is_large_cluster() && self.is_isolated() {
+        if self.is_isolated() {
             let members = self.live_members().into_iter();
             for node in members.sample(&mut self.rng, MAX_EXTRA_PINGS) {
                 self.send_ping(node);

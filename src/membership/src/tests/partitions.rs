@@ -49,6 +49,25 @@ fn partition_halves_merge_without_false_positives() {
 }
 
 #[test]
+fn two_survivors_of_many_do_not_mark_each_other_down() {
+    for seed in 0..20 {
+        let mut sim = Sim::joined(9, seed);
+        sim.set_workers(8);
+        for node in 1..8 {
+            sim.crash(node);
+        }
+        sim.run(30 * SEC);
+
+        let is_survivor = |node: usize| node == 0 || node == 8;
+        let has_false_report = sim
+            .reports
+            .iter()
+            .any(|report| report.to == Liveness::Down && is_survivor(report.target));
+        assert!(!has_false_report, "seed {seed}");
+    }
+}
+
+#[test]
 fn only_isolated_node_rejoins_after_partition() {
     for seed in 0..3 {
         let mut sim = Sim::joined(20, seed);
