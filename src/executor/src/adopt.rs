@@ -33,6 +33,7 @@ impl TaskMachine {
         self.attempt.exists = self.current_container(ctx.containers).is_some();
         self.attempt.adopted = was_started || self.status.phase >= TaskPhase::Starting;
         self.attempt.maybe_started = was_started;
+        self.attempt.has_unanswered_start = self.status.phase == TaskPhase::Starting;
 
         // A permit from an earlier generation covers a container that is already running, but not
         // a new start.

@@ -100,6 +100,8 @@ pub(super) struct AttemptState {
     pub created: bool,
     /// The container may have been started.
     pub maybe_started: bool,
+    /// A start operation has had no response, so the engine may still execute it.
+    pub has_unanswered_start: bool,
     /// The container is no longer running, even if a stale listing shows otherwise.
     pub stopped: bool,
     /// The listing count at the time the container was stopped.
@@ -683,6 +685,7 @@ impl TaskMachine {
         let start = EngineOp::Start { name };
         self.advance_phase(TaskPhase::Starting, "starting", ctx);
         self.attempt.maybe_started = true;
+        self.attempt.has_unanswered_start = true;
         self.attempt.started_at = Some(ctx.now.mono);
         self.send_op(OpKind::Start, start, START_OP_TIMEOUT, ctx);
         false
@@ -703,6 +706,7 @@ impl TaskMachine {
 
     pub(super) fn enter_starting(&mut self, ctx: &TaskContext<'_>) {
         self.attempt.maybe_started = true;
+        self.attempt.has_unanswered_start = false;
         self.failed_tries = 0;
         self.next_poll_at = ctx.now.mono + FIRST_POLL_DELAY;
         self.step = Step::Starting {

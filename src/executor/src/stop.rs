@@ -35,7 +35,7 @@ impl TaskMachine {
                     return false;
                 }
 
-                if self.may_be_running(ctx) {
+                if self.may_be_running(ctx) || self.may_start_late(ctx) {
                     self.step = Step::Stop;
                 } else {
                     self.finish_stop(ctx);
@@ -140,6 +140,13 @@ impl TaskMachine {
     }
 
     pub(super) fn step_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        // The start could also follow a stop operation. Only the removal prevents it.
+        if self.may_start_late(ctx) {
+            self.queue_container_removal(ctx);
+            self.remove_stale_container(ctx);
+            return false;
+        }
+
         if !self.may_be_running(ctx) {
             self.finish_stop(ctx);
             return true;
@@ -147,6 +154,18 @@ impl TaskMachine {
 
         self.stop_container(ctx);
         false
+    }
+
+    /// Returns whether the container has not started, but a start operation that is still in the
+    /// engine may start it. The task must not be reported as shut down then: its successor, or a
+    /// copy of its volume, would overlap with it.
+    fn may_start_late(&self, ctx: &TaskContext<'_>) -> bool {
+        if !self.attempt.has_unanswered_start || self.attempt.removed {
+            return false;
+        }
+
+        let state = self.container_state(ctx.containers);
+        matches!(state, Some(ContainerState::Created))
     }
 
     /// Sends the stop operation, if an operation may be sent now.

@@ -9,6 +9,8 @@ pub(super) struct Behaviour {
     pub pull: Result<Duration, OpError>,
     pub create: Result<(), OpError>,
     pub start: Result<(), OpError>,
+    /// How long a start operation takes to have its effect.
+    pub start_time: Duration,
     pub stop: Result<(), OpError>,
     pub remove: Result<(), OpError>,
     /// The health that a container reports right after it starts.
@@ -27,6 +29,7 @@ impl Default for Behaviour {
             pull: Ok(Duration::from_millis(20)),
             create: Ok(()),
             start: Ok(()),
+            start_time: OP_TIME,
             stop: Ok(()),
             remove: Ok(()),
             health: Health::None,
@@ -139,6 +142,7 @@ impl FakeEngine {
                 Duration::ZERO,
             ),
             EngineOp::Probe { timeout, .. } => (OP_TIME, *timeout),
+            EngineOp::Start { .. } => (self.behaviour.start_time, Duration::ZERO),
             EngineOp::List => (Duration::from_millis(1), Duration::ZERO),
             _ => (OP_TIME, Duration::ZERO),
         };

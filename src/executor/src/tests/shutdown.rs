@@ -55,6 +55,25 @@ fn published_task_is_deregistered_and_drained_before_stop() {
 }
 
 #[test]
+fn late_start_from_previous_agent_does_not_run_stopped_task() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.start_time = secs(3);
+    harness.assign(assignment(1, DesiredState::Running, spec()));
+    harness.run(secs(1));
+    assert_eq!(harness.phase(1), Starting);
+
+    harness.restart_agent();
+    harness.engine.behaviour.remove = Err(OpError::Refused("device is busy".into()));
+    harness.set_desired(1, DesiredState::Shutdown);
+    harness.run(secs(1));
+    assert_eq!(harness.phase(1), Starting, "the container can still start");
+
+    harness.run(secs(5));
+    assert_eq!(harness.phase(1), Shutdown);
+    assert!(!harness.engine.is_running(&harness.container_name(1, 0)));
+}
+
+#[test]
 fn deregistration_and_drain_time_out() {
     let mut harness = Harness::running(publishing(80));
     harness.auto_confirm_routing = false;
