@@ -331,6 +331,7 @@ impl Checkers {
             self.analysis.check_record(ctx, n, core, record);
 
             if let Some(Value::Task(task)) = &record.value {
+                self.budgets.record_stop_order(core, task);
                 self.budgets.record_cancelled_replacement(nodes, n, task);
             }
         }

@@ -22,6 +22,8 @@ pub struct BudgetChecker {
     cancelled: BTreeSet<TaskId>,
     /// The serving tasks that were stopped for replacement, by the task that each had replaced.
     stopped_successors: BTreeMap<TaskId, Task>,
+    /// The tasks that had a replacement when the leader ordered their stop.
+    replaced_before_stop: BTreeSet<TaskId>,
 }
 
 impl BudgetChecker {
@@ -94,6 +96,12 @@ impl BudgetChecker {
             }
             return;
         }
+
+        // The removal of a slot deletes the record of a replacement that has exited.
+        if self.replaced_before_stop.contains(&task.id) && rivals_of(core, task).next().is_none() {
+            return;
+        }
+
         if self.cancelled.contains(&task.id) && ctx.is_exempt(Exemption::CancelledReplacement) {
             return;
         }
@@ -113,6 +121,14 @@ impl BudgetChecker {
 
         for violation in violations {
             ctx.report(Some(violation));
+        }
+    }
+
+    /// Records whether `task`, which the leader `core` has just written, is stopped after its
+    /// replacement has run.
+    pub fn record_stop_order(&mut self, core: &Core, task: &Task) {
+        if task.desired == DesiredState::Shutdown && has_replacement(core, task) {
+            self.replaced_before_stop.insert(task.id);
         }
     }
 
@@ -155,11 +171,7 @@ impl BudgetChecker {
 /// exited since. Without a health check, a task counts as serving as soon as it starts.
 fn has_replacement(core: &Core, old: &Task) -> bool {
     let store = core.inspect().store();
-    let rivals = store
-        .tasks()
-        .filter(|task| task.id != old.id && task.service == old.service && task.slot == old.slot);
-
-    for task in rivals {
+    for task in rivals_of(core, old) {
         let Some(status) = store.status(task.id) else {
             continue;
         };
@@ -178,6 +190,12 @@ fn has_replacement(core: &Core, old: &Task) -> bool {
     }
 
     false
+}
+
+/// Iterates over the other tasks in the slot of `task`.
+fn rivals_of<'a>(core: &'a Core, task: &'a Task) -> impl Iterator<Item = &'a Task> {
+    let tasks = core.inspect().store().tasks_of(task.service);
+    tasks.filter(|other| other.id != task.id && other.slot == task.slot)
 }
 
 /// Returns whether a container of this slot is serving, ignoring the task `except`.
