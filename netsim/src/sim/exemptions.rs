@@ -47,6 +47,8 @@ exemptions! {
     LostMachinesAfterRestore = "lost-machines-after-restore",
     /// Operators power off a removed node that has no member left to contact.
     StrandedNode = "stranded-node",
+    /// Operators join a worker again if it has missed the promotion of every remaining full node.
+    StrandedWorker = "stranded-worker",
     /// A fault and a planned stop together may exceed the disruption budget.
     BudgetDuringFault = "budget-during-fault",
     /// A cancelled replacement may start serving before its node stops it.

@@ -23,6 +23,9 @@ use peer_model::voter_set::VoterSet;
 use peer_model::wire::version::VersionRange;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// How long after the last fault a worker must have found a full node.
+const STRANDED_AFTER_US: u64 = 20 * SECOND;
+
 /// The (sender, receiver) pairs of nodes between which a partition blocks the traffic.
 type Cuts = Vec<(usize, usize)>;
 
@@ -866,6 +869,45 @@ fn is_stranded(nodes: &Nodes, node: &Node, core: &Core) -> bool {
     others.iter().all(|other| {
         other.banned.contains_key(&node.id) && membership.member_generation(other.id).is_none()
     })
+}
+
+/// Replaces a worker that trusts no remaining full node, as its operator would.
+///
+/// A worker accepts a promotion only from a full node. If the full nodes that it knew are gone, it
+/// cannot distinguish a promoted node from a worker that lies.
+pub fn replace_stranded_worker(ctx: &mut Context, cluster: &mut Cluster) {
+    // Records that are still in transit may contain the promotion.
+    let nodes = &cluster.nodes;
+    if !ctx.is_calm_for(STRANDED_AFTER_US) || nodes.leader(ctx.now).is_none() {
+        return;
+    }
+
+    let stranded = nodes
+        .running_cores()
+        .find(|(n, core)| is_stranded_worker(nodes, &nodes[*n], core));
+    let Some((n, _)) = stranded else {
+        return;
+    };
+
+    if ctx.is_exempt(Exemption::StrandedWorker) {
+        ctx.mark_disturbed(SECOND);
+        cluster.replace_machine(ctx, n);
+        ctx.schedule_in(SECOND, SimEvent::Start { node: n });
+    }
+}
+
+/// Returns whether a member is a worker that treats no running full node as one.
+fn is_stranded_worker(nodes: &Nodes, node: &Node, core: &Core) -> bool {
+    if node.gone || !node.is_worker() {
+        return false;
+    }
+
+    let is_trusted =
+        |other: &Node| node.accepts(other) && core.query().role(other.id) == Role::Full;
+    !nodes
+        .running_cores()
+        .map(|(n, _)| &nodes[n])
+        .any(|other| !other.gone && !other.is_worker() && is_trusted(other))
 }
 
 /// Returns whether `node` could not recover its promises after a disk rollback.
