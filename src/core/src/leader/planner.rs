@@ -79,7 +79,18 @@ pub struct Planner {
 struct OrderedChange {
     /// The version of the record that the plan has read, or `None` if there was no record.
     base: Option<Hlc>,
+    /// For a rebalancing, the version of the service that the plan has read.
+    service_version: Option<Hlc>,
     value: Value,
+}
+
+/// Returns the version of the service that `key` rebalances, if it is the key of a rebalancing and
+/// the service exists.
+fn rebalanced_service_version(key: &Key, store: &Store) -> Option<Hlc> {
+    match key {
+        Key::Rebalance(service) => store.index(&Key::Service(*service)),
+        _ => None,
+    }
 }
 
 /// The writes of one plan, grouped by the way in which they are written.
@@ -130,6 +141,11 @@ impl Planner {
         {
             // The newer version has already scheduled another plan.
             if store.index(&key) != change.base {
+                continue;
+            }
+
+            // The command that was in the log before this entry may have changed the service.
+            if rebalanced_service_version(&key, store) != change.service_version {
                 continue;
             }
 
@@ -279,8 +295,12 @@ impl Planner {
             writes.add(change, &cluster.store, outbox);
         }
         for (key, value) in writes.ordered {
-            let base = cluster.store.index(&key);
-            self.ordered.insert(key, OrderedChange { base, value });
+            let change = OrderedChange {
+                base: cluster.store.index(&key),
+                service_version: rebalanced_service_version(&key, &cluster.store),
+                value,
+            };
+            self.ordered.insert(key, change);
             self.awaits_entry = true;
         }
 
