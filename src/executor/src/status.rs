@@ -7,7 +7,7 @@
 //! the status do not publish it, so several changes become one write. An unchanged status is not
 //! published again.
 
-use super::state_machine::TaskMachine;
+use super::state_machine::{Step, TaskMachine};
 use super::{Output, TaskContext, is_running};
 use peer_model::engine::{BoundPort, ContainerState};
 use peer_model::invariants;
@@ -77,8 +77,19 @@ impl TaskMachine {
         }
     }
 
+    /// Removes the pid from a failed attempt whose container no longer runs. The leader then
+    /// releases the task's addresses.
+    fn forget_exited_process(&mut self, ctx: &TaskContext<'_>) {
+        let has_listing = self.step != Step::AwaitListing;
+        if self.status.is_stopping() && has_listing && !self.is_listed_as_running(ctx) {
+            self.status.pid = None;
+        }
+    }
+
     /// Publishes the status if it has changed.
     pub(super) fn publish_status(&mut self, ctx: &mut TaskContext<'_>) {
+        self.forget_exited_process(ctx);
+
         // The task is no longer assigned to this node, so no node needs its status.
         if self.marked_for_removal {
             return;

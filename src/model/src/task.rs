@@ -190,7 +190,8 @@ pub struct TaskStatus {
     pub exit_code: Option<i64>,
     /// The engine's id of the container, if it was created.
     pub container_id: Option<String>,
-    /// Id of the container's main process, if it is known.
+    /// Id of the container's main process, if it is known. A failed attempt has it only until the
+    /// process has exited.
     pub pid: Option<i64>,
     /// Earlier attempts, oldest first. There are at most [`crate::limits::MAX_PAST_ATTEMPTS`].
     pub past_attempts: Vec<PastAttempt>,
@@ -291,5 +292,11 @@ impl TaskStatus {
     /// `retry_at`).
     pub fn has_ended(&self) -> bool {
         self.phase >= TaskPhase::Complete
+    }
+
+    /// Returns true if the attempt has failed, but its container is still running. A failed health
+    /// check, for example, is reported before the container's grace period begins.
+    pub fn is_stopping(&self) -> bool {
+        self.phase == TaskPhase::Failed && self.pid.is_some()
     }
 }

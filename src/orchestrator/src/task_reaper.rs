@@ -44,7 +44,8 @@ fn is_reapable(
     let is_node_gone = soft_state
         .down_for(node, now)
         .is_some_and(|downtime| downtime >= LOST_NODE_RETENTION);
-    is_node_removed || is_node_gone || status.is_some_and(TaskStatus::has_ended)
+    let has_exited = status.is_some_and(|status| status.has_ended() && !status.is_stopping());
+    is_node_removed || is_node_gone || has_exited
 }
 
 impl ServiceReconciler<'_> {

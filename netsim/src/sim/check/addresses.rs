@@ -407,7 +407,7 @@ fn is_right_subnet(core: &Core, spec: &NetworkSpec, subnet: Option<&Subnet>) -> 
     has_options && has_prefix
 }
 
-/// Returns whether this is the ingress network, or an unfinished task has an address on it.
+/// Returns whether this is the ingress network, or a task that may run has an address on it.
 fn is_network_used(core: &Core, network: ObjectId) -> bool {
     if network == ObjectId::ingress(core.query().cluster().id) {
         return true;
@@ -415,7 +415,9 @@ fn is_network_used(core: &Core, network: ObjectId) -> bool {
 
     let store = core.inspect().store();
     store.tasks().any(|task| {
-        task.addresses.contains_key(&network) && !task.is_finished(store.status_of(task))
+        let status = store.status_of(task);
+        let may_run = !task.is_finished(status) || status.is_some_and(|s| s.is_stopping());
+        task.addresses.contains_key(&network) && may_run
     })
 }
 

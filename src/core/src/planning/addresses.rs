@@ -171,8 +171,13 @@ fn planned_tasks<'a>(
 /// Returns the allocator's view of a task. `task` is owned if the plan has changed it.
 fn planned_task<'a>(task: Cow<'a, Task>, cluster: &ClusterState) -> PlannedTask<'a> {
     let is_new = matches!(task, Cow::Owned(_)) && is_newly_assigned(&task, cluster);
+
+    // A container keeps its addresses until it has exited.
+    let status = cluster.store.status_of(&task);
+    let is_stopping = status.is_some_and(|status| status.is_stopping());
+
     PlannedTask {
-        is_finished: task.is_finished(cluster.store.status_of(&task)),
+        is_finished: task.is_finished(status) && !is_stopping,
         new_networks: is_new.then(|| networks_of(task.revision, cluster)),
         task,
     }

@@ -74,6 +74,24 @@ fn late_start_from_previous_agent_does_not_run_stopped_task() {
 }
 
 #[test]
+fn failed_task_is_reported_as_stopping_until_its_container_exits() {
+    let mut harness = Harness::running(spec());
+    let name = harness.container_name(1, 0);
+
+    harness.engine.behaviour.stop = Err(OpError::Refused("device is busy".into()));
+    harness
+        .engine
+        .set_health(&name, Health::Unhealthy, harness.mono);
+    harness.run(secs(1));
+    assert!(harness.status(1).is_stopping());
+
+    harness.engine.exit(&name, 137, harness.mono);
+    harness.run(secs(1));
+    assert_eq!(harness.phase(1), Failed);
+    assert!(!harness.status(1).is_stopping());
+}
+
+#[test]
 fn deregistration_and_drain_time_out() {
     let mut harness = Harness::running(publishing(80));
     harness.auto_confirm_routing = false;

@@ -88,7 +88,7 @@ pub struct ServiceNeeds {
 pub struct PlannedTask<'a> {
     /// The task. It is owned if the orchestrator or the allocator has changed it.
     pub task: Cow<'a, Task>,
-    /// True if the task has ended and will not run again.
+    /// True if the task will not run again, and its container has exited.
     pub is_finished: bool,
     /// The task's networks, if this plan assigns it to a node.
     pub new_networks: Option<Vec<ObjectId>>,
