@@ -27,6 +27,7 @@ use peer_model::canary::STEP_ACTION;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::invariants;
 use peer_model::object::ObjectKind;
+use peer_model::probes;
 use peer_model::rebalance::Moves;
 use peer_model::record::{Hlc, Key, Term, Value};
 use peer_model::rollout::Rollout;
@@ -146,6 +147,7 @@ impl Planner {
 
             // The command that was in the log before this entry may have changed the service.
             if rebalanced_service_version(&key, store) != change.service_version {
+                probes::hit("a command overtook a planned rebalancing");
                 continue;
             }
 
