@@ -232,7 +232,11 @@ impl Core {
         match output {
             Output::Engine { op, operation } => self.outbox.push(Effect::Engine { op, operation }),
             Output::Status(status) => self.local.queue_status(status),
-            Output::AddressChanged(task) => self.routes.address_changed(task, &self.cluster.store),
+            Output::AddressChanged(task) => {
+                let has_address = self.local.executor.address(task).is_some();
+                self.routes
+                    .address_changed(task, has_address, &self.cluster.store);
+            }
             Output::Deregister(task) => self.deregister(task, now),
             Output::AwaitDrained {
                 task,

@@ -524,8 +524,13 @@ impl Routes {
         warnings
     }
 
-    /// Records that the address of a local task's container has changed.
-    pub fn address_changed(&mut self, task: TaskId, store: &Store) {
+    /// Records that the address of a local task's container has changed. Only a running container
+    /// has one.
+    pub fn address_changed(&mut self, task: TaskId, has_address: bool, store: &Store) {
+        if let Some(network) = &mut self.network {
+            network.set_running(task, has_address, store);
+        }
+
         self.changed_addresses.insert(task);
         self.mark_task(task, store);
     }

@@ -28,10 +28,11 @@ use crate::multiset::Multiset;
 use peer_model::canary::Canary;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{Attachments, Ipv4Net, NetworkSpec, NodeBlocks, Subnet, overlaps};
+use peer_model::probes;
 use peer_model::record::{Hlc, Key, RevisionId};
 use peer_model::spec::ServiceSpec;
 use peer_model::spec::template::{self, TemplateContext};
-use peer_model::task::{Task, TaskStatus};
+use peer_model::task::{DesiredState, Task, TaskStatus};
 use peer_network::builder::{ServiceInput, TableBuilder, TaskInput};
 use peer_network::table::{DnsClient, Peer, Transport};
 use peer_network::{Change, NetworkTable};
@@ -54,7 +55,12 @@ pub struct NetworkRoutes {
 
     /// The tasks that have addresses and have not finished.
     tasks: BTreeMap<TaskId, AddressedTask>,
-    /// The networks of those tasks that are on this node.
+    /// A copy of the record of each of those tasks that is on this node. It outlives the record
+    /// while the container is running, because the leader may give its addresses to another task.
+    local_records: BTreeMap<TaskId, Task>,
+    /// The local tasks whose container is running.
+    running: BTreeSet<TaskId>,
+    /// The networks of the unfinished tasks that are on this node.
     local_networks: Multiset<ObjectId>,
     /// The revisions of those tasks that are live.
     live_revisions: Multiset<(ServiceId, RevisionId)>,
@@ -87,6 +93,11 @@ struct AddressedTask {
     live_revision: Option<RevisionId>,
 }
 
+/// Returns true if the task has addresses and has not finished.
+fn holds_addresses(task: &Task, store: &Store) -> bool {
+    !task.addresses.is_empty() && !task.is_finished(store.status_of(task))
+}
+
 /// A canary release that splits a service's traffic.
 struct TrafficSplit {
     canary: Canary,
@@ -113,6 +124,8 @@ impl NetworkRoutes {
             builder: TableBuilder::new(me, ingress),
             ingress_nodes: BTreeSet::new(),
             tasks: BTreeMap::new(),
+            local_records: BTreeMap::new(),
+            running: BTreeSet::new(),
             local_networks: Multiset::default(),
             live_revisions: Multiset::default(),
             network_users: Multiset::default(),
@@ -168,6 +181,19 @@ impl NetworkRoutes {
         }
     }
 
+    /// Records whether the container of a local task is running.
+    pub fn set_running(&mut self, id: TaskId, is_running: bool, store: &Store) {
+        if is_running {
+            self.running.insert(id);
+            return;
+        }
+
+        self.running.remove(&id);
+        if store.task(id).is_none() {
+            self.task_changed(id, store);
+        }
+    }
+
     /// Marks a service's tasks for recomputation if its canary slots or their share have changed.
     fn canary_changed(&mut self, id: ServiceId, store: &Store) {
         let old = self.canaries.remove(&id);
@@ -191,6 +217,8 @@ impl NetworkRoutes {
 
     /// Marks a task for recomputation, and updates its entries in the multisets.
     fn task_changed(&mut self, id: TaskId, store: &Store) {
+        self.update_local_record(id, store);
+
         let old = self.tasks.remove(&id);
         let new = self.addressed_task(id, store);
         for task in [&old, &new].into_iter().flatten() {
@@ -212,10 +240,28 @@ impl NetworkRoutes {
         }
     }
 
+    /// Updates a task's entry in `local_records`.
+    fn update_local_record(&mut self, id: TaskId, store: &Store) {
+        match store.task(id) {
+            Some(task) if task.node == Some(self.me) && holds_addresses(task, store) => {
+                self.local_records.insert(id, task.clone());
+            }
+            None if self.running.contains(&id) => {
+                if let Some(deleted) = self.local_records.get_mut(&id) {
+                    probes::hit("a running container lost its task's record");
+                    deleted.desired = DesiredState::Remove;
+                }
+            }
+            _ => {
+                self.local_records.remove(&id);
+            }
+        }
+    }
+
     /// Returns a task's entry in `tasks`, or `None` if the task has no address or has finished.
     fn addressed_task(&self, id: TaskId, store: &Store) -> Option<AddressedTask> {
-        let task = store.task(id)?;
-        if task.addresses.is_empty() || task.is_finished(store.status_of(task)) {
+        let task = store.task(id).or_else(|| self.local_records.get(&id))?;
+        if !holds_addresses(task, store) {
             return None;
         }
 
@@ -494,6 +540,7 @@ impl NetworkRoutes {
             let task = cluster
                 .store
                 .task(id)
+                .or_else(|| self.local_records.get(&id))
                 .filter(|task| task.service == service && self.tasks.contains_key(&id));
             let input = task.and_then(|task| self.task_input(task, cluster, unreachable));
             self.builder.update_task(service, id, input.as_ref());
