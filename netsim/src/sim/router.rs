@@ -276,7 +276,7 @@ impl Router {
 
 /// Probes the peers of node `n`'s router, and reports a changed result to its agent. A peer
 /// responds if no partition is in the way and its own router accepts packets from `n`. As in the
-/// real router, a new peer has [`PROBE_GRACE_US`] for the latter.
+/// real router, a new peer may ignore those packets for [`PROBE_GRACE_US`].
 pub fn probe_peers(ctx: &mut Context, nodes: &mut Nodes, net: &Net, n: usize) {
     if nodes[n].core.is_none() {
         return;

@@ -140,7 +140,8 @@ impl TaskMachine {
     }
 
     pub(super) fn step_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        // The start could also follow a stop operation. Only the removal prevents it.
+        // The engine could execute a stop first and the delayed start afterwards. A removed
+        // container cannot start.
         if self.may_start_late(ctx) {
             self.queue_container_removal(ctx);
             self.remove_stale_container(ctx);

@@ -40,8 +40,9 @@ impl Store {
             .retain(|position| self.by_log.contains_key(position));
         self.delete_records(&collectable);
 
-        // Acknowledgements of an emptied log are no longer needed. If a worker kept them, it would
-        // collect a tombstone that it has taken back again and again.
+        // Acknowledgements of an emptied log are no longer needed. A worker stores a collected
+        // tombstone again if a full node sends it. With the old acknowledgements, it would collect
+        // and store that tombstone in an endless cycle.
         self.peer_progress
             .retain_logs(|log| log == self.own_log || self.versions.get(log) > 0);
         collectable.len()

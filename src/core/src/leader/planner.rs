@@ -145,7 +145,7 @@ impl Planner {
                 continue;
             }
 
-            // The command that was in the log before this entry may have changed the service.
+            // A command may have changed the service while this change waited for the log.
             if rebalanced_service_version(&key, store) != change.service_version {
                 probes::hit("a command overtook a planned rebalancing");
                 continue;
