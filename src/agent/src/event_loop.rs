@@ -416,6 +416,10 @@ impl EventLoop {
                 self.log_notice(Notice::Warning(warning));
             }
         }
+
+        for (kind, problems) in self.observers.condition.problems().take() {
+            self.handle_event(Event::Problems { kind, problems });
+        }
     }
 
     /// Replaces the signing key if an operator has requested that. The key is saved before any node

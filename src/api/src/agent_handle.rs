@@ -3,6 +3,7 @@
 use peer_core::Core;
 use peer_core::io::{Fingerprint, Reply, Request, RequestError, RequestOptions, Ticket};
 use peer_identity::random;
+use peer_io_util::problems::ProblemReporter;
 use peer_model::audit::Actor;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -84,12 +85,18 @@ pub struct AgentHandle {
 #[derive(Default)]
 pub struct AgentCondition {
     warnings: Mutex<Vec<String>>,
+    problems: ProblemReporter,
     failure: OnceLock<RequestError>,
     is_worker: AtomicBool,
     applied_index: AtomicU64,
 }
 
 impl AgentCondition {
+    /// Returns the handle with which I/O components report this node's problems.
+    pub fn problems(&self) -> &ProblemReporter {
+        &self.problems
+    }
+
     /// Publishes whether this node is a worker.
     pub fn set_worker(&self, is_worker: bool) {
         self.is_worker.store(is_worker, Ordering::Relaxed);

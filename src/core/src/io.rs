@@ -41,6 +41,7 @@ use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NetworkSettingsChange, NetworkSupport};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
+use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, Key, RevisionId, SwarmSettings, Value};
 use peer_model::time::WallTime;
@@ -215,6 +216,13 @@ pub enum Event {
     Attachments(Attachments),
     /// A measurement of the engine's file system, or `None` if it cannot be measured.
     DiskSpace(Option<peer_model::disk::DiskSpace>),
+    /// This node's current problems of one kind. Replaces the previous report of that kind.
+    Problems {
+        /// The kind of all `problems`.
+        kind: ConditionKind,
+        /// The problems. An empty list clears the kind.
+        problems: Vec<NodeProblem>,
+    },
     /// Other members must reach this node at a new address.
     AddressChanged(SocketAddr),
     /// This node has saved a new signing key, and uses it for new connections.

@@ -287,6 +287,11 @@ impl Core {
                 self.disk_monitor
                     .record(space, &mut self.cluster, &mut self.outbox, now)
             }
+            Event::Problems { kind, problems } => {
+                let store = &mut self.cluster.store;
+                self.description
+                    .set_problems(kind, problems, store, &mut self.outbox, now);
+            }
             Event::AddressChanged(addr) => {
                 self.cluster.members.set_address(addr, now.mono);
                 self.description

@@ -2,7 +2,7 @@
 //!
 //! [`clock`] reads the time. [`accept_loop`], [`conn_limit`] and [`log_throttle`] protect listeners
 //! from transient errors and from floods of unauthenticated clients. [`log_names`] adds names to
-//! the ids in log lines.
+//! the ids in log lines. [`problems`] collects what is wrong with this node.
 
 #![allow(
     clippy::disallowed_methods,
@@ -15,3 +15,4 @@ pub mod clock;
 pub mod conn_limit;
 pub mod log_names;
 pub mod log_throttle;
+pub mod problems;

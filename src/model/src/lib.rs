@@ -6,7 +6,7 @@
 //! - What an operator declares: [`spec`], [`service`], [`object`], [`image`],
 //!   [`pushed_image`] and [`generic_resources`].
 //! - What the cluster decides and observes: [`task`], [`rollout`], [`canary`], [`traffic`],
-//!   [`node`], [`network`], [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
+//!   [`node`], [`problem`], [`network`], [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
 //! - Which nodes are members, and with which rights: [`trust`].
 //! - Which clients may use the TCP API: [`access`].
 //! - Encrypted values and the cluster key: [`sealed`].
@@ -68,6 +68,7 @@ pub mod network;
 pub mod node;
 pub mod object;
 pub mod probes;
+pub mod problem;
 pub mod pushed_image;
 pub mod rebalance;
 pub mod record;

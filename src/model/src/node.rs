@@ -5,6 +5,7 @@
 
 use crate::ids::NodeId;
 use crate::network::NetworkSupport;
+use crate::problem::NodeProblem;
 use crate::time::WallTime;
 use crate::trust::PublicKey;
 use crate::wire::version::VersionRange;
@@ -47,6 +48,8 @@ pub struct NodeDescription {
     /// Published ports that the mesh could not open on this node, each with the reason. Ingress on
     /// these ports is degraded on this node.
     pub blocked_ports: BTreeMap<u16, String>,
+    /// The problems that only this node can see, errors first.
+    pub problems: Vec<NodeProblem>,
     /// Whether the node takes part in the cluster network.
     pub network: NetworkSupport,
     /// The node's current signing key. It replaces the key in the node's admission.

@@ -162,6 +162,11 @@ fn node_samples() -> Vec<(Key, Value)> {
         boot_id: 3_003,
         joined: wall(30),
         blocked_ports: [(8_080, "in use".into())].into(),
+        problems: vec![peer_model::problem::NodeProblem::error(
+            peer_model::problem::ConditionKind::AddressLost,
+            "the address is gone",
+            "restore it",
+        )],
         network: NetworkSupport::Available(NodeNetwork {
             public_key: std::array::from_fn(|index| 224 + index as u8),
             accepts_ingress: true,

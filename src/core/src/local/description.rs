@@ -15,6 +15,7 @@ use peer_model::engine::EngineInfo;
 use peer_model::limits::{MAX_NODE_ROUTES, MAX_STANDALONE_CONTAINERS};
 use peer_model::network::{Attachments, Ipv4Net, NetworkSupport};
 use peer_model::node::{EngineState, NodeDescription};
+use peer_model::problem::{ConditionKind, MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND, NodeProblem};
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::Now;
 use peer_model::trust::PublicKey;
@@ -27,6 +28,8 @@ pub struct LocalDescription {
     description: NodeDescription,
     /// The standalone containers. `None` until this generation has received a report.
     attachments: Option<Attachments>,
+    /// The current problems of each kind. The description has the most serious ones.
+    problems: BTreeMap<ConditionKind, Vec<NodeProblem>>,
 }
 
 impl LocalDescription {
@@ -51,6 +54,7 @@ impl LocalDescription {
             boot_id: boot.boot_id,
             joined,
             blocked_ports: BTreeMap::new(),
+            problems: Vec::new(),
             network: boot.network.clone(),
             signing_key: boot.signing_key,
         };
@@ -58,6 +62,7 @@ impl LocalDescription {
         Self {
             description,
             attachments: None,
+            problems: BTreeMap::new(),
         }
     }
 
@@ -106,6 +111,38 @@ impl LocalDescription {
             self.description.engine_labels = info.labels;
         }
 
+        self.write(store, now);
+    }
+
+    /// Replaces the node's problems of one kind, and logs the new ones. An empty list clears the
+    /// kind. Repeating a report has no effect.
+    pub fn set_problems(
+        &mut self,
+        kind: ConditionKind,
+        mut problems: Vec<NodeProblem>,
+        store: &mut Store,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        problems.sort();
+        problems.truncate(MAX_PROBLEMS_PER_KIND);
+
+        let current = self.problems.entry(kind).or_default();
+        if *current == problems {
+            return;
+        }
+
+        for problem in &problems {
+            if !current.contains(problem) {
+                outbox.warn(problem.to_condition(&self.description.hostname).to_string());
+            }
+        }
+        *current = problems;
+
+        let mut all: Vec<NodeProblem> = self.problems.values().flatten().cloned().collect();
+        all.sort();
+        all.truncate(MAX_PROBLEMS);
+        self.description.problems = all;
         self.write(store, now);
     }
 

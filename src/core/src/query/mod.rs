@@ -10,6 +10,7 @@
 mod access;
 mod audit;
 mod canary;
+mod conditions;
 mod disk;
 mod images;
 mod keys;

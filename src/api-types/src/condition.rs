@@ -1,0 +1,214 @@
+//! Conditions: what is wrong with the cluster and its nodes, services, volumes and requests.
+
+use serde::{Deserialize, Serialize};
+
+use crate::Severity;
+use crate::serde_support::string_enum;
+
+/// One thing that is wrong, with its cause and the next step. Lists are sorted with errors first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Condition {
+    /// How serious the condition is.
+    pub severity: Severity,
+    /// The stable code, on which programs match.
+    pub kind: ConditionKind,
+    /// What has the condition.
+    pub subject: Subject,
+    /// What is wrong and why, as a clause that is printed after the subject and a colon.
+    pub cause: String,
+    /// What the operator can do next, as an imperative clause with a command in backticks.
+    pub fix: String,
+}
+
+impl Condition {
+    /// Creates a condition with [`Severity::Error`].
+    pub fn error(
+        kind: ConditionKind,
+        subject: Subject,
+        cause: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Self {
+        Self {
+            severity: Severity::Error,
+            kind,
+            subject,
+            cause: cause.into(),
+            fix: fix.into(),
+        }
+    }
+
+    /// Creates a condition with [`Severity::Warning`].
+    pub fn warning(
+        kind: ConditionKind,
+        subject: Subject,
+        cause: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Self {
+        Self {
+            severity: Severity::Warning,
+            ..Self::error(kind, subject, cause, fix)
+        }
+    }
+}
+
+impl std::fmt::Display for Condition {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}; {}", self.subject, self.cause, self.fix)
+    }
+}
+
+/// The object that has a [`Condition`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Subject {
+    /// The type of the object.
+    pub kind: SubjectKind,
+    /// Its name. For a node this is the hostname, and for the cluster it is `""`.
+    pub name: String,
+}
+
+impl Subject {
+    /// Returns the cluster as a whole.
+    pub fn cluster() -> Self {
+        Self::new(SubjectKind::Cluster, "")
+    }
+
+    /// Returns the node with this hostname.
+    pub fn node(hostname: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Node, hostname)
+    }
+
+    /// Returns the service with this name.
+    pub fn service(name: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Service, name)
+    }
+
+    /// Returns the volume with this name.
+    pub fn volume(name: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Volume, name)
+    }
+
+    /// Returns the network with this name.
+    pub fn network(name: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Network, name)
+    }
+
+    fn new(kind: SubjectKind, name: impl Into<String>) -> Self {
+        Self {
+            kind,
+            name: name.into(),
+        }
+    }
+}
+
+impl std::fmt::Display for Subject {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.name.is_empty() {
+            return write!(f, "{}", self.kind);
+        }
+
+        write!(f, "{} {}", self.kind, self.name)
+    }
+}
+
+string_enum! {
+    /// The type of a [`Subject`].
+    pub enum SubjectKind {
+        /// The cluster as a whole.
+        Cluster = "cluster",
+        /// A node.
+        Node = "node",
+        /// A network.
+        Network = "network",
+        /// A volume.
+        Volume = "volume",
+        /// A service.
+        Service = "service",
+    }
+}
+
+string_enum! {
+    /// The stable code of a [`Condition`]. Causes come before their usual effects.
+    pub enum ConditionKind {
+        // The cluster and its members.
+        /// A majority of the voters is unreachable.
+        QuorumLost = "quorum-lost",
+        /// A majority of the voters is reachable, but there is no leader.
+        NoLeader = "no-leader",
+        /// One more failure loses the quorum, because voters are unreachable.
+        QuorumAtRisk = "quorum-at-risk",
+        /// A cluster of several nodes has only one voter.
+        SingleVoter = "single-voter",
+        /// The agents have different versions.
+        MixedVersions = "mixed-versions",
+        /// A forced recovery discarded changes that a node had applied.
+        ChangesDiscarded = "changes-discarded",
+        /// A forced recovery discarded the admission of a node that still runs.
+        JoinDiscarded = "join-discarded",
+
+        // A node's agent, engine and disks.
+        /// A node does not respond, or its agent was stopped.
+        NodeDown = "node-down",
+        /// A node's engine does not respond.
+        EngineUnreachable = "engine-unreachable",
+        /// An agent cannot write to its data directory.
+        DiskFailing = "disk-failing",
+        /// An engine's file system is nearly full.
+        DiskPressure = "disk-pressure",
+        /// Two agents use the identity of one node.
+        DuplicateNode = "duplicate-node",
+        /// A machine no longer has the address that its node advertises.
+        AddressLost = "address-lost",
+        /// An agent cannot save a new key.
+        KeyNotSaved = "key-not-saved",
+        /// An engine has containers from an earlier membership of its machine.
+        LeftoverContainers = "leftover-containers",
+
+        // Networks and published ports.
+        /// A node cannot configure the cluster network.
+        NetworkFailed = "network-failed",
+        /// A node cannot reach other nodes on the cluster network.
+        PeersUnreachable = "peers-unreachable",
+        /// A node cannot open a published port.
+        PortBlocked = "port-blocked",
+        /// A node cannot connect to the direct ports of another node.
+        DirectPortBlocked = "direct-port-blocked",
+        /// A network has no subnet.
+        SubnetMissing = "subnet-missing",
+
+        // Volumes.
+        /// A volume that a task needs is on a node that cannot run the task.
+        VolumeUnavailable = "volume-unavailable",
+        /// A move, backup or restore has kept a volume's tasks stopped for a long time.
+        VolumeHeld = "volume-held",
+
+        // Services.
+        /// The tasks of a service fail again and again.
+        CrashLoop = "crash-loop",
+        /// A service has fewer ready tasks than it should have.
+        ReplicasMissing = "replicas-missing",
+        /// A job cannot complete.
+        JobFailed = "job-failed",
+        /// Provisional replicas stand in for unreachable ones.
+        ProvisionalReplicas = "provisional-replicas",
+        /// A service's published port routes to another service.
+        PortConflict = "port-conflict",
+
+        // Operations.
+        /// An update or a rollback is paused.
+        RolloutPaused = "rollout-paused",
+        /// An update or a rollback makes no progress.
+        RolloutStuck = "rollout-stuck",
+        /// An update failed, and the service runs its previous revision.
+        RolledBack = "rolled-back",
+        /// A canary release waits for an operator.
+        CanaryWaiting = "canary-waiting",
+        /// A drained node still runs tasks that cannot move.
+        DrainStuck = "drain-stuck",
+        /// Requests wait in a node's queue for a quorum.
+        RequestsQueued = "requests-queued",
+        /// Queued requests were refused, expired or have no known outcome.
+        RequestsFailed = "requests-failed",
+    }
+}
