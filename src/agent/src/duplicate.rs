@@ -207,6 +207,7 @@ pub(super) fn empty_receipt() -> WriteReceipt {
     WriteReceipt {
         id: String::new(),
         index: Default::default(),
+        revision: None,
         warnings: Vec::new(),
     }
 }

@@ -31,6 +31,9 @@ pub struct CreateResponse {
     /// The ID of the new object.
     #[serde(rename = "ID")]
     pub id: String,
+    /// For a change of a service, the number of the revision that it selected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_revision: Option<u16>,
     /// Warnings about the request.
     #[serde(flatten)]
     pub warnings: Warnings,
@@ -40,6 +43,9 @@ pub struct CreateResponse {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UpdateResponse {
+    /// For a change of a service, the number of the revision that it selected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_revision: Option<u16>,
     /// Warnings about the request.
     #[serde(flatten)]
     pub warnings: Warnings,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{CanaryStatus, ServiceSpec};
+use crate::{CanaryStatus, ServiceSpec, VerdictStatus};
 
 /// One stored revision of a service. The endpoint returns a list, oldest first.
 ///
@@ -36,6 +36,9 @@ pub struct Revision<S = ServiceSpec> {
     pub created_at: String,
     /// The spec of the revision.
     pub spec: S,
+    /// How the revision's rollout ended. If a later revision continues that rollout, as after
+    /// scaling, this is the verdict on the later one.
+    pub verdict: VerdictStatus,
     /// The canary release that this revision started, without its samples.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryStatus>,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::serde_support::{null_as_default, string_enum};
-use crate::{CanaryStatus, EndpointSpec, PortConfig, ServiceSpec, Version};
+use crate::{CanaryStatus, EndpointSpec, PortConfig, ServiceProgress, ServiceSpec, Version};
 
 /// A service.
 ///
@@ -55,6 +55,9 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     /// The latest canary release, without its samples.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_canary: Option<CanaryStatus>,
+    /// The cluster's verdict on the latest change. It is present if the request has `status=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_progress: Option<ServiceProgress>,
     /// Fields that this type does not declare.
     #[serde(flatten)]
     pub extra: Map<String, Value>,

@@ -149,7 +149,12 @@ fn node_with_blocked_ports_parses_port_numbers() {
 
 #[test]
 fn warnings_serialize_as_texts_and_codes() {
-    let render = |warnings| json!(UpdateResponse { warnings });
+    let render = |warnings| {
+        json!(UpdateResponse {
+            peer_revision: None,
+            warnings
+        })
+    };
     assert_eq!(
         render(Warnings::new(Vec::new())),
         json!({ "Warnings": null })

@@ -260,6 +260,7 @@ pub fn no_content() -> Response {
 pub fn created(receipt: WriteReceipt) -> ApiResult {
     let body = CreateResponse {
         id: receipt.id,
+        peer_revision: receipt.revision,
         warnings: Warnings::new(receipt.warnings),
     };
     Ok(json(StatusCode::CREATED, &body))
@@ -284,6 +285,7 @@ pub fn network_created(receipt: WriteReceipt) -> ApiResult {
 /// Builds Docker's 200 response for an update.
 pub fn updated(receipt: WriteReceipt) -> ApiResult {
     ok(&UpdateResponse {
+        peer_revision: receipt.revision,
         warnings: Warnings::new(receipt.warnings),
     })
 }

@@ -468,6 +468,7 @@ async fn update(
         let target = progress::WaitTarget {
             id,
             display_name: name,
+            revision: None,
             operation: Operation::Deploy,
             options: WaitOptions::new(args.quiet, None),
             poll_interval: progress::POLL_INTERVAL,

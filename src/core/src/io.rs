@@ -780,6 +780,8 @@ pub struct WriteReceipt {
     pub id: String,
     /// The object's new `Version.Index`.
     pub index: Hlc,
+    /// If the object is a service, the number of the revision that the request selected.
+    pub revision: Option<u16>,
     /// Warnings for the operator.
     pub warnings: Vec<Warning>,
 }

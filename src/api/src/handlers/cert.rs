@@ -121,6 +121,7 @@ pub async fn revoke(api: &Api, name: &str) -> ApiResult {
     tracing::info!(client = name, "revoked the certificates of an API client");
 
     response::ok(&UpdateResponse {
+        peer_revision: None,
         warnings: Warnings::never_null(receipt.warnings),
     })
 }
@@ -176,6 +177,7 @@ pub async fn rotate(api: &Api) -> ApiResult {
     tracing::info!("rotated the cluster key and the API's CA, and requested new node keys");
 
     response::ok(&UpdateResponse {
+        peer_revision: None,
         warnings: Warnings::never_null(receipt.warnings),
     })
 }

@@ -65,6 +65,7 @@ impl FakeAgent {
             Ok(WriteReceipt {
                 id,
                 index,
+                revision: None,
                 warnings: Vec::new(),
             })
         };
@@ -298,6 +299,7 @@ fn update_service(
     Ok(WriteReceipt {
         id: id.to_string(),
         index,
+        revision: None,
         warnings: Vec::new(),
     })
 }

@@ -448,6 +448,7 @@ async fn agent_errors_and_warnings_reach_client() {
     *server.agent.next_reply.lock().unwrap() = Some(Ok(WriteReceipt {
         id: "x".to_owned(),
         index: Hlc(1),
+        revision: None,
         warnings,
     }));
     let response = server.call("POST", "/services/create", "{}").await;

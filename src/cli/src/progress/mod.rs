@@ -11,6 +11,9 @@
 mod canary;
 mod counts;
 mod display;
+mod verdict;
+
+pub use verdict::{Milestone, has_reached};
 
 use super::client::{ApiError, Client, service_path, with_query};
 use super::console::Console;
@@ -47,6 +50,9 @@ pub struct WaitTarget<'a> {
     pub id: &'a str,
     /// The name or id that the user gave, for use in messages.
     pub display_name: &'a str,
+    /// The revision that the command selected: `peer_revision` in the response to its write. With
+    /// `None`, the wait is for the revision that is the latest at the first poll.
+    pub revision: Option<u16>,
     /// The operation that the command started.
     pub operation: Operation,
     /// The timeout and output options.

@@ -133,6 +133,7 @@ async fn wait_on_agent(agent: &FakeAgent, operation: Operation) -> (Result<(), C
     let target = WaitTarget {
         id: "abc",
         display_name: "web",
+        revision: None,
         operation,
         options: WaitOptions::new(false, None),
         poll_interval: Duration::from_millis(1),
@@ -200,6 +201,7 @@ async fn monitor_period_is_skipped_for_long_running_tasks() {
     let target = WaitTarget {
         id: "abc",
         display_name: "web",
+        revision: None,
         operation: Operation::Deploy,
         options: WaitOptions::new(false, None),
         poll_interval: Duration::from_millis(1),
@@ -222,6 +224,7 @@ async fn timeout_reports_task_error() {
     let target = WaitTarget {
         id: "abc",
         display_name: "web",
+        revision: None,
         operation: Operation::Deploy,
         options,
         poll_interval: Duration::from_millis(1),
@@ -522,6 +525,7 @@ async fn wait_fails_when_service_is_removed() {
     let target = WaitTarget {
         id: "abc",
         display_name: "web",
+        revision: None,
         operation: Operation::Deploy,
         options: WaitOptions::new(true, None),
         poll_interval: Duration::from_millis(1),

@@ -179,6 +179,7 @@ pub async fn promote(
     let write = AcceptedWrite {
         id: &service.id,
         display_name: &args.service,
+        revision: None,
         operation: Operation::Deploy,
     };
     write
@@ -195,6 +196,7 @@ pub async fn abort(args: &Abort, client: &Client, console: &mut Console) -> Resu
     let write = AcceptedWrite {
         id: &id,
         display_name: &args.service,
+        revision: None,
         operation: Operation::Abort,
     };
     write

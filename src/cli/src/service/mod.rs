@@ -185,7 +185,11 @@ async fn create(
     args.references.apply(&mut spec, client).await?;
     let image = resolve_image(&mut spec, options, client).await?;
 
-    let CreateResponse { id, warnings } = client
+    let CreateResponse {
+        id,
+        peer_revision,
+        warnings,
+    } = client
         .post_with_auth("/services/create", &spec, image.auth.as_deref())
         .await
         .map_err(|error| translate_error(error, SpecCommand::Create))?;
@@ -199,6 +203,7 @@ async fn create(
     let write = AcceptedWrite {
         id: &id,
         display_name,
+        revision: peer_revision,
         operation: Operation::Deploy,
     };
     write
@@ -309,6 +314,7 @@ async fn update(
     let write = AcceptedWrite {
         id: &service.id,
         display_name: &args.service,
+        revision: response.peer_revision,
         operation: Operation::Deploy,
     };
     write.wait_unless_detached(wait_args, client, console).await
@@ -435,6 +441,7 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
         let write = AcceptedWrite {
             id: &scaled.id,
             display_name: name,
+            revision: scaled.revision,
             operation: Operation::Scale,
         };
         if let Err(error) = write
@@ -455,6 +462,7 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
 /// A service whose new replica count the agent has accepted.
 struct ScaledService {
     id: String,
+    revision: Option<u16>,
     /// True if the service has a paused update that this write does not retry.
     stays_paused: bool,
 }
@@ -506,6 +514,7 @@ async fn scale_one(
 
         return Ok(ScaledService {
             id: current.id,
+            revision: response.peer_revision,
             stays_paused,
         });
     }
@@ -554,6 +563,7 @@ async fn roll_back(
     let write = AcceptedWrite {
         id,
         display_name: service,
+        revision: response.peer_revision,
         operation: Operation::Rollback,
     };
     write.wait_unless_detached(wait_args, client, console).await
@@ -596,6 +606,8 @@ struct AcceptedWrite<'a> {
     id: &'a str,
     /// The name or id that the user gave, for use in messages.
     display_name: &'a str,
+    /// The number of the revision that the change selected, if it is known.
+    revision: Option<u16>,
     operation: Operation,
 }
 
@@ -614,6 +626,7 @@ impl AcceptedWrite<'_> {
         let target = progress::WaitTarget {
             id: self.id,
             display_name: self.display_name,
+            revision: self.revision,
             operation: self.operation,
             options: WaitOptions::new(wait_args.quiet == Some(true), wait_args.timeout),
             poll_interval: progress::POLL_INTERVAL,

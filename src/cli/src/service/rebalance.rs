@@ -143,6 +143,7 @@ async fn wait_for_rebalancing(
     let target = WaitTarget {
         id: &service.id,
         display_name: &service.name,
+        revision: None,
         operation: Operation::Unchanged,
         options,
         poll_interval: POLL_INTERVAL,

@@ -71,6 +71,8 @@ pub struct DeployedService {
     pub short_name: String,
     /// False if no write was needed.
     pub changed: bool,
+    /// The number of the revision that the write selected.
+    pub revision: Option<u16>,
 }
 
 /// Creates the stack's missing networks, and creates or updates its secrets and configs. Fails if
@@ -397,6 +399,7 @@ impl ServiceWrite<'_> {
             name: name.clone(),
             short_name: short_name.clone(),
             changed: true,
+            revision: response.peer_revision,
         })
     }
 
@@ -414,6 +417,7 @@ impl ServiceWrite<'_> {
             name: name.clone(),
             short_name: short_name.clone(),
             changed: false,
+            revision: None,
         };
 
         // Keep the counter of `service update --force`. Changing it would replace all tasks.
@@ -446,6 +450,7 @@ impl ServiceWrite<'_> {
 
         Ok(DeployedService {
             changed: true,
+            revision: response.peer_revision,
             ..unchanged
         })
     }

@@ -604,6 +604,7 @@ async fn wait(
         targets.push(WaitTarget {
             id: &service.id,
             display_name: &service.name,
+            revision: service.revision,
             operation,
             options: wait_options,
             poll_interval: progress::POLL_INTERVAL,

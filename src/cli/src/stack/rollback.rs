@@ -103,6 +103,7 @@ pub async fn revert_deploy(
                     name: name.clone(),
                     short_name: String::new(),
                     changed: true,
+                    revision: response.peer_revision,
                 });
             }
             Err(error) => errors.push(CliError::from(error)),

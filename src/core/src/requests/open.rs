@@ -611,6 +611,7 @@ pub fn empty_receipt(cluster: &ClusterState, warnings: Vec<Warning>) -> WriteRec
     WriteReceipt {
         id: cluster.id.to_string(),
         index: Default::default(),
+        revision: None,
         warnings,
     }
 }

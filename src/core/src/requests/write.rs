@@ -80,9 +80,15 @@ impl ValidatedWrite {
             store.index(&self.key).unwrap_or_default()
         };
 
+        let revision = self.changes.iter().find_map(|(key, value)| match value {
+            Some(Value::Service(service)) if *key == self.key => Some(service.current.number()),
+            _ => None,
+        });
+
         let receipt = WriteReceipt {
             id: self.object,
             index,
+            revision,
             warnings: self.warnings,
         };
         (self.changes, receipt)

@@ -142,6 +142,7 @@ fn oversized_reply_is_abridged() {
     let receipt = io::WriteReceipt {
         id: "web".into(),
         index: Hlc(1),
+        revision: None,
         warnings: vec![io::Warning::new(io::WarningCode::General, "x".repeat(100)); 1_000],
     };
     let error = RequestError::ImageInUse {

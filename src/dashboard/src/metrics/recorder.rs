@@ -261,6 +261,7 @@ mod tests {
             Ok(peer_core::io::WriteReceipt {
                 id: String::new(),
                 index: Default::default(),
+                revision: None,
                 warnings,
             })
         };
