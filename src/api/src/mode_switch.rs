@@ -72,7 +72,7 @@ impl ModeSwitch {
     /// Switches to member mode: `api` handles all later requests.
     pub fn set_member(&self, api: Arc<Api>) {
         if let Some((member, own)) = api.engine.as_ref().zip(self.engine.as_ref()) {
-            member.inherit_version(own);
+            member.inherit_description(own);
         }
         self.member.send_replace(Some(api));
     }

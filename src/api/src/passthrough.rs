@@ -11,6 +11,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use futures_util::{FutureExt, StreamExt, future, stream};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use peer_api_types::{SystemInfo, SystemVersion};
 use peer_model::limits::MAX_API_BODY_BYTES;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -53,8 +54,21 @@ pub type EngineResponse = hyper::Response<hyper::body::Incoming>;
 pub struct EngineProxy {
     socket: PathBuf,
     stop: CancellationToken,
-    /// The engine's highest API version, taken from its latest response.
-    api_version: Mutex<Option<ApiVersion>>,
+    description: Mutex<EngineDescription>,
+}
+
+/// The latest responses in which the engine described itself. They are served while it does not
+/// respond, so that a client sees the same engine at all times.
+#[derive(Clone, Default)]
+pub struct EngineDescription {
+    /// The engine's highest API version.
+    api_version: Option<ApiVersion>,
+    /// The headers of `/_ping`.
+    pub ping: HeaderMap,
+    /// The response of `/version`.
+    pub version: Option<SystemVersion>,
+    /// The response of `/info`.
+    pub info: Option<SystemInfo>,
 }
 
 /// The reason why a response could not be read from the engine.
@@ -83,7 +97,7 @@ impl EngineProxy {
         Self {
             socket,
             stop,
-            api_version: Mutex::new(None),
+            description: Mutex::default(),
         }
     }
 
@@ -98,27 +112,27 @@ impl EngineProxy {
         engine_version.min(API_VERSION)
     }
 
-    /// Reads the engine's API version, so that the agent's first response already advertises it.
+    /// Reads the engine's description, so that the agent's first response already has it.
     pub async fn negotiate(engine: Option<&Self>) {
         let Some(engine) = engine else { return };
 
-        // If this fails, the first later response of the engine sets the version.
-        let _ = engine
-            .fetch_body(empty_request(Method::HEAD, "/_ping"), REQUEST_TIMEOUT)
-            .await;
+        // If these fail, later requests of clients complete the description.
+        let _ = tokio::join!(engine.ping(), engine.version(), engine.info());
     }
 
-    /// Takes over the API version that `other` has read from the same engine.
-    pub fn inherit_version(&self, other: &Self) {
-        *self.lock_version() = other.api_version();
+    /// Takes over the description that `other` has read from the same engine.
+    pub fn inherit_description(&self, other: &Self) {
+        let inherited = other.description().clone();
+        *self.description() = inherited;
     }
 
     fn api_version(&self) -> Option<ApiVersion> {
-        *self.lock_version()
+        self.description().api_version
     }
 
-    fn lock_version(&self) -> MutexGuard<'_, Option<ApiVersion>> {
-        self.api_version
+    /// Returns the engine's last known description.
+    pub fn description(&self) -> MutexGuard<'_, EngineDescription> {
+        self.description
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
@@ -130,7 +144,23 @@ impl EngineProxy {
             .await
             .ok()?
             .ok()?;
+
+        self.description().ping = response.headers().clone();
         Some(response.headers().clone())
+    }
+
+    /// Requests the engine's `/version`.
+    pub async fn version(&self) -> Result<SystemVersion, FetchError> {
+        let version: SystemVersion = self.get_json("/version").await?;
+        self.description().version = Some(version.clone());
+        Ok(version)
+    }
+
+    /// Requests the engine's `/info`.
+    pub async fn info(&self) -> Result<SystemInfo, FetchError> {
+        let info: SystemInfo = self.get_json("/info").await?;
+        self.description().info = Some(info.clone());
+        Ok(info)
     }
 
     /// Sends `GET path` and parses the JSON response.
@@ -194,7 +224,7 @@ impl EngineProxy {
             .and_then(ApiVersion::parse);
 
         if version.is_some() {
-            *self.lock_version() = version;
+            self.description().api_version = version;
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Handlers for `/_ping`, `/version` and `/info`.
 //!
 //! Each handler adds the agent's fields to the local engine's response. Without an engine, the
-//! agent builds the whole response.
+//! agent builds the whole response. While the engine does not respond, its last response is used. If
+//! it has never responded, the fields that only the engine can fill are empty.
 
 use crate::backend::{Snapshot, SnapshotScope};
 use crate::passthrough::EngineProxy;
@@ -21,9 +22,11 @@ pub async fn ping(engine: Option<&EngineProxy>, swarm: &'static str) -> ApiResul
     let mut response = Response::new(Body::from("OK"));
     let headers = response.headers_mut();
 
-    if let Some(engine) = engine
-        && let Some(engine_headers) = engine.ping().await
-    {
+    if let Some(engine) = engine {
+        let engine_headers = match engine.ping().await {
+            Some(current) => current,
+            None => engine.description().ping.clone(),
+        };
         for name in ["builder-version", "docker-experimental"] {
             if let Some(value) = engine_headers.get(name) {
                 headers.insert(name, value.clone());
@@ -50,17 +53,27 @@ pub async fn version(
     agent_version: &str,
     api_version: impl Fn() -> ApiVersion,
 ) -> ApiResult {
-    let engine = match engine {
-        Some(engine) => engine.get_json("/version").await.ok(),
-        None => None,
-    };
     let version = match engine {
-        Some(engine) => merged_version(engine, agent_version, api_version()),
+        Some(engine) => merged_version(engine_version(engine).await, agent_version, api_version()),
         None => agent_only_version(agent_version),
     };
 
     // `json!` sorts all keys, including those that the response type does not declare.
     response::ok(&json!(version))
+}
+
+/// Returns the engine's current or last known `/version`.
+async fn engine_version(engine: &EngineProxy) -> SystemVersion {
+    if let Ok(current) = engine.version().await {
+        return current;
+    }
+
+    let last_known = engine.description().version.clone();
+    last_known.unwrap_or_else(|| SystemVersion {
+        platform: None,
+        components: None,
+        ..agent_only_version("")
+    })
 }
 
 /// Adds the agent to the engine's `/version`, and narrows the range of API versions to what both
@@ -179,7 +192,7 @@ pub async fn info(api: &Api) -> ApiResult {
 }
 
 /// Responds with the engine's `/info`, this node's `swarm` section and `warnings`. `fallback`
-/// replaces the engine's part if there is no engine or it is unreachable.
+/// replaces the engine's part if there is no engine or it has never responded.
 pub async fn info_response(
     engine: Option<&EngineProxy>,
     swarm: SwarmInfo,
@@ -187,12 +200,17 @@ pub async fn info_response(
     fallback: impl Fn() -> SystemInfo,
 ) -> ApiResult {
     let mut info = match engine {
-        Some(engine) => engine.get_json("/info").await.unwrap_or_else(|reason| {
-            let warning = format!("WARNING: this node's Docker Engine is unreachable: {reason}");
-            SystemInfo {
-                warnings: Some(vec![warning]),
+        Some(engine) => engine.info().await.unwrap_or_else(|reason| {
+            let last_known = engine.description().info.clone();
+            let mut info = last_known.unwrap_or_else(|| SystemInfo {
+                id: text(""),
+                server_version: text(""),
                 ..fallback()
-            }
+            });
+
+            let warning = format!("WARNING: this node's Docker Engine is unreachable: {reason}");
+            info.warnings.get_or_insert_default().push(warning);
+            info
         }),
         None => fallback(),
     };

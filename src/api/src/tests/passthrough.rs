@@ -138,6 +138,45 @@ async fn info_merges_engine_and_swarm_fields() {
     server.stop().await;
 }
 
+#[tokio::test]
+async fn stopped_engine_keeps_its_description() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = fake_engine(dir.path()).await;
+    let server = Server::start(Some(socket.clone())).await;
+    server.get("/_ping").await;
+    server.get("/info").await;
+    let version = server.get("/version").await.json();
+
+    std::fs::remove_file(socket).unwrap();
+
+    assert_eq!(server.get("/version").await.json(), version);
+    assert_eq!(server.get("/_ping").await.headers["builder-version"], "2");
+    let info = server.get("/info").await.json();
+    assert_eq!(info["ServerVersion"], "20.10.24");
+    assert!(info["Warnings"][0].to_string().contains("unreachable"));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn silent_engine_gets_one_api_version_and_no_invented_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("docker.sock");
+    let _never_accepts = UnixListener::bind(&socket).unwrap();
+    let server = Server::start(Some(socket)).await;
+
+    let (ping, version, info) = tokio::join!(
+        server.get("/_ping"),
+        server.get("/version"),
+        server.get("/info")
+    );
+
+    assert_eq!(ping.headers["api-version"], "1.41");
+    assert_eq!(version.json()["ApiVersion"], "1.41");
+    assert_eq!(version.json()["Version"], "");
+    assert_eq!(info.json()["ServerVersion"], "");
+    server.stop().await;
+}
+
 fn front_network_id() -> ObjectId {
     ObjectId::from_name(CLUSTER, ObjectKind::Network, "front")
 }
