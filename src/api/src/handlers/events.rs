@@ -1,8 +1,10 @@
 //! Handler for `/events`: merges cluster events and local engine events into one stream.
 //!
 //! Cluster events continue while the engine is unreachable, and the engine stream reconnects
-//! automatically. A request whose filters match only engine events is forwarded unmodified.
+//! automatically. A request that can match no cluster event and no event about a network is
+//! forwarded unmodified.
 
+use super::bridges::translate_events;
 use super::logs::parse_timestamp;
 use crate::Api;
 use crate::events::{EventBatch, EventListener, RecordedEvent};
@@ -62,6 +64,7 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
     let params = EventParams::parse(&Query::from_uri(request.uri())?)?;
     if let Some(engine) = &api.engine
         && !params.includes_cluster()
+        && !params.includes_networks()
     {
         return engine.forward(request).await;
     }
@@ -135,7 +138,7 @@ async fn load_history<'a>(
     let mut engine_history = None;
     if let Some(engine) = engine {
         let request = engine_request(path, params, since, Some(now))?;
-        engine_history = fetch_engine_history(engine, request).await;
+        engine_history = fetch_engine_history(api, engine, request).await;
     }
 
     // If the first request failed, request all events in the live stream. Unordered events are
@@ -198,6 +201,7 @@ fn format_timestamp(nanos: u64) -> String {
 /// Returns the engine's events with their timestamps, or `None` if the response fails or does not
 /// end in time.
 async fn fetch_engine_history(
+    api: &Api,
     engine: &EngineProxy,
     request: Request,
 ) -> Option<Vec<(u64, String)>> {
@@ -206,7 +210,7 @@ async fn fetch_engine_history(
         .await
         .ok()?;
 
-    let text = String::from_utf8_lossy(&body);
+    let text = translate_events(api, &String::from_utf8_lossy(&body)).await;
     let events = text
         .lines()
         .map(|line| (timestamp_of(line), line.to_owned()));
@@ -264,6 +268,12 @@ impl EventParams {
         self.filters.equals("scope", "swarm") && self.filters.any("type", is_cluster_kind)
     }
 
+    /// Returns whether an event about a network can pass the filters.
+    fn includes_networks(&self) -> bool {
+        let has_values = |key: &&str| self.filters.values(key).is_some();
+        self.filters.equals("type", "network") && !ENGINE_ONLY_FILTERS.iter().any(has_values)
+    }
+
     /// Returns whether an engine event can pass the filters.
     fn includes_engine(&self) -> bool {
         self.filters.equals("scope", "local")
@@ -283,7 +293,8 @@ impl EventParams {
             .map(|(name, value)| ((*name).to_owned(), value.clone()))
             .collect();
 
-        self.filters.equals("type", event.kind.as_str())
+        self.filters.equals("scope", "swarm")
+            && self.filters.equals("type", event.kind.as_str())
             && self.filters.equals("event", event.action)
             && self.matches_objects(event)
             && self.filters.matches_labels("label", &labels)
@@ -427,7 +438,8 @@ impl EventForwarder {
                     }
                 }
                 Input::Engine(Some(lines)) => {
-                    if !self.send(lines).await {
+                    let text = translate_events(&self.api, &String::from_utf8_lossy(&lines)).await;
+                    if !text.is_empty() && !self.send(Bytes::from(text)).await {
                         return;
                     }
                 }

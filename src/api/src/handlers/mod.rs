@@ -4,6 +4,7 @@
 pub mod audit;
 pub mod autolock;
 pub mod backup;
+pub mod bridges;
 pub mod canary;
 pub mod cert;
 pub mod cluster_network;

@@ -2,11 +2,12 @@
 //!
 //! The agent handles cluster networks (driver `overlay` or scope `swarm`) and forwards all other
 //! requests to the engine. On each node, a network of the engine implements a cluster network: a
-//! bridge for an overlay, or else one with the requested driver. Lists hide that network.
+//! bridge for an overlay, or else one with the requested driver. [`bridges`] hides that
+//! network.
 
 use crate::backend::SnapshotScope;
 use crate::filters::Filters;
-use crate::handlers::service;
+use crate::handlers::{bridges, service};
 use crate::passthrough::{self, FetchError};
 use crate::render::network::{driver, ipam_driver, network, predefined_network, requested_subnets};
 use crate::render::raw_object::RawObject;
@@ -90,12 +91,26 @@ async fn delete(api: &Api, segments: &[&str], reference: &str, request: Request)
     }
 
     let Some(view) = find(api, reference).await? else {
-        return forward(api, segments, request).await;
+        return forward_unless_bridge(api, segments, reference, request).await;
     };
     match remove(api, &view).await {
         Ok(()) => Ok(response::no_content()),
         Err(error) => Err(removal_error(api, &view, error).await),
     }
+}
+
+/// Forwards a request about the engine's network `reference`. A bridge is reported as missing.
+async fn forward_unless_bridge(
+    api: &Api,
+    segments: &[&str],
+    reference: &str,
+    request: Request,
+) -> ApiResult {
+    if bridges::names_bridge(api, reference).await {
+        return Err(RequestError::not_found(ResourceKind::Network, reference).into());
+    }
+
+    forward(api, segments, request).await
 }
 
 /// Returns whether a reference means a network of the local engine, which needs no quorum.
@@ -108,7 +123,8 @@ async fn is_engine_network(api: &Api, reference: &str) -> Result<bool, ApiError>
     }
 
     let path = format!("/networks/{}", peer_api_types::percent_encode(reference));
-    Ok(engine.get_json::<Network>(&path).await.is_ok())
+    let found = engine.get_json::<RawObject>(&path).await;
+    Ok(found.is_ok_and(|network| !bridges::is_bridge(&network)))
 }
 
 /// Removes a cluster network, and its bridge on this node.
@@ -186,6 +202,7 @@ async fn prune(api: &Api, request: Request) -> ApiResult {
 
     let mut deleted = Vec::new();
     if let Some(engine) = &api.engine {
+        let bridge_names = bridges::names(engine).await;
         let response = engine.forward(request).await?;
         if response.status() != StatusCode::OK {
             return Ok(response);
@@ -195,14 +212,8 @@ async fn prune(api: &Api, request: Request) -> ApiResult {
             .unwrap_or_default();
         let report: NetworkPruneResponse = serde_json::from_slice(&body).unwrap_or_default();
 
-        // The engine also reports the bridges of cluster networks, which still exist.
-        let is_bridge = |name: &String| {
-            cluster_networks
-                .iter()
-                .any(|view| view.object.name == *name)
-        };
         deleted = report.networks_deleted.unwrap_or_default();
-        deleted.retain(|name| !is_bridge(name));
+        deleted.retain(|name| !bridge_names.contains(name));
     }
 
     for view in selected {
@@ -366,10 +377,6 @@ async fn list(api: &Api, request: Request) -> ApiResult {
     let filters = Filters::from_query(&query, FILTERS)?;
     let cluster_networks = networks(api).await?;
 
-    let ids: BTreeSet<String> = cluster_networks
-        .iter()
-        .map(|view| view.object.id.to_string())
-        .collect();
     let mut listed = Vec::new();
     for view in cluster_networks
         .iter()
@@ -397,7 +404,7 @@ async fn list(api: &Api, request: Request) -> ApiResult {
 
         let local = engine_networks
             .into_iter()
-            .filter(|network| !is_hidden(network, &ids));
+            .filter(|network| !is_hidden(network));
         listed.extend(local.map(ListedNetwork::Engine));
     }
 
@@ -405,18 +412,13 @@ async fn list(api: &Api, request: Request) -> ApiResult {
 }
 
 /// Returns whether lists omit a network of the engine.
-fn is_hidden(network: &RawObject, cluster_ids: &BTreeSet<String>) -> bool {
+fn is_hidden(network: &RawObject) -> bool {
     // The engine may be in a Swarm. Clients would take its networks for this cluster's.
     if network.get("Scope") == Some(r#""swarm""#) {
         return true;
     }
 
-    // The bridge of a cluster network has that network's id as a label.
-    let labels = network.object("Labels").unwrap_or_default();
-    let id: Option<String> = labels
-        .get(LABEL_NETWORK)
-        .and_then(|text| serde_json::from_str(text).ok());
-    id.is_some_and(|id| cluster_ids.contains(&id))
+    bridges::is_bridge(network)
 }
 
 /// Applies the filters as the engine does: names and ids match by substring. As in Swarm, every
@@ -447,7 +449,7 @@ async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request
         };
     }
 
-    forward(api, segments, request).await
+    forward_unless_bridge(api, segments, reference, request).await
 }
 
 /// Renders a network. As in Swarm, it has `Containers` and `Peers` only if this node uses it.
@@ -733,6 +735,13 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     }
 
     if !is_for_cluster {
+        // The bridge of a removed cluster network may still have the name.
+        if let Some(local) = &api.deps.bridges
+            && bridges::names_bridge(api, name).await
+        {
+            local.remove_if_unused(name).await;
+        }
+
         let request = Request::from_parts(parts, Body::from(call.body));
         return forward(api, segments, request).await;
     }

@@ -49,9 +49,25 @@ async fn serve_connection(mut stream: UnixStream) {
         json(r#"{"ServerVersion":"20.10.24","Images":36,"Swarm":{"LocalNodeState":"inactive"}}"#)
     } else if line.starts_with("POST /networks/create ") {
         json(r#"{"Id":"f1","Warning":""}"#)
-    } else if line.contains("/networks?") {
+    } else if line.starts_with("GET /networks/old ") {
+        json(r#"{"Name":"old","Id":"o1","Labels":{"peer.network":"NETWORK"}}"#)
+    } else if line.contains("/networks/prune") {
+        json(r#"{"NetworksDeleted":["old","own"]}"#)
+    } else if line.contains("/events") {
+        let event = |action: &str, id: &str| {
+            let actor = json!({ "ID": id, "Attributes": { "type": "bridge" } });
+            json!({ "Type": "network", "Action": action, "Actor": actor }).to_string()
+        };
+        let events = [
+            event("create", "f1"),
+            event("connect", "f1"),
+            event("connect", "b1"),
+        ];
+        json(&events.join("\n"))
+    } else if line.contains("/networks?") || line.contains("/networks ") {
         json(
             r#"[{"Name":"bridge","Id":"b1","Driver":"bridge","Scope":"local","Labels":{}},
+            {"Name":"old","Id":"o1","Driver":"bridge","Scope":"local","Labels":{"peer.network":"x"}},
             {"Name":"front","Id":"f1","Driver":"bridge","Scope":"local","Labels":{"peer.network":"NETWORK"}}]"#,
         )
     } else if line.contains("/attach") {
@@ -209,15 +225,24 @@ async fn network_list_hides_cluster_bridges() {
         ])
     );
     // Requests for the engine's local networks are forwarded.
-    for path in [
-        "/v1.41/networks/bridge",
-        "/v1.41/networks/front?scope=local",
-    ] {
-        assert_eq!(
-            server.get(path).await.headers["x-seen"],
-            format!("GET {path} HTTP/1.1")
-        );
-    }
+    assert_eq!(
+        server.get("/v1.41/networks/bridge").await.headers["x-seen"],
+        "GET /v1.41/networks/bridge HTTP/1.1"
+    );
+
+    let events = server.get("/events?since=1&until=2").await;
+    let actors: Vec<_> = String::from_utf8_lossy(&events.body)
+        .lines()
+        .map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap()["Actor"].take())
+        .collect();
+    assert_eq!(
+        json!(actors),
+        json!([
+            { "ID": created.json()["Id"], "Attributes": { "name": "front", "type": "overlay" } },
+            { "ID": "b1", "Attributes": { "type": "bridge" } },
+        ])
+    );
+
     let local = server
         .call(
             "POST",
@@ -229,6 +254,26 @@ async fn network_list_hides_cluster_bridges() {
         local.headers["x-seen"],
         "POST /v1.41/networks/create HTTP/1.1"
     );
+    server.stop().await;
+}
+
+/// The engine has the bridge `old`, but the cluster has no such network.
+#[tokio::test]
+async fn bridge_of_removed_network_is_hidden() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
+
+    let listed = server.get("/v1.41/networks?filters={}").await.json();
+    assert!(!listed.to_string().contains("old"), "{listed}");
+
+    for method in ["GET", "DELETE"] {
+        let response = server.call(method, "/networks/old", Body::empty()).await;
+        assert_eq!(response.status, StatusCode::NOT_FOUND, "{method}");
+        assert_eq!(response.message(), "network old not found");
+    }
+
+    let pruned = server.call("POST", "/networks/prune", Body::empty()).await;
+    assert_eq!(pruned.json()["NetworksDeleted"], json!(["own"]));
     server.stop().await;
 }
 

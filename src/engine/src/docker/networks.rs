@@ -30,7 +30,7 @@ use peer_model::ids::ObjectId;
 use peer_model::network::{Attachments, Ipv4Net, is_node_local, overlaps};
 use peer_model::object::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex as StdMutex};
 use tokio::sync::{Mutex, mpsc};
@@ -38,6 +38,10 @@ use tokio_util::sync::CancellationToken;
 
 /// The only overlay driver option that also applies to a bridge.
 pub const MTU: &str = "com.docker.network.driver.mtu";
+
+/// How many removed bridges [`Bridges::network_of`] still recognizes. The engine keeps this many
+/// events.
+const MAX_REMOVED_BRIDGES: usize = 256;
 
 /// Returns the name of a network's bridge on an engine that is also in a Swarm.
 pub fn name_beside_swarm(network: &str) -> String {
@@ -64,6 +68,19 @@ pub(super) struct NetworkState {
     /// the container is attached. Names are added only under `change_lock`.
     reserved: StdMutex<Vec<String>>,
     router: StdMutex<Option<Arc<Router>>>,
+    /// The latest bridges that were removed, oldest first.
+    removed: StdMutex<VecDeque<Bridge>>,
+}
+
+/// A network of the engine that implements a cluster network.
+#[derive(Debug, Clone)]
+pub struct Bridge {
+    /// The engine's id for the bridge.
+    pub id: String,
+    /// The engine's name for the bridge.
+    pub name: String,
+    /// The cluster network, which may have been removed.
+    pub network: ObjectId,
 }
 
 /// Prevents the removal of some networks until this guard is dropped.
@@ -161,6 +178,23 @@ impl Bridges {
         }
     }
 
+    /// Lists the engine's bridges.
+    pub async fn list(&self) -> Result<Vec<Bridge>, OpError> {
+        let networks = self.engine.list_networks().await?;
+        Ok(networks.iter().filter_map(EngineNetwork::bridge).collect())
+    }
+
+    /// Returns the cluster network of the current or recently removed bridge with the engine's `id`.
+    pub async fn network_of(&self, id: &str) -> Option<ObjectId> {
+        // A bridge is recorded before it is removed, so it is in at least one of the two lists.
+        let current = self.list().await.unwrap_or_default();
+        let removed = lock(&self.engine.inner.networks.removed);
+
+        let mut bridges = current.iter().chain(removed.iter());
+        let found = bridges.find(|bridge| bridge.id == id);
+        found.map(|bridge| bridge.network)
+    }
+
     /// Removes the network if no local container uses it.
     pub async fn remove_if_unused(&self, name: &str) {
         self.engine
@@ -212,6 +246,15 @@ impl EngineNetwork {
     pub fn belongs_to(&self, owner: ContainerOwner) -> bool {
         self.labels.contains_key(LABEL_NETWORK)
             && self.labels.get(LABEL_CLUSTER) == Some(&owner.cluster.to_string())
+    }
+
+    /// Returns `None` unless this network implements a cluster network.
+    fn bridge(&self) -> Option<Bridge> {
+        Some(Bridge {
+            id: self.id.clone(),
+            name: self.name.clone(),
+            network: self.labels.get(LABEL_NETWORK)?.parse().ok()?,
+        })
     }
 
     /// Returns true if the label `key` has the same value here as in `request`.
@@ -600,11 +643,21 @@ impl DockerEngine {
             return Ok(false);
         }
 
+        self.record_removal(network);
         self.client(CALL_TIMEOUT)?
             .remove_network(&network.id)
             .await
             .map_err(|error| to_op_error(&error))?;
         Ok(true)
+    }
+
+    /// Remembers a bridge, because the engine's events about it have no labels.
+    fn record_removal(&self, network: &EngineNetwork) {
+        let mut removed = lock(&self.inner.networks.removed);
+        removed.extend(network.bridge());
+        if removed.len() > MAX_REMOVED_BRIDGES {
+            removed.pop_front();
+        }
     }
 
     async fn disconnect_and_remove(&self, network: &EngineNetwork) -> Result<(), OpError> {
