@@ -60,6 +60,7 @@ impl Standalone {
         Attachments {
             networks: self.containers.values().map(|c| c.network).collect(),
             containers: running.collect(),
+            ..Attachments::default()
         }
     }
 }

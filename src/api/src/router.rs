@@ -1,11 +1,11 @@
 //! Route table of the API.
 
 use super::containers::{self, Dispatched};
+use super::handlers::{attach, identity, image};
 use super::handlers::{
     audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
     peer, queue, rebalance, service, standalone, swarm, system, task, token, volume,
 };
-use super::handlers::{identity, image};
 use super::passthrough::{EngineProxy, without_engine};
 use super::request::{self, ParsedRequest};
 use super::request_id;
@@ -90,8 +90,8 @@ fn is_engine_only_on_worker(segments: &[&str]) -> bool {
     }
 }
 
-/// Forwards a request to the engine. Those that create or describe a container may refer to cluster
-/// networks, which the engine knows under other ids.
+/// Forwards a request to the engine. Those that create, start or describe a container may refer to
+/// cluster networks, which the engine knows under other ids.
 async fn forward_to_engine(
     api: &Api,
     engine: &EngineProxy,
@@ -104,6 +104,9 @@ async fn forward_to_engine(
         }
         ["containers", "json"] | ["containers", _, "json"] if request.method() == Method::GET => {
             standalone::forward_container_query(api, engine, request).await
+        }
+        ["containers", reference, "start" | "restart"] if request.method() == Method::POST => {
+            attach::start_container(api, engine, reference, request).await
         }
         _ => engine.forward(request).await,
     }

@@ -529,6 +529,8 @@ impl NodeNetwork {
 pub struct Attachments {
     /// The networks that standalone containers use or are about to use.
     pub networks: BTreeSet<ObjectId>,
+    /// The networks on which a container is starting, or to which one is being connected.
+    pub starting: BTreeSet<ObjectId>,
     /// The running containers. There are at most [`crate::limits::MAX_STANDALONE_CONTAINERS`].
     pub containers: Vec<StandaloneContainer>,
 }

@@ -401,6 +401,7 @@ fn network_samples() -> Vec<(Key, Value)> {
     };
     let attachments = Attachments {
         networks: [NETWORK].into(),
+        starting: [NETWORK].into(),
         containers: vec![container],
     };
 

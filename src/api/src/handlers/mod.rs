@@ -1,6 +1,7 @@
 //! HTTP handlers, one module per resource. Each handler parses the request, calls the agent and
 //! renders the result.
 
+pub mod attach;
 pub mod audit;
 pub mod autolock;
 pub mod backup;

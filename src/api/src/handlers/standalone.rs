@@ -8,14 +8,15 @@
 use crate::Api;
 use crate::backend::SnapshotScope;
 use crate::containers::with_cluster_network_ids;
+use crate::handlers::attach::attach;
 use crate::handlers::network::{PREDEFINED, forward, ingress_error};
-use crate::passthrough::EngineProxy;
+use crate::passthrough::{EngineProxy, empty_request};
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest};
 use crate::response::{ApiError, ApiResult};
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use peer_api_types::NetworkCreateRequest;
 use peer_core::view::ObjectView;
 use peer_engine::Bridges;
@@ -113,9 +114,24 @@ pub async fn connect(api: &Api, segments: &[&str], reference: &str, request: Req
     let endpoints = BTreeMap::from([(name.clone(), static_address(endpoint_config))]);
     let prepared = prepare_networks(api, endpoints).await?;
 
+    let bridge = prepared.bridge_name(&name);
+    let undo = disconnect_request(&bridge, call.body.clone());
     let request = Request::from_parts(parts, Body::from(call.body));
-    let request = replace_in_path(request, reference, &prepared.bridge_name(&name));
-    forward(api, segments, request).await
+    let request = replace_in_path(request, reference, &bridge);
+    match &api.engine {
+        Some(engine) => attach(api, engine, &[bridge], request, undo).await,
+        None => forward(api, segments, request).await,
+    }
+}
+
+/// Builds the request that reverts a connection to `bridge`. The body of the connect request names
+/// the container in the same field.
+fn disconnect_request(bridge: &str, body: String) -> Request {
+    let mut request = empty_request(Method::POST, &format!("/networks/{bridge}/disconnect"));
+    let json = HeaderValue::from_static("application/json");
+    request.headers_mut().insert(header::CONTENT_TYPE, json);
+    *request.body_mut() = Body::from(body);
+    request
 }
 
 /// Handles `POST /networks/{reference}/disconnect`.

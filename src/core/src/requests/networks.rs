@@ -74,6 +74,14 @@ pub fn check_unused(network: &Object, cluster: &ClusterState) -> Result<(), Requ
                 });
             }
         }
+
+        if attachments.starting.contains(&network.id) {
+            return Err(RequestError::NetworkInUse {
+                network: network.name.clone(),
+                container: "(starting)".to_owned(),
+                hostname: cluster.store.hostname(node),
+            });
+        }
     }
     Ok(())
 }

@@ -80,6 +80,31 @@ impl Drop for NetworkRequest {
     }
 }
 
+/// Reports that a container is starting on a network, until this value is dropped. The leader then
+/// refuses to remove the network.
+pub struct NetworkClaim {
+    engine: DockerEngine,
+    network: ObjectId,
+}
+
+impl NetworkClaim {
+    pub(super) fn new(engine: DockerEngine, network: ObjectId) -> Self {
+        let claims = &engine.inner.claims;
+        claims.send_modify(|claims| claims.push(network));
+        Self { engine, network }
+    }
+}
+
+impl Drop for NetworkClaim {
+    fn drop(&mut self) {
+        self.engine.inner.claims.send_modify(|claims| {
+            if let Some(index) = claims.iter().position(|claimed| *claimed == self.network) {
+                claims.swap_remove(index);
+            }
+        });
+    }
+}
+
 /// Sends the node's attachments to `reports` after each change. Runs until the future is dropped.
 pub(super) async fn watch(
     engine: DockerEngine,
@@ -150,6 +175,7 @@ impl Watcher {
             .ready_chunks(MAX_EVENTS_PER_SCAN);
 
         let mut requests = self.engine.inner.requests.subscribe();
+        let mut claims = self.engine.inner.claims.subscribe();
 
         // Events may have been missed.
         self.containers.clear();
@@ -158,6 +184,11 @@ impl Watcher {
         loop {
             let changed = tokio::select! {
                 _ = requests.changed() => BTreeSet::new(),
+                // The report that ends a claim must have the container, whose event may be late.
+                _ = claims.changed() => {
+                    self.containers.clear();
+                    BTreeSet::new()
+                }
                 batch = events.next() => {
                     let changed = self.changed_containers(batch)?;
                     if changed.is_empty() {
@@ -209,6 +240,7 @@ impl Watcher {
     /// events. They are inspected, because a list lags behind events.
     async fn scan(&mut self, changed: &BTreeSet<String>) -> Result<(), OpError> {
         let requested = BTreeSet::from_iter(self.engine.inner.requests.borrow().iter().copied());
+        let starting = BTreeSet::from_iter(self.engine.inner.claims.borrow().iter().copied());
         let networks = self.engine.list_networks().await?;
         let networks: NetworksByName = networks.iter().map(|n| (n.name.as_str(), n)).collect();
 
@@ -221,6 +253,7 @@ impl Watcher {
 
         let mut attachments = Attachments {
             networks: requested,
+            starting,
             containers: Vec::new(),
         };
         let mut referenced = BTreeSet::new();

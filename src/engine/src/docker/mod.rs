@@ -28,7 +28,7 @@ mod routes;
 mod volumes;
 
 pub use api_socket::TaskConnection;
-pub use attachments::NetworkRequest;
+pub use attachments::{NetworkClaim, NetworkRequest};
 pub use cleanup::{DiskSpaceError, EngineRoot};
 
 use super::readiness::{ProbeTarget, probe};
@@ -82,6 +82,8 @@ struct Inner {
     files: files::MountedFiles,
     networks: networks::NetworkState,
     requests: attachments::Requests,
+    /// The networks on which a standalone container is starting.
+    claims: attachments::Requests,
     /// The engine's version, as of its last connection.
     version: Mutex<String>,
     /// Ids of the containers that this agent created but has not started, by name. Starting them
@@ -105,6 +107,7 @@ impl DockerEngine {
             files: files::MountedFiles::default(),
             networks: networks::NetworkState::default(),
             requests: attachments::Requests::default(),
+            claims: attachments::Requests::default(),
             version: Mutex::default(),
             unstarted: Mutex::default(),
         };

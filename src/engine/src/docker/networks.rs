@@ -12,7 +12,7 @@
 //! A bridge has its network's name. While the engine is in a Swarm, a new bridge gets a suffix,
 //! because Swarm can create an overlay of the same name on any node at any time.
 
-use super::attachments::{self, NetworkRequest};
+use super::attachments::{self, NetworkClaim, NetworkRequest};
 use super::bridge_spec::{self, LABEL_BLOCK, LABEL_SETTINGS};
 use super::{CALL_TIMEOUT, DockerEngine, create, lock, refused, routes, status, to_op_error};
 use bollard::models::{
@@ -153,6 +153,11 @@ impl Bridges {
     /// Reports `network` as in use, so that the leader allocates this node's addresses on it.
     pub fn request(&self, network: ObjectId) -> NetworkRequest {
         NetworkRequest::new(self.engine.clone(), network)
+    }
+
+    /// Reports that a container is starting on `network`.
+    pub fn claim(&self, network: ObjectId) -> NetworkClaim {
+        NetworkClaim::new(self.engine.clone(), network)
     }
 
     /// Creates the missing networks. They are not removed while the returned guard exists.
