@@ -17,7 +17,7 @@ use peer_api::agent_handle::{AgentHandle, Command};
 use peer_api::containers::ContainerService;
 use peer_api::doctor::DoctorService;
 use peer_api::events::EventLog;
-use peer_api::images::ImageService;
+use peer_api::images::{ImageResolver, ImageService};
 use peer_api::logs::LogService;
 use peer_api::network_probe::ProbeService;
 use peer_api::relay::Relay;
@@ -433,6 +433,10 @@ impl Startup {
             mesh: mesh.clone(),
             node_stats: node_stats.clone(),
             routers: Arc::new(probes.clone()),
+            images: Arc::new(ImageResolver::new(
+                &config.api_config(),
+                services.images.clone(),
+            )),
         };
         let relay = Relay::new(handle.clone(), net.clone());
         let dashboard = dashboard::serve(

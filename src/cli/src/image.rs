@@ -4,10 +4,8 @@ use crate::client::Client;
 use crate::error::CliError;
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, STANDARD, URL_SAFE};
-use peer_api_types::{
-    DistributionInspect, OciPlatform, Platform, ServiceSpec, omit_empty, percent_encode,
-};
-use peer_model::image::{DOCKER_HUB, ImageRef};
+use peer_api_types::{DistributionInspect, ServiceSpec, percent_encode};
+use peer_model::image::{DOCKER_HUB, ImageRef, UnresolvedImage};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -37,16 +35,6 @@ pub fn registry(image: &str) -> &str {
     ImageRef::parse(image).registry()
 }
 
-/// The registry returned no digest for this image. The text is the docker CLI's warning.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "image {0} could not be accessed on a registry to record\n\
-     its digest. Each node will access {0} independently,\n\
-     possibly leading to different nodes running different\n\
-     versions of the image.\n"
-)]
-pub struct UnresolvedImage(String);
-
 /// Resolves the image's tag, and writes the digest and the supported platforms into `spec`. If the
 /// lookup fails, `spec` is unchanged.
 pub async fn pin_digest(
@@ -61,38 +49,13 @@ pub async fn pin_digest(
     let response = client
         .get_with_timeout::<DistributionInspect>(&path, auth, LOOKUP_TIMEOUT)
         .await;
-    let distribution = match response {
-        Ok(distribution) if !distribution.descriptor.digest.is_empty() => distribution,
-        _ => return Err(UnresolvedImage(image)),
-    };
-
-    if ImageRef::parse(&image).digest.is_none() {
-        spec.container_mut().image = Some(format!("{image}@{}", distribution.descriptor.digest));
-    }
-    if !distribution.platforms.is_empty() {
-        let platforms = distribution.platforms.into_iter().map(platform).collect();
-        spec.task_mut().placement.get_or_insert_default().platforms = Some(platforms);
-    }
-
-    Ok(())
+    peer_model::image::pin(spec, response.ok())
 }
 
 /// Percent-encodes a path segment, except for `:` and `@`. Both are valid in a path, and proxies
 /// expect them unescaped.
 fn encode_segment(part: &str) -> String {
     percent_encode(part).replace("%3A", ":").replace("%40", "@")
-}
-
-/// Converts a registry platform to a placement platform. Like the docker CLI, it omits the
-/// architecture `arm`, because nodes report ARM variants under other names.
-fn platform(registry_platform: OciPlatform) -> Platform {
-    let architecture =
-        omit_empty(registry_platform.architecture).filter(|architecture| architecture != "arm");
-    Platform {
-        architecture,
-        os: Some(registry_platform.os),
-        ..Default::default()
-    }
 }
 
 /// The part of Docker's `config.json` that holds registry credentials.

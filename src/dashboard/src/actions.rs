@@ -7,9 +7,11 @@ use axum::extract::{FromRequest, Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use peer_api::http_server::BODY_TIMEOUT;
 use peer_api::{ApiError, ApiResult, ok};
+use peer_api_types::ServiceSpec;
 use peer_core::io::{BarrierKind, Request};
 use peer_core::view::{RevisionView, ServiceView};
 use peer_model::ids::{NodeId, ServiceId};
+use peer_model::image::{self, ImageRef};
 use peer_model::node::Availability;
 use peer_model::spec::{self, Mode};
 use serde::Deserialize;
@@ -91,19 +93,22 @@ pub async fn perform(
     let barrier = Request::Barrier(BarrierKind::Write);
     dashboard.agent.request(barrier).await?;
 
-    let request = to_request(&dashboard, action).await?;
+    let mut warnings = Vec::new();
+    let request = to_request(&dashboard, action, &mut warnings).await?;
     let receipt = dashboard.agent.request(request).await?;
 
-    let warnings: Vec<_> = receipt
-        .warnings
-        .iter()
-        .map(|warning| &warning.message)
-        .collect();
+    for warning in &receipt.warnings {
+        warnings.push(warning.message.clone());
+    }
     ok(&json!({"id": receipt.id, "warnings": warnings}))
 }
 
 /// Converts an action to a request to the core.
-async fn to_request(dashboard: &DashboardState, action: Action) -> Result<Request, ApiError> {
+async fn to_request(
+    dashboard: &DashboardState,
+    action: Action,
+    warnings: &mut Vec<String>,
+) -> Result<Request, ApiError> {
     let request = match action {
         Action::Scale { service, replicas } => {
             let view = find(dashboard, service).await?;
@@ -114,7 +119,8 @@ async fn to_request(dashboard: &DashboardState, action: Action) -> Result<Reques
         }
         Action::UpdateImage { service, image } => {
             let view = find(dashboard, service).await?;
-            update_request(&view, spec::with_image(&view.spec_json, &image))
+            let spec_json = with_pinned_image(dashboard, &view, &image, warnings).await?;
+            update_request(&view, spec_json)
         }
         Action::Rollback { service } => {
             let view = find(dashboard, service).await?;
@@ -165,6 +171,28 @@ async fn to_request(dashboard: &DashboardState, action: Action) -> Result<Reques
     };
 
     Ok(request)
+}
+
+/// Returns the service's spec with another image, which is pinned to its current digest.
+async fn with_pinned_image(
+    dashboard: &DashboardState,
+    view: &ServiceView,
+    name: &str,
+    warnings: &mut Vec<String>,
+) -> Result<String, ApiError> {
+    let tagged = ImageRef::parse(name).with_default_tag().to_string();
+    let mut spec: ServiceSpec = serde_json::from_str(&spec::with_image(&view.spec_json, &tagged))
+        .map_err(|error| {
+        ApiError::invalid(format!("cannot read the service's spec: {error}"))
+    })?;
+
+    let lookup = dashboard.images.lookup(&tagged).await;
+    if let Err(unresolved) = image::pin(&mut spec, lookup) {
+        warnings.push(unresolved.to_string());
+    }
+
+    // The text must be in canonical form, which `with_image` restores.
+    Ok(spec::with_image(&json!(spec).to_string(), spec.image()))
 }
 
 async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {

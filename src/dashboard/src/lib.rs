@@ -47,6 +47,7 @@ use hyper_util::service::TowerToHyperService;
 use peer_api::agent_handle::{ACTOR, AgentHandle};
 use peer_api::events::EventLog;
 use peer_api::http_server::{self, WriteTimeout};
+use peer_api::images::ImageResolver;
 use peer_api::logs::LogSource;
 use peer_api::network_probe::Routers;
 use peer_api::request_id;
@@ -126,6 +127,8 @@ pub struct DashboardSources {
     pub node_stats: NodeStats,
     /// Reads the counters of this node's router.
     pub routers: Arc<dyn Routers>,
+    /// Resolves the image of an update.
+    pub images: Arc<ImageResolver>,
 }
 
 struct DashboardState {
@@ -136,6 +139,7 @@ struct DashboardState {
     logs: Arc<dyn LogSource>,
     node_stats: NodeStats,
     routers: Arc<dyn Routers>,
+    images: Arc<ImageResolver>,
     broadcaster: Broadcaster,
     authorizer: Authorizer,
     log_followers: Arc<Semaphore>,
@@ -168,6 +172,7 @@ pub async fn serve(
         mesh,
         node_stats,
         routers,
+        images,
     } = sources;
 
     let broadcaster = Broadcaster::start(agent.clone(), node_stats.clone(), events, stop.clone());
@@ -180,6 +185,7 @@ pub async fn serve(
         mesh,
         node_stats,
         routers,
+        images,
         broadcaster,
         authorizer,
         log_followers: Arc::new(Semaphore::new(logs::MAX_FOLLOWERS)),

@@ -4,6 +4,8 @@
 //! text can be displayed. [`ImageRef::validate`] rejects clearly invalid references early. The
 //! engine makes the final decision.
 
+use peer_api_types::{DistributionInspect, OciPlatform, Platform, ServiceSpec, omit_empty};
+
 /// The registry of an image whose reference names none.
 pub const DOCKER_HUB: &str = "docker.io";
 /// The registry in a [local tag](ImageRef::local_tag). The domain is reserved for private use.
@@ -257,6 +259,50 @@ fn is_digest(text: &str) -> bool {
         (32..=256).contains(&hex.len()) && hex.chars().all(|c| c.is_ascii_hexdigit());
 
     is_valid_algorithm && is_valid_hex
+}
+
+/// The registry returned no digest for this image. The text is the docker CLI's warning.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "image {0} could not be accessed on a registry to record\n\
+     its digest. Each node will access {0} independently,\n\
+     possibly leading to different nodes running different\n\
+     versions of the image.\n"
+)]
+pub struct UnresolvedImage(String);
+
+/// Writes the digest and the platforms that a `lookup` of the spec's image found into `spec`. If
+/// the lookup has failed, `spec` is unchanged.
+pub fn pin(
+    spec: &mut ServiceSpec,
+    lookup: Option<DistributionInspect>,
+) -> Result<(), UnresolvedImage> {
+    let image = spec.image().to_owned();
+    let Some(found) = lookup.filter(|found| !found.descriptor.digest.is_empty()) else {
+        return Err(UnresolvedImage(image));
+    };
+
+    if ImageRef::parse(&image).digest.is_none() {
+        spec.container_mut().image = Some(format!("{image}@{}", found.descriptor.digest));
+    }
+    if !found.platforms.is_empty() {
+        let platforms = found.platforms.into_iter().map(platform).collect();
+        spec.task_mut().placement.get_or_insert_default().platforms = Some(platforms);
+    }
+
+    Ok(())
+}
+
+/// Converts a registry platform to a placement platform. Like the docker CLI, it omits the
+/// architecture `arm`, because nodes report ARM variants under other names.
+fn platform(registry_platform: OciPlatform) -> Platform {
+    let architecture =
+        omit_empty(registry_platform.architecture).filter(|architecture| architecture != "arm");
+    Platform {
+        architecture,
+        os: Some(registry_platform.os),
+        ..Default::default()
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::volumes::transfer::discard_upload;
 use axum::extract::Request;
 use axum::http::header::EXPECT;
 use futures_util::StreamExt;
-use peer_api_types::{ClusterImage, DistributionInspect, OciDescriptor, OciPlatform, PushProgress};
+use peer_api_types::{ClusterImage, DistributionInspect, PushProgress};
 use peer_core::io::Request as CoreRequest;
 use peer_engine::images::ImageError;
 use peer_model::image::ImageRef;
@@ -64,15 +64,7 @@ pub async fn inspect_pushed(api: &Api, segments: &[&str]) -> Option<Distribution
         return None;
     };
     let images = api.deps.images.as_ref()?;
-    let version = images.pushed_version(&name.join("/")).await?;
-
-    Some(DistributionInspect {
-        descriptor: OciDescriptor { digest: version.id },
-        platforms: vec![OciPlatform {
-            architecture: version.arch,
-            os: version.os,
-        }],
-    })
+    images.inspect_pushed(&name.join("/")).await
 }
 
 /// Validates and normalizes the name of a pushed image.

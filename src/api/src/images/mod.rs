@@ -5,6 +5,7 @@
 //!
 //! - `push` copies a new image to a few nodes, and then writes its record.
 //! - `fetch` gets an image for a task from any node that has it.
+//! - `resolver` finds the digest that a tag stands for.
 //! - `server` executes the requests of other nodes.
 //! - `protocol` defines their messages.
 //!
@@ -14,9 +15,11 @@
 mod fetch;
 mod protocol;
 mod push;
+mod resolver;
 mod server;
 
 pub(crate) use push::PushSource;
+pub use resolver::ImageResolver;
 
 use crate::agent_handle::AgentHandle;
 use peer_core::Query;

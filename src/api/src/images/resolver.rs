@@ -1,0 +1,56 @@
+//! Resolves the tag of an image to a digest. A pushed image takes precedence over a registry's.
+
+use super::ImageService;
+use crate::ApiConfig;
+use crate::passthrough::{EngineProxy, empty_request};
+use axum::http::Method;
+use peer_api_types::{DistributionInspect, OciDescriptor, OciPlatform};
+use peer_model::image::ImageRef;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A registry that does not respond within this time is treated as unreachable.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Gives other parts of the agent the result of `GET /distribution/NAME/json`.
+pub struct ImageResolver {
+    images: Arc<ImageService>,
+    engine: Option<EngineProxy>,
+}
+
+impl ImageResolver {
+    /// Creates a resolver that queries registries through the engine in `config`.
+    pub fn new(config: &ApiConfig, images: Arc<ImageService>) -> Self {
+        let socket = config.engine.clone();
+        let engine = socket.map(|socket| EngineProxy::new(socket, images.stop.clone()));
+        Self { images, engine }
+    }
+
+    /// Returns the digest and the platforms of `image`, or `None` if it is not found.
+    pub async fn lookup(&self, image: &str) -> Option<DistributionInspect> {
+        ImageRef::parse(image).validate().ok()?;
+        if let Some(pushed) = self.images.inspect_pushed(image).await {
+            return Some(pushed);
+        }
+
+        let engine = self.engine.as_ref()?;
+        let request = empty_request(Method::GET, &format!("/distribution/{image}/json"));
+        let body = engine.fetch_body(request, LOOKUP_TIMEOUT).await.ok()?;
+        serde_json::from_slice(&body).ok()
+    }
+}
+
+impl ImageService {
+    /// Describes a pushed image as a registry would.
+    pub(crate) async fn inspect_pushed(&self, image: &str) -> Option<DistributionInspect> {
+        let version = self.pushed_version(image).await?;
+
+        Some(DistributionInspect {
+            descriptor: OciDescriptor { digest: version.id },
+            platforms: vec![OciPlatform {
+                architecture: version.arch,
+                os: version.os,
+            }],
+        })
+    }
+}
