@@ -341,7 +341,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         stdout,
         stderr,
     } = cli
-        .try_run(1, "stack diff --exit-code -c compose.yml st")
+        .try_run(
+            1,
+            "stack diff --exit-code --resolve-image never -c compose.yml st",
+        )
         .await;
     assert_eq!(
         (code, stdout.as_str(), stderr.as_str()),

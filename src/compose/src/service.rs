@@ -20,7 +20,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A service of a stack.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Service {
     /// Name in the Compose file.
     pub short_name: String,

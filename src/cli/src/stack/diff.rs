@@ -1,36 +1,25 @@
-//! `peer stack diff`: compares the Compose files with the specs stored in the cluster.
-//!
-//! A deploy uses the same comparison to skip unchanged services.
+//! `peer stack diff`: prints the [`Plan`] of a deploy.
 
-use super::{DiffArgs, apply, deployed_services};
-use crate::client::{Client, no_such};
+use super::DiffArgs;
+use super::plan::{self, ObjectAction, Plan, ServiceAction, ServicePlan};
+use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::image::familiar_name;
-use crate::network::network_names;
-use crate::spec_diff::{Difference, differences};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{CompareResponse, Object, ObjectSpec, Service, ServiceSpec, percent_encode};
-use peer_compose::{FileKind, FileObject, Stack};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::spec_diff::Difference;
+use peer_api_types::ServiceSpec;
+use peer_compose::FileKind;
 
 /// Runs `peer stack diff`.
 pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.compose.load(console)?;
-    let deployed = deployed_services(&args.compose.stack, client).await?;
-    let networks = network_names(client).await?;
+    let plan = plan::plan(&stack, &args.compose, client, console).await?;
 
     let mut lines = Vec::new();
-    for network in &stack.networks {
-        let is_external = network.create.is_none();
-        if !is_external && !apply::network_exists(network, client, console).await? {
-            lines.push(format!("+ network {}", network.name));
-        }
+    for network in &plan.networks {
+        lines.push(format!("+ network {}", network.name));
     }
-    lines.extend(object_lines(FileKind::Secret, &stack.secrets, &stack, client).await?);
-    lines.extend(object_lines(FileKind::Config, &stack.configs, &stack, client).await?);
-    lines.extend(service_lines(&stack, &deployed, &networks));
+    lines.extend(object_lines(&plan));
+    lines.extend(service_lines(&plan, console));
 
     if lines.is_empty() {
         // Print to stderr, so that stdout is empty when nothing differs.
@@ -45,76 +34,68 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
     Ok(())
 }
 
-/// Returns a line for each of the stack's secrets or configs that is new or has other content.
-async fn object_lines(
-    kind: FileKind,
-    objects: &[FileObject],
-    stack: &Stack,
-    client: &Client,
-) -> Result<Vec<String>, CliError> {
-    let noun = kind.noun();
-
+/// Returns a line for each secret or config that changes.
+fn object_lines(plan: &Plan<'_>) -> Vec<String> {
     let mut lines = Vec::new();
-    for object in objects {
-        let name = &object.name;
-        let Some(existing) = apply::latest_version(kind, name, client).await? else {
-            // An external object must exist. A deploy would fail too.
-            if object.content.is_none() {
-                return Err(no_such(noun, name));
-            }
-            lines.push(format!("+ {noun} {name}"));
-            continue;
-        };
+    for object in &plan.objects {
+        let noun = object.kind.noun();
+        let name = &object.object.name;
 
-        if content_differs(kind, object, existing, client).await? {
-            let note = affected_services_note(kind, name, &stack.services);
-            lines.push(format!("~ {noun} {name}: content changed{note}"));
+        match object.action {
+            ObjectAction::Create(_) => lines.push(format!("+ {noun} {name}")),
+            ObjectAction::Renew(..) => {
+                let note = affected_services_note(object.kind, name, &plan.services);
+                lines.push(format!("~ {noun} {name}: content changed{note}"));
+            }
+            ObjectAction::Relabel(..) => lines.push(format!("~ {noun} {name}: labels changed")),
+            ObjectAction::Keep(_) => {}
         }
     }
 
-    Ok(lines)
+    lines
 }
 
-/// Returns the lines for the services that are new, that differ, or that `--prune` would remove.
-fn service_lines(
-    stack: &Stack,
-    deployed: &BTreeMap<String, Service>,
-    networks: &BTreeMap<String, String>,
-) -> Vec<String> {
+/// Returns the lines for the services that change, or that `--prune` would remove.
+fn service_lines(plan: &Plan<'_>, console: &mut Console) -> Vec<String> {
     let mut lines = Vec::new();
-    for service in &stack.services {
-        let Some(old) = deployed.get(&service.name) else {
-            lines.push(format!("+ service {}", service.name));
-            continue;
-        };
+    for service in &plan.services {
+        let name = &service.service.name;
 
-        let old = without_versions(old.spec.clone());
-        let new = without_versions(ignore_digest(service.spec.clone(), &old));
-        let changes = changes(&old, &new, networks);
-        if !changes.is_empty() {
-            lines.push(format!("~ service {}", service.name));
-        }
-        for change in changes {
-            lines.push(format!("    {change}"));
+        match &service.action {
+            ServiceAction::Create => lines.push(format!("+ service {name}")),
+            ServiceAction::Update(changes) => {
+                lines.push(format!("~ service {name}"));
+                for change in changes {
+                    lines.push(format!("    {}", format_difference(change.clone())));
+                }
+            }
+            ServiceAction::Retry => {
+                lines.push(format!("~ service {name}: retries the paused update"));
+            }
+            ServiceAction::SendCredentials => {
+                console.note(&format!(
+                    "service {name} gets the registry credentials again"
+                ));
+            }
+            ServiceAction::Keep => {}
         }
     }
 
-    let desired: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
-    for name in deployed.keys().filter(|name| !desired.contains(name)) {
-        lines.push(format!("- service {name}   (only with --prune)"));
+    for service in &plan.obsolete {
+        lines.push(format!(
+            "- service {}   (only with --prune)",
+            service.name()
+        ));
     }
 
     lines
 }
 
 /// Returns a suffix that lists the services that use the secret or config, or an empty string.
-fn affected_services_note(
-    kind: FileKind,
-    name: &str,
-    services: &[peer_compose::Service],
-) -> String {
+fn affected_services_note(kind: FileKind, name: &str, services: &[ServicePlan]) -> String {
     let names: Vec<&str> = services
         .iter()
+        .map(|plan| &plan.service)
         .filter(|service| uses_object(&service.spec, kind, name))
         .map(|service| service.name.as_str())
         .collect();
@@ -145,100 +126,6 @@ fn uses_object(spec: &ServiceSpec, kind: FileKind, name: &str) -> bool {
     }
 }
 
-/// Returns true if the Compose file gives a secret or config other content than `existing` has.
-async fn content_differs(
-    kind: FileKind,
-    object: &FileObject,
-    existing: Object,
-    client: &Client,
-) -> Result<bool, CliError> {
-    // The file has no content for an external object.
-    let Some(content) = &object.content else {
-        return Ok(false);
-    };
-
-    let old_driver = existing
-        .spec
-        .templating
-        .and_then(|driver| driver.name)
-        .unwrap_or_default();
-    if old_driver != content.template_driver.as_deref().unwrap_or_default() {
-        return Ok(true);
-    }
-
-    // A secret with a driver has no stored content.
-    if content.driver.is_some() {
-        return Ok(false);
-    }
-
-    let data = STANDARD.encode(&content.data);
-    if kind == FileKind::Config {
-        return Ok(existing.spec.data.unwrap_or_default() != data);
-    }
-
-    // The agent compares secrets, because the API never returns their content.
-    let path = format!("/peer/secrets/{}/compare", percent_encode(&existing.id));
-    let request = ObjectSpec {
-        data: Some(data),
-        ..ObjectSpec::default()
-    };
-    match client
-        .without_retries()
-        .post::<CompareResponse>(&path, &request)
-        .await
-    {
-        Ok(response) => Ok(!response.same),
-        Err(error) if error.is_not_found() => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Removes the ids and version suffixes of secrets and configs, which Compose files do not contain.
-fn without_versions(mut spec: ServiceSpec) -> ServiceSpec {
-    let container = spec.container_mut();
-    for secret in container.secrets.iter_mut().flatten() {
-        secret.id = None;
-        strip_version(&mut secret.name);
-    }
-    for config in container.configs.iter_mut().flatten() {
-        config.id = None;
-        strip_version(&mut config.name);
-    }
-
-    spec
-}
-
-/// Changes a name such as `token.v2` to `token`.
-fn strip_version(name: &mut Option<String>) {
-    if let Some(name) = name
-        && let Some((base_name, version)) = name.rsplit_once(".v")
-        && version.chars().all(|c| c.is_ascii_digit())
-    {
-        name.truncate(base_name.len());
-    }
-}
-
-/// Copies the pinned image from `old` if both specs name the same tag, so that the digest is not
-/// reported as a change.
-fn ignore_digest(mut new: ServiceSpec, old: &ServiceSpec) -> ServiceSpec {
-    if familiar_name(new.image()) == familiar_name(old.image()) {
-        new.container_mut().image = Some(old.image().to_owned());
-    }
-    new
-}
-
-/// Returns one line for each value that differs between two service specs.
-pub fn changes(
-    old: &ServiceSpec,
-    new: &ServiceSpec,
-    networks: &BTreeMap<String, String>,
-) -> Vec<String> {
-    differences(old, new, networks)
-        .into_iter()
-        .map(format_difference)
-        .collect()
-}
-
 fn format_difference(Difference { path, old, new }: Difference) -> String {
     match (old, new) {
         (old, None) => format!("{path}: {} ->", old.unwrap_or_default()),
@@ -252,29 +139,35 @@ mod tests {
     use super::*;
     use crate::testing::from_json;
     use serde_json::json;
+    use std::collections::BTreeMap;
+
+    /// Returns one line for each value that differs between two service specs.
+    fn changes(
+        old: &ServiceSpec,
+        new: &ServiceSpec,
+        networks: &BTreeMap<String, String>,
+    ) -> Vec<String> {
+        crate::spec_diff::differences(old, new, networks)
+            .into_iter()
+            .map(format_difference)
+            .collect()
+    }
 
     #[test]
     fn diff_ignores_equivalent_values_and_lists_changes() {
         let networks = BTreeMap::from([("n1".to_owned(), "st_front".to_owned())]);
         let old = json!({ "Name": "a", "EndpointSpec": { "Mode": "vip" }, "Labels": { "com.peer.stack.deployed": "x" }, "Mode": { "Global": {} },
             "TaskTemplate": { "Runtime": "container", "ForceUpdate": 0, "Networks": [{ "Target": "n1" }],
-                "ContainerSpec": { "Image": "x:1@sha256:0", "Env": ["A=1"], "TTY": false, "Mounts": null } } });
+                "ContainerSpec": { "Image": "x:1", "Env": ["A=1"], "TTY": false, "Mounts": null } } });
         let new = json!({ "Name": "a", "Mode": { "Global": {} },
             "TaskTemplate": { "Networks": [{ "Target": "st_front" }], "ContainerSpec": { "Image": "x:1", "Env": ["A=1"] } } });
         let old: ServiceSpec = from_json(old);
-        assert!(
-            changes(
-                &old,
-                &ignore_digest(from_json(new.clone()), &old),
-                &networks
-            )
-            .is_empty()
-        );
+        assert!(changes(&old, &from_json(new.clone()), &networks).is_empty());
         let mut changed = new.clone();
         changed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["A=2"]);
         changed["Mode"] = json!({ "Replicated": { "Replicas": 0 } });
         assert_eq!(
-            changes(&old, &ignore_digest(from_json(changed), &old), &networks),
+            changes(&old, &from_json(changed), &networks),
             [
                 "Mode.Global: {} ->",
                 "Mode.Replicated.Replicas: -> 0",

@@ -8,9 +8,10 @@ mod applied;
 mod apply;
 mod diff;
 mod error_paths;
+mod plan;
 mod rollback;
 
-use super::client::{Client, no_such, service_path, with_query};
+use super::client::{Client, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
@@ -21,12 +22,12 @@ use super::tasks;
 use applied::AppliedChanges;
 use clap::{Args, Subcommand, ValueEnum};
 use peer_api_types::{
-    EmptyResponse, ErrorCode, Network, Object, ResourceKind, Service, ServiceSpec, UpdateResponse,
-    percent_encode,
+    EmptyResponse, ErrorCode, Network, Object, ResourceKind, Service, ServiceSpec, percent_encode,
 };
 use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
 use peer_model::units::Nanos;
-use std::collections::{BTreeMap, BTreeSet};
+use plan::{ServiceAction, ServicePlan};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 const DEPLOY_EXAMPLES: &str = "\
@@ -424,107 +425,63 @@ async fn apply_stack(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let wait_options = args.wait_options();
-    let old_services = deployed_services(&args.compose.stack, client).await?;
-    let objects = apply::ensure_resources(stack, applied, client, console).await?;
+    let plan = plan::plan(stack, &args.compose, client, console).await?;
+    let mut writer = apply::Writer {
+        client,
+        applied,
+        stamp: now.to_string(),
+    };
+    let versions = writer.write_resources(&plan, console).await?;
 
     // Prune last, so that a failed deploy does not remove any service. The exception is a service
     // whose published port is needed by another service: it is removed first.
-    let obsolete = if args.prune {
-        obsolete_services(stack, &old_services)
-    } else {
-        Vec::new()
-    };
-    let (prune_first, prune_last): (Vec<&Service>, Vec<&Service>) =
-        obsolete.into_iter().partition(|old| {
-            stack
-                .services
-                .iter()
-                .any(|new| share_port(&old.spec, &new.spec))
-        });
-    prune(&prune_first, applied, client, console).await?;
+    let obsolete = plan.obsolete.iter().filter(|_| args.prune);
+    let (prune_first, prune_last): (Vec<&Service>, Vec<&Service>) = obsolete.partition(|old| {
+        let mut services = stack.services.iter();
+        services.any(|new| share_port(&old.spec, &new.spec))
+    });
+    for service in prune_first {
+        writer.prune(service, console).await?;
+    }
 
     // The services that were deployed since the last wait.
-    let mut unconverged: Vec<apply::DeployedService> = Vec::new();
-    let stamp = now.to_string();
-    for service in deploy_order(&stack.services, &old_services) {
-        let has_unconverged_dependency = unconverged
+    let mut unconverged: Vec<&ServicePlan> = Vec::new();
+    for next in deploy_order(&plan.services) {
+        let depends_on = &next.service.depends_on;
+        let must_wait = unconverged
             .iter()
-            .any(|previous| service.depends_on.contains(&previous.short_name));
-        if has_unconverged_dependency && !args.detach {
-            wait(
-                &unconverged,
-                Operation::Deploy,
-                wait_options,
-                client,
-                console,
-            )
-            .await?;
+            .any(|previous| depends_on.contains(&previous.service.short_name));
+        if must_wait && !args.detach {
+            let targets = wait_targets(&unconverged, wait_options);
+            progress::wait_all(&targets, client, console).await?;
             unconverged.clear();
         }
 
-        let old = old_services.get(&service.name);
-        let deployed = apply::deploy_service(
-            service,
-            old,
-            &objects,
-            &stamp,
-            &args.compose,
-            client,
-            console,
-        )
-        .await?;
-        if deployed.changed {
-            let verb = if old.is_some() { "updated" } else { "created" };
-            applied.record(format!("{verb} service {}", service.name));
-        }
-        unconverged.push(deployed);
+        writer.write_service(next, &versions, console).await?;
+        unconverged.push(next);
     }
-    applied.is_complete = prune_last.is_empty();
+    writer.applied.is_complete = prune_last.is_empty();
 
     if !args.detach {
-        wait(
-            &unconverged,
-            Operation::Deploy,
-            wait_options,
-            client,
-            console,
-        )
-        .await?;
+        let targets = wait_targets(&unconverged, wait_options);
+        progress::wait_all(&targets, client, console).await?;
     }
-    prune(&prune_last, applied, client, console).await
-}
-
-/// Returns the deployed services that the Compose files no longer contain.
-fn obsolete_services<'a>(
-    stack: &Stack,
-    old_services: &'a BTreeMap<String, Service>,
-) -> Vec<&'a Service> {
-    let desired_names: BTreeSet<&str> = stack
-        .services
-        .iter()
-        .map(|service| service.name.as_str())
-        .collect();
-    old_services
-        .values()
-        .filter(|old| !desired_names.contains(old.name()))
-        .collect()
+    for service in prune_last {
+        writer.prune(service, console).await?;
+    }
+    Ok(())
 }
 
 /// Orders the services so that each comes after its dependencies and after any service that
 /// releases a port that it needs.
-fn deploy_order<'a>(
-    services: &'a [peer_compose::Service],
-    old_services: &BTreeMap<String, Service>,
-) -> Vec<&'a peer_compose::Service> {
-    let mut remaining: Vec<&peer_compose::Service> = services.iter().collect();
+fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
+    let mut remaining: Vec<&ServicePlan> = services.iter().collect();
     let mut ordered = Vec::new();
 
     while !remaining.is_empty() {
-        let unblocked = remaining.iter().position(|service| {
-            !remaining
-                .iter()
-                .any(|other| must_precede(other, service, old_services))
-        });
+        let unblocked = remaining
+            .iter()
+            .position(|service| !remaining.iter().any(|other| must_precede(other, service)));
 
         // Services that swap ports have no valid order. Take the first one; the agent then reports
         // the conflict.
@@ -535,38 +492,18 @@ fn deploy_order<'a>(
 }
 
 /// Returns true if `first` must be deployed before `second`.
-fn must_precede(
-    first: &peer_compose::Service,
-    second: &peer_compose::Service,
-    old_services: &BTreeMap<String, Service>,
-) -> bool {
-    if first.name == second.name {
+fn must_precede(first: &ServicePlan, second: &ServicePlan) -> bool {
+    let second = &second.service;
+    if first.service.name == second.name {
         return false;
     }
-    if second.depends_on.contains(&first.short_name) {
+    if second.depends_on.contains(&first.service.short_name) {
         return true;
     }
 
     // The deployed version of `first` holds a port that `second` needs.
-    old_services
-        .get(&first.name)
-        .is_some_and(|old| share_port(&old.spec, &second.spec))
-}
-
-async fn prune(
-    services: &[&Service],
-    applied: &mut AppliedChanges,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    for service in services {
-        console.line(&format!("Removing service {}", service.name()))?;
-        let response: UpdateResponse = client.delete(&service_path(&service.id)).await?;
-        applied.record(format!("removed service {}", service.name()));
-        console.print_warnings(&response.warnings);
-    }
-
-    Ok(())
+    let old = first.old.as_ref();
+    old.is_some_and(|old| share_port(&old.spec, &second.spec))
 }
 
 /// Returns true if both specs publish the same port.
@@ -586,32 +523,24 @@ fn published_ports(spec: &ServiceSpec) -> Vec<(&str, u16)> {
         .collect()
 }
 
-/// Waits until the services have converged.
-async fn wait(
-    services: &[apply::DeployedService],
-    operation: Operation,
-    wait_options: WaitOptions,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
+/// Returns what the deploy waits for. A new service has no id yet, so services are found by name.
+fn wait_targets<'a>(services: &[&'a ServicePlan], options: WaitOptions) -> Vec<WaitTarget<'a>> {
     let mut targets = Vec::new();
-    for service in services {
-        let operation = if service.changed {
-            operation
-        } else {
-            Operation::Unchanged
+    for &plan in services {
+        let operation = match plan.action {
+            ServiceAction::Keep => Operation::Unchanged,
+            _ => Operation::Deploy,
         };
         targets.push(WaitTarget {
-            id: &service.id,
-            display_name: &service.name,
-            revision: service.revision,
+            id: &plan.service.name,
+            display_name: &plan.service.name,
+            revision: None,
             operation,
-            options: wait_options,
+            options,
             poll_interval: progress::POLL_INTERVAL,
         });
     }
-
-    progress::wait_all(&targets, client, console).await
+    targets
 }
 
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -874,25 +803,25 @@ mod tests {
 
     #[test]
     fn service_releasing_port_is_deployed_first() {
-        let service = |name: &str, port: u16, dependencies: &[&str]| peer_compose::Service {
-            short_name: name.to_owned(),
-            name: name.to_owned(),
-            spec: ports(port),
-            depends_on: dependencies.iter().map(|name| (*name).to_owned()).collect(),
+        let old_ports = BTreeMap::from([("web", 80), ("zoo", 81)]);
+        let service = |name: &str, port: u16, dependencies: &[&str]| ServicePlan {
+            service: peer_compose::Service {
+                short_name: name.to_owned(),
+                name: name.to_owned(),
+                spec: ports(port),
+                depends_on: dependencies.iter().map(|name| (*name).to_owned()).collect(),
+            },
+            old: old_ports.get(name).map(|port| Service {
+                spec: ports(*port),
+                ..Service::default()
+            }),
+            auth: None,
+            action: ServiceAction::Keep,
         };
-        let old_services = BTreeMap::from([("web", 80), ("zoo", 81)].map(|(name, port)| {
-            (
-                name.to_owned(),
-                Service {
-                    spec: ports(port),
-                    ..Service::default()
-                },
-            )
-        }));
-        let order = |services: &[peer_compose::Service]| -> Vec<String> {
-            deploy_order(services, &old_services)
+        let order = |services: &[ServicePlan]| -> Vec<String> {
+            deploy_order(services)
                 .into_iter()
-                .map(|service| service.name.clone())
+                .map(|plan| plan.service.name.clone())
                 .collect()
         };
         let moved = [

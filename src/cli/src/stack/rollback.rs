@@ -1,10 +1,10 @@
 //! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
 
-use super::{RollbackArgs, apply, deployed_services, no_such_stack};
+use super::{RollbackArgs, deployed_services, no_such_stack};
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
-use crate::progress::{Operation, WaitOptions};
+use crate::progress::{self, Operation, WaitOptions, WaitTarget};
 use jiff::Timestamp;
 use peer_api_types::{Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode};
 use peer_compose::DEPLOY_STAMP_LABEL;
@@ -98,20 +98,26 @@ pub async fn revert_deploy(
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(&format!("Rolling back service {name}"))?;
-                reverted.push(apply::DeployedService {
-                    id: service.id.clone(),
-                    name: name.clone(),
-                    short_name: String::new(),
-                    changed: true,
-                    revision: response.peer_revision,
-                });
+                reverted.push((service, response.peer_revision));
             }
             Err(error) => errors.push(CliError::from(error)),
         }
     }
 
     if let Some(options) = wait {
-        let waited = super::wait(&reverted, Operation::Rollback, options, client, console).await;
+        let targets: Vec<WaitTarget> = reverted
+            .into_iter()
+            .map(|(service, revision)| WaitTarget {
+                id: &service.id,
+                display_name: service.name(),
+                revision,
+                operation: Operation::Rollback,
+                options,
+                poll_interval: progress::POLL_INTERVAL,
+            })
+            .collect();
+
+        let waited = progress::wait_all(&targets, client, console).await;
         if let Err(error) = waited {
             errors.push(error);
         }

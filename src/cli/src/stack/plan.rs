@@ -1,0 +1,544 @@
+//! Decides what a deploy changes. `peer stack diff` prints the plan, and `peer stack deploy` applies
+//! it. Making a plan changes nothing.
+
+use super::{ComposeArgs, ResolveImage, deployed_services, with_filter};
+use crate::client::{Client, no_such, with_query};
+use crate::console::Console;
+use crate::error::CliError;
+use crate::image;
+use crate::network::network_names;
+use crate::spec_diff::{Difference, differences};
+use crate::table::natural_cmp;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use peer_api_types::{
+    CompareResponse, Ipam, ModeKind, Network, NetworkCreateRequest, Object, ObjectSpec, Service,
+    ServiceSpec, UpdateState, VERSION_OF_LABEL, percent_encode,
+};
+use peer_compose::{Content, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network};
+use peer_model::network::OVERLAY;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The changes that make the cluster match the Compose files.
+pub struct Plan<'a> {
+    /// The networks to create.
+    pub networks: Vec<&'a peer_compose::Network>,
+    /// The secrets, and then the configs.
+    pub objects: Vec<ObjectPlan<'a>>,
+    /// The services of the files, each after its dependencies.
+    pub services: Vec<ServicePlan>,
+    /// The deployed services that the files no longer contain.
+    pub obsolete: Vec<Service>,
+}
+
+/// The plan for one secret or config.
+pub struct ObjectPlan<'a> {
+    pub kind: FileKind,
+    pub object: &'a FileObject,
+    pub action: ObjectAction<'a>,
+}
+
+/// The change of a secret or config. An `Object` is its latest version in the cluster.
+pub enum ObjectAction<'a> {
+    Create(&'a Content),
+    /// The content differs, which needs a new version.
+    Renew(Object, &'a Content),
+    /// Only the labels differ.
+    Relabel(Object, &'a Content),
+    Keep(Object),
+}
+
+/// The plan for one service.
+pub struct ServicePlan {
+    /// The service as it will be sent, except for the ids of secrets and configs.
+    pub service: peer_compose::Service,
+    /// The deployed service of the same name.
+    pub old: Option<Service>,
+    /// The registry credentials. Set only with `--with-registry-auth`.
+    pub auth: Option<String>,
+    pub action: ServiceAction,
+}
+
+/// The change of a service.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ServiceAction {
+    Create,
+    Update(Vec<Difference>),
+    /// The spec is the same. Sending it again retries a paused update.
+    Retry,
+    /// The spec is the same. It is sent with the credentials, which cannot be compared.
+    SendCredentials,
+    Keep,
+}
+
+/// Maps the name of each secret and config to the version that services use.
+#[derive(Default)]
+pub struct ObjectVersions {
+    secrets: BTreeMap<String, ObjectVersion>,
+    configs: BTreeMap<String, ObjectVersion>,
+}
+
+impl ObjectVersions {
+    /// Sets the version of the object in `plan`.
+    pub fn insert(&mut self, plan: &ObjectPlan<'_>, version: ObjectVersion) {
+        let versions = match plan.kind {
+            FileKind::Secret => &mut self.secrets,
+            FileKind::Config => &mut self.configs,
+        };
+        versions.insert(plan.object.name.clone(), version);
+    }
+
+    /// Returns the service's spec with references to these versions.
+    pub fn spec_of(&self, service: &peer_compose::Service) -> ServiceSpec {
+        service.spec_with_ids(|kind, name| {
+            let versions = match kind {
+                FileKind::Secret => &self.secrets,
+                FileKind::Config => &self.configs,
+            };
+            let version = versions.get(name)?;
+            Some((version.id.as_str(), version.name.as_str()))
+        })
+    }
+}
+
+/// One version of a secret or config.
+pub struct ObjectVersion {
+    pub id: String,
+    /// The name, including any version suffix.
+    pub name: String,
+}
+
+impl ObjectVersion {
+    /// Returns the id and the name of `object`.
+    pub fn of(object: &Object) -> Self {
+        Self {
+            id: object.id.clone(),
+            name: object.name().to_owned(),
+        }
+    }
+}
+
+/// Compares the stack with the cluster. Fails if an external object is missing.
+pub async fn plan<'a>(
+    stack: &'a Stack,
+    args: &ComposeArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<Plan<'a>, CliError> {
+    let deployed = deployed_services(&args.stack, client).await?;
+    let networks = missing_networks(stack, client, console).await?;
+
+    let mut objects = Vec::new();
+    for secret in &stack.secrets {
+        objects.push(plan_object(FileKind::Secret, secret, client).await?);
+    }
+    for config in &stack.configs {
+        objects.push(plan_object(FileKind::Config, config, client).await?);
+    }
+    let versions = planned_versions(&objects);
+
+    let names = network_names(client).await?;
+    let mut services = Vec::new();
+    for service in &stack.services {
+        let old = deployed.get(&service.name);
+        let auth = if args.with_registry_auth {
+            image::stored_auth(service.spec.image())?
+        } else {
+            None
+        };
+
+        let mut service = service.clone();
+        pin_image(&mut service.spec, old, args.resolve_image, client, console).await;
+
+        let action = match old {
+            None => ServiceAction::Create,
+            Some(old) => {
+                keep_force_update(&mut service.spec, old);
+                let changes = differences(&old.spec, &versions.spec_of(&service), &names);
+                update_action(old, changes, auth.is_some())
+            }
+        };
+        services.push(ServicePlan {
+            service,
+            old: old.cloned(),
+            auth,
+            action,
+        });
+    }
+
+    Ok(Plan {
+        networks,
+        objects,
+        services,
+        obsolete: obsolete_services(stack, &deployed),
+    })
+}
+
+/// Keeps the counter of `service update --force`. Changing it would replace all tasks.
+fn keep_force_update(spec: &mut ServiceSpec, old: &Service) {
+    let old_task = old.spec.task_template.as_ref();
+    let force_update = old_task.and_then(|task| task.force_update);
+    spec.task_mut().force_update = Some(force_update.unwrap_or(0));
+}
+
+/// Returns the action for the deployed service `old`, given the `changes` of its spec.
+fn update_action(old: &Service, changes: Vec<Difference>, has_auth: bool) -> ServiceAction {
+    if !changes.is_empty() {
+        return ServiceAction::Update(changes);
+    }
+    if old.update_state().is_some_and(UpdateState::is_paused) {
+        return ServiceAction::Retry;
+    }
+
+    // Any update runs a job again, so new credentials alone are not sent for one.
+    let is_job = matches!(
+        old.spec.mode_kind(),
+        Some(ModeKind::ReplicatedJob | ModeKind::GlobalJob)
+    );
+    if has_auth && !is_job {
+        ServiceAction::SendCredentials
+    } else {
+        ServiceAction::Keep
+    }
+}
+
+/// Pins the image to a digest according to `--resolve-image`. With `changed` and `never`, the old
+/// digest is kept while the file names the same image.
+async fn pin_image(
+    spec: &mut ServiceSpec,
+    old: Option<&Service>,
+    resolve: ResolveImage,
+    client: &Client,
+    console: &mut Console,
+) {
+    let same_image = old.is_some_and(|old| old.spec.label(IMAGE_LABEL) == spec.label(IMAGE_LABEL));
+    let old_image = old.map_or("", |old| old.spec.image());
+
+    match resolve {
+        ResolveImage::Changed | ResolveImage::Never if same_image && !old_image.is_empty() => {
+            spec.container_mut().image = Some(old_image.to_owned());
+        }
+        ResolveImage::Never => {}
+        _ => {
+            let stored = image::stored_auth(spec.image()).ok().flatten();
+            if let Err(warning) = image::pin_digest(client, spec, stored.as_deref()).await {
+                // Warn once per image rather than once per service.
+                console.note_once(&warning.to_string());
+            }
+        }
+    }
+}
+
+/// Returns the deployed services that the Compose files no longer contain.
+fn obsolete_services(stack: &Stack, old_services: &BTreeMap<String, Service>) -> Vec<Service> {
+    let desired_names: BTreeSet<&str> = stack
+        .services
+        .iter()
+        .map(|service| service.name.as_str())
+        .collect();
+    old_services
+        .values()
+        .filter(|old| !desired_names.contains(old.name()))
+        .cloned()
+        .collect()
+}
+
+/// Returns the networks to create. Fails if a missing network is external.
+async fn missing_networks<'a>(
+    stack: &'a Stack,
+    client: &Client,
+    console: &mut Console,
+) -> Result<Vec<&'a peer_compose::Network>, CliError> {
+    let mut missing = Vec::new();
+    for network in &stack.networks {
+        let name = &network.name;
+        if is_predefined_network(name) || network_exists(network, client, console).await? {
+            continue;
+        }
+
+        if network.create.is_none() {
+            let message =
+                format!("network {name:?} is declared as external, but could not be found");
+            let hint = format!("create it with: peer network create {name}");
+            return Err(CliError::new(message).hint(hint));
+        }
+        missing.push(network);
+    }
+
+    Ok(missing)
+}
+
+/// Returns whether a stack's network exists. Warns if its settings differ from the file's, because
+/// a network cannot be changed.
+async fn network_exists(
+    network: &peer_compose::Network,
+    client: &Client,
+    console: &mut Console,
+) -> Result<bool, CliError> {
+    let path = with_query(
+        &format!("/networks/{}", percent_encode(&network.name)),
+        &[("scope", "swarm")],
+    );
+    let existing: Network = match client.get(&path).await {
+        Ok(existing) => existing,
+        Err(error) if error.is_not_found() => return Ok(false),
+        Err(error) => return Err(error.into()),
+    };
+
+    let changed = network
+        .create
+        .as_ref()
+        .map(|wanted| changed_settings(&existing, wanted))
+        .unwrap_or_default();
+    if !changed.is_empty() {
+        console.warn(&format!(
+            "networks.{}: the change of {} is not applied, because network {} already exists: give \
+             the network a new name, or remove the stack first",
+            network.short_name,
+            changed.join(" and "),
+            network.name
+        ));
+    }
+
+    Ok(true)
+}
+
+/// Returns the Compose keys of the settings that differ.
+fn changed_settings(existing: &Network, wanted: &NetworkCreateRequest) -> Vec<&'static str> {
+    let mut keys = Vec::new();
+    if wanted
+        .driver
+        .as_ref()
+        .is_some_and(|driver| *driver != existing.driver)
+    {
+        keys.push("driver");
+    }
+    if existing.internal != wanted.internal.unwrap_or(false) {
+        keys.push("internal");
+    }
+    if existing.attachable != wanted.attachable.unwrap_or(false) {
+        keys.push("attachable");
+    }
+
+    let existing_subnets = subnets(&existing.ipam);
+    let wanted_subnets = wanted.ipam.as_ref().map(subnets).unwrap_or_default();
+    let lacks_subnet = wanted_subnets
+        .iter()
+        .any(|subnet| !existing_subnets.contains(subnet));
+    if existing.driver == OVERLAY && lacks_subnet {
+        keys.push("ipam");
+    }
+
+    keys
+}
+
+fn subnets(ipam: &Ipam) -> Vec<&str> {
+    ipam.config
+        .iter()
+        .flatten()
+        .filter_map(|config| config.subnet.as_deref())
+        .collect()
+}
+
+/// Returns the latest version of a secret or config, if it exists.
+async fn latest_version(
+    kind: FileKind,
+    name: &str,
+    client: &Client,
+) -> Result<Option<Object>, CliError> {
+    let objects: Vec<Object> = client
+        .get(&with_filter(&format!("/{}", kind.plural()), "name", name))
+        .await?;
+
+    // The filter matches prefixes. A later version has a label with the name of the first.
+    let versions = objects
+        .into_iter()
+        .filter(|object| object.label(VERSION_OF_LABEL).unwrap_or(object.name()) == name);
+    Ok(versions.max_by(|a, b| natural_cmp(a.name(), b.name())))
+}
+
+/// Compares a secret or config with its latest version. Fails if an external one is missing.
+async fn plan_object<'a>(
+    kind: FileKind,
+    object: &'a FileObject,
+    client: &Client,
+) -> Result<ObjectPlan<'a>, CliError> {
+    let name = &object.name;
+    let existing = latest_version(kind, name, client).await?;
+
+    let action = match (existing, &object.content) {
+        (None, None) => {
+            let noun = kind.noun();
+            return Err(no_such(noun, name).hint(format!(
+                "it is declared as external; create it with: peer {noun} create {name} FILE"
+            )));
+        }
+        (None, Some(content)) => ObjectAction::Create(content),
+        (Some(existing), None) => ObjectAction::Keep(existing),
+        (Some(existing), Some(content)) => {
+            if content_differs(kind, content, &existing, client).await? {
+                ObjectAction::Renew(existing, content)
+            } else if labels_differ(content, &existing) {
+                ObjectAction::Relabel(existing, content)
+            } else {
+                ObjectAction::Keep(existing)
+            }
+        }
+    };
+
+    Ok(ObjectPlan {
+        kind,
+        object,
+        action,
+    })
+}
+
+/// Returns the versions that services will use. One that does not exist yet has no id.
+fn planned_versions(objects: &[ObjectPlan<'_>]) -> ObjectVersions {
+    let mut versions = ObjectVersions::default();
+    for plan in objects {
+        let version = match &plan.action {
+            ObjectAction::Keep(existing) | ObjectAction::Relabel(existing, _) => {
+                ObjectVersion::of(existing)
+            }
+            ObjectAction::Create(_) | ObjectAction::Renew(..) => ObjectVersion {
+                id: String::new(),
+                name: format!("{} (new version)", plan.object.name),
+            },
+        };
+        versions.insert(plan, version);
+    }
+    versions
+}
+
+/// Compares the labels, except for the one that links a version to the first version.
+fn labels_differ(content: &Content, existing: &Object) -> bool {
+    let mut labels = existing.spec.labels.clone().unwrap_or_default();
+    labels.remove(VERSION_OF_LABEL);
+    labels != content.labels
+}
+
+/// Returns true if the Compose file gives a secret or config other content than `existing` has.
+async fn content_differs(
+    kind: FileKind,
+    content: &Content,
+    existing: &Object,
+    client: &Client,
+) -> Result<bool, CliError> {
+    let old_driver = existing
+        .spec
+        .templating
+        .as_ref()
+        .and_then(|driver| driver.name.as_deref())
+        .unwrap_or_default();
+    if old_driver != content.template_driver.as_deref().unwrap_or_default() {
+        return Ok(true);
+    }
+
+    // A secret with a driver has no stored content.
+    if content.driver.is_some() {
+        return Ok(false);
+    }
+
+    let data = STANDARD.encode(&content.data);
+    if kind == FileKind::Config {
+        return Ok(existing.spec.data.as_deref().unwrap_or_default() != data);
+    }
+
+    // The agent compares secrets, because the API never returns their content.
+    let path = format!("/peer/secrets/{}/compare", percent_encode(&existing.id));
+    let request = ObjectSpec {
+        data: Some(data),
+        ..ObjectSpec::default()
+    };
+    match client
+        .without_retries()
+        .post::<CompareResponse>(&path, &request)
+        .await
+    {
+        Ok(response) => Ok(!response.same),
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::from_json;
+    use serde_json::json;
+
+    #[test]
+    fn network_differs_only_in_settings_that_the_file_changes() {
+        let subnet = |subnet: &str| json!({ "Config": [{ "Subnet": subnet }] });
+        let existing: Network = from_json(
+            json!({ "Driver": "overlay", "Attachable": true, "IPAM": subnet("10.9.0.0/24") }),
+        );
+        let changed = |wanted| changed_settings(&existing, &from_json(wanted));
+        assert!(changed(json!({ "Attachable": true })).is_empty());
+        assert!(changed(json!({ "Attachable": true, "IPAM": subnet("10.9.0.0/24") })).is_empty());
+        let all =
+            changed(json!({ "Driver": "bridge", "Internal": true, "IPAM": subnet("10.8.0.0/24") }));
+        assert_eq!(all, ["driver", "internal", "attachable", "ipam"]);
+    }
+
+    /// Returns the action for a service that runs the digest `1`, if the tag now has `digest`.
+    async fn action_for(digest: &'static str, resolve_image: ResolveImage) -> ServiceAction {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("c.yml");
+        std::fs::write(
+            &file,
+            "services: {a: {image: 'shop:1', network_mode: host}}",
+        )
+        .unwrap();
+        let args = ComposeArgs {
+            files: vec![file],
+            profile: Vec::new(),
+            env_file: Vec::new(),
+            resolve_image,
+            with_registry_auth: false,
+            stack: "st".to_owned(),
+        };
+        let (mut console, _, _) = crate::testing::console(false);
+        let stack = args.load(&mut console).unwrap();
+
+        let mut deployed = stack.services[0].spec.clone();
+        deployed.container_mut().image = Some("shop:1@sha256:1".to_owned());
+        deployed.task_mut().force_update = Some(3);
+        let agent = crate::testing::FakeAgent::start(move |request| {
+            assert_eq!(request.method, "GET");
+            if request.path.starts_with("/distribution") {
+                return (200, json!({ "Descriptor": { "digest": digest } }));
+            }
+            if request.path.starts_with("/services") {
+                return (200, json!([{ "ID": "1", "Spec": deployed }]));
+            }
+            (200, json!([]))
+        });
+
+        let client = agent.client();
+        let mut plan = plan(&stack, &args, &client, &mut console).await.unwrap();
+        plan.services.remove(0).action
+    }
+
+    #[tokio::test]
+    async fn moved_tag_is_a_change_if_images_are_resolved() {
+        let new_digest = Difference {
+            path: "TaskTemplate.ContainerSpec.Image".to_owned(),
+            old: Some(r#""shop:1@sha256:1""#.to_owned()),
+            new: Some(r#""shop:1@sha256:2""#.to_owned()),
+        };
+        assert_eq!(
+            action_for("sha256:2", ResolveImage::Always).await,
+            ServiceAction::Update(vec![new_digest])
+        );
+
+        for (digest, resolve) in [
+            ("sha256:1", ResolveImage::Always),
+            ("sha256:2", ResolveImage::Changed),
+            ("sha256:2", ResolveImage::Never),
+        ] {
+            assert_eq!(action_for(digest, resolve).await, ServiceAction::Keep);
+        }
+    }
+}
