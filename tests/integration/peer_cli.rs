@@ -309,7 +309,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
             .unwrap_or_else(|| panic!("no {needle:?} in {stdout}"))
     };
     assert!(
-        position("st_worker: converged") < position("Creating service st_web"),
+        position("Creating service st_worker") < position("Creating service st_web"),
         "the dependency of web should be deployed first: {stdout}"
     );
     assert!(position("Creating service st_web") < position("st_web: converged"));

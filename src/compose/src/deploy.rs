@@ -41,7 +41,7 @@ pub fn convert_deploy(
     task.restart_policy = if let Some(policy) = deploy.get("restart_policy") {
         Some(restart_policy(&policy, report)?)
     } else if let Some(restart) = service.get("restart") {
-        legacy_restart_policy(&restart, report)?
+        legacy_restart_policy(&restart)?
     } else {
         None
     };
@@ -238,10 +238,7 @@ fn restart_policy(
 }
 
 /// Converts the service's `restart` key.
-fn legacy_restart_policy(
-    restart: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<Option<RestartPolicy>, ComposeError> {
+fn legacy_restart_policy(restart: &Field<'_>) -> Result<Option<RestartPolicy>, ComposeError> {
     let text = if restart.value == &Value::Bool(false) {
         "no".to_owned()
     } else {
@@ -257,15 +254,8 @@ fn legacy_restart_policy(
     };
 
     let (condition, max_attempts) = match name {
-        "" => return Ok(None),
-        "no" => {
-            report.warn(
-                &restart.path,
-                "\"no\" is ignored, as by docker stack deploy, so the tasks are restarted: set \
-                 deploy.restart_policy.condition to none",
-            );
-            return Ok(None);
-        }
+        // Whether "no" applies depends on the other services. See `dependencies`.
+        "" | "no" => return Ok(None),
         "always" | "unless-stopped" => (RestartCondition::Any, None),
         "on-failure" => (RestartCondition::OnFailure, Some(attempts)),
         _ => return Err(restart.error(KeyError::InvalidRestart(text))),

@@ -203,6 +203,9 @@ pub enum KeyError {
     /// A condition in `depends_on` is unknown.
     #[error("expected one of service_started, service_healthy, service_completed_successfully")]
     InvalidCondition,
+    /// A required dependency can never meet its condition, for this reason.
+    #[error("the condition can never be met: {0}")]
+    ImpossibleDependency(Obstacle),
     /// The network with this name is not defined.
     #[error("undefined network {0}")]
     UndefinedNetwork(String),
@@ -274,6 +277,44 @@ pub enum KeyError {
     InvalidTmpfsMode,
 }
 
+/// The reason why a dependency can never meet its condition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// The service is not defined, or its profile is not enabled.
+    #[error("the stack has no such service")]
+    Undefined,
+    /// The service waits for its own dependent.
+    #[error("the dependencies form a cycle")]
+    Cycle,
+    /// The service runs no task.
+    #[error("the service has 0 replicas")]
+    NoReplicas,
+    /// The service must be healthy, but has no health check.
+    #[error("the service's health check is disabled")]
+    HealthCheckDisabled,
+    /// The service must be healthy, but is a job.
+    #[error("the service is a job, which does not stay healthy")]
+    Job,
+    /// The service must complete, but starts again after every exit.
+    #[error("the service is restarted after it has completed")]
+    AlwaysRestarted,
+}
+
+impl Obstacle {
+    fn hint(self) -> &'static str {
+        match self {
+            Self::Undefined => "define the service, enable its profile, or set required: false",
+            Self::Cycle => "remove one dependency of the cycle",
+            Self::NoReplicas => "give the service a replica, or set required: false",
+            Self::HealthCheckDisabled => "enable its health check, or use service_started",
+            Self::Job => "use service_completed_successfully",
+            Self::AlwaysRestarted => {
+                "set its deploy.restart_policy.condition to none or on-failure"
+            }
+        }
+    }
+}
+
 impl KeyError {
     /// Returns advice on how to fix this error, if there is any.
     fn hint(&self) -> Option<String> {
@@ -286,6 +327,7 @@ impl KeyError {
                 "build and push the image (docker build --push -t REGISTRY/{service} ...), then \
                  set image: REGISTRY/{service}"
             ),
+            Self::ImpossibleDependency(obstacle) => obstacle.hint().to_owned(),
             Self::UndefinedNetwork(name) => {
                 format!("define it at the top level: networks: {{{name}: {{}}}}")
             }

@@ -13,6 +13,7 @@
 //! - `field` reads typed values from that tree, and keeps their paths for error messages.
 //! - `service`, `deploy`, `devices`, `environment`, `ports`, `volumes` and `resources` convert the
 //!   tree to API types.
+//! - `dependencies` checks `depends_on`, and orders the services by it.
 //! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
 #![allow(
@@ -22,6 +23,7 @@
 )]
 
 mod context;
+mod dependencies;
 mod deploy;
 mod devices;
 mod document;
@@ -41,7 +43,8 @@ mod tests;
 mod volumes;
 mod yaml;
 
-pub use error::{ComposeError, ExtendsError, KeyError, LoadError, ReadError};
+pub use dependencies::{Condition, Dependency};
+pub use error::{ComposeError, ExtendsError, KeyError, LoadError, Obstacle, ReadError};
 pub use interpolate::{EnvFileError, InterpolationError, Variables};
 pub use load::{LoadOptions, Stack, load};
 pub use resources::{Content, FileKind, FileObject, Network, is_predefined_network};

@@ -7,7 +7,7 @@ use crate::field::{self, Field};
 use crate::interpolate::{self, Environment, Variables};
 use crate::resources::{self, FileKind, FileObject, Network};
 use crate::service::{self, DeclaredResources, Service, UsedResources};
-use crate::{extends, merge, volumes};
+use crate::{dependencies, extends, merge, volumes};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -243,7 +243,7 @@ fn convert(
         networks,
         secrets,
         configs,
-        services: sort_by_dependencies(services, report),
+        services: dependencies::resolve(services, &section(merged, "services"), report)?,
         warnings: Vec::new(),
     })
 }
@@ -315,64 +315,4 @@ fn is_enabled(service: &Field<'_>, enabled: &[String]) -> Result<bool, ComposeEr
         .optional("profiles", Field::texts)?
         .unwrap_or_default();
     Ok(profiles.is_empty() || profiles.iter().any(|profile| enabled.contains(profile)))
-}
-
-/// Sorts the services by name, except that each comes after its dependencies. Removes dependencies
-/// that are undefined or that close a cycle, because Docker accepts both.
-fn sort_by_dependencies(mut remaining: Vec<Service>, report: &mut LoadReport) -> Vec<Service> {
-    remaining.sort_by(|a, b| a.short_name.cmp(&b.short_name));
-
-    let names: BTreeSet<String> = remaining
-        .iter()
-        .map(|service| service.short_name.clone())
-        .collect();
-    for service in &mut remaining {
-        let undefined = &service.depends_on - &names;
-        for name in undefined {
-            drop_dependency(service, &name, "the stack has no such service", report);
-        }
-    }
-
-    let mut sorted = Vec::new();
-    while !remaining.is_empty() {
-        let unblocked = remaining
-            .iter()
-            .position(|service| first_dependency(service, &remaining).is_none());
-
-        match unblocked {
-            Some(index) => sorted.push(remaining.remove(index)),
-            None => break_cycle(&mut remaining, report),
-        }
-    }
-    sorted
-}
-
-/// Returns the index of the first of `services` that `service` depends on.
-fn first_dependency(service: &Service, services: &[Service]) -> Option<usize> {
-    services
-        .iter()
-        .position(|other| service.depends_on.contains(&other.short_name))
-}
-
-/// Removes one dependency that is part of a cycle. Each of `services` must depend on one of them.
-fn break_cycle(services: &mut [Service], report: &mut LoadReport) {
-    let next = |index: usize| first_dependency(&services[index], services).unwrap_or(index);
-
-    // A walk along the dependencies with as many steps as there are services ends in a cycle.
-    let mut in_cycle = 0;
-    for _ in 0..services.len() {
-        in_cycle = next(in_cycle);
-    }
-
-    let dependency = services[next(in_cycle)].short_name.clone();
-    let reason = "the dependencies form a cycle";
-    drop_dependency(&mut services[in_cycle], &dependency, reason, report);
-}
-
-fn drop_dependency(service: &mut Service, dependency: &str, reason: &str, report: &mut LoadReport) {
-    service.depends_on.remove(dependency);
-    report.warn(
-        &format!("services.{}.depends_on", service.short_name),
-        format!("ignoring {dependency}: {reason}"),
-    );
 }

@@ -1,6 +1,7 @@
 //! Conversion of a Compose service to a [`ServiceSpec`].
 
 use crate::context::{Context, LoadReport};
+use crate::dependencies::{self, Dependency};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::resources::{
@@ -28,8 +29,8 @@ pub struct Service {
     pub name: String,
     /// The spec. It refers to secrets and configs by name only; the deploy adds their ids.
     pub spec: ServiceSpec,
-    /// Short names of the services that must converge first.
-    pub depends_on: BTreeSet<String>,
+    /// The services that this one waits for, by short name.
+    pub depends_on: BTreeMap<String, Dependency>,
 }
 
 impl Service {
@@ -251,7 +252,7 @@ pub fn convert_service(
 
     deploy::convert_deploy(field, &mut spec, report)?;
     publish(&ports, &mut spec);
-    let depends_on = depends_on(field, report)?;
+    let depends_on = dependencies::parse(field, report)?;
 
     image?;
     Ok(Service {
@@ -784,48 +785,4 @@ fn requested_attachments(
         attachments.insert(name.to_owned(), attachment);
     }
     Ok(attachments)
-}
-
-/// The valid conditions in `depends_on`. All behave the same: the deploy waits until the dependency
-/// has converged, including health checks.
-const CONDITIONS: [&str; 3] = [
-    "service_started",
-    "service_healthy",
-    "service_completed_successfully",
-];
-
-/// Returns the short names of the services that `service` depends on.
-fn depends_on(
-    service: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<BTreeSet<String>, ComposeError> {
-    let Some(dependencies) = service.get("depends_on") else {
-        return Ok(BTreeSet::new());
-    };
-    if !dependencies.value.is_object() {
-        return Ok(dependencies.texts()?.into_iter().collect());
-    }
-
-    let mut names = BTreeSet::new();
-    for (name, options) in dependencies.entries()? {
-        if options.value.is_object() {
-            check_dependency_options(&options, report)?;
-        }
-        names.insert(name.to_owned());
-    }
-    Ok(names)
-}
-
-fn check_dependency_options(
-    options: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<(), ComposeError> {
-    options.check_keys(&["condition", "restart", "required"], &[], report)?;
-
-    if let Some(condition) = options.get("condition")
-        && !CONDITIONS.contains(&condition.text()?.as_str())
-    {
-        return Err(condition.error(KeyError::InvalidCondition));
-    }
-    Ok(())
 }

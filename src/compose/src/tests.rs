@@ -105,6 +105,7 @@ fn full_file_converts_like_docker_stack() {
         stack.warnings,
         [
             "services.db.build: not supported: nothing is built, and the nodes pull services.db.image from the registry",
+            "services.web.depends_on.db: the file defines no health check: unless the image has one, a running task counts as healthy",
             ".env: using variables that docker stack deploy does not read, so changing tools can replace tasks: FROM_FILE, TAG",
             "ignoring options that have no effect in a cluster: services.db.userns_mode"
         ]
@@ -661,6 +662,74 @@ fn dependency_cycle_is_broken_and_other_dependencies_are_kept() {
         .map(|service| (&*service.short_name, service.depends_on.len()))
         .collect();
     assert_eq!(order, [("b", 0), ("a", 1), ("c", 1)]);
+}
+
+/// Loads a stack in which `a` depends on `b` with `options`, and `b` has the further `keys`.
+fn load_dependency(options: &str, keys: &str) -> Result<Stack, LoadError> {
+    let a = format!("{{image: x, depends_on: {{b: {{{options}}}}}}}");
+    let file = format!("services: {{a: {a}, b: {{image: x, {keys}}}}}");
+    TestFiles::new(&[("c.yml", &file)]).load(&["c.yml"])
+}
+
+#[test]
+fn impossible_condition_is_refused_unless_optional() {
+    let completed = "service_completed_successfully";
+    for (condition, keys, reason) in [
+        (completed, "restart: always", "is restarted"),
+        (
+            completed,
+            "deploy: {restart_policy: {delay: 1s}}",
+            "is restarted",
+        ),
+        (
+            completed,
+            "deploy: {mode: replicated-job, replicas: 0}",
+            "0 replicas",
+        ),
+        (
+            "service_healthy",
+            "healthcheck: {disable: true}",
+            "disabled",
+        ),
+        ("service_healthy", "healthcheck: {test: [NONE]}", "disabled"),
+        ("service_healthy", "deploy: {mode: global-job}", "is a job"),
+        ("service_started", "deploy: {replicas: 0}", "0 replicas"),
+        ("service_started", "profiles: [debug]", "no such service"),
+        (
+            "service_started",
+            "depends_on: {a: {required: true}}",
+            "cycle",
+        ),
+    ] {
+        let required = format!("condition: {condition}");
+        let error = load_dependency(&required, keys).unwrap_err().to_string();
+        assert!(
+            error.contains("can never be met") && error.contains(reason),
+            "{keys}: {error}"
+        );
+
+        let stack = load_dependency(&format!("{required}, required: false"), keys).unwrap();
+        assert!(
+            matches!(&stack.warnings[..], [warning] if warning.contains(reason)),
+            "{keys}: {:?}",
+            stack.warnings
+        );
+    }
+}
+
+#[test]
+fn service_that_must_complete_gets_the_restart_policy_of_compose() {
+    for (keys, expected) in [
+        ("restart: 'no'", json!("none")),
+        ("user: u", json!("none")),
+        ("restart: on-failure", json!("on-failure")),
+        ("deploy: {mode: replicated-job}", Value::Null),
+    ] {
+        let stack = load_dependency("condition: service_completed_successfully", keys).unwrap();
+        let policy = &spec(&stack, "b")["TaskTemplate"]["RestartPolicy"];
+        assert_eq!(policy["Condition"], expected, "{keys}");
+        assert_eq!(stack.warnings, [""; 0], "{keys}");
+    }
 }
 
 #[test]

@@ -6,27 +6,29 @@
 
 mod applied;
 mod apply;
+mod dependency;
 mod diff;
 mod error_paths;
 mod plan;
 mod rollback;
+mod sequence;
 
 use super::client::{Client, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
-use super::progress::{self, Operation, WaitOptions, WaitTarget};
+use super::progress::{self, WaitOptions, WaitTarget};
 use super::service;
 use super::table::natural_cmp;
 use super::tasks;
 use applied::AppliedChanges;
 use clap::{Args, Subcommand, ValueEnum};
 use peer_api_types::{
-    EmptyResponse, ErrorCode, Network, Object, ResourceKind, Service, ServiceSpec, percent_encode,
+    EmptyResponse, ErrorCode, Network, Object, ResourceKind, Service, percent_encode,
 };
 use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
 use peer_model::units::Nanos;
-use plan::{ServiceAction, ServicePlan};
+use sequence::Sequence;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -51,10 +53,10 @@ Examples:
 pub enum StackCommand {
     /// Deploy a new stack or update an existing stack
     ///
-    /// Each service is deployed after the services in its depends_on have converged. The command
-    /// waits for all services, and exits with 1 if a rollout pauses, rolls back or exceeds
-    /// --timeout. A new service has no version to roll back to, so its failing tasks are retried
-    /// indefinitely.
+    /// Each service is deployed as soon as the conditions in its depends_on are met. The command
+    /// waits for all services, and exits with 1 if a required dependency fails, or a rollout
+    /// pauses, rolls back or exceeds --timeout. A new service has no version to roll back to, so
+    /// its failing tasks are retried indefinitely.
     #[command(
         override_usage = "peer stack deploy [OPTIONS] [-c FILE]... STACK",
         visible_alias = "up",
@@ -426,6 +428,10 @@ async fn apply_stack(
 ) -> Result<(), CliError> {
     let wait_options = args.wait_options();
     let plan = plan::plan(stack, &args.compose, client, console).await?;
+    if !args.prune {
+        sequence::warn_about_kept_services(&plan, console);
+    }
+
     let mut writer = apply::Writer {
         client,
         applied,
@@ -433,114 +439,23 @@ async fn apply_stack(
     };
     let versions = writer.write_resources(&plan, console).await?;
 
-    // Prune last, so that a failed deploy does not remove any service. The exception is a service
-    // whose published port is needed by another service: it is removed first.
-    let obsolete = plan.obsolete.iter().filter(|_| args.prune);
-    let (prune_first, prune_last): (Vec<&Service>, Vec<&Service>) = obsolete.partition(|old| {
-        let mut services = stack.services.iter();
-        services.any(|new| share_port(&old.spec, &new.spec))
-    });
-    for service in prune_first {
-        writer.prune(service, console).await?;
+    let mut sequence = Sequence::new(&plan, args, wait_options);
+    tokio::select! {
+        result = sequence.run(&mut writer, &versions, console) => result?,
+        _ = tokio::signal::ctrl_c() => return Err(CliError::interrupted()),
     }
-
-    // The services that were deployed since the last wait.
-    let mut unconverged: Vec<&ServicePlan> = Vec::new();
-    for next in deploy_order(&plan.services) {
-        let depends_on = &next.service.depends_on;
-        let must_wait = unconverged
-            .iter()
-            .any(|previous| depends_on.contains(&previous.service.short_name));
-        if must_wait && !args.detach {
-            let targets = wait_targets(&unconverged, wait_options);
-            progress::wait_all(&targets, client, console).await?;
-            unconverged.clear();
-        }
-
-        writer.write_service(next, &versions, console).await?;
-        unconverged.push(next);
-    }
-    writer.applied.is_complete = prune_last.is_empty();
+    writer.applied.is_complete = sequence.to_prune.is_empty();
 
     if !args.detach {
-        let targets = wait_targets(&unconverged, wait_options);
+        let targets: Vec<WaitTarget> = sequence.deployed.into_values().collect();
         progress::wait_all(&targets, client, console).await?;
     }
-    for service in prune_last {
+
+    // These are pruned last, so that a failed deploy does not remove them.
+    for service in sequence.to_prune {
         writer.prune(service, console).await?;
     }
     Ok(())
-}
-
-/// Orders the services so that each comes after its dependencies and after any service that
-/// releases a port that it needs.
-fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
-    let mut remaining: Vec<&ServicePlan> = services.iter().collect();
-    let mut ordered = Vec::new();
-
-    while !remaining.is_empty() {
-        let unblocked = remaining
-            .iter()
-            .position(|service| !remaining.iter().any(|other| must_precede(other, service)));
-
-        // Services that swap ports have no valid order. Take the first one; the agent then reports
-        // the conflict.
-        ordered.push(remaining.remove(unblocked.unwrap_or(0)));
-    }
-
-    ordered
-}
-
-/// Returns true if `first` must be deployed before `second`.
-fn must_precede(first: &ServicePlan, second: &ServicePlan) -> bool {
-    let second = &second.service;
-    if first.service.name == second.name {
-        return false;
-    }
-    if second.depends_on.contains(&first.service.short_name) {
-        return true;
-    }
-
-    // The deployed version of `first` holds a port that `second` needs.
-    let old = first.old.as_ref();
-    old.is_some_and(|old| share_port(&old.spec, &second.spec))
-}
-
-/// Returns true if both specs publish the same port.
-fn share_port(a: &ServiceSpec, b: &ServiceSpec) -> bool {
-    let ports_of_b = published_ports(b);
-    published_ports(a)
-        .iter()
-        .any(|port| ports_of_b.contains(port))
-}
-
-/// Returns the protocol and number of each published port.
-fn published_ports(spec: &ServiceSpec) -> Vec<(&str, u16)> {
-    spec.ports()
-        .iter()
-        .map(|port| (port.protocol_name(), port.published()))
-        .filter(|(_, number)| *number != 0)
-        .collect()
-}
-
-/// Returns what the deploy waits for. A new service has no id yet, so services are found by name.
-fn wait_targets<'a>(services: &[&'a ServicePlan], options: WaitOptions) -> Vec<WaitTarget<'a>> {
-    let mut targets = Vec::new();
-    for &plan in services {
-        let operation = match plan.action {
-            ServiceAction::Keep => Operation::Unchanged,
-            _ => Operation::Deploy,
-        };
-        targets.push(WaitTarget {
-            id: &plan.service.name,
-            display_name: &plan.service.name,
-            revision: None,
-            operation,
-            options,
-            poll_interval: progress::POLL_INTERVAL,
-        });
-    }
-    targets
 }
 
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -705,7 +620,7 @@ async fn ids_and_names(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeAgent, console, error_response, from_json};
+    use crate::testing::{FakeAgent, console, error_response};
     use peer_api_types::ErrorBody;
     use serde_json::{Value, json};
 
@@ -799,50 +714,5 @@ mod tests {
             error.hint_text(),
             Some("correct them, remove them, or prefix them with x-")
         );
-    }
-
-    #[test]
-    fn service_releasing_port_is_deployed_first() {
-        let old_ports = BTreeMap::from([("web", 80), ("zoo", 81)]);
-        let service = |name: &str, port: u16, dependencies: &[&str]| ServicePlan {
-            service: peer_compose::Service {
-                short_name: name.to_owned(),
-                name: name.to_owned(),
-                spec: ports(port),
-                depends_on: dependencies.iter().map(|name| (*name).to_owned()).collect(),
-            },
-            old: old_ports.get(name).map(|port| Service {
-                spec: ports(*port),
-                ..Service::default()
-            }),
-            auth: None,
-            action: ServiceAction::Keep,
-        };
-        let order = |services: &[ServicePlan]| -> Vec<String> {
-            deploy_order(services)
-                .into_iter()
-                .map(|plan| plan.service.name.clone())
-                .collect()
-        };
-        let moved = [
-            service("edge", 80, &[]),
-            service("web", 81, &[]),
-            service("zoo", 82, &[]),
-        ];
-        assert_eq!(order(&moved), ["zoo", "web", "edge"]);
-        let ports_unchanged = [
-            service("a", 1, &[]),
-            service("b", 2, &["a"]),
-            service("web", 80, &["b"]),
-        ];
-        assert_eq!(order(&ports_unchanged), ["a", "b", "web"]);
-        let swapped = [service("web", 81, &[]), service("zoo", 80, &[])];
-        assert_eq!(order(&swapped), ["web", "zoo"]);
-    }
-
-    fn ports(published: u16) -> ServiceSpec {
-        from_json(
-            json!({ "EndpointSpec": { "Ports": [{ "Protocol": "tcp", "TargetPort": 5000, "PublishedPort": published }] } }),
-        )
     }
 }

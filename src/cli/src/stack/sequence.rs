@@ -1,0 +1,288 @@
+//! The order in which a deploy writes and removes services.
+//!
+//! A service waits only for its own dependencies, and for a service that must first release one of
+//! its ports. It waits only for services that come earlier in [`deploy_order`], so the waits form no
+//! cycle.
+
+use super::DeployArgs;
+use super::apply::Writer;
+use super::dependency::{DependencyWait, Readiness};
+use super::plan::{ObjectVersions, Plan, ServiceAction, ServicePlan};
+use crate::client::Client;
+use crate::console::Console;
+use crate::error::CliError;
+use crate::progress::{Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
+use peer_api_types::{MountType, Service, ServiceSpec};
+use peer_compose::Dependency;
+use std::collections::BTreeMap;
+
+/// The progress of a deploy through its services.
+pub struct Sequence<'a> {
+    /// The services that have not been written yet, in the order of [`deploy_order`].
+    pending: Vec<&'a ServicePlan>,
+    /// The services that have been written, by short name.
+    pub deployed: BTreeMap<&'a str, WaitTarget<'a>>,
+    /// The services that `--prune` has yet to remove.
+    pub to_prune: Vec<&'a Service>,
+    /// Services that have the same dependency share its wait.
+    waits: BTreeMap<(&'a str, Dependency), DependencyWait>,
+    options: WaitOptions,
+    is_detached: bool,
+}
+
+impl<'a> Sequence<'a> {
+    /// Starts with all services of `plan` pending.
+    pub fn new(plan: &'a Plan<'_>, args: &DeployArgs, options: WaitOptions) -> Self {
+        Self {
+            pending: deploy_order(&plan.services),
+            deployed: BTreeMap::new(),
+            to_prune: plan.obsolete.iter().filter(|_| args.prune).collect(),
+            waits: BTreeMap::new(),
+            options,
+            is_detached: args.detach,
+        }
+    }
+
+    /// Writes each service as soon as it may start. Fails if a required dependency fails.
+    pub async fn run(
+        &mut self,
+        writer: &mut Writer<'_>,
+        versions: &ObjectVersions,
+        console: &mut Console,
+    ) -> Result<(), CliError> {
+        loop {
+            for next in std::mem::take(&mut self.pending) {
+                if self.may_start(next, writer.client, console).await? {
+                    self.deploy(next, writer, versions, console).await?;
+                } else {
+                    self.pending.push(next);
+                }
+            }
+
+            if self.pending.is_empty() {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Polls the dependencies of `next`. `pending` must hold only the services that come before it.
+    async fn may_start(
+        &mut self,
+        next: &'a ServicePlan,
+        client: &Client,
+        console: &mut Console,
+    ) -> Result<bool, CliError> {
+        let mut is_blocked = self.pending.iter().any(|other| must_precede(other, next));
+
+        for (name, &dependency) in &next.service.depends_on {
+            let Some(target) = self.deployed.get(name.as_str()) else {
+                continue;
+            };
+
+            // As with `docker stack deploy`, a detached deploy of the short syntax does not wait.
+            if self.is_detached && dependency == Dependency::SHORT {
+                continue;
+            }
+
+            let wait = self
+                .waits
+                .entry((name.as_str(), dependency))
+                .or_insert_with(|| DependencyWait::new(dependency));
+            let readiness = wait
+                .poll(&next.service.name, target, client, console)
+                .await?;
+            is_blocked |= readiness == Readiness::Waiting;
+        }
+
+        Ok(!is_blocked)
+    }
+
+    /// Writes `next`. A pruned service that has one of its ports or volumes is removed first.
+    async fn deploy(
+        &mut self,
+        next: &'a ServicePlan,
+        writer: &mut Writer<'_>,
+        versions: &ObjectVersions,
+        console: &mut Console,
+    ) -> Result<(), CliError> {
+        for obsolete in std::mem::take(&mut self.to_prune) {
+            if taken_over(obsolete, next).is_some() {
+                writer.prune(obsolete, console).await?;
+            } else {
+                self.to_prune.push(obsolete);
+            }
+        }
+
+        let revision = writer.write_service(next, versions, console).await?;
+
+        let operation = match next.action {
+            ServiceAction::Keep => Operation::Unchanged,
+            _ => Operation::Deploy,
+        };
+        let target = WaitTarget {
+            // The API accepts a name in place of an id.
+            id: &next.service.name,
+            display_name: &next.service.name,
+            revision,
+            operation,
+            options: self.options,
+            poll_interval: POLL_INTERVAL,
+        };
+        self.deployed.insert(&next.service.short_name, target);
+        Ok(())
+    }
+}
+
+/// Warns about each service that a deploy without `--prune` keeps, although it is in the way.
+pub fn warn_about_kept_services(plan: &Plan<'_>, console: &mut Console) {
+    for obsolete in &plan.obsolete {
+        for next in &plan.services {
+            if let Some(resource) = taken_over(obsolete, next) {
+                console.warn(&format!(
+                    "service {} is no longer in the files, but still uses {resource}, which {} \
+                     needs: deploy with --prune to remove it first",
+                    obsolete.name(),
+                    next.service.name
+                ));
+            }
+        }
+    }
+}
+
+/// Describes a port or a volume of `obsolete` that `next` needs, if there is one.
+fn taken_over(obsolete: &Service, next: &ServicePlan) -> Option<String> {
+    let needed = exclusive_resources(&next.service.spec);
+    exclusive_resources(&obsolete.spec)
+        .into_iter()
+        .find(|resource| needed.contains(resource))
+}
+
+/// Describes the published ports of a spec, and the named volumes that it writes to.
+fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
+    let mut resources = Vec::new();
+    for (protocol, number) in published_ports(spec) {
+        resources.push(format!("port {number}/{protocol}"));
+    }
+
+    let mounts = spec
+        .container()
+        .and_then(|container| container.mounts.as_ref());
+    for mount in mounts.into_iter().flatten() {
+        let is_written = mount.kind == Some(MountType::Volume) && mount.read_only != Some(true);
+        let name = mount.source.as_deref().unwrap_or_default();
+        if is_written && !name.is_empty() {
+            resources.push(format!("volume {name}"));
+        }
+    }
+
+    resources
+}
+
+/// Orders the services so that each comes after its dependencies and after any service that
+/// releases a port that it needs.
+fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
+    let mut remaining: Vec<&ServicePlan> = services.iter().collect();
+    let mut ordered = Vec::new();
+
+    while !remaining.is_empty() {
+        let unblocked = remaining
+            .iter()
+            .position(|service| !remaining.iter().any(|other| must_precede(other, service)));
+
+        // Services that swap ports have no valid order. Take the first one; the agent then reports
+        // the conflict.
+        ordered.push(remaining.remove(unblocked.unwrap_or(0)));
+    }
+
+    ordered
+}
+
+/// Returns true if `first` must be deployed before `second`.
+fn must_precede(first: &ServicePlan, second: &ServicePlan) -> bool {
+    let dependencies = &second.service.depends_on;
+    dependencies.contains_key(&first.service.short_name) || releases_port_to(first, second)
+}
+
+/// Returns true if the deployed version of `first` holds a port that `second` takes over.
+fn releases_port_to(first: &ServicePlan, second: &ServicePlan) -> bool {
+    let second = &second.service;
+    if first.service.name == second.name {
+        return false;
+    }
+
+    let old = first.old.as_ref();
+    old.is_some_and(|old| share_port(&old.spec, &second.spec))
+}
+
+/// Returns true if both specs publish the same port.
+fn share_port(a: &ServiceSpec, b: &ServiceSpec) -> bool {
+    let ports_of_b = published_ports(b);
+    published_ports(a)
+        .iter()
+        .any(|port| ports_of_b.contains(port))
+}
+
+/// Returns the protocol and number of each published port.
+fn published_ports(spec: &ServiceSpec) -> Vec<(&str, u16)> {
+    spec.ports()
+        .iter()
+        .map(|port| (port.protocol_name(), port.published()))
+        .filter(|(_, number)| *number != 0)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::from_json;
+    use serde_json::json;
+
+    #[test]
+    fn service_releasing_port_is_deployed_first() {
+        let old_ports = BTreeMap::from([("web", 80), ("zoo", 81)]);
+        let service = |name: &str, port: u16, dependencies: &[&str]| ServicePlan {
+            service: peer_compose::Service {
+                short_name: name.to_owned(),
+                name: name.to_owned(),
+                spec: ports(port),
+                depends_on: dependencies
+                    .iter()
+                    .map(|name| ((*name).to_owned(), Dependency::SHORT))
+                    .collect(),
+            },
+            old: old_ports.get(name).map(|port| Service {
+                spec: ports(*port),
+                ..Service::default()
+            }),
+            auth: None,
+            action: ServiceAction::Keep,
+        };
+        let order = |services: &[ServicePlan]| -> Vec<String> {
+            deploy_order(services)
+                .into_iter()
+                .map(|plan| plan.service.name.clone())
+                .collect()
+        };
+        let moved = [
+            service("edge", 80, &[]),
+            service("web", 81, &[]),
+            service("zoo", 82, &[]),
+        ];
+        assert_eq!(order(&moved), ["zoo", "web", "edge"]);
+        let ports_unchanged = [
+            service("a", 1, &[]),
+            service("b", 2, &["a"]),
+            service("web", 80, &["b"]),
+        ];
+        assert_eq!(order(&ports_unchanged), ["a", "b", "web"]);
+        let swapped = [service("web", 81, &[]), service("zoo", 80, &[])];
+        assert_eq!(order(&swapped), ["web", "zoo"]);
+    }
+
+    fn ports(published: u16) -> ServiceSpec {
+        from_json(
+            json!({ "EndpointSpec": { "Ports": [{ "Protocol": "tcp", "TargetPort": 5000, "PublishedPort": published }] } }),
+        )
+    }
+}

@@ -1,0 +1,276 @@
+//! The `depends_on` key: its conditions, and the order of the services.
+//!
+//! `docker stack deploy` accepts only the short syntax, and ignores it. A dependency in that syntax
+//! is therefore optional: it never makes a file invalid or a deploy fail.
+
+use crate::context::LoadReport;
+use crate::error::{ComposeError, KeyError, LoadError, Obstacle};
+use crate::field::Field;
+use crate::service::Service;
+use peer_api_types::{ModeKind, RestartCondition, RestartPolicy, ServiceSpec};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The state of a dependency that its dependent waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Condition {
+    /// `service_started`
+    Started,
+    /// `service_healthy`
+    Healthy,
+    /// `service_completed_successfully`
+    Completed,
+}
+
+/// One entry of `depends_on`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Dependency {
+    /// The state to wait for.
+    pub condition: Condition,
+    /// If false, the dependent is also deployed if the condition cannot be met.
+    pub required: bool,
+}
+
+impl Dependency {
+    /// An entry in the short syntax.
+    pub const SHORT: Self = Self {
+        condition: Condition::Started,
+        required: false,
+    };
+}
+
+/// Returns the dependencies of `service` by short name.
+pub fn parse(
+    service: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<BTreeMap<String, Dependency>, ComposeError> {
+    let mut dependencies = BTreeMap::new();
+    let Some(field) = service.get("depends_on") else {
+        return Ok(dependencies);
+    };
+
+    if field.value.is_object() {
+        for (name, options) in field.entries()? {
+            dependencies.insert(name.to_owned(), parse_options(&options, report)?);
+        }
+    } else {
+        for name in field.texts()? {
+            dependencies.insert(name, Dependency::SHORT);
+        }
+    }
+    Ok(dependencies)
+}
+
+fn parse_options(options: &Field<'_>, report: &mut LoadReport) -> Result<Dependency, ComposeError> {
+    // Merging files turns a list into a mapping without options.
+    if !options.value.is_object() {
+        return Ok(Dependency::SHORT);
+    }
+    options.check_keys(&["condition", "restart", "required"], &[], report)?;
+
+    if options.optional("restart", Field::boolean)? == Some(true) {
+        report.ignored.push(format!("{}.restart", options.path));
+    }
+
+    let condition = options.optional("condition", |field| match field.text()?.as_str() {
+        "service_started" => Ok(Condition::Started),
+        "service_healthy" => Ok(Condition::Healthy),
+        "service_completed_successfully" => Ok(Condition::Completed),
+        _ => Err(field.error(KeyError::InvalidCondition)),
+    })?;
+    Ok(Dependency {
+        condition: condition.unwrap_or(Condition::Started),
+        required: options
+            .optional("required", Field::boolean)?
+            .unwrap_or(true),
+    })
+}
+
+/// Sorts the services by name, except that each comes after its dependencies. `section` is the
+/// `services` section that they were converted from.
+///
+/// A dependency that can never be met is an error if it is required, and is removed otherwise.
+pub fn resolve(
+    mut services: Vec<Service>,
+    section: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<Vec<Service>, LoadError> {
+    services.sort_by(|a, b| a.short_name.cmp(&b.short_name));
+    apply_no_restart(&mut services, section, report);
+
+    let mut errors = Vec::new();
+    for index in 0..services.len() {
+        for (name, dependency) in services[index].depends_on.clone() {
+            let target = services.iter().find(|other| other.short_name == name);
+            let spec = target.map(|target| &target.spec);
+
+            if let Some(obstacle) = obstacle(spec, dependency.condition) {
+                errors.extend(reject(&mut services[index], &name, obstacle, report).err());
+            } else if dependency.condition == Condition::Healthy && lacks_health_check(spec) {
+                report.warn(
+                    &format!("services.{}.depends_on.{name}", services[index].short_name),
+                    "the file defines no health check: unless the image has one, a running task \
+                     counts as healthy",
+                );
+            }
+        }
+    }
+    if !errors.is_empty() {
+        return Err(LoadError(errors));
+    }
+
+    let mut sorted = Vec::new();
+    while !services.is_empty() {
+        let unblocked = services
+            .iter()
+            .position(|service| first_dependency(service, &services).is_none());
+
+        match unblocked {
+            Some(index) => sorted.push(services.remove(index)),
+            None => break_cycle(&mut services, report)?,
+        }
+    }
+    Ok(sorted)
+}
+
+/// Applies `restart: "no"`, which is also Compose's default, to the services that must complete.
+/// `docker stack deploy` ignores that value, but it rejects a file with such a condition.
+fn apply_no_restart(services: &mut [Service], section: &Field<'_>, report: &mut LoadReport) {
+    let must_complete: BTreeSet<String> = services
+        .iter()
+        .flat_map(|service| &service.depends_on)
+        .filter(|(_, dependency)| dependency.condition == Condition::Completed)
+        .map(|(name, _)| name.clone())
+        .collect();
+
+    for service in services {
+        if restart_policy(&service.spec).is_some() {
+            continue;
+        }
+
+        let restart = &section.value[service.short_name.as_str()]["restart"];
+        let is_explicit = *restart == "no" || *restart == Value::Bool(false);
+
+        if must_complete.contains(&service.short_name) {
+            // A job completes with its default policy too.
+            if is_explicit || !is_job(&service.spec) {
+                service.spec.task_mut().restart_policy = Some(RestartPolicy {
+                    condition: Some(RestartCondition::None),
+                    ..RestartPolicy::default()
+                });
+            }
+        } else if is_explicit {
+            report.warn(
+                &format!("services.{}.restart", service.short_name),
+                "\"no\" is ignored, as by docker stack deploy, so the tasks are restarted: set \
+                 deploy.restart_policy.condition to none",
+            );
+        }
+    }
+}
+
+/// Returns the reason why the service with `spec` can never meet `condition`, if there is one.
+fn obstacle(spec: Option<&ServiceSpec>, condition: Condition) -> Option<Obstacle> {
+    let Some(spec) = spec else {
+        return Some(Obstacle::Undefined);
+    };
+
+    let completions = spec.replicated_job().and_then(|job| job.total_completions);
+    if spec.replicas().or(completions) == Some(0) {
+        return Some(Obstacle::NoReplicas);
+    }
+
+    match condition {
+        Condition::Healthy if is_job(spec) => Some(Obstacle::Job),
+        Condition::Healthy if health_test(spec) == Some("NONE") => {
+            Some(Obstacle::HealthCheckDisabled)
+        }
+        Condition::Completed if !can_complete(spec) => Some(Obstacle::AlwaysRestarted),
+        _ => None,
+    }
+}
+
+fn restart_policy(spec: &ServiceSpec) -> Option<&RestartPolicy> {
+    spec.task_template.as_ref()?.restart_policy.as_ref()
+}
+
+fn is_job(spec: &ServiceSpec) -> bool {
+    matches!(
+        spec.mode_kind(),
+        Some(ModeKind::ReplicatedJob | ModeKind::GlobalJob)
+    )
+}
+
+/// Returns true if a task that exits with 0 is not started again.
+fn can_complete(spec: &ServiceSpec) -> bool {
+    let condition = restart_policy(spec).and_then(|policy| policy.condition.as_ref());
+    is_job(spec)
+        || matches!(
+            condition,
+            Some(RestartCondition::None | RestartCondition::OnFailure)
+        )
+}
+
+/// Returns the first word of the health check's `test`, such as `CMD` or `NONE`.
+fn health_test(spec: &ServiceSpec) -> Option<&str> {
+    let test = spec.container()?.healthcheck.as_ref()?.test.as_ref()?;
+    test.first().map(String::as_str)
+}
+
+fn lacks_health_check(spec: Option<&ServiceSpec>) -> bool {
+    let container = spec.and_then(|spec| spec.container());
+    container.is_none_or(|container| container.healthcheck.is_none())
+}
+
+/// Returns the index of the first of `services` that `service` depends on.
+fn first_dependency(service: &Service, services: &[Service]) -> Option<usize> {
+    services
+        .iter()
+        .position(|other| service.depends_on.contains_key(&other.short_name))
+}
+
+/// Removes one optional dependency that is part of a cycle, or fails if that cycle has none. Each of
+/// `services` must depend on one of them.
+fn break_cycle(services: &mut [Service], report: &mut LoadReport) -> Result<(), ComposeError> {
+    let next = |index: usize| first_dependency(&services[index], services).unwrap_or(index);
+
+    // A walk along the dependencies with as many steps as there are services ends in a cycle.
+    let mut in_cycle = 0;
+    for _ in 0..services.len() {
+        in_cycle = next(in_cycle);
+    }
+
+    for _ in 0..services.len() {
+        let name = &services[next(in_cycle)].short_name;
+        if !is_required(&services[in_cycle], name) {
+            break;
+        }
+        in_cycle = next(in_cycle);
+    }
+
+    let name = services[next(in_cycle)].short_name.clone();
+    reject(&mut services[in_cycle], &name, Obstacle::Cycle, report)
+}
+
+fn is_required(service: &Service, name: &str) -> bool {
+    let dependency = service.depends_on.get(name);
+    dependency.is_some_and(|dependency| dependency.required)
+}
+
+/// Fails if the dependency `name` is required. Otherwise removes it with a warning.
+fn reject(
+    service: &mut Service,
+    name: &str,
+    obstacle: Obstacle,
+    report: &mut LoadReport,
+) -> Result<(), ComposeError> {
+    let path = format!("services.{}.depends_on", service.short_name);
+    if is_required(service, name) {
+        let reason = KeyError::ImpossibleDependency(obstacle);
+        return Err(ComposeError::Key(format!("{path}.{name}"), reason));
+    }
+
+    service.depends_on.remove(name);
+    report.warn(&path, format!("ignoring {name}: {obstacle}"));
+    Ok(())
+}
