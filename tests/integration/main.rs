@@ -41,6 +41,7 @@ mod queue;
 mod remote_api;
 mod security;
 mod snapshots;
+mod stack;
 mod standby;
 mod transport;
 mod volumes;

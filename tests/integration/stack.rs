@@ -1,0 +1,193 @@
+//! Tests of the order of a stack's deploy, and of the images that it selects.
+
+use crate::dashboard::client::{dashboard_link, post_action};
+use crate::support::cli::{CliHarness, Output, PEER};
+use peer_core::io::Request;
+use peer_model::pushed_image::{ImageVersion, normalize_name};
+use peer_model::time::WallTime;
+use serde_json::json;
+
+/// The keys of a service that converges quickly.
+const QUICK: &str = "deploy: {update_config: {monitor: 100ms}}";
+/// The keys of a service that never becomes healthy, and never fails.
+const NEVER_HEALTHY: &str =
+    "image: 'demo/greeter:sick', healthcheck: {test: x, start_period: 1h, interval: 1h}";
+/// The keys of a service for which there is no node.
+const UNPLACED: &str = "image: 'demo/greeter:1', deploy: {placement: {constraints: [node.id==x]}}";
+
+/// Deploys `services` as the stack `name`.
+async fn deploy(cli: &CliHarness, name: &str, flags: &str, services: &[String]) -> Output {
+    let services = services.join(", ");
+    cli.write_file(
+        "c.yml",
+        &format!("services: {{{services}}}\nvolumes: {{data: {{}}}}"),
+    );
+    let args = format!("stack deploy {flags} -c c.yml {name}");
+    cli.try_run(0, &args).await
+}
+
+/// Returns a healthy service with the further `keys`.
+fn greeter(name: &str, keys: &str) -> String {
+    format!("{name}: {{image: 'demo/greeter:1', {QUICK}, {keys}}}")
+}
+
+/// Returns the service `web`, which depends on `db` with these `options`.
+fn web_after_db(options: &str) -> String {
+    greeter("web", &format!("depends_on: {{db: {{{options}}}}}"))
+}
+
+#[track_caller]
+fn assert_order(output: &str, first: &str, second: &str) {
+    let positions = output.find(first).zip(output.find(second));
+    assert!(
+        positions.is_some_and(|(first, second)| first < second),
+        "{output}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_waits_only_for_its_own_dependencies() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let services = [
+        format!("a_sick: {{{NEVER_HEALTHY}}}"),
+        format!("a_unplaced: {{{UNPLACED}}}"),
+        "a_crashing: {image: 'demo/greeter:bad'}".to_owned(),
+        greeter(
+            "blocked",
+            "depends_on: {a_unplaced: {condition: service_started}}",
+        ),
+        greeter("db", "healthcheck: {test: x, interval: 100ms}"),
+        greeter("plain", "depends_on: [a_sick, a_unplaced, a_crashing]"),
+        web_after_db("condition: service_healthy"),
+    ];
+
+    let output = deploy(&cli, "st", "--timeout 8s", &services).await;
+
+    for name in ["st_plain", "st_web"] {
+        let line = format!("Creating service {name}");
+        assert!(output.stdout.contains(&line), "{output:?}");
+    }
+    assert!(!output.stdout.contains("st_blocked"), "{output:?}");
+    output.expect_error("timed out waiting for st_a_unplaced to start: no suitable node");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn migration_completes_before_its_dependent_is_deployed() {
+    let cli = CliHarness::start(PEER, 1).await;
+
+    for (release, flags) in [(1, "--timeout 20s"), (2, "--timeout 20s --detach")] {
+        let env = format!("environment: {{RELEASE: {release}}}");
+        let condition = "depends_on: {db: {condition: service_completed_successfully}}";
+        let services = [
+            format!("db: {{image: 'demo/job:1', restart: 'no', {env}, {QUICK}}}"),
+            greeter("web", &format!("{env}, {condition}")),
+        ];
+        deploy(&cli, "st", flags, &services).await.expect_success();
+
+        let states = cli
+            .run(0, "service ps --format {{.CurrentState}} st_db")
+            .await;
+        assert_eq!(states.lines().count(), release, "{states}");
+        assert!(states.starts_with("Complete"), "{states}");
+    }
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_dependency_ends_the_deploy_unless_optional() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let crashing = "db: {image: 'demo/greeter:bad', deploy: {restart_policy: {delay: 10ms}}}";
+    let failing = "db: {image: 'demo/greeter:bad'}";
+
+    for (stack, db, condition, goal) in [
+        ("a", crashing, "service_healthy", "become healthy"),
+        ("b", failing, "service_completed_successfully", "complete"),
+    ] {
+        let required = format!("condition: {condition}");
+        let services = [db.to_owned(), web_after_db(&required)];
+        let output = deploy(&cli, stack, "--timeout 20s", &services).await;
+        assert!(!output.stdout.contains("_web"), "{output:?}");
+        output.expect_error(&format!("because {stack}_db did not {goal}"));
+
+        let optional = format!("{required}, required: false");
+        let services = [db.to_owned(), web_after_db(&optional)];
+        let output = deploy(&cli, stack, "--timeout 20s --detach", &services).await;
+        assert!(output.stderr.contains("no longer waiting"), "{output:?}");
+        assert!(output.expect_success().contains("_web"));
+    }
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renamed_service_is_pruned_before_its_successor_takes_the_volume() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let writer = |name: &str| [greeter(name, "volumes: ['data:/data']")];
+    let flags = "--timeout 20s --prune";
+    deploy(&cli, "st", flags, &writer("db"))
+        .await
+        .expect_success();
+
+    let renamed = deploy(&cli, "st", flags, &writer("postgres")).await;
+    assert_order(
+        &renamed.expect_success(),
+        "Removing service st_db",
+        "Creating service st_postgres",
+    );
+
+    let kept = deploy(&cli, "st", "--detach", &writer("third")).await;
+    assert!(
+        kept.stderr
+            .contains("still uses volume st_data, which st_third needs"),
+        "{kept:?}"
+    );
+    cli.demo.shutdown().await;
+}
+
+/// Records a push of `demo/greeter:1`, and returns the image's id.
+async fn push(cli: &CliHarness, digit: &str) -> String {
+    let id = format!("sha256:{}", digit.repeat(64));
+    let agent = cli.demo.agent(0).unwrap();
+    let request = Request::PushImage {
+        name: normalize_name("demo/greeter:1"),
+        version: ImageVersion {
+            id: id.clone(),
+            size: 1,
+            os: "linux".to_owned(),
+            arch: "amd64".to_owned(),
+            pushed: WallTime(1),
+            nodes: [agent.node].into(),
+        },
+    };
+    agent.handle.request(request).await.unwrap();
+    id
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn diff_and_dashboard_find_new_image_under_the_same_tag() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let diff = "stack diff --exit-code -c c.yml st";
+    push(&cli, "1").await;
+    let services = [greeter("web", "user: u")];
+    deploy(&cli, "st", "--detach", &services)
+        .await
+        .expect_success();
+    assert_eq!(cli.run(0, diff).await, "");
+
+    let id = push(&cli, "2").await;
+    let changed = cli.try_run(0, diff).await;
+    assert!(
+        !changed.success() && changed.stdout.contains(&id),
+        "{changed:?}"
+    );
+
+    let services = cli.query(0, |core| core.query().services()).await;
+    let service = services[0].service.id;
+    let (addr, token) = dashboard_link(&cli.demo, 0);
+    let update = json!({"action": "update-image", "service": service, "image": "demo/greeter:1"});
+    post_action(addr, &token, update).await.expect_json(200);
+
+    let inspected = cli.run(0, "service inspect st_web").await;
+    assert!(inspected.contains(&id), "{inspected}");
+    cli.demo.shutdown().await;
+}
