@@ -188,6 +188,10 @@ async fn manual_steps_advance_once_for_each_promotion() {
 
     cluster.wait_for_split(cluster.port, 2).await;
     assert_contains(&cli.run(0, "service ls").await, &["3/2 (canary 10%)"]);
+    assert_contains(
+        &cli.run(0, "status --format json").await,
+        &["canary-waiting"],
+    );
     assert_eq!(
         cli.run(0, "service ps web")
             .await

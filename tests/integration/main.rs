@@ -23,6 +23,7 @@ mod clients;
 mod cluster_scenarios;
 mod command_line;
 mod compose;
+mod conditions;
 mod dashboard;
 mod demo_command;
 mod docker_cli;

@@ -399,7 +399,7 @@ async fn old_copy_is_used_only_on_request_after_volume_node_is_lost() {
 
     cli.demo.kill(1).await;
     cli.wait_for_output(0, "status --format json", |text| {
-        text.contains("on node2, which is unavailable: data, wal")
+        text.contains("on node2, which is unavailable")
     })
     .await;
 
@@ -430,7 +430,7 @@ async fn old_copy_is_used_only_on_request_after_volume_node_is_lost() {
     assert!(
         !cli.run(0, "status --format json")
             .await
-            .contains("waiting for volumes")
+            .contains("volume-unavailable")
     );
     cli.demo.shutdown().await;
 }
@@ -489,8 +489,8 @@ async fn drain_names_bound_volume_and_release_starts_task_empty() {
     assert!(
         cli.try_run(0, "status")
             .await
-            .stderr
-            .contains("on node2, which is drained: data; move them")
+            .text()
+            .contains("on node2, which is drained; move it")
     );
 
     // The export stops the task, which must then resume on the drained node.

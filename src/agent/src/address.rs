@@ -10,6 +10,7 @@ use anyhow::bail;
 use peer_identity::DataDir;
 use peer_identity::data_dir::ADDR as ADDR_FILE;
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
+use peer_model::problem::{ConditionKind, NodeProblem};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
@@ -196,8 +197,8 @@ impl AdvertisedAddress {
         self.missed_checks >= CHECKS_UNTIL_LOST
     }
 
-    /// Returns a warning if the machine has lost the address that it advertises.
-    pub fn warning(&self) -> Option<String> {
+    /// Returns a problem if the machine has lost the address that it advertises.
+    pub fn problem(&self) -> Option<NodeProblem> {
         if !self.is_lost() {
             return None;
         }
@@ -211,9 +212,14 @@ impl AdvertisedAddress {
              --advertise-addr"
         };
         let ip = self.current.ip();
-        Some(format!(
-            "this machine no longer has its advertised address {ip}, so other nodes cannot connect \
-             to it: {remedy}"
+        let cause = format!(
+            "the machine no longer has its advertised address {ip}, so other nodes cannot connect \
+             to it"
+        );
+        Some(NodeProblem::error(
+            ConditionKind::AddressLost,
+            cause,
+            remedy,
         ))
     }
 
@@ -328,9 +334,9 @@ mod tests {
         );
         assert!(settle(&mut address, &dir, &[2, 1]).is_empty());
         assert!(settle(&mut address, &dir, &[0; 0]).is_empty());
-        assert!(address.warning().unwrap().contains("10.0.0.1"));
+        assert!(address.problem().unwrap().cause.contains("10.0.0.1"));
         assert_eq!(settle(&mut address, &dir, &[2]), [ip(2)]);
-        assert_eq!(address.warning(), None);
+        assert_eq!(address.problem(), None);
         assert_eq!(settle(&mut address, &dir, &[3]), [ip(3)]);
         assert_eq!(
             AdvertisedAddress::choose(&dir, &config, None, &[3])
@@ -349,13 +355,13 @@ mod tests {
         let mut address = AdvertisedAddress::choose(&dir, &config, None, &[0; 0]).unwrap();
         settle(&mut address, &dir, &[1]);
         assert!(settle(&mut address, &dir, &[2]).is_empty());
-        assert!(address.warning().unwrap().contains("--advertise-addr"));
+        assert!(address.problem().unwrap().fix.contains("--advertise-addr"));
         for _ in 0..2 {
             address = AdvertisedAddress::choose(&dir, &config, None, &[2]).unwrap();
-            assert!(address.warning().unwrap().contains("10.0.0.1"));
+            assert!(address.problem().unwrap().cause.contains("10.0.0.1"));
         }
         settle(&mut address, &dir, &[1]);
-        assert_eq!(address.warning(), None);
+        assert_eq!(address.problem(), None);
     }
 
     #[test]
@@ -364,7 +370,7 @@ mod tests {
             let (_temp, dir, config) = setup(advertise);
             let mut address = AdvertisedAddress::choose(&dir, &config, observed, &[1]).unwrap();
             assert!(settle(&mut address, &dir, &[2]).is_empty());
-            assert_eq!((address.get().ip(), address.warning()), (ip(9), None));
+            assert_eq!((address.get().ip(), address.problem()), (ip(9), None));
         }
     }
 }

@@ -102,7 +102,7 @@ fn approval(core: &Core, token: ValidToken) -> JoinApproval {
         full_nodes,
         key_generation: query.node_key_generation(),
         unlock_key,
-        warnings: query.role_warning().into_iter().collect(),
+        warnings: query.join_warning().into_iter().collect(),
     }
 }
 

@@ -246,7 +246,7 @@ impl KeyFileUpdater {
 
         self.failure = result.err().map(|error| {
             format!(
-                "cannot apply the autolock setting, so this node's keys keep their previous \
+                "cannot apply the autolock setting, so the node's keys keep their previous \
                  protection: {error}"
             )
         });

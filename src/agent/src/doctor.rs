@@ -64,7 +64,7 @@ pub async fn check_machine(
         wants_kernel_mesh: mesh != Some(MeshChoice::Userspace),
         engine: engine.or(saved_engine),
     };
-    findings.extend(machine.check(false).await);
+    findings.extend(machine.check().await);
     findings
 }
 

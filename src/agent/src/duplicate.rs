@@ -11,6 +11,7 @@ use peer_core::Core;
 use peer_core::io::{Request, RequestError, WriteReceipt};
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, OpId};
 use peer_model::ids::NodeId;
+use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::spec::DEFAULT_STOP_GRACE;
 use peer_model::wire::message::MemberState;
 use peer_transport::{DUPLICATE_REPORT_INTERVAL, Net, Refusal};
@@ -77,23 +78,21 @@ pub(super) fn introduce(core: &Core, me: NodeId, net: Net) -> impl Future<Output
     }
 }
 
-/// Returns a warning for each refused agent that is running.
-pub(super) fn warnings(core: &Core, net: &Net, me: NodeId) -> Vec<String> {
-    let mut warnings = Vec::new();
+/// Returns a problem for each refused agent that is running.
+pub(super) fn problems(core: &Core, net: &Net) -> Vec<NodeProblem> {
+    let mut problems = Vec::new();
     for (node, addr) in net.duplicates() {
         let hostname = core.query().hostname(node);
-        let subject = if node == me {
-            format!("this node ({hostname})")
-        } else {
-            format!("node {hostname}")
-        };
-
-        warnings.push(format!(
-            "the agent at {addr} uses a copy of the data directory of {subject}, so it was refused \
-             and runs no tasks: run `peer status` on that machine for the next steps"
+        problems.push(NodeProblem::warning(
+            ConditionKind::DuplicateNode,
+            format!(
+                "it has refused the agent at {addr}, which uses a copy of the data directory of \
+                 {hostname} and runs no tasks"
+            ),
+            "run `peer status` on that machine for the next steps",
         ));
     }
-    warnings
+    problems
 }
 
 /// An agent that the cluster has refused.

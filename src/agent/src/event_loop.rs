@@ -33,10 +33,12 @@ use peer_engine::{Bridges, EngineHandle};
 use peer_identity::{DataDir, Identity};
 use peer_io_util::clock::{Clock, aligned_interval};
 use peer_io_util::log_names;
+use peer_io_util::problems::ProblemReports;
 use peer_mesh::{DataPlane, TunnelKind};
 use peer_model::engine::{EngineEvent, OpId};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::network::Attachments;
+use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::time::Now;
 use peer_model::trust::Role;
 use peer_netd::RouterHandle;
@@ -51,7 +53,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the agent refreshes the names in its log.
 const LOG_NAMES_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the agent checks its address and updates its warnings.
+/// How often the agent checks its address and reports its problems.
 const CONDITION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// After this many urgent events in a row, the other queues get a turn.
 const MAX_URGENT_STREAK: usize = 64;
@@ -128,6 +130,8 @@ pub struct EventLoop {
     observers: Observers,
     pending_requests: BTreeMap<RequestId, PendingRequest>,
     key_file: KeyFileUpdater,
+    /// The problems that the core has received.
+    reported_problems: ProblemReports,
     next_request: u64,
     exit_reason: Option<ExitReason>,
     /// Whether the core has reported that this node is no longer a member.
@@ -160,6 +164,7 @@ impl EventLoop {
             observers,
             pending_requests: BTreeMap::new(),
             key_file: KeyFileUpdater::default(),
+            reported_problems: ProblemReports::new(),
             next_request: 0,
             exit_reason: None,
             removed: false,
@@ -383,7 +388,7 @@ impl EventLoop {
         self.observers.events.add(cluster_events);
     }
 
-    /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
+    /// Follows a change of the machine's address, and passes the node's problems to the core.
     /// Also updates the set of links that stay open.
     fn check_condition(&mut self) {
         let regular_peers = self.core.query().regular_peers();
@@ -397,29 +402,37 @@ impl EventLoop {
             self.handle_event(Event::AddressChanged(addr));
         }
 
-        let mut warnings = duplicate::warnings(&self.core, &self.drivers.net, self.identity.node());
-        if let Some(warning) = self.drivers.address.warning() {
-            warnings.push(warning);
-        }
-        if let Err(error) = self.rotate_key_if_due() {
-            warnings.push(format!(
-                "cannot replace this node's signing key, so the old key stays valid: {error:#}"
-            ));
-        }
-        if let Some(warning) = self.key_file.retry(&self.drivers.dir) {
-            warnings.push(warning);
-        }
+        let reporter = self.observers.condition.problems().clone();
+        let duplicates = duplicate::problems(&self.core, &self.drivers.net);
+        reporter.set(ConditionKind::DuplicateNode, duplicates);
+        reporter.set(ConditionKind::AddressLost, self.drivers.address.problem());
+        reporter.set(ConditionKind::KeyNotSaved, self.save_keys());
 
-        let previous = self.observers.condition.replace_warnings(warnings.clone());
-        for warning in warnings {
-            if !previous.contains(&warning) {
-                self.log_notice(Notice::Warning(warning));
+        // Most reports repeat the previous one, and need not wake the core.
+        for (kind, problems) in reporter.take() {
+            let reported = self.reported_problems.entry(kind.clone()).or_default();
+            if *reported != problems {
+                reported.clone_from(&problems);
+                self.handle_event(Event::Problems { kind, problems });
             }
         }
+    }
 
-        for (kind, problems) in self.observers.condition.problems().take() {
-            self.handle_event(Event::Problems { kind, problems });
+    /// Saves the keys that are due or that could not be saved before. Returns the failures.
+    fn save_keys(&mut self) -> Vec<NodeProblem> {
+        let mut causes = Vec::new();
+        if let Err(error) = self.rotate_key_if_due() {
+            causes.push(format!(
+                "cannot replace the node's signing key, so the old key stays valid: {error:#}"
+            ));
         }
+        causes.extend(self.key_file.retry(&self.drivers.dir));
+
+        let fix = "check the disk of the data directory with `df -h`; the agent retries by itself";
+        causes
+            .into_iter()
+            .map(|cause| NodeProblem::warning(ConditionKind::KeyNotSaved, cause, fix))
+            .collect()
     }
 
     /// Replaces the signing key if an operator has requested that. The key is saved before any node

@@ -54,6 +54,10 @@ impl Condition {
 
 impl std::fmt::Display for Condition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.subject.kind == SubjectKind::Cluster {
+            return write!(f, "{}; {}", self.cause, self.fix);
+        }
+
         write!(f, "{}: {}; {}", self.subject, self.cause, self.fix)
     }
 }
@@ -140,6 +144,8 @@ string_enum! {
         QuorumAtRisk = "quorum-at-risk",
         /// A cluster of several nodes has only one voter.
         SingleVoter = "single-voter",
+        /// A restarted voter does not vote until nodes that are down have responded.
+        VoterWaiting = "voter-waiting",
         /// The agents have different versions.
         MixedVersions = "mixed-versions",
         /// A forced recovery discarded changes that a node had applied.
@@ -156,6 +162,8 @@ string_enum! {
         DiskFailing = "disk-failing",
         /// An engine's file system is nearly full.
         DiskPressure = "disk-pressure",
+        /// The file system of an agent's data directory is nearly full.
+        DataDiskLow = "data-disk-low",
         /// Two agents use the identity of one node.
         DuplicateNode = "duplicate-node",
         /// A machine no longer has the address that its node advertises.
@@ -192,6 +200,8 @@ string_enum! {
         JobFailed = "job-failed",
         /// Provisional replicas stand in for unreachable ones.
         ProvisionalReplicas = "provisional-replicas",
+        /// Running tasks accept no connections on the target of a published port.
+        PortClosed = "port-closed",
         /// A service's published port routes to another service.
         PortConflict = "port-conflict",
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::serde_support::string_enum;
+use crate::{Condition, SubjectKind};
 
 /// The response of `GET /peer/doctor`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -22,7 +23,7 @@ pub struct Diagnosis {
 pub struct Finding {
     /// How serious the problem is.
     pub severity: Severity,
-    /// The check that found the problem.
+    /// The check that found the problem, or the kind of a [`Condition`].
     pub check: Check,
     /// What is wrong.
     pub problem: String,
@@ -60,8 +61,36 @@ impl Finding {
     }
 }
 
+impl From<Condition> for Finding {
+    fn from(condition: Condition) -> Self {
+        let Condition {
+            severity,
+            kind,
+            subject,
+            cause,
+            fix,
+        } = condition;
+        let finding = Self {
+            severity,
+            check: Check::from(kind.as_str()),
+            problem: cause,
+            fix,
+            nodes: Vec::new(),
+        };
+
+        match subject.kind {
+            SubjectKind::Cluster => finding,
+            SubjectKind::Node => finding.on(subject.name),
+            _ => Self {
+                problem: format!("{subject}: {}", finding.problem),
+                ..finding
+            },
+        }
+    }
+}
+
 string_enum! {
-    /// The seriousness of a [`Finding`], most serious first.
+    /// The seriousness of a [`Finding`] or a [`Condition`], most serious first.
     pub enum Severity {
         /// Something does not work.
         Error = "error",
@@ -89,11 +118,7 @@ string_enum! {
         Mtu = "mtu",
         /// The nodes' wall clocks.
         Clock = "clock",
-        /// The versions of the agents.
-        Versions = "versions",
-        /// The voters and the leader.
+        /// A node's copy of the command log.
         Quorum = "quorum",
-        /// Other warnings of `peer status`.
-        Cluster = "cluster",
     }
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::serde_support::null_as_default;
-use crate::{AuditEntry, Liveness, NetworkStatus, NodeState};
+use crate::{AuditEntry, Condition, Liveness, NetworkStatus, NodeState};
 
 /// The response of `GET /peer/status`: the cluster from the perspective of one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -56,7 +56,10 @@ pub struct ClusterStatus {
     pub records: usize,
     /// The number of replicated records that this node rejected.
     pub refused_records: u64,
-    /// Problems that need an operator's attention.
+    /// What is wrong, errors first. Empty for a healthy cluster.
+    #[serde(deserialize_with = "null_as_default")]
+    pub conditions: Vec<Condition>,
+    /// Each of `conditions` as one line of text.
     #[serde(deserialize_with = "null_as_default")]
     pub warnings: Vec<String>,
     /// Fields that this type does not declare.

@@ -7,7 +7,7 @@ use peer_io_util::problems::ProblemReporter;
 use peer_model::audit::Actor;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
@@ -84,7 +84,6 @@ pub struct AgentHandle {
 /// The node's role and log index, and problems that the agent loop detects outside the core.
 #[derive(Default)]
 pub struct AgentCondition {
-    warnings: Mutex<Vec<String>>,
     problems: ProblemReporter,
     failure: OnceLock<RequestError>,
     is_worker: AtomicBool,
@@ -105,22 +104,6 @@ impl AgentCondition {
     /// Publishes the index of the latest log entry that this node has applied.
     pub fn set_applied_index(&self, index: u64) {
         self.applied_index.store(index, Ordering::Relaxed);
-    }
-
-    /// Replaces the warnings for `peer status`, and returns the previous ones.
-    pub fn replace_warnings(&self, warnings: Vec<String>) -> Vec<String> {
-        std::mem::replace(
-            &mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner),
-            warnings,
-        )
-    }
-
-    /// Returns the current warnings.
-    pub fn warnings(&self) -> Vec<String> {
-        self.warnings
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
     }
 
     /// Sets the error of all commands that the loop drops from now on. Only the first call has an

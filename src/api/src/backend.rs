@@ -7,7 +7,7 @@ use crate::agent_handle::AgentHandle;
 use crate::filters::Filters;
 use crate::{attempts, caller};
 use futures_util::future::BoxFuture;
-use peer_api_types::{CanaryStatus, QueuedRequest};
+use peer_api_types::{CanaryStatus, Condition, QueuedRequest};
 use peer_core::io::{Fingerprint, Reply, Request, RequestError};
 use peer_core::view::{
     ClusterView, LogStatus, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError,
@@ -43,6 +43,8 @@ pub struct SnapshotScope {
     pub networks: bool,
     /// Include the bindings of volumes.
     pub volumes: bool,
+    /// Include the conditions. Without `tasks`, only those of the quorum and the nodes.
+    pub conditions: bool,
 }
 
 impl SnapshotScope {
@@ -53,6 +55,7 @@ impl SnapshotScope {
         nodes: false,
         networks: false,
         volumes: false,
+        conditions: false,
     };
     /// The cluster summary and the networks.
     pub const NETWORKS: Self = Self {
@@ -74,13 +77,24 @@ impl SnapshotScope {
         volumes: true,
         ..Self::NODES
     };
-    /// Everything.
+    /// The cluster summary, the nodes and their conditions.
+    pub const NODE_CONDITIONS: Self = Self {
+        conditions: true,
+        ..Self::NODES
+    };
+    /// All objects and all conditions.
+    pub const STATUS: Self = Self {
+        conditions: true,
+        ..Self::ALL
+    };
+    /// All objects.
     pub const ALL: Self = Self {
         services: true,
         tasks: true,
         nodes: true,
         networks: true,
         volumes: true,
+        conditions: false,
     };
 }
 
@@ -89,7 +103,7 @@ impl SnapshotScope {
 ///
 /// A snapshot contains every object that a reference can mean. The caller resolves the reference.
 /// With any selection but [`Selection::All`], the networks are those that the listed services and
-/// tasks use, and there are no volumes.
+/// tasks use, and there are no volumes and no conditions.
 #[derive(Debug, Clone)]
 pub enum Selection {
     /// All objects.
@@ -155,8 +169,8 @@ pub struct Snapshot {
     pub queue: Vec<QueuedRequest>,
     /// The state of the cluster network on this node.
     pub network_status: NetworkStatusView,
-    /// The problems that the agent has detected outside the core.
-    pub agent_warnings: Vec<String>,
+    /// What is wrong, errors first. Empty unless requested.
+    pub conditions: Vec<Condition>,
 }
 
 impl Snapshot {
@@ -192,7 +206,11 @@ impl Snapshot {
             log: core.query().log_status(),
             queue: core.query().queued_requests(),
             network_status: core.query().network_status(),
-            agent_warnings: Vec::new(),
+            conditions: match (scope.conditions, scope.tasks) {
+                (false, _) => Vec::new(),
+                (true, false) => core.query().node_conditions(),
+                (true, true) => core.query().conditions(),
+            },
         };
 
         snapshot.nodes.retain(|node| !node.spec.removed);
@@ -419,8 +437,6 @@ impl Backend for AgentHandle {
         scope: SnapshotScope,
         mut selection: Selection,
     ) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
-        let agent_warnings = self.condition().warnings();
-
         // For a relayed client, the local node (`self`) is the worker that it connected to.
         let relay = caller::relaying_worker();
         if let (Some(worker), Selection::Nodes(references)) = (relay, &mut selection) {
@@ -433,7 +449,6 @@ impl Backend for AgentHandle {
 
         Box::pin(self.query(move |core| {
             let mut snapshot = Snapshot::capture_selection(core, scope, selection);
-            snapshot.agent_warnings = agent_warnings;
 
             if let Some(worker) = relay {
                 snapshot.cluster.node = worker;

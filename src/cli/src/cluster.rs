@@ -8,8 +8,8 @@ use super::template;
 use super::units;
 use clap::{Args, Subcommand};
 use peer_api_types::{
-    ClusterSettings, ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts,
-    NodeRole, NodeSummary, UpdateResponse, WarningCode,
+    ClusterSettings, ClusterStatus, Condition, DashboardResponse, Liveness, NetworkStatus,
+    NodeCounts, NodeRole, NodeSummary, Severity, UpdateResponse, WarningCode,
 };
 
 const STATUS_EXAMPLES: &str = "\
@@ -171,8 +171,12 @@ pub async fn status(
         None | Some("") => {
             let status: ClusterStatus = client.get("/peer/status").await?;
             console.print(&format_status(&status, console.now()))?;
-            for warning in &status.warnings {
-                console.warn(warning);
+            for condition in &status.conditions {
+                if condition.severity == Severity::Error {
+                    console.note(&format!("error: {condition}"));
+                } else {
+                    console.warn(&condition.to_string());
+                }
             }
             Ok(())
         }
@@ -222,6 +226,7 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         ("Services", status.services.to_string()),
         ("Tasks", format_tasks(status)),
         ("Records", status.records.to_string()),
+        ("Conditions", format_conditions(&status.conditions)),
     ]);
 
     if status.refused_records > 0 {
@@ -243,6 +248,22 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         .iter()
         .map(|(label, value)| format!("{:<12}{value}\n", format!("{label}:")))
         .collect()
+}
+
+fn format_conditions(conditions: &[Condition]) -> String {
+    if conditions.is_empty() {
+        return "none".to_owned();
+    }
+
+    let errors = conditions
+        .iter()
+        .filter(|condition| condition.severity == Severity::Error)
+        .count();
+    format!(
+        "{}, {}",
+        units::with_count(errors, "error"),
+        units::with_count(conditions.len() - errors, "warning")
+    )
 }
 
 fn format_network(network: &NetworkStatus) -> String {
@@ -448,12 +469,13 @@ mod tests {
             "Voters": [{ "ID": "n1", "Hostname": "node1", "Liveness": "alive" }, { "ID": "n2", "Hostname": "node2", "Liveness": "down" }],
             "Network": { "Tunnel": "vxlan", "Unreachable": [{ "Hostname": "node3" }] },
             "Nodes": { "Total": 5, "Ready": 2, "Down": 3 }, "Services": 4, "Tasks": 22, "TasksHere": 4, "TasksRunning": 12, "TasksOnDownNodes": 2, "TasksRunningHere": 3, "TasksEnded": 7, "Records": 120, "RefusedRecords": 0,
-            "Log": { "Discarded": [{ "Action": "service.update", "Object": "web", "Client": "ann", "Time": "2026-11-22T21:00:00Z" }] }, "Warnings": ["no majority of the voters is alive"],
+            "Log": { "Discarded": [{ "Action": "service.update", "Object": "web", "Client": "ann", "Time": "2026-11-22T21:00:00Z" }] },
+            "Conditions": [{ "Severity": "error", "Subject": { "Kind": "service", "Name": "web" }, "Cause": "it fails", "Fix": "repair it" }],
         })
     }
 
     #[tokio::test]
-    async fn status_prints_summary_and_warnings() {
+    async fn status_prints_summary_and_conditions() {
         let agent = FakeAgent::start(|_| (200, sample_status()));
         let (mut console, out, err) = console(false);
         console.set_now("2026-11-22T22:26:09Z");
@@ -465,9 +487,9 @@ mod tests {
             "Cluster:    c1, created 2 hours ago\nThis node:  node1 (n1) at 10.0.0.1:7373, ready\nAgent:      0.1.0\n\
              Network:    not encrypted (VXLAN), cannot reach node3\nQuorum:     NO: only 1 of 2 voters reachable\n\
              Leader:     none\nVoters:     node1, node2 (down)\nNodes:      5 (2 ready, 3 down)\nServices:   4\nTasks:      12 running (3 on this node), 1 not running yet, 2 on nodes that are down, 7 finished (kept as history)\n\
-             Records:    120\nDiscarded:  service.update web by ann at 2026-11-22T21:00:00Z\n"
+             Records:    120\nConditions: 1 error, 0 warnings\nDiscarded:  service.update web by ann at 2026-11-22T21:00:00Z\n"
         );
-        assert_eq!(err.text(), "warning: no majority of the voters is alive\n");
+        assert_eq!(err.text(), "error: service web: it fails; repair it\n");
     }
 
     #[test]

@@ -32,10 +32,11 @@ Examples:
 
 /// Check the cluster for problems, and print a fix for each
 ///
-/// Checks the Docker Engine, kernel features, firewall, disks, clock and version of every node, the
-/// ports and the MTU between the nodes, and the quorum. On a worker or without a running agent, it
-/// checks only this machine. It changes nothing. It exits with status 1 if it finds an error, and
-/// with 0 if it finds only warnings.
+/// Lists the conditions of the cluster, such as a service that lacks replicas. It also checks the
+/// Docker Engine, kernel features, firewall, disks and clock of every node, and the ports and the
+/// MTU between the nodes. On a worker or without a running agent, it checks only this machine. It
+/// changes nothing. It exits with status 1 if it finds an error, and with 0 if it finds only
+/// warnings.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DoctorArgs {

@@ -552,11 +552,15 @@ impl Core {
             .check(has_open_requests, members, &self.local, outbox, now.mono);
     }
 
-    /// Brings this node's disk pressure record up to date.
+    /// Brings this node's disk pressure record and its list of problems up to date.
     fn write_periodic_records(&mut self, now: Now) {
         // After this node's disk was restored from a snapshot, other nodes can send it a version of
         // the record that it wrote and lost. Replace that version if it is not the current state.
         self.disk_monitor.write(&mut self.cluster, now);
+
+        let problems = self.query().observed_problems();
+        self.description
+            .set_observed_problems(problems, &mut self.cluster.store, now);
     }
 
     /// Runs the timers of the failure detector, the lease, the log, the executor, the outbox and

@@ -239,6 +239,17 @@ impl Lease {
         self.recovery.is_some()
     }
 
+    /// Returns the nodes that have not responded to the recovery in progress.
+    pub fn awaited_nodes(&self) -> BTreeSet<NodeId> {
+        let Some(recovery) = &self.recovery else {
+            return BTreeSet::new();
+        };
+
+        let mut peers = self.recovery_peers();
+        peers.retain(|node| !recovery.responses.contains_key(node));
+        peers
+    }
+
     /// Returns the nonce of the recovery in progress, if any.
     ///
     /// The model checker uses it to recognize the messages of earlier recoveries, and tests use it

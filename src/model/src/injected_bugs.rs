@@ -157,6 +157,8 @@ bugs! {
     NoRotationAfterDemotion = "no-rotation-after-demotion",
     /// The scheduler assigns tasks to a node that is short of disk space.
     IgnoresDiskPressure = "ignores-disk-pressure",
+    /// A task that has no node is never reported as a condition.
+    HidesPendingTasks = "hides-pending-tasks",
     /// The rolling update continues after its canary release was aborted or rejected.
     AbortedCanarySpreads = "aborted-canary-spreads",
     /// During a canary release, a stable slot that has lost its task gets the new revision.

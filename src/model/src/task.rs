@@ -222,7 +222,7 @@ pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the
 /// Returns true unless `error` shows that an attempt ended for a reason outside its container.
 ///
 /// This is also true for an empty `error`, so the caller must check the attempt's phase.
-fn is_crash(error: &str) -> bool {
+pub fn is_crash(error: &str) -> bool {
     !error.starts_with(ERROR_STOPPED_WHILE_OFFLINE) && !error.starts_with(ERROR_LOST_LEADER_CONTACT)
 }
 

@@ -120,7 +120,10 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
     });
 
     let status = String::from_utf8(cluster.try_peer(1, &["status"]).stderr).unwrap();
-    assert!(status.contains("node2 is short of disk space"), "{status}");
+    assert!(
+        status.contains("node2: the node is short of disk space"),
+        "{status}"
+    );
     assert!(
         cluster
             .peer(1, &["node", "inspect", "--pretty", "node2"])

@@ -160,8 +160,8 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
     );
     let expected = [
         (
-            "error engine [node2] cannot connect to the Docker Engine",
-            "systemctl enable --now docker",
+            "error engine-unreachable [node2] cannot connect to the Docker Engine",
+            "systemctl restart docker",
         ),
         ("warning disk [node3] the file system of", "df -h"),
         (
@@ -177,7 +177,18 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
 
     // One path is blocked, and both of its nodes stay alive through the third.
     lab.cut(2, 3).unwrap();
-    let report = expect(&cluster, 1, &[("error ports [node", "allow UDP port 7373")]);
+    let expected = [
+        ("error ports [node", "allow UDP port 7373"),
+        (
+            "error peers-unreachable [node3] it cannot reach node2",
+            "peer network check",
+        ),
+        (
+            "error peers-unreachable [node2] it cannot reach node3",
+            "peer network check",
+        ),
+    ];
+    let report = expect(&cluster, 1, &expected);
     let finding = describe(&report["Findings"][0]);
     assert!(
         finding.contains("node2") && finding.contains("node3"),
@@ -190,11 +201,11 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
     cluster.run(3, "iptables -w -A INPUT -p udp --dport 7373 -j DROP");
     let expected = [
         (
-            "error agent [node1,node2] the node is down",
+            "error node-down [node1,node2] the node is down",
             "allow UDP port 7373",
         ),
         (
-            "error quorum [] the quorum is lost: 1 of 3",
+            "error quorum-lost [] the quorum is lost: 1 of 3",
             "start or reconnect node1, node2",
         ),
         (
@@ -215,8 +226,9 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
 
     cluster.peer(1, &["node", "demote", "node3"]);
     cluster.wait_until(1, "node3 checks only itself", || {
-        cluster.try_peer(3, &["doctor"]).stdout
-            == b"Checked only this machine: no problems found.\n"
+        let output = cluster.try_peer(3, &["doctor"]).stdout;
+        output.starts_with(b"warning [single-voter]")
+            && output.ends_with(b"Checked only this machine: 0 errors, 1 warning.\n")
     });
     assert_eq!(
         cluster.peer(1, &["doctor", "--format", "{{.CheckedNodes}}"]),

@@ -1,15 +1,13 @@
-//! Findings that are derived from the cluster's state, the nodes' reports and the network probes.
+//! Findings that are derived from the nodes' reports and the network probes.
 
 use super::NodeReport;
 use crate::backend::Snapshot;
-use crate::render;
 use peer_api_types::{Check, CheckedPath, Finding, NetworkCheck, PathState, Severity};
 use peer_core::view::NodeView;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::network::NETWORK_MTU;
 use peer_model::node::Liveness;
-use peer_model::trust::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -20,51 +18,14 @@ const MAX_NAMES: usize = 5;
 /// Maximum number of findings for one kind of path problem. The last one summarizes the rest.
 const MAX_PATH_FINDINGS: usize = 4;
 const READ_LOG: &str = "read the agent's log with `journalctl -u peer`";
-const UPGRADE: &str = "upgrade all nodes with `peer cluster upgrade FILE`";
 
 /// The nodes' reports. A node that did not respond has `None`, and one that was not reached within
 /// the time limit has no entry.
 pub type Reports = BTreeMap<NodeId, Option<NodeReport>>;
 
-/// Returns the warnings of `peer status` that only the local node can see.
-pub fn agent_findings(snapshot: &Snapshot) -> Vec<Finding> {
-    let cluster = &snapshot.cluster;
-    let network = &snapshot.network_status;
-    let mut findings = Vec::new();
-
-    for text in &snapshot.agent_warnings {
-        let fix = format!("follow the advice in this message, or {READ_LOG}");
-        findings.push(Finding::warning(Check::Agent, text, fix));
-    }
-    if let Some(reason) = &cluster.disk_error {
-        findings.push(Finding::error(
-            Check::Disk,
-            format!("the agent cannot write to its disk: {reason}"),
-            "free space on the disk of the data directory, or repair it; the agent then recovers \
-             by itself",
-        ));
-    }
-    if let Some(reason) = &network.failure {
-        let problem = format!("the agent cannot configure the cluster network: {reason}");
-        findings.push(Finding::error(Check::Kernel, problem, READ_LOG));
-    }
-
-    for text in &network.direct_port_warnings {
-        findings.push(from_warning(Check::Ports, text, ": "));
-    }
-    for text in render::cluster::queue_warnings(snapshot) {
-        findings.push(from_warning(Check::Cluster, &text, "; "));
-    }
-    if let Some(text) = render::cluster::discarded_warning(snapshot) {
-        findings.push(from_warning(Check::Cluster, &text, "; "));
-    }
-
-    findings
-}
-
 /// Reports a node that cannot catch up with the command log, although it sees a leader.
 pub fn lagging_log(snapshot: &Snapshot) -> Option<Finding> {
-    // Otherwise the finding about the quorum names the cause.
+    // Otherwise the condition of the quorum names the cause.
     if !snapshot.cluster.has_quorum || snapshot.cluster.leader.is_none() {
         return None;
     }
@@ -76,20 +37,15 @@ pub fn lagging_log(snapshot: &Snapshot) -> Option<Finding> {
     ))
 }
 
-/// Converts a warning of `peer status`, whose advice follows the last `separator`.
-fn from_warning(check: Check, text: &str, separator: &str) -> Finding {
-    let (problem, fix) = text.rsplit_once(separator).unwrap_or((text, READ_LOG));
-    Finding::warning(check, problem, fix)
-}
-
 /// Returns the findings in the nodes' reports, and one for each node that did not respond.
 pub fn node_findings(snapshot: &Snapshot, reports: &Reports) -> Vec<Finding> {
     let mut findings = Vec::new();
     for node in &snapshot.nodes {
         let own = match reports.get(&node.id) {
             Some(Some(report)) => report.findings.clone(),
-            Some(None) => vec![unresponsive(node)],
-            None => continue,
+            Some(None) if node.liveness < Liveness::Away => vec![unresponsive(node)],
+            // A node that is down or away has a condition.
+            _ => continue,
         };
 
         let hostname = snapshot.hostname(node.id);
@@ -99,30 +55,16 @@ pub fn node_findings(snapshot: &Snapshot, reports: &Reports) -> Vec<Finding> {
     findings
 }
 
-/// Explains why a node did not respond to the checks.
+/// Reports a live node that did not respond to the checks.
 fn unresponsive(node: &NodeView) -> Finding {
-    let (problem, fix) = match node.liveness {
-        Liveness::Away => (
-            "the agent was stopped",
-            "run `systemctl start peer` on the node".to_owned(),
+    Finding::error(
+        Check::Agent,
+        "the agent did not respond to the checks",
+        format!(
+            "run `peer doctor` on the node, and check its load and that UDP port {} is open",
+            port(node)
         ),
-        Liveness::Down => (
-            "the node is down, locked or cut off",
-            format!(
-                "start it, allow UDP port {} between the nodes, and run `peer doctor` there; if it \
-                 will not return, run `peer node rm NODE`, which needs a quorum",
-                port(node)
-            ),
-        ),
-        Liveness::Alive | Liveness::Suspect => (
-            "the agent did not respond to the checks",
-            format!(
-                "run `peer doctor` on the node, and check its load and that UDP port {} is open",
-                port(node)
-            ),
-        ),
-    };
-    Finding::error(Check::Agent, problem, fix)
+    )
 }
 
 fn port(node: &NodeView) -> u16 {
@@ -133,60 +75,6 @@ fn port(node: &NodeView) -> u16 {
         })
 }
 
-/// Checks that the cluster has a quorum and a leader, and that it survives another failure.
-pub fn quorum(snapshot: &Snapshot) -> Option<Finding> {
-    let voters = &snapshot.cluster.voters;
-    let is_missing = |id: &&NodeId| {
-        snapshot
-            .node(**id)
-            .is_none_or(|node| node.liveness >= Liveness::Away)
-    };
-    let missing: Vec<String> = voters
-        .iter()
-        .filter(is_missing)
-        .map(|id| snapshot.hostname(*id))
-        .collect();
-    let total = voters.len();
-    let alive = total - missing.len();
-    let names = join(&missing);
-
-    if !snapshot.cluster.has_quorum {
-        return Some(Finding::error(
-            Check::Quorum,
-            format!(
-                "the quorum is lost: {alive} of {total} voters are reachable, so changes are \
-                 refused"
-            ),
-            format!(
-                "start or reconnect {names}; if they are permanently lost, run `peer cluster \
-                 recover` on one node"
-            ),
-        ));
-    }
-
-    if snapshot.cluster.leader.is_none() {
-        let fix =
-            format!("an election takes a few seconds; if this persists, {READ_LOG} on the voters");
-        return Some(Finding::warning(
-            Check::Quorum,
-            "the cluster has no leader",
-            fix,
-        ));
-    }
-
-    let survives_failure = alive.saturating_sub(1) * 2 > total;
-    if missing.is_empty() || survives_failure {
-        return None;
-    }
-    Some(Finding::warning(
-        Check::Quorum,
-        format!(
-            "only {alive} of {total} voters are reachable, so one more failure loses the quorum"
-        ),
-        format!("start or reconnect {names}, or add a full node"),
-    ))
-}
-
 /// Returns the findings that need the view of a full node.
 pub fn cluster_findings(
     snapshot: &Snapshot,
@@ -195,90 +83,20 @@ pub fn cluster_findings(
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for node in &snapshot.nodes {
-        let hostname = snapshot.hostname(node.id);
-        if !reports.contains_key(&node.id) {
-            findings.push(unchecked(node).on(&hostname));
+        if !reports.contains_key(&node.id) && node.liveness < Liveness::Away {
+            let finding = Finding::warning(
+                Check::Agent,
+                "the node was not checked within the time limit",
+                "run `peer doctor` on the node",
+            );
+            findings.push(finding.on(snapshot.hostname(node.id)));
         }
-        findings.extend(blocked_ports(node, &hostname));
     }
 
     findings.extend(paths(snapshot, network));
     findings.extend(incomplete_probes(reports, network));
     findings.extend(clocks(snapshot, reports));
-    if let Some(finding) = versions(snapshot) {
-        findings.push(finding);
-    }
-
-    if let Some(finding) = single_voter(snapshot) {
-        findings.push(finding);
-    }
-    if let Some(text) = &snapshot.cluster.role_warning {
-        findings.push(from_warning(Check::Quorum, text, "; "));
-    }
-    for text in render::cluster::volume_warnings(snapshot) {
-        findings.push(from_warning(Check::Cluster, &text, "; "));
-    }
-
     findings
-}
-
-/// Reports that a cluster with two full nodes depends on one of them.
-fn single_voter(snapshot: &Snapshot) -> Option<Finding> {
-    // Otherwise the finding about the lost quorum names the voter.
-    if !snapshot.cluster.has_quorum {
-        return None;
-    }
-
-    let voters = &snapshot.cluster.voters;
-    let full_nodes = snapshot.nodes.iter().filter(|node| node.role == Role::Full);
-    if voters.len() != 1 || full_nodes.count() != 2 {
-        return None;
-    }
-
-    let names: Vec<String> = voters.iter().map(|id| snapshot.hostname(*id)).collect();
-    let voter = join(&names);
-    Some(Finding::warning(
-        Check::Quorum,
-        format!("{voter} is the only voter of two full nodes, so changes stop if it fails"),
-        format!(
-            "add a third full node; if {voter} is permanently lost before that, run `peer cluster \
-             recover` on the other full node"
-        ),
-    ))
-}
-
-/// Reports the published ports that a node cannot open, unless the node is down.
-fn blocked_ports(node: &NodeView, hostname: &str) -> Vec<Finding> {
-    let Some(description) = &node.description else {
-        return Vec::new();
-    };
-    if node.liveness == Liveness::Down {
-        return Vec::new();
-    }
-
-    let mut findings = Vec::new();
-    for (port, reason) in &description.blocked_ports {
-        let problem = format!("published port {port} cannot be opened: {reason}");
-        let fix = format!(
-            "find the process that uses it with `ss -tulpn 'sport = :{port}'`, or publish another \
-             port"
-        );
-        findings.push(Finding::error(Check::Ports, problem, fix).on(hostname));
-    }
-    findings
-}
-
-/// Explains why a node has not run its checks.
-fn unchecked(node: &NodeView) -> Finding {
-    if node.liveness >= Liveness::Away {
-        return unresponsive(node);
-    }
-
-    Finding::warning(
-        Check::Agent,
-        "the node was not checked within the time limit",
-        "run `peer doctor` on the node",
-    )
 }
 
 /// Reports blocked paths and reduced MTUs. Paths to a node that is down add nothing to its finding.
@@ -525,31 +343,6 @@ fn approximate(duration: Duration) -> String {
         .find(|(size, _)| seconds >= 2 * size)
         .unwrap_or((1, "seconds"));
     format!("{} {unit}", (seconds + size / 2) / size)
-}
-
-/// Reports agents of different versions.
-fn versions(snapshot: &Snapshot) -> Option<Finding> {
-    let mut by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for description in snapshot
-        .nodes
-        .iter()
-        .filter_map(|node| node.description.as_ref())
-    {
-        by_version
-            .entry(&description.agent_version)
-            .or_default()
-            .push(description.hostname.clone());
-    }
-    if by_version.len() <= 1 {
-        return None;
-    }
-
-    let versions: Vec<_> = by_version
-        .iter()
-        .map(|(version, names)| format!("{version} ({})", join(names)))
-        .collect();
-    let problem = format!("the agents have different versions: {}", join(&versions));
-    Some(Finding::warning(Check::Versions, problem, UPGRADE))
 }
 
 /// Lists the first few names in alphabetical order, and counts the others.

@@ -42,14 +42,13 @@ struct EngineInfo {
 }
 
 impl Machine {
-    /// Runs all checks, and returns the findings with errors first. `has_disk_pressure` is true if
-    /// the node has reported disk pressure, which ends later than it starts.
-    pub async fn check(&self, has_disk_pressure: bool) -> Vec<Finding> {
+    /// Runs all checks, and returns the findings with errors first.
+    pub async fn check(&self) -> Vec<Finding> {
         let engine = async {
             let Some(socket) = &self.engine else {
                 return Vec::new();
             };
-            check_engine(socket, has_disk_pressure)
+            check_engine(socket)
                 .await
                 .unwrap_or_else(|finding| vec![finding])
         };
@@ -95,7 +94,7 @@ impl Machine {
 }
 
 /// Checks the engine and its disk. Fails if the engine cannot be used at all.
-async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Finding>, Finding> {
+async fn check_engine(socket: &Path) -> Result<Vec<Finding>, Finding> {
     if let Err(error) = tokio::net::UnixStream::connect(socket).await {
         return Err(connection_finding(socket, &error));
     }
@@ -137,7 +136,7 @@ async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Find
     // An engine in a virtual machine has a disk that cannot be measured.
     if let Ok(Ok(space)) =
         tokio::time::timeout(ENGINE_TIMEOUT, DockerEngine::new(socket).disk_space()).await
-        && space.is_under_pressure(has_disk_pressure)
+        && space.is_under_pressure(false)
     {
         findings.push(Finding::error(
             Check::Disk,

@@ -1,9 +1,11 @@
 //! The checks of `peer doctor`. No check changes anything.
 //!
+//! The diagnosis is the core's list of conditions, and the results of these active checks:
+//!
 //! - `machine` checks one machine, with or without an agent. `firewall` evaluates its packet
 //!   filter.
 //! - `stream` runs those checks on other nodes.
-//! - `cluster` compares the nodes' reports, and examines the paths between nodes and the quorum.
+//! - `cluster` compares the nodes' reports, and examines the paths between nodes.
 
 mod cluster;
 #[cfg(target_os = "linux")]
@@ -33,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Handles `GET /peer/doctor`. A worker checks only its own machine.
 pub(crate) async fn diagnose(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope::STATUS).await?;
     let machine_only = api.backend.is_worker();
 
     let probing = async {
@@ -46,9 +48,7 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
     let (reports, network) = tokio::join!(check_nodes(api, &snapshot, machine_only), probing);
 
     let mut findings = cluster::node_findings(&snapshot, &reports);
-    if let Some(finding) = cluster::quorum(&snapshot) {
-        findings.push(finding);
-    }
+    findings.extend(snapshot.conditions.iter().cloned().map(Finding::from));
     if let Some(network) = &network {
         findings.extend(cluster::cluster_findings(&snapshot, &reports, network));
     }

@@ -7,9 +7,9 @@
 
 use super::{Machine, cluster};
 use crate::agent_handle::AgentHandle;
-use crate::backend::{Backend, Selection, SnapshotScope};
+use crate::backend::{Backend, SnapshotScope};
 use futures_util::future::BoxFuture;
-use peer_api_types::{Check, Finding, Severity};
+use peer_api_types::{Check, Condition, ConditionKind, Finding, Severity, Subject};
 use peer_core::io::{BarrierKind, Request};
 use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
@@ -119,16 +119,17 @@ impl DoctorService {
     async fn check_locally(&self) -> Option<Vec<Finding>> {
         let _permit = self.running.acquire().await.ok()?;
 
-        let this_node = Selection::node(&self.node.to_string());
         let snapshot = self
             .agent
-            .select(SnapshotScope::NODES, this_node)
+            .snapshot(SnapshotScope::NODE_CONDITIONS)
             .await
             .ok()?;
-        let has_disk_pressure = snapshot
-            .node(self.node)
-            .is_some_and(|node| node.disk_pressure.is_some());
-        let mut findings = self.machine.check(has_disk_pressure).await;
+        let this_node = Subject::node(snapshot.hostname(self.node));
+        let mut conditions = snapshot.conditions.clone();
+        conditions.retain(|condition| condition.subject == this_node);
+
+        let mut findings = self.machine.check().await;
+        findings.retain(|finding| !conditions.iter().any(|known| repeats(finding, known)));
 
         // The agent selects its features only at its start, so it can lack one that works now.
         let has_kernel_finding = findings
@@ -145,7 +146,14 @@ impl DoctorService {
             ));
         }
 
-        findings.extend(cluster::agent_findings(&snapshot));
+        // A node whose disk fails cannot replicate its conditions.
+        for condition in conditions {
+            findings.push(Finding {
+                nodes: Vec::new(),
+                ..Finding::from(condition)
+            });
+        }
+
         if let Some(finding) = cluster::lagging_log(&snapshot)
             && !self.catches_up().await
         {
@@ -193,6 +201,17 @@ impl DoctorService {
     }
 }
 
+/// Returns true if a check of the machine has found what a condition already reports.
+fn repeats(finding: &Finding, condition: &Condition) -> bool {
+    match condition.kind {
+        ConditionKind::EngineUnreachable => finding.check == Check::Engine,
+        ConditionKind::DiskPressure | ConditionKind::DataDiskLow => {
+            finding.check == Check::Disk && finding.severity == condition.severity
+        }
+        _ => false,
+    }
+}
+
 impl NodeChecks for DoctorService {
     fn check(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, Option<NodeReport>> {
         Box::pin(async move {
@@ -233,10 +252,11 @@ fn clean_finding(finding: Finding) -> Finding {
     } else {
         Severity::Warning
     };
-    let check = if Check::ALL.contains(&finding.check) {
+    let kind = ConditionKind::from(finding.check.as_str());
+    let check = if Check::ALL.contains(&finding.check) || ConditionKind::ALL.contains(&kind) {
         finding.check
     } else {
-        Check::Cluster
+        Check::Agent
     };
 
     Finding {
@@ -276,7 +296,7 @@ mod tests {
         assert_eq!(cleaned.len(), MAX_FINDINGS);
         assert_eq!(
             cleaned[0],
-            Finding::error(Check::Cluster, "[2Jx", "y".repeat(MAX_TEXT_CHARS))
+            Finding::error(Check::Agent, "[2Jx", "y".repeat(MAX_TEXT_CHARS))
         );
     }
 

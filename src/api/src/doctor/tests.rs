@@ -5,8 +5,8 @@ use super::{NodeReport, group};
 use crate::backend::Snapshot;
 use crate::tests::views::{self, node_id};
 use peer_api_types::{Check, CheckedPath, Finding, NetworkCheck, PathState, Severity};
+use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::node::Liveness;
-use peer_model::trust::Role;
 
 /// A healthy cluster, to which a test adds faults.
 struct Scenario {
@@ -50,7 +50,7 @@ impl Scenario {
 
     fn findings(&self) -> Vec<Finding> {
         let mut findings = cluster::node_findings(&self.snapshot, &self.reports);
-        findings.extend(cluster::quorum(&self.snapshot));
+        findings.extend(self.snapshot.conditions.iter().cloned().map(Finding::from));
         findings.extend(cluster::cluster_findings(
             &self.snapshot,
             &self.reports,
@@ -140,28 +140,16 @@ fn small_mtu_everywhere_gives_few_findings_that_name_every_node() {
 }
 
 #[test]
-fn down_voter_is_reported_without_its_paths() {
+fn down_node_is_reported_only_by_its_condition() {
     let mut scenario = Scenario::new(3);
     scenario.snapshot.nodes[2].liveness = Liveness::Down;
     scenario.reports.insert(node_id(3), None);
     scenario.path([1, 3], PathState::Blocked, None);
-    assert_eq!(scenario.summary(), ["error agent node3", "warning quorum "]);
-    scenario.snapshot.cluster.has_quorum = false;
-    assert_eq!(scenario.summary(), ["error agent node3", "error quorum "]);
-}
 
-#[test]
-fn single_voter_is_reported_only_with_two_full_nodes() {
-    let mut scenario = Scenario::new(2);
-    scenario.snapshot.cluster.voters = (1..=1).map(node_id).collect();
-
-    assert_eq!(scenario.summary(), ["warning quorum "]);
-    let finding = scenario.findings().remove(0);
-    assert!(finding.problem.starts_with("node1 is the only voter"));
-    assert!(finding.fix.contains("peer cluster recover"));
-
-    scenario.snapshot.nodes[1].role = Role::Worker;
-    assert_eq!(scenario.findings(), []);
+    let subject = Subject::node("node3");
+    scenario.snapshot.conditions =
+        vec![Condition::error(ConditionKind::NodeDown, subject, "a", "b")];
+    assert_eq!(scenario.summary(), ["error node-down node3"]);
 }
 
 #[test]
@@ -169,13 +157,4 @@ fn node_without_report_is_reported_as_unchecked() {
     let mut scenario = Scenario::new(3);
     scenario.reports.remove(&node_id(2));
     assert_eq!(scenario.summary(), ["warning agent node2"]);
-}
-
-#[test]
-fn agent_of_another_version_is_reported() {
-    let mut scenario = Scenario::new(3);
-    let description = scenario.snapshot.nodes[1].description.as_mut().unwrap();
-    description.agent_version = "0.0.1".to_owned();
-    assert_eq!(scenario.summary(), ["warning versions "]);
-    assert!(scenario.findings()[0].problem.contains("0.0.1 (node2)"));
 }

@@ -14,7 +14,7 @@ use peer_model::record::RevisionId;
 
 /// Handles `GET /peer/status`.
 pub async fn status(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope::STATUS).await?;
     let mut status =
         render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description);
     let router = api.deps.routers.local_stats().await;

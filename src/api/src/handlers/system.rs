@@ -177,7 +177,7 @@ fn go_arch() -> &'static str {
 
 /// Handles `GET /info`.
 pub async fn info(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope::NODE_CONDITIONS).await?;
     let swarm = render::cluster::swarm(&snapshot, &snapshot.cluster.trust_root);
 
     let cluster = &snapshot.cluster;

@@ -198,7 +198,7 @@ fn required_scope(filters: &Filters) -> SnapshotScope {
         services: filters.values("service").is_some(),
         nodes,
         networks: true,
-        volumes: false,
+        ..SnapshotScope::CLUSTER
     }
 }
 

@@ -6,15 +6,15 @@ use crate::backend::Snapshot;
 use crate::swarm_settings;
 use peer_api_types::{
     self as api, ClusterStatus, JoinTokens, LeaderSummary, LocalNodeState, LogStatus,
-    NetworkStatus, NodeCounts, NodeState, NodeSummary, QueueState, RemoteManager, Swarm, SwarmInfo,
+    NetworkStatus, NodeCounts, NodeState, NodeSummary, RemoteManager, Severity, Subject, Swarm,
+    SwarmInfo,
 };
-use peer_core::view::{NodeView, TaskView, VolumeView};
+use peer_core::view::{NodeView, TaskView};
 use peer_model::ids::NodeId;
 use peer_model::network::NetworkSupport;
-use peer_model::node::{Availability, Liveness};
+use peer_model::node::Liveness;
 use peer_model::task::TaskPhase;
 use peer_model::trust::Role;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Renders the cluster. `trust_root` is the CA certificate as PEM.
 ///
@@ -62,7 +62,7 @@ pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> SwarmInfo {
             .unwrap_or_default(),
         local_node_state: LocalNodeState::Active,
         control_available: snapshot.cluster.role == Role::Full,
-        error: warnings(snapshot).join("; "),
+        error: local_errors(snapshot).join("; "),
         remote_managers: Some(snapshot.nodes.iter().filter_map(remote_manager).collect()),
         nodes: Some(snapshot.nodes.len()),
         managers: Some(
@@ -88,230 +88,21 @@ fn remote_manager(node: &NodeView) -> Option<RemoteManager> {
     })
 }
 
-/// Returns the problems that need an operator's attention, most serious first.
-fn warnings(snapshot: &Snapshot) -> Vec<String> {
-    // These come first, because they can be the cause of the others.
-    let mut warnings = snapshot.agent_warnings.clone();
+/// Returns the errors of the cluster and of this node. Docker's clients take the `Error` of `/info`
+/// for a failure of the node, so it has no other conditions.
+fn local_errors(snapshot: &Snapshot) -> Vec<String> {
+    let subjects = [
+        Subject::cluster(),
+        Subject::node(snapshot.hostname(snapshot.cluster.node)),
+    ];
 
-    warnings.extend(quorum_warnings(snapshot));
-    if let Some(reason) = &snapshot.cluster.disk_error {
-        warnings.push(format!("this node cannot write to its disk: {reason}"));
-    }
-    warnings.extend(discarded_warning(snapshot));
-    warnings.extend(queue_warnings(snapshot));
-    warnings.extend(volume_warnings(snapshot));
-    warnings.extend(network_warnings(snapshot));
-    warnings.extend(node_warnings(snapshot));
-
-    warnings
-}
-
-/// Reports the changes that this node had applied, and that a forced recovery discarded.
-pub fn discarded_warning(snapshot: &Snapshot) -> Option<String> {
-    let discarded = &snapshot.log.discarded;
-    let latest = discarded.last()?;
-    let change = format!("{} {}", latest.action, latest.object);
-
-    Some(format!(
-        "`peer cluster recover` on another node discarded changes that this node had applied ({} \
-         in all, the latest is {}); see them with `peer status` on this node, and repeat those \
-         that you still need",
-        discarded.len(),
-        change.trim_end()
-    ))
-}
-
-/// Reports the requests in this node's queue that are still open, and those that have failed.
-pub fn queue_warnings(snapshot: &Snapshot) -> Vec<String> {
-    let mut open = 0;
-    let mut failed = 0;
-    for request in &snapshot.queue {
-        match request.state {
-            QueueState::Waiting | QueueState::Sent => open += 1,
-            QueueState::Applied => {}
-            _ => failed += 1,
-        }
-    }
-
-    let mut warnings = Vec::new();
-    if open > 0 {
-        warnings.push(format!(
-            "queued requests wait on this node for a quorum ({open} in all); see them with `peer \
-             queue ls`"
-        ));
-    }
-    if failed > 0 {
-        warnings.push(format!(
-            "queued requests were refused, expired or have no known outcome ({failed} in all); see \
-             them with `peer queue ls` on this node, and dismiss them with `peer queue rm`"
-        ));
-    }
-    warnings
-}
-
-/// Reports a lost quorum, and the provisional replicas that run for lack of a leader.
-fn quorum_warnings(snapshot: &Snapshot) -> Vec<String> {
-    let mut warnings = Vec::new();
-
-    if !snapshot.cluster.has_quorum {
-        let mut missing: Vec<&str> = snapshot
-            .nodes
-            .iter()
-            .filter(|node| node.is_voter && node.liveness >= Liveness::Away)
-            .filter_map(|node| Some(node.description.as_ref()?.hostname.as_str()))
-            .collect();
-        missing.sort_unstable();
-
-        warnings.push(format!(
-            "this node cannot reach a majority of the voters (missing: {}): running containers \
-             continue, but changes are refused and only provisional replicas are scheduled; if the \
-             voters are permanently lost, run `peer cluster recover`",
-            missing.join(", ")
-        ));
-    }
-
-    let services: BTreeSet<&str> = snapshot
-        .tasks
+    snapshot
+        .conditions
         .iter()
-        .filter(|view| view.task.is_provisional && view.task.desired.is_live())
-        .map(|view| view.service_name.as_str())
-        .collect();
-    if !services.is_empty() {
-        let names = Vec::from_iter(services).join(", ");
-        warnings.push(format!(
-            "provisional replicas stand in for unreachable ones until there is a leader: {names}"
-        ));
-    }
-
-    warnings
-}
-
-/// Reports the problems of the cluster network on this node.
-fn network_warnings(snapshot: &Snapshot) -> Vec<String> {
-    let network = network_status(snapshot);
-    let mut warnings = Vec::new();
-
-    if let Some(reason) = &network.failure {
-        warnings.push(format!(
-            "this node cannot configure the cluster network: {reason}; see the agent's log with \
-             `journalctl -u peer`"
-        ));
-    }
-
-    if !network.unreachable.is_empty() {
-        let names: Vec<String> = network.unreachable.iter().map(name_with_port).collect();
-        warnings.push(format!(
-            "unreachable on the cluster network: {}; to see what is blocked, run `peer network \
-             check`",
-            names.join(", ")
-        ));
-    }
-
-    warnings.extend(snapshot.network_status.direct_port_warnings.iter().cloned());
-    warnings
-}
-
-fn name_with_port(node: &NodeSummary) -> String {
-    match node.addr.rsplit_once(':') {
-        Some((_, port)) => format!("{} (UDP port {port})", node.hostname),
-        None => node.hostname.clone(),
-    }
-}
-
-/// Reports the disk pressure and the blocked ports of the nodes that are not down.
-fn node_warnings(snapshot: &Snapshot) -> Vec<String> {
-    let mut warnings = Vec::new();
-
-    for node in &snapshot.nodes {
-        let Some(description) = &node.description else {
-            continue;
-        };
-        if node.liveness == Liveness::Down {
-            continue;
-        }
-
-        let hostname = &description.hostname;
-        if let Some(space) = node.disk_pressure {
-            warnings.push(format!("{hostname} is {}", space.describe_pressure()));
-        }
-        for (port, reason) in &description.blocked_ports {
-            warnings.push(format!(
-                "published port {port} cannot be opened on {hostname}: {reason}"
-            ));
-        }
-    }
-
-    warnings
-}
-
-/// Why the volumes on one node cannot be used, in the words of the warning.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct VolumeProblem<'a> {
-    host: &'a str,
-    state: &'static str,
-    advice: &'static str,
-}
-
-/// Returns a warning for each unavailable or drained node that has the volume of a task.
-pub fn volume_warnings(snapshot: &Snapshot) -> Vec<String> {
-    let live_services: BTreeSet<&String> = snapshot
-        .tasks
-        .iter()
-        .filter(|view| view.task.desired.is_live())
-        .map(|view| &view.service_name)
-        .collect();
-
-    let mut by_problem = BTreeMap::<_, Vec<&str>>::new();
-    for view in &snapshot.volumes {
-        let is_needed = view
-            .services
-            .iter()
-            .any(|name| live_services.contains(name));
-        if is_needed && let Some(problem) = volume_problem(snapshot, view) {
-            by_problem
-                .entry(problem)
-                .or_default()
-                .push(&view.binding.name);
-        }
-    }
-
-    let mut warnings = Vec::new();
-    for (
-        VolumeProblem {
-            host,
-            state,
-            advice,
-        },
-        names,
-    ) in by_problem
-    {
-        warnings.push(format!(
-            "tasks are waiting for volumes on {host}, which {state}: {}; {advice}",
-            names.join(", ")
-        ));
-    }
-    warnings
-}
-
-fn volume_problem<'a>(snapshot: &Snapshot, view: &'a VolumeView) -> Option<VolumeProblem<'a>> {
-    let (state, advice) = match snapshot.node(view.binding.node) {
-        None => ("was removed", "see the other copies with `peer volume ls`"),
-        Some(_) if !view.is_available => (
-            "is unavailable",
-            "restore the node, or see the other copies with `peer volume ls`",
-        ),
-        Some(node) if node.spec.availability == Availability::Drain => (
-            "is drained",
-            "move them with `peer volume move VOLUME NODE`",
-        ),
-        Some(_) => return None,
-    };
-
-    Some(VolumeProblem {
-        host: &view.hostname,
-        state,
-        advice,
-    })
+        .filter(|condition| condition.severity == Severity::Error)
+        .filter(|condition| subjects.contains(&condition.subject))
+        .map(ToString::to_string)
+        .collect()
 }
 
 /// Renders `/peer/status`. `mesh` is a description of the data plane.
@@ -321,13 +112,6 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         snapshot.tasks.iter().filter(|view| includes(view)).count()
     };
     let is_local = |view: &TaskView| view.task.node == Some(cluster.node);
-
-    // Docker's clients take the `Error` of `/info` for a failure, so only this list has the advice
-    // about roles.
-    let mut warnings = warnings(snapshot);
-    if let Some(advice) = &cluster.role_warning {
-        warnings.push(advice.clone());
-    }
 
     ClusterStatus {
         cluster_id: cluster.id.to_string(),
@@ -359,7 +143,12 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         log: log_status(snapshot),
         records: cluster.records,
         refused_records: cluster.rejected_records,
-        warnings,
+        conditions: snapshot.conditions.clone(),
+        warnings: snapshot
+            .conditions
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         ..ClusterStatus::default()
     }
 }
@@ -482,14 +271,7 @@ mod tests {
         snapshot.network_status.failure = Some("nft is missing".to_owned());
         let status = status(&snapshot, "0.1.0", "");
         assert_eq!(status.network.unreachable[1].hostname, "node3");
-        assert!(
-            status.warnings[0].contains("nft is missing"),
-            "{:?}",
-            status.warnings
-        );
-        assert!(status.warnings[1].contains(
-            "node2 (UDP port 7717), node3 (UDP port 7717); to see what is blocked, run `peer network check`"
-        ));
+        assert_eq!(status.network.failure.as_deref(), Some("nft is missing"));
     }
 
     #[test]
@@ -506,30 +288,24 @@ mod tests {
     }
 
     #[test]
-    fn lost_quorum_is_first_warning() {
+    fn status_has_all_conditions_and_info_only_local_errors() {
         let mut snapshot = views::snapshot();
-        assert_eq!(
-            serde_json::to_value(swarm(&snapshot, "PEM")).unwrap()["Error"],
-            ""
-        );
-        snapshot.nodes[1]
-            .description
-            .as_mut()
-            .unwrap()
-            .blocked_ports
-            .insert(7373, "address in use".to_owned());
-        snapshot.cluster.has_quorum = false;
+        assert_eq!(swarm(&snapshot, "PEM").error, "");
+
+        let kind = api::ConditionKind::DiskFailing;
+        snapshot.conditions = [
+            Subject::node("node1"),
+            Subject::node("node2"),
+            Subject::service("web"),
+        ]
+        .map(|subject| api::Condition::error(kind.clone(), subject, "cause", "fix"))
+        .into();
+        assert_eq!(swarm(&snapshot, "PEM").error, "node node1: cause; fix");
+
         let status = serde_json::to_value(status(&snapshot, "0.1.0", "in userspace")).unwrap();
-        assert!(
-            status["Warnings"][0]
-                .as_str()
-                .unwrap()
-                .contains("peer cluster recover")
-        );
-        assert_eq!(
-            status["Warnings"][1],
-            "published port 7373 cannot be opened on node2: address in use"
-        );
+        assert_eq!(status["Conditions"][1]["Kind"], "disk-failing");
+        assert_eq!(status["Conditions"][1]["Subject"]["Name"], "node2");
+        assert_eq!(status["Warnings"][2], "service web: cause; fix");
         assert_eq!(status["Log"]["AppliedIndex"], 12);
         assert_eq!(status["Leader"]["Hostname"], "node1");
         assert_eq!(status["Leader"]["Term"], 7);

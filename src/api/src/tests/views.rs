@@ -312,7 +312,6 @@ pub fn snapshot() -> Snapshot {
         }),
         has_quorum: true,
         role: peer_model::trust::Role::Full,
-        role_warning: None,
         task_history: peer_model::limits::DEFAULT_TASK_HISTORY,
         rebalance_policy: Default::default(),
         records: 17,
@@ -327,7 +326,6 @@ pub fn snapshot() -> Snapshot {
         support: NetworkSupport::Unavailable(String::new()),
         unreachable: Vec::new(),
         failure: None,
-        direct_port_warnings: Vec::new(),
     };
     let networks = vec![ingress()];
     Snapshot {
@@ -345,6 +343,6 @@ pub fn snapshot() -> Snapshot {
         cluster,
         network_status,
         queue: Vec::new(),
-        agent_warnings: Vec::new(),
+        conditions: Vec::new(),
     }
 }

@@ -30,6 +30,8 @@ pub struct LocalDescription {
     attachments: Option<Attachments>,
     /// The current problems of each kind. The description has the most serious ones.
     problems: BTreeMap<ConditionKind, Vec<NodeProblem>>,
+    /// The problems that the core derives from its own state. They are logged where they arise.
+    observed_problems: Vec<NodeProblem>,
 }
 
 impl LocalDescription {
@@ -63,6 +65,7 @@ impl LocalDescription {
             description,
             attachments: None,
             problems: BTreeMap::new(),
+            observed_problems: Vec::new(),
         }
     }
 
@@ -138,8 +141,26 @@ impl LocalDescription {
             }
         }
         *current = problems;
+        self.write_problems(store, now);
+    }
 
-        let mut all: Vec<NodeProblem> = self.problems.values().flatten().cloned().collect();
+    /// Replaces the problems that the core derives from its own state.
+    pub fn set_observed_problems(
+        &mut self,
+        problems: Vec<NodeProblem>,
+        store: &mut Store,
+        now: Now,
+    ) {
+        if self.observed_problems != problems {
+            self.observed_problems = problems;
+            self.write_problems(store, now);
+        }
+    }
+
+    /// Writes the description with the most serious of all problems.
+    fn write_problems(&mut self, store: &mut Store, now: Now) {
+        let reported = self.problems.values().flatten();
+        let mut all: Vec<NodeProblem> = reported.chain(&self.observed_problems).cloned().collect();
         all.sort();
         all.truncate(MAX_PROBLEMS);
         self.description.problems = all;

@@ -75,7 +75,6 @@ impl Query<'_> {
             autolock: self.autolock(),
             swarm_settings,
             role: cluster.role(cluster.me()),
-            role_warning: self.role_warning(),
             voters: voter_set.voters.iter().copied().collect(),
             voter_set_epoch: voter_set.id.epoch.number,
             leader,

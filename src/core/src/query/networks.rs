@@ -154,7 +154,6 @@ impl<'a> Query<'a> {
                 .filter(|node| self.cluster.members.is_present(*node))
                 .collect(),
             failure: self.routes.network_failure.clone(),
-            direct_port_warnings: self.routes.direct_port_warnings(self.cluster),
         }
     }
 

@@ -5,7 +5,6 @@
 //! nodes*. [`admission`] describes the two kinds of token, *issued* and *standing*.
 
 use super::Query;
-use super::nodes::START_GRACE;
 use crate::cluster::StoreExt;
 use crate::io::RequestError;
 use crate::requests::admission::{self, ValidToken};
@@ -19,71 +18,6 @@ impl Query<'_> {
     /// Returns a node's role.
     pub fn role(&self, node: NodeId) -> Role {
         self.cluster.role(node)
-    }
-
-    /// Returns the most important warning about the nodes' roles.
-    pub fn role_warning(&self) -> Option<String> {
-        self.discarded_join_warning()
-            .or_else(|| self.few_full_nodes_warning())
-    }
-
-    /// Returns a warning if nodes take part in the cluster without an admission.
-    fn discarded_join_warning(&self) -> Option<String> {
-        let cluster = self.cluster;
-
-        // A node that is catching up can have a description before the admission.
-        let (_, term) = cluster.leader(self.now.mono)?;
-        if cluster.log.applied().term.ballot != term {
-            return None;
-        }
-
-        let mut hostnames = Vec::new();
-        for node in cluster.store.nodes() {
-            if self.lacks_admission(node) {
-                hostnames.push(cluster.store.hostname(node));
-            }
-        }
-        if hostnames.is_empty() {
-            return None;
-        }
-
-        hostnames.sort_unstable();
-        Some(format!(
-            "a recovery has discarded the join of {}: such a node cannot vote or change the \
-             cluster; run `peer node rm --force {}`, and join again",
-            hostnames.join(", "),
-            hostnames.join(" ")
-        ))
-    }
-
-    /// Returns true if a member has started so long ago that its admission would have arrived.
-    fn lacks_admission(&self, node: NodeId) -> bool {
-        let store = &self.cluster.store;
-        if !self.cluster.is_member(node) || store.admission(node).is_some() {
-            return false;
-        }
-
-        store
-            .description(node)
-            .is_some_and(|description| self.now.wall.since(description.joined) >= START_GRACE)
-    }
-
-    /// Returns a warning while the cluster has workers, but too few full nodes to tolerate a
-    /// failure.
-    fn few_full_nodes_warning(&self) -> Option<String> {
-        if !self.cluster.has_workers() {
-            return None;
-        }
-
-        let full_nodes = match self.cluster.full_nodes().len() {
-            1 => "1 full node",
-            2 => "2 full nodes",
-            _ => return None,
-        };
-        Some(format!(
-            "the cluster has only {full_nodes}, and workers cannot lead: to tolerate the failure \
-             of any node, it needs 3; on a full node, run `peer node promote NODE`"
-        ))
     }
 
     /// Returns the record of a node's admission, if it has arrived.

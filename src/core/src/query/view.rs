@@ -224,8 +224,6 @@ pub struct NetworkStatusView {
     pub unreachable: Vec<NodeId>,
     /// Why the router cannot apply its table.
     pub failure: Option<String>,
-    /// A warning for each node that does not accept this node's connections to its direct ports.
-    pub direct_port_warnings: Vec<String>,
 }
 
 /// Statistics on this node's failure detection and replication.
@@ -269,8 +267,6 @@ pub struct ClusterView {
     pub autolock: crate::Autolock,
     /// The local node's role.
     pub role: Role,
-    /// Set while the cluster has workers, but too few full nodes to tolerate a failure.
-    pub role_warning: Option<String>,
     /// The current voters.
     pub voters: Vec<NodeId>,
     /// The epoch of the voter set. Only `peer cluster recover` increases it.

@@ -106,7 +106,7 @@ impl Query<'_> {
     }
 
     /// Returns why a node cannot run tasks, if there is a reason.
-    fn unavailability(&self, node: NodeId) -> Option<&'static str> {
+    pub(super) fn unavailability(&self, node: NodeId) -> Option<&'static str> {
         if !self.cluster.members.is_present(node) {
             return Some("node down");
         }

@@ -33,6 +33,7 @@ use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
+use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::Key;
 use peer_model::service::Service;
 use peer_model::spec::{PortOptions, Protocol, PublishedPort};
@@ -216,22 +217,22 @@ impl Routes {
         cluster: &ClusterState,
         outbox: &mut Outbox,
     ) {
-        let old = self.direct_port_warnings(cluster);
+        let old = self.direct_port_problems(cluster);
         self.blocked_direct_ports = blocked;
 
-        for warning in self.direct_port_warnings(cluster) {
-            if !old.contains(&warning) {
-                outbox.warn(warning);
+        for problem in self.direct_port_problems(cluster) {
+            if !old.contains(&problem) {
+                outbox.warn(format!("{}: {}", problem.cause, problem.fix));
             }
         }
     }
 
-    /// Returns a warning for each live node that does not accept direct connections.
-    pub fn direct_port_warnings(&self, cluster: &ClusterState) -> Vec<String> {
+    /// Returns a problem for each live node that does not accept direct connections.
+    pub fn direct_port_problems(&self, cluster: &ClusterState) -> Vec<NodeProblem> {
         self.blocked_direct_ports
             .iter()
             .filter(|(node, _)| cluster.members.liveness(**node) == Liveness::Alive)
-            .map(|(node, ports)| direct_port_warning(&cluster.store.hostname(*node), ports))
+            .map(|(node, ports)| direct_port_problem(&cluster.store.hostname(*node), ports))
             .collect()
     }
 
@@ -599,13 +600,17 @@ fn subnets_of(table: &NetworkTable) -> Subnets {
     }
 }
 
-fn direct_port_warning(hostname: &str, ports: &BTreeSet<u16>) -> String {
+fn direct_port_problem(hostname: &str, ports: &BTreeSet<u16>) -> NodeProblem {
     let ports: Vec<String> = ports.iter().map(|port| format!("{port}/tcp")).collect();
     let ports = ports.join(", ");
-    format!(
-        "node {hostname} does not accept direct connections to {ports}, so this node reaches its \
-         replicas through the cluster network: allow the published ports between the nodes, or run \
-         `peer network settings --direct-ports off`"
+    NodeProblem::warning(
+        ConditionKind::DirectPortBlocked,
+        format!(
+            "node {hostname} does not accept direct connections to {ports}, so its replicas are \
+             reached through the cluster network"
+        ),
+        "allow the published ports between the nodes, or run `peer network settings \
+         --direct-ports off`",
     )
 }
 

@@ -347,18 +347,11 @@ fn blocked_paths_are_reported_once_with_node_and_port() {
     assert!(direct.starts_with(&format!(
         "node {other} does not accept direct connections to 80/tcp, 443/tcp"
     )));
-    assert_eq!(
-        node.core.query().network_status().direct_port_warnings,
-        std::slice::from_ref(direct)
-    );
+    let listed = conditions::texts(&node.core, ConditionKind::DirectPortBlocked);
+    assert!(listed.concat().contains("80/tcp, 443/tcp"), "{listed:?}");
+
     node.handle(Event::Mesh(MeshEvent::DirectPortsBlocked(BTreeMap::new())));
-    assert!(
-        node.core
-            .query()
-            .network_status()
-            .direct_port_warnings
-            .is_empty()
-    );
+    assert!(conditions::texts(&node.core, ConditionKind::DirectPortBlocked).is_empty());
 }
 
 /// The records are written directly, so the routes must follow them without the orchestrator.

@@ -154,8 +154,8 @@ fn node_whose_join_was_discarded_is_named_and_cannot_vote_or_write() {
         assert_eq!(cluster.voters(), [2], "{role:?}");
         assert!(cluster.request(3, create_service("web")).is_err());
         for i in [0, 2, 3] {
-            let warning = cluster.cores[i].query().role_warning().unwrap();
-            assert!(warning.contains("peer node rm --force node3"), "{warning}");
+            let text = conditions::texts(&cluster.cores[i], ConditionKind::JoinDiscarded).concat();
+            assert!(text.contains("peer node rm --force node3"), "{text}");
         }
 
         let removal = Request::RemoveNode {
@@ -163,7 +163,7 @@ fn node_whose_join_was_discarded_is_named_and_cannot_vote_or_write() {
             force: true,
         };
         cluster.request(2, removal).unwrap();
-        assert_eq!(cluster.cores[2].query().role_warning(), None);
+        assert!(conditions::texts(&cluster.cores[2], ConditionKind::JoinDiscarded).is_empty());
     }
 }
 

@@ -31,14 +31,14 @@ fn workers_do_not_count_for_voter_set() {
     assert!(
         cluster.cores[3]
             .query()
-            .role_warning()
+            .join_warning()
             .unwrap()
             .contains("peer node promote")
     );
     assert!(cluster.set_role(1, 3, Full).unwrap().warnings.is_empty());
     cluster.run(5 * SEC);
     assert_eq!(cluster.voters(), [0, 1, 3]);
-    assert_eq!(cluster.cores[2].query().role_warning(), None);
+    assert_eq!(cluster.cores[2].query().join_warning(), None);
 
     cluster.stopped.extend([0, 1]);
     cluster.run(20 * SEC);

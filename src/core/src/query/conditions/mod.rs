@@ -11,7 +11,8 @@
 //!
 //! - **Every node, from the records.** Push a [`Condition`] in the submodule for its subject.
 //! - **Only the core of one node.** Call `LocalDescription::set_problems` with the kind and its
-//!   current `NodeProblem`s. An empty list clears the kind.
+//!   current `NodeProblem`s. An empty list clears the kind. If the problem follows from state that
+//!   the core keeps anyway, derive it in `local` instead.
 //! - **Only an I/O component of one node.** Call `set` on a clone of the agent's `ProblemReporter`,
 //!   which `AgentHandle::condition().problems()` returns. The agent turns that into
 //!   [`crate::io::Event::Problems`].
@@ -19,25 +20,77 @@
 //! The last two end up in the node's description, and so reach every node. A restart of the agent
 //! clears them.
 
+mod cluster;
+mod local;
 mod nodes;
+mod services;
+mod tasks;
+mod volumes;
 
 use super::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::problem::printable;
+use peer_model::time::WallTime;
+use std::time::Duration;
 
 /// The maximum length of the list. The most serious conditions are kept.
 const MAX_CONDITIONS: usize = 1_000;
+/// The maximum number of names in one text.
+const MAX_NAMES: usize = 5;
 
 impl Query<'_> {
     /// Returns what is wrong, errors first. The list is empty for a healthy cluster.
     pub fn conditions(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
+        cluster::collect(self, &mut conditions);
         nodes::collect(self, &mut conditions);
+        cluster::missing_subnets(self, &mut conditions);
+        volumes::collect(self, &mut conditions);
+        services::collect(self, &mut conditions);
+        finish(conditions)
+    }
 
-        conditions.sort();
-        conditions.dedup();
-        conditions.truncate(MAX_CONDITIONS);
-        conditions.into_iter().map(sanitize).collect()
+    /// Returns the part of [`Self::conditions`] that concerns the quorum and the nodes. It visits
+    /// no task.
+    pub fn node_conditions(&self) -> Vec<Condition> {
+        let mut conditions = Vec::new();
+        cluster::collect(self, &mut conditions);
+        nodes::collect(self, &mut conditions);
+        finish(conditions)
+    }
+
+    /// Returns the warning for a joining node, if the cluster has workers but too few full nodes.
+    pub fn join_warning(&self) -> Option<String> {
+        if !self.cluster.has_workers() {
+            return None;
+        }
+
+        cluster::single_voter(self).map(|condition| condition.to_string())
+    }
+}
+
+/// Sorts and bounds the list.
+fn finish(mut conditions: Vec<Condition>) -> Vec<Condition> {
+    conditions.sort();
+    conditions.dedup();
+    conditions.truncate(MAX_CONDITIONS);
+    conditions.into_iter().map(sanitize).collect()
+}
+
+/// Returns how long ago `time` was. It may be from another node's clock. A time in the future
+/// therefore counts by its distance too, so that a wrong clock hides no condition.
+fn age(query: &Query<'_>, time: WallTime) -> Duration {
+    Duration::from_millis(query.now.wall.0.abs_diff(time.0))
+}
+
+/// Lists the first few names in alphabetical order, and counts the others.
+fn list(names: impl IntoIterator<Item = String>) -> String {
+    let mut names = Vec::from_iter(names);
+    names.sort();
+
+    match names.split_at_checked(MAX_NAMES) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
     }
 }
 

@@ -1,24 +1,132 @@
 //! Conditions of nodes, including the problems that they report about themselves.
 
+use super::local;
+use crate::cluster::ClusterState;
 use crate::query::Query;
-use peer_api_types::Condition;
-use peer_model::node::Liveness;
-use peer_model::problem::MAX_PROBLEMS;
+use crate::query::view::NodeView;
+use peer_api_types::{Condition, ConditionKind, Subject};
+use peer_model::node::{EngineState, Liveness, NodeDescription};
+use peer_model::problem::{MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND};
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
 
 /// Adds the conditions of all nodes.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+    let port_owners = LazyCell::new(|| port_owners(query.cluster));
+
     for node in query.nodes() {
-        let Some(description) = &node.description else {
-            continue;
-        };
+        let hostname = query.hostname(node.id);
+        conditions.extend(absence(&node, &hostname));
 
         // The reports of a node that is down are outdated.
         if node.liveness == Liveness::Down {
             continue;
         }
+        let Some(description) = &node.description else {
+            continue;
+        };
 
+        conditions.extend(engine(description));
+        conditions.extend(disk_pressure(&node, &hostname));
+        for (port, reason) in description.blocked_ports.iter().take(MAX_PROBLEMS_PER_KIND) {
+            let service = port_owners.get(port).copied();
+            conditions.push(blocked_port(*port, reason, &hostname, service));
+        }
+
+        // This node's own observations are newer than its record.
         for problem in description.problems.iter().take(MAX_PROBLEMS) {
-            conditions.push(problem.to_condition(&description.hostname));
+            if !node.is_self || !local::OBSERVED_KINDS.contains(&problem.kind) {
+                conditions.push(problem.to_condition(&hostname));
+            }
         }
     }
+
+    let hostname = query.hostname(query.cluster.me());
+    let own = query.observed_problems();
+    for problem in own.into_iter().chain(local::failing_disk(query)) {
+        conditions.push(problem.to_condition(&hostname));
+    }
+}
+
+/// Reports a node that is down, or whose agent was stopped.
+fn absence(node: &NodeView, hostname: &str) -> Option<Condition> {
+    let subject = Subject::node(hostname);
+    match node.liveness {
+        Liveness::Alive | Liveness::Suspect => None,
+        Liveness::Away => Some(Condition::error(
+            ConditionKind::NodeDown,
+            subject,
+            "the agent was stopped",
+            "run `systemctl start peer` on the node",
+        )),
+        Liveness::Down => {
+            let port = match &node.description {
+                Some(description) => format!("UDP port {}", description.addr.port()),
+                None => "its UDP port".to_owned(),
+            };
+            Some(Condition::error(
+                ConditionKind::NodeDown,
+                subject,
+                "the node is down, locked or cut off",
+                format!(
+                    "start it, allow {port} between the nodes, and run `peer doctor` there; if it \
+                     will not return, run `peer node rm NODE`, which needs a quorum"
+                ),
+            ))
+        }
+    }
+}
+
+fn engine(description: &NodeDescription) -> Option<Condition> {
+    let EngineState::Unreachable(reason) = &description.engine else {
+        return None;
+    };
+
+    Some(Condition::error(
+        ConditionKind::EngineUnreachable,
+        Subject::node(&description.hostname),
+        format!("cannot connect to the Docker Engine: {reason}"),
+        "run `systemctl restart docker` on the node, and read its log with `journalctl -u docker`",
+    ))
+}
+
+fn disk_pressure(node: &NodeView, hostname: &str) -> Option<Condition> {
+    let space = node.disk_pressure?;
+    Some(Condition::error(
+        ConditionKind::DiskPressure,
+        Subject::node(hostname),
+        format!("the node is {}", space.describe_pressure()),
+        "see what uses the space with `docker system df`, or the inodes with `df -i`, and free \
+         them, for example with `docker image prune -a`",
+    ))
+}
+
+/// Reports a port that a node cannot open, as a condition of the `service` that publishes it.
+fn blocked_port(port: u16, reason: &str, hostname: &str, service: Option<&str>) -> Condition {
+    let subject = match service {
+        Some(name) => Subject::service(name),
+        None => Subject::node(hostname),
+    };
+
+    Condition::error(
+        ConditionKind::PortBlocked,
+        subject,
+        format!("published port {port} cannot be opened on {hostname}: {reason}"),
+        format!(
+            "find the process that uses it with `ss -tulpn 'sport = :{port}'` on that node, or \
+             publish another port"
+        ),
+    )
+}
+
+/// Returns the name of a service that publishes each port.
+fn port_owners(cluster: &ClusterState) -> BTreeMap<u16, &str> {
+    let ClusterState { store, specs, .. } = cluster;
+    let mut owners = BTreeMap::new();
+    for service in store.services() {
+        for port in specs.effective_ports(service, store).iter() {
+            owners.insert(port.published, service.name.as_str());
+        }
+    }
+    owners
 }

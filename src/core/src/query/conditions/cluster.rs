@@ -1,0 +1,180 @@
+//! Conditions of the cluster as a whole: its quorum, its members and its networks.
+
+use super::list;
+use crate::cluster::StoreExt;
+use crate::query::Query;
+use crate::query::nodes::START_GRACE;
+use peer_api_types::{Condition, ConditionKind, Subject};
+use peer_model::ids::NodeId;
+use std::collections::BTreeMap;
+
+/// Adds the conditions of the quorum and of the list of members.
+pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+    conditions.extend(quorum(query));
+    conditions.extend(single_voter(query));
+    conditions.extend(mixed_versions(query));
+    discarded_joins(query, conditions);
+}
+
+/// Checks that the cluster has a quorum and a leader, and that it survives another failure.
+fn quorum(query: &Query<'_>) -> Option<Condition> {
+    let cluster = query.cluster;
+    let voters = &cluster.lease.voter_set().voters;
+    let missing: Vec<String> = voters
+        .iter()
+        .filter(|voter| !cluster.members.is_reachable(**voter))
+        .map(|voter| query.hostname(*voter))
+        .collect();
+    let total = voters.len();
+    let alive = total - missing.len();
+    let names = list(missing);
+
+    if !cluster.has_quorum() {
+        return Some(Condition::error(
+            ConditionKind::QuorumLost,
+            Subject::cluster(),
+            format!(
+                "the quorum is lost: {alive} of {total} voters are reachable, so changes are \
+                 refused and only provisional replicas are scheduled"
+            ),
+            format!(
+                "start or reconnect {names}; if they are permanently lost, run `peer cluster \
+                 recover` on one full node"
+            ),
+        ));
+    }
+
+    if cluster.leader(query.now.mono).is_none() {
+        return Some(Condition::warning(
+            ConditionKind::NoLeader,
+            Subject::cluster(),
+            "the cluster has no leader, so no tasks are assigned",
+            "an election takes a few seconds; if this persists, run `journalctl -u peer` on the \
+             voters",
+        ));
+    }
+
+    let survives_failure = alive.saturating_sub(1) * 2 > total;
+    if alive == total || survives_failure {
+        return None;
+    }
+    Some(Condition::warning(
+        ConditionKind::QuorumAtRisk,
+        Subject::cluster(),
+        format!(
+            "only {alive} of {total} voters are reachable, so one more failure loses the quorum"
+        ),
+        format!("start or reconnect {names}, or add a full node with `peer token`"),
+    ))
+}
+
+/// Reports a cluster of several nodes that has too few full nodes to tolerate a failure.
+pub fn single_voter(query: &Query<'_>) -> Option<Condition> {
+    let cluster = query.cluster;
+
+    // Otherwise the condition of the lost quorum names the voter.
+    if !cluster.has_quorum() {
+        return None;
+    }
+
+    let full_nodes = match cluster.full_nodes().len() {
+        1 if cluster.has_workers() => "1 full node",
+        2 => "2 full nodes",
+        _ => return None,
+    };
+    let voters = &cluster.lease.voter_set().voters;
+    let voter = list(voters.iter().map(|voter| query.hostname(*voter)));
+    let fix = if cluster.has_workers() {
+        "workers cannot lead, so run `peer node promote NODE` on a full node until there are 3"
+    } else {
+        "add a third full node with `peer token`"
+    };
+
+    Some(Condition::warning(
+        ConditionKind::SingleVoter,
+        Subject::cluster(),
+        format!("the cluster has only {full_nodes}, so changes stop if the voter {voter} fails"),
+        fix,
+    ))
+}
+
+/// Reports agents of different versions.
+fn mixed_versions(query: &Query<'_>) -> Option<Condition> {
+    let cluster = query.cluster;
+    let mut by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for node in cluster.store.nodes() {
+        if cluster.is_member(node)
+            && let Some(description) = cluster.store.description(node)
+        {
+            let names = by_version.entry(&description.agent_version).or_default();
+            names.push(description.hostname.clone());
+        }
+    }
+    if by_version.len() <= 1 {
+        return None;
+    }
+
+    let versions = by_version
+        .into_iter()
+        .map(|(version, names)| format!("{version} ({})", list(names)));
+    Some(Condition::warning(
+        ConditionKind::MixedVersions,
+        Subject::cluster(),
+        format!("the agents have different versions: {}", list(versions)),
+        "upgrade all nodes with `peer cluster upgrade FILE`",
+    ))
+}
+
+/// Adds the nodes that take part in the cluster without an admission.
+fn discarded_joins(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+    let cluster = query.cluster;
+
+    // A node that is catching up can have a description before the admission.
+    let Some((_, term)) = cluster.leader(query.now.mono) else {
+        return;
+    };
+    if cluster.log.applied().term.ballot != term {
+        return;
+    }
+
+    for node in cluster.store.nodes() {
+        if !lacks_admission(query, node) {
+            continue;
+        }
+
+        let hostname = query.hostname(node);
+        conditions.push(Condition::warning(
+            ConditionKind::JoinDiscarded,
+            Subject::node(&hostname),
+            "a recovery has discarded its join, so it cannot vote or change the cluster",
+            format!("run `peer node rm --force {hostname}`, and join it again"),
+        ));
+    }
+}
+
+/// Returns true if a member has started so long ago that its admission would have arrived.
+fn lacks_admission(query: &Query<'_>, node: NodeId) -> bool {
+    let store = &query.cluster.store;
+    if !query.cluster.is_member(node) || store.admission(node).is_some() {
+        return false;
+    }
+
+    store
+        .description(node)
+        .is_some_and(|description| query.now.wall.since(description.joined) >= START_GRACE)
+}
+
+/// Adds the networks for which the leader cannot allocate a subnet.
+pub fn missing_subnets(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+    for network in query.networks() {
+        if let Some(error) = network.subnet_error {
+            conditions.push(Condition::error(
+                ConditionKind::SubnetMissing,
+                Subject::network(network.object.name),
+                format!("it has no subnet: {error}"),
+                "create it again with another `--subnet`, or see the address pools with `peer \
+                 network settings`",
+            ));
+        }
+    }
+}

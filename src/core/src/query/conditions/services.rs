@@ -1,0 +1,529 @@
+//! Conditions of services, and of the operations that replace their tasks: rollouts and drains.
+//!
+//! A service has at most one condition of each kind. It names one task as an example, so the length
+//! of the list does not depend on the number of replicas.
+
+use super::tasks::{
+    BLOCKED_GRACE, LiveTask, Obstacle, PROGRESS_GRACE, TaskHealth, replacement_pause,
+};
+use super::{age, list};
+use crate::cluster::{ClusterState, StoreExt};
+use crate::query::Query;
+use peer_api_types::{Condition, ConditionKind, Subject};
+use peer_model::canary::CanaryOutcome;
+use peer_model::ids::NodeId;
+use peer_model::node::Availability;
+use peer_model::record::Key;
+use peer_model::rollout::Rollout;
+use peer_model::service::Service;
+use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::task::{Slot, Task, TaskPhase};
+use peer_model::time::WallTime;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Adds the conditions of all services, and of the drains that they block.
+pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+    let ClusterState { store, specs, .. } = query.cluster;
+    let drained = drained_nodes(query);
+
+    for service in store.services() {
+        let Some(spec) = specs.get(store.effective_revision(service)) else {
+            continue;
+        };
+
+        let survey = ServiceSurvey::new(*query, service, spec);
+        conditions.extend(survey.crash_loop());
+        conditions.extend(survey.failed_job());
+        conditions.extend(survey.missing_replicas());
+        conditions.extend(survey.provisional_replicas());
+        conditions.extend(survey.closed_ports());
+        conditions.extend(survey.port_conflict());
+        conditions.extend(survey.paused_rollout());
+        conditions.extend(survey.stuck_rollout(&drained));
+        conditions.extend(survey.rollback());
+        conditions.extend(survey.waiting_canary());
+
+        for node in survey.nodes.intersection(&drained) {
+            conditions.extend(survey.stuck_drain(*node));
+        }
+    }
+}
+
+/// Returns the nodes whose drain did not begin just now.
+fn drained_nodes(query: &Query<'_>) -> BTreeSet<NodeId> {
+    let store = &query.cluster.store;
+    let mut drained = BTreeSet::new();
+    for node in store.nodes() {
+        let changed = query.index(&Key::NodeSpec(node)).wall();
+        let is_drained = store.node_spec(node).availability == Availability::Drain;
+        if is_drained && age(query, changed) >= BLOCKED_GRACE {
+            drained.insert(node);
+        }
+    }
+    drained
+}
+
+/// The slots that share a fault.
+#[derive(Default)]
+struct Tally {
+    count: usize,
+    /// The first of the most serious obstacles.
+    example: Option<Obstacle>,
+}
+
+impl Tally {
+    fn add(&mut self, obstacle: Obstacle) {
+        self.count += 1;
+
+        let example = self.example.as_ref();
+        if example.is_none_or(|example| obstacle.severity < example.severity) {
+            self.example = Some(obstacle);
+        }
+    }
+}
+
+/// The result of one pass over a service's tasks.
+struct ServiceSurvey<'a> {
+    query: Query<'a>,
+    service: &'a Service,
+    /// The spec of the effective revision.
+    spec: &'a ServiceSpec,
+    /// The number of slots that have a live task, or a completed one of a job.
+    slots: usize,
+    crash_loops: Tally,
+    /// The slots of a job that have no attempts left.
+    failed_slots: Tally,
+    /// The other slots that have no ready task.
+    missing: Tally,
+    /// Why a running task has no ready successor, by the node of the running task.
+    blocked_successors: BTreeMap<NodeId, Obstacle>,
+    /// The nodes on which tasks are running.
+    nodes: BTreeSet<NodeId>,
+    /// The container ports on which a running task accepts no connections.
+    closed_ports: BTreeSet<u16>,
+    has_starting_task: bool,
+    has_provisional_task: bool,
+    /// When the service or one of its tasks last changed.
+    last_change: WallTime,
+}
+
+impl<'a> ServiceSurvey<'a> {
+    fn new(query: Query<'a>, service: &'a Service, spec: &'a ServiceSpec) -> Self {
+        let mut survey = Self {
+            query,
+            service,
+            spec,
+            slots: 0,
+            crash_loops: Tally::default(),
+            failed_slots: Tally::default(),
+            missing: Tally::default(),
+            blocked_successors: BTreeMap::new(),
+            nodes: BTreeSet::new(),
+            closed_ports: BTreeSet::new(),
+            has_starting_task: false,
+            has_provisional_task: false,
+            last_change: service.updated,
+        };
+
+        let store = &query.cluster.store;
+        let mut by_slot: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
+        for task in store.tasks_of(service.id) {
+            by_slot.entry(task.slot).or_default().push(task);
+
+            let reported = store
+                .status_of(task)
+                .map_or(task.updated, |status| status.since);
+            survey.last_change = survey.last_change.max(task.updated).max(reported);
+        }
+
+        for (slot, tasks) in &by_slot {
+            survey.add_slot(*slot, tasks);
+        }
+        survey
+    }
+
+    fn add_slot(&mut self, slot: Slot, tasks: &[&Task]) {
+        let is_complete = tasks.iter().any(|task| self.has_completed_job(task));
+        if !is_complete && !tasks.iter().any(|task| task.desired.is_live()) {
+            return;
+        }
+
+        self.slots += 1;
+        if is_complete {
+            return;
+        }
+
+        // As in Swarm, a global service needs no task on a node that is down.
+        if let Slot::Node(node) = slot
+            && !self.query.cluster.members.is_present(node)
+        {
+            return;
+        }
+
+        self.add_live_tasks(tasks);
+    }
+
+    /// Classifies a slot by the health of its live tasks.
+    fn add_live_tasks(&mut self, tasks: &[&Task]) {
+        let mut running_on = None;
+        let mut has_succeeded = false;
+        let mut fault = None;
+
+        for task in tasks.iter().filter(|task| task.desired.is_live()) {
+            self.has_provisional_task |= task.is_provisional;
+            match self.health(task, tasks) {
+                TaskHealth::Running => {
+                    running_on = task.node;
+                    self.add_running_task(task);
+                }
+                TaskHealth::Succeeded => has_succeeded = true,
+                TaskHealth::Starting => self.has_starting_task = true,
+                health => fault = Some(health),
+            }
+        }
+
+        match (fault, running_on) {
+            (Some(TaskHealth::CrashLoop(obstacle)), _) => self.crash_loops.add(obstacle),
+            (Some(TaskHealth::GaveUp(obstacle) | TaskHealth::Blocked(obstacle)), Some(node)) => {
+                self.blocked_successors.insert(node, obstacle);
+            }
+            _ if has_succeeded => {}
+            (Some(TaskHealth::GaveUp(obstacle)), None) if self.spec.mode.is_job() => {
+                self.failed_slots.add(obstacle);
+            }
+            (Some(TaskHealth::GaveUp(obstacle) | TaskHealth::Blocked(obstacle)), None) => {
+                self.missing.add(obstacle);
+            }
+            _ => {}
+        }
+    }
+
+    fn add_running_task(&mut self, task: &Task) {
+        self.nodes.extend(task.node);
+
+        if let Some(status) = self.query.cluster.store.status_of(task)
+            && age(&self.query, status.since) >= PROGRESS_GRACE
+        {
+            self.closed_ports.extend(&status.closed_ports);
+        }
+    }
+
+    fn health(&self, task: &Task, slot: &[&Task]) -> TaskHealth {
+        let own_spec = self.query.cluster.specs.get(task.revision);
+        let task = LiveTask {
+            query: self.query,
+            service_name: &self.service.name,
+            task,
+            spec: own_spec.map_or(self.spec, |spec| spec.as_ref()),
+            slot,
+        };
+        task.health()
+    }
+
+    /// Returns true if the task has completed its slot in the current run of a job.
+    fn has_completed_job(&self, task: &Task) -> bool {
+        if !self.spec.mode.is_job() || task.revision != self.service.current {
+            return false;
+        }
+
+        let status = self.query.cluster.store.status_of(task);
+        status.is_some_and(|status| status.phase == TaskPhase::Complete)
+    }
+
+    fn subject(&self) -> Subject {
+        Subject::service(&self.service.name)
+    }
+
+    // ---- Replicas
+
+    /// Returns the number of slots that should have a task now.
+    fn desired_slots(&self) -> usize {
+        let required = match self.spec.mode {
+            Mode::Replicated(replicas) => replicas,
+            Mode::ReplicatedJob { concurrent, total } => concurrent.min(total),
+            Mode::Global | Mode::GlobalJob => 0,
+        };
+        self.slots.max(required as usize)
+    }
+
+    /// Returns the condition of the slots in `tally`. `verb` describes what they have in common.
+    fn describe(&self, kind: ConditionKind, tally: &Tally, verb: &str) -> Option<Condition> {
+        let example = tally.example.as_ref()?;
+        let summary = format!("{} of {} tasks {verb}", tally.count, self.desired_slots());
+        Some(with_obstacle(kind, self.subject(), &summary, example))
+    }
+
+    fn crash_loop(&self) -> Option<Condition> {
+        self.describe(
+            ConditionKind::CrashLoop,
+            &self.crash_loops,
+            "in a crash loop",
+        )
+    }
+
+    fn failed_job(&self) -> Option<Condition> {
+        self.describe(ConditionKind::JobFailed, &self.failed_slots, "failed")
+    }
+
+    fn missing_replicas(&self) -> Option<Condition> {
+        self.describe(ConditionKind::ReplicasMissing, &self.missing, "missing")
+            .or_else(|| self.uncreated_tasks())
+    }
+
+    /// Reports slots for which no leader has created a task, and a global service without a node.
+    fn uncreated_tasks(&self) -> Option<Condition> {
+        if age(&self.query, self.service.updated) < BLOCKED_GRACE {
+            return None;
+        }
+
+        let name = &self.service.name;
+        let is_global = matches!(self.spec.mode, Mode::Global | Mode::GlobalJob);
+        if is_global && self.slots == 0 {
+            return Some(Condition::warning(
+                ConditionKind::ReplicasMissing,
+                self.subject(),
+                "it has no tasks, because no active node satisfies its placement",
+                format!("compare `peer service inspect --pretty {name}` with `peer node ls`"),
+            ));
+        }
+
+        // A job's next task is created only after the previous one has stopped.
+        let desired = self.desired_slots();
+        if self.slots == desired || age(&self.query, self.last_change) < BLOCKED_GRACE {
+            return None;
+        }
+        Some(Condition::error(
+            ConditionKind::ReplicasMissing,
+            self.subject(),
+            format!(
+                "{} of {desired} tasks missing: no leader has created them",
+                desired - self.slots
+            ),
+            "check the quorum and the leader with `peer status`",
+        ))
+    }
+
+    fn provisional_replicas(&self) -> Option<Condition> {
+        if !self.has_provisional_task {
+            return None;
+        }
+
+        Some(Condition::warning(
+            ConditionKind::ProvisionalReplicas,
+            self.subject(),
+            "provisional replicas stand in for unreachable ones until there is a leader",
+            format!("see them with `peer service ps {}`", self.service.name),
+        ))
+    }
+
+    // ---- Ports
+
+    fn closed_ports(&self) -> Option<Condition> {
+        if self.closed_ports.is_empty() {
+            return None;
+        }
+
+        let ports = list(self.closed_ports.iter().map(u16::to_string));
+        Some(Condition::warning(
+            ConditionKind::PortClosed,
+            self.subject(),
+            format!("running tasks accept no connections on the target port {ports}"),
+            format!(
+                "check with `peer service logs {}` that they listen on that port, and on all \
+                 addresses",
+                self.service.name
+            ),
+        ))
+    }
+
+    fn port_conflict(&self) -> Option<Condition> {
+        let store = &self.query.cluster.store;
+        let conflicts = self.query.routes.port_conflicts_of(self.service.id, store);
+        let message = conflicts.values().next()?;
+        let cause = message.split("; ").next()?;
+
+        Some(Condition::error(
+            ConditionKind::PortConflict,
+            self.subject(),
+            cause,
+            "give one of the services another port with `peer service update`",
+        ))
+    }
+
+    // ---- Rollouts and drains
+
+    fn rollout(&self) -> Option<&'a Rollout> {
+        let rollout = self.query.cluster.store.rollout(self.service.id)?;
+        (rollout.to == self.service.current).then_some(rollout)
+    }
+
+    /// Returns the rollout's message, with the error of the task that it names.
+    fn rollout_failure(&self, rollout: &Rollout) -> String {
+        let status = rollout
+            .failed_task()
+            .and_then(|task| self.query.cluster.store.status(task));
+
+        match status.and_then(|status| status.latest_error()) {
+            Some(error) if !rollout.message.contains(error) => {
+                format!("{}: {error}", rollout.message)
+            }
+            _ => rollout.message.clone(),
+        }
+    }
+
+    fn paused_rollout(&self) -> Option<Condition> {
+        let rollout = self.rollout().filter(|rollout| rollout.state.is_paused())?;
+        let name = &self.service.name;
+
+        Some(Condition::error(
+            ConditionKind::RolloutPaused,
+            self.subject(),
+            self.rollout_failure(rollout),
+            format!(
+                "see the failed tasks with `peer service ps {name}`, and then update the service \
+                 again or run `peer service rollback {name}`"
+            ),
+        ))
+    }
+
+    /// Reports an automatic rollback, until the next change of the service.
+    fn rollback(&self) -> Option<Condition> {
+        let rollout = self.rollout()?;
+        let effective = self.query.cluster.store.effective_revision(self.service);
+        if effective == self.service.current || rollout.state.is_paused() {
+            return None;
+        }
+
+        // An operator has requested this rollback.
+        let outcome = rollout.canary.as_ref().and_then(|canary| canary.outcome);
+        if outcome == Some(CanaryOutcome::Aborted) {
+            return None;
+        }
+
+        Some(Condition::warning(
+            ConditionKind::RolledBack,
+            self.subject(),
+            format!(
+                "its last update failed, so it returns to the previous revision: {}",
+                self.rollout_failure(rollout)
+            ),
+            format!(
+                "see the failed tasks with `peer service ps {}`, and then update the service again",
+                self.service.name
+            ),
+        ))
+    }
+
+    fn waiting_canary(&self) -> Option<Condition> {
+        let canary = self.rollout()?.active_canary()?;
+        let status = self.query.canary_status(self.service, canary.id)?;
+        if status.state != "waiting" {
+            return None;
+        }
+
+        let name = &self.service.name;
+        Some(Condition::warning(
+            ConditionKind::CanaryWaiting,
+            self.subject(),
+            format!(
+                "its canary release waits for an operator at {}% of the traffic",
+                status.percent
+            ),
+            format!("run `peer service promote {name}` or `peer service abort {name}`"),
+        ))
+    }
+
+    /// Reports a replacement that cannot proceed, unless it belongs to the drain of a node.
+    fn stuck_rollout(&self, drained: &BTreeSet<NodeId>) -> Option<Condition> {
+        let kind = ConditionKind::RolloutStuck;
+        let active = self.rollout().filter(|rollout| rollout.state.is_active());
+
+        for (node, obstacle) in &self.blocked_successors {
+            if active.is_some() || !drained.contains(node) {
+                let summary = "its tasks cannot be replaced";
+                return Some(with_obstacle(kind, self.subject(), summary, obstacle));
+            }
+        }
+
+        // A step of a canary release changes no task while it lasts.
+        let rollout = active?;
+        if rollout.active_canary().is_some() || !self.is_idle() {
+            return None;
+        }
+
+        let summary = "its rollout makes no progress";
+        if let Some(obstacle) = &self.missing.example {
+            return Some(with_obstacle(kind, self.subject(), summary, obstacle));
+        }
+        Some(Condition::error(
+            kind,
+            self.subject(),
+            format!("{summary}: {}", rollout.message),
+            format!("see its tasks with `peer service ps {}`", self.service.name),
+        ))
+    }
+
+    /// Reports why the service still runs on the drained `node`, unless its tasks are moving.
+    fn stuck_drain(&self, node: NodeId) -> Option<Condition> {
+        let kind = ConditionKind::DrainStuck;
+        let name = &self.service.name;
+        let subject = Subject::node(self.query.hostname(node));
+        let summary = format!("its drain waits for service {name}");
+
+        if let Some(obstacle) = self.blocked_successors.get(&node) {
+            return Some(with_obstacle(kind, subject, &summary, obstacle));
+        }
+        if self.has_starting_task {
+            return None;
+        }
+
+        // Other slots may use up the service's disruption budget.
+        let obstacle = self.blocked_successors.values().next();
+        let obstacle = obstacle
+            .or(self.missing.example.as_ref())
+            .or(self.crash_loops.example.as_ref());
+        if let Some(obstacle) = obstacle {
+            return Some(with_obstacle(kind, subject, &summary, obstacle));
+        }
+
+        if !self.is_idle() {
+            return None;
+        }
+        let changed = self.query.index(&Key::NodeSpec(node)).wall();
+        if age(&self.query, changed) < PROGRESS_GRACE {
+            return None;
+        }
+        Some(Condition::error(
+            kind,
+            subject,
+            format!("{summary}, whose tasks are not being replaced"),
+            format!("see its tasks with `peer service ps {name}`"),
+        ))
+    }
+
+    /// Returns true if no task has changed for longer than the pauses of a replacement can explain.
+    fn is_idle(&self) -> bool {
+        if self.has_starting_task {
+            return false;
+        }
+
+        let pause = PROGRESS_GRACE.saturating_add(replacement_pause(self.spec));
+        age(&self.query, self.last_change) >= pause
+    }
+}
+
+/// Returns a condition whose cause is `summary`, followed by the task that shows it.
+fn with_obstacle(
+    kind: ConditionKind,
+    subject: Subject,
+    summary: &str,
+    obstacle: &Obstacle,
+) -> Condition {
+    Condition {
+        severity: obstacle.severity.clone(),
+        kind,
+        subject,
+        cause: format!("{summary}: {}", obstacle.cause),
+        fix: obstacle.fix.clone(),
+    }
+}

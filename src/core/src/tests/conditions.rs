@@ -1,0 +1,461 @@
+//! Tests of the list of conditions.
+
+use super::cluster::{SEC, id};
+use super::*;
+use peer_api_types::Severity;
+use peer_model::problem::{MAX_PROBLEMS_PER_KIND, NodeProblem};
+use peer_model::task::{PastAttempt, TaskStatus};
+use peer_model::trust::Role::{Full, Worker};
+
+/// Returns the conditions of one kind, as lines of text.
+pub(super) fn texts(core: &Core, kind: ConditionKind) -> Vec<String> {
+    let mut conditions = core.query().conditions();
+    conditions.retain(|condition| condition.kind == kind);
+    conditions.iter().map(ToString::to_string).collect()
+}
+
+fn kinds(core: &Core) -> Vec<ConditionKind> {
+    let conditions = core.query().conditions();
+    conditions
+        .into_iter()
+        .map(|condition| condition.kind)
+        .collect()
+}
+
+#[track_caller]
+fn assert_reports(core: &Core, kind: ConditionKind, expected: &str) {
+    let text = texts(core, kind).concat();
+    assert!(text.contains(expected), "{:#?}", core.query().conditions());
+}
+
+/// Returns the spec of `web`. Both parts are JSON members that end with a comma.
+fn spec_with(service: &str, template: &str) -> String {
+    format!(
+        r#"{{{service} "Name": "web",
+            "TaskTemplate": {{{template} "ContainerSpec": {{"Image": "nginx"}}}}}}"#
+    )
+}
+
+fn create(spec_json: String) -> Request {
+    Request::CreateService {
+        spec_json,
+        auth: None,
+    }
+}
+
+const UNMET_CONSTRAINT: &str = r#""Placement": {"Constraints": ["node.labels.disk==ssd"]},"#;
+
+/// A single node with the service `web`, whose task statuses the test writes.
+struct Scenario {
+    cluster: Cluster,
+}
+
+impl Scenario {
+    /// Creates the service. The arguments are those of [`spec_with`].
+    fn new(service: &str, template: &str) -> Self {
+        let mut cluster = Cluster::new(&[Full]);
+        cluster
+            .request(0, create(spec_with(service, template)))
+            .unwrap();
+        cluster.run(SEC);
+        Self { cluster }
+    }
+
+    fn core(&self) -> &Core {
+        &self.cluster.cores[0]
+    }
+
+    /// Replaces the status of every task. The core handles no event afterwards.
+    fn set_status(&mut self, edit: impl Fn(&mut TaskStatus)) {
+        let now = self.cluster.now();
+        let store = &mut self.cluster.cores[0].cluster.store;
+
+        let mut writes = Vec::new();
+        for task in store.tasks() {
+            let mut status = TaskStatus::new(task.id, id(0), now.wall);
+            edit(&mut status);
+            writes.push((Key::TaskStatus(task.id), Some(Value::TaskStatus(status))));
+        }
+        assert!(!writes.is_empty());
+        store.write(writes, Term::ZERO, now);
+    }
+
+    /// Moves the time of the queries forward.
+    fn wait(&mut self, secs: u64) {
+        self.cluster.cores[0].last_now.wall.0 += secs * 1_000;
+    }
+}
+
+/// Adds earlier attempts that ended just now.
+fn add_attempts(status: &mut TaskStatus, count: u32, phase: TaskPhase, error: &str) {
+    for attempt in 0..count {
+        status.past_attempts.push(PastAttempt {
+            attempt,
+            phase,
+            since: status.since,
+            error: error.to_owned(),
+            exit_code: None,
+            container_id: None,
+        });
+    }
+    status.attempt = count;
+}
+
+#[test]
+fn unschedulable_service_is_reported_on_every_node_after_grace() {
+    let mut cluster = Cluster::new(&[Full, Full, Full, Worker]);
+    cluster
+        .request(0, create(spec_with("", UNMET_CONSTRAINT)))
+        .unwrap();
+    cluster.run(5 * SEC);
+    assert_eq!(kinds(&cluster.cores[0]), []);
+
+    cluster.run(10 * SEC);
+    let list = cluster.cores[0].query().conditions();
+    assert_eq!(list[0].severity, Severity::Error);
+    for core in &cluster.cores {
+        assert_eq!(core.query().conditions(), list);
+        assert_reports(core, ConditionKind::ReplicasMissing, "no suitable node");
+    }
+
+    // The list needs no leader.
+    cluster.stopped.extend([0, 1]);
+    cluster.run(30 * SEC);
+    for core in &cluster.cores[2..] {
+        assert_reports(core, ConditionKind::QuorumLost, "node0, node1");
+        assert_reports(core, ConditionKind::NodeDown, "node node0");
+        assert_reports(core, ConditionKind::ReplicasMissing, "service web");
+    }
+}
+
+#[test]
+fn global_service_without_eligible_node_is_reported() {
+    let mut scenario = Scenario::new(r#""Mode": {"Global": {}},"#, UNMET_CONSTRAINT);
+    scenario.wait(15);
+    assert_reports(
+        scenario.core(),
+        ConditionKind::ReplicasMissing,
+        "no active node",
+    );
+}
+
+#[test]
+fn crash_loop_is_reported_while_task_runs_until_it_is_stable() {
+    let mut scenario = Scenario::new("", "");
+    scenario.set_status(|status| {
+        add_attempts(status, 3, TaskPhase::Failed, "exit (1)");
+        status.phase = TaskPhase::Running;
+    });
+
+    scenario.wait(5);
+    assert_reports(scenario.core(), ConditionKind::CrashLoop, "exit (1)");
+    scenario.wait(30);
+    assert_eq!(kinds(scenario.core()), []);
+}
+
+#[test]
+fn single_crash_is_reported_only_if_restart_does_not_succeed() {
+    let mut scenario = Scenario::new("", "");
+    scenario.set_status(|status| {
+        add_attempts(status, 1, TaskPhase::Failed, "unhealthy container");
+        status.phase = TaskPhase::Starting;
+    });
+
+    scenario.wait(5);
+    assert_eq!(kinds(scenario.core()), []);
+    scenario.wait(10);
+    assert_reports(
+        scenario.core(),
+        ConditionKind::ReplicasMissing,
+        "unhealthy container",
+    );
+}
+
+#[test]
+fn missing_image_is_no_crash_loop() {
+    let mut scenario = Scenario::new("", "");
+    scenario.set_status(|status| {
+        add_attempts(status, 4, TaskPhase::Rejected, "No such image");
+        status.phase = TaskPhase::Preparing;
+    });
+
+    assert_eq!(kinds(scenario.core()), [ConditionKind::ReplicasMissing]);
+    assert_reports(
+        scenario.core(),
+        ConditionKind::ReplicasMissing,
+        "No such image",
+    );
+}
+
+#[test]
+fn task_that_stays_in_one_phase_is_reported_with_its_message() {
+    for (phase, message) in [
+        (TaskPhase::Accepted, "waiting for a secret"),
+        (TaskPhase::Preparing, "pulling image"),
+        (TaskPhase::Starting, "waiting for the health check"),
+    ] {
+        let mut scenario = Scenario::new("", "");
+        scenario.set_status(|status| {
+            status.phase = phase;
+            status.message = message.to_owned();
+        });
+
+        scenario.wait(20);
+        assert_eq!(kinds(scenario.core()), []);
+        scenario.wait(45);
+        assert_reports(scenario.core(), ConditionKind::ReplicasMissing, message);
+    }
+}
+
+#[test]
+fn ended_task_is_judged_by_mode_and_restart_policy() {
+    const JOB: &str = r#""Mode": {"ReplicatedJob": {}},"#;
+    const GLOBAL_JOB: &str = r#""Mode": {"GlobalJob": {}},"#;
+    const ONCE: &str = r#""RestartPolicy": {"Condition": "none"},"#;
+    const LIMITED: &str = r#""RestartPolicy": {"Condition": "any", "MaxAttempts": 1},"#;
+    const HOURLY: &str = r#""RestartPolicy": {"Condition": "any", "Delay": 3600000000000},"#;
+
+    for (mode, policy, phase, expected) in [
+        (JOB, ONCE, TaskPhase::Complete, None),
+        (GLOBAL_JOB, ONCE, TaskPhase::Complete, None),
+        ("", ONCE, TaskPhase::Complete, None),
+        ("", HOURLY, TaskPhase::Complete, None),
+        (JOB, ONCE, TaskPhase::Failed, Some(ConditionKind::JobFailed)),
+        (
+            GLOBAL_JOB,
+            ONCE,
+            TaskPhase::Failed,
+            Some(ConditionKind::JobFailed),
+        ),
+        (
+            "",
+            ONCE,
+            TaskPhase::Failed,
+            Some(ConditionKind::ReplicasMissing),
+        ),
+        (
+            "",
+            LIMITED,
+            TaskPhase::Complete,
+            Some(ConditionKind::ReplicasMissing),
+        ),
+    ] {
+        let mut scenario = Scenario::new(mode, policy);
+        scenario.set_status(|status| {
+            status.phase = phase;
+            status.will_not_restart = policy != HOURLY;
+        });
+
+        scenario.wait(600);
+        assert_eq!(
+            kinds(scenario.core()),
+            Vec::from_iter(expected),
+            "{mode} {policy} {phase:?}"
+        );
+    }
+}
+
+#[test]
+fn target_port_that_never_opens_is_reported() {
+    let mut scenario = Scenario::new("", "");
+    scenario.set_status(|status| {
+        status.phase = TaskPhase::Running;
+        status.closed_ports = [81].into();
+    });
+    assert_eq!(kinds(scenario.core()), []);
+
+    scenario.wait(65);
+    assert_reports(scenario.core(), ConditionKind::PortClosed, "target port 81");
+}
+
+#[test]
+fn long_hold_is_warning_and_interrupted_hold_is_error() {
+    let change = |version, change| Request::UpdateVolumes {
+        volumes: vec![("data".to_owned(), version)],
+        change,
+    };
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    let bound = cluster.request(2, change(None, io::VolumeChange::Bind(id(2))));
+    let hold = io::VolumeChange::Hold(peer_model::volume::HoldPurpose::Move);
+    cluster
+        .request(1, change(Some(bound.unwrap().index), hold))
+        .unwrap();
+    cluster.run(5 * SEC);
+    assert_eq!(kinds(&cluster.cores[2]), []);
+
+    cluster.run(60 * SEC);
+    assert_reports(
+        &cluster.cores[2],
+        ConditionKind::VolumeHeld,
+        "it is being moved",
+    );
+
+    // Without a quorum, no leader ends the hold.
+    cluster.stopped.extend([0, 1]);
+    cluster.run(30 * SEC);
+    assert_reports(
+        &cluster.cores[2],
+        ConditionKind::VolumeHeld,
+        "the agent on node1 stopped",
+    );
+}
+
+#[test]
+fn service_without_replicas_has_no_condition() {
+    let mut scenario = Scenario::new(r#""Mode": {"Replicated": {"Replicas": 0}},"#, "");
+    scenario.wait(600);
+    assert_eq!(kinds(scenario.core()), []);
+}
+
+#[test]
+fn many_missing_replicas_are_one_condition() {
+    let mode = r#""Mode": {"Replicated": {"Replicas": 200}},"#;
+    let mut scenario = Scenario::new(mode, UNMET_CONSTRAINT);
+    scenario.wait(15);
+
+    assert_eq!(kinds(scenario.core()), [ConditionKind::ReplicasMissing]);
+    assert_reports(
+        scenario.core(),
+        ConditionKind::ReplicasMissing,
+        "200 of 200 tasks",
+    );
+}
+
+#[test]
+fn paused_rolled_back_and_idle_rollouts_are_reported() {
+    for (state, expected) in [
+        (RolloutState::Paused, Some(ConditionKind::RolloutPaused)),
+        (
+            RolloutState::RollbackPaused,
+            Some(ConditionKind::RolloutPaused),
+        ),
+        (
+            RolloutState::RollbackCompleted,
+            Some(ConditionKind::RolledBack),
+        ),
+        (RolloutState::Updating, Some(ConditionKind::RolloutStuck)),
+        (RolloutState::Completed, None),
+    ] {
+        let mut scenario = Scenario::new("", "");
+        let service = scenario.cluster.store(0).services().next().unwrap().id;
+        let update = Request::UpdateService {
+            id: service,
+            version: None,
+            spec_json: SPEC.replace("nginx", "caddy"),
+            auth: None,
+        };
+        scenario.cluster.request(0, update).unwrap();
+        scenario.cluster.run(SEC);
+        scenario.set_status(|status| status.phase = TaskPhase::Running);
+
+        let now = scenario.cluster.now();
+        let cluster = &mut scenario.cluster.cores[0].cluster;
+        let rollout = Rollout {
+            state,
+            ..cluster.store.rollout(service).unwrap().clone()
+        };
+        let term = cluster.lease.held_term(now.mono).unwrap();
+        let write = (Key::Rollout(service), Some(Value::Rollout(rollout)));
+        cluster.store.write(vec![write], term, now);
+
+        scenario.wait(600);
+        assert_eq!(
+            kinds(scenario.core()),
+            Vec::from_iter(expected),
+            "{state:?}"
+        );
+    }
+}
+
+#[test]
+fn reported_problems_reach_other_nodes_bounded_and_are_cleared() {
+    let kind = ConditionKind::LeftoverContainers;
+    let report = |count| Event::Problems {
+        kind: kind.clone(),
+        problems: (0..count)
+            .map(|n: u32| NodeProblem::warning(kind.clone(), format!("cause\x1b{n}"), "fix"))
+            .collect(),
+    };
+
+    let mut cluster = Cluster::new(&[Full, Full, Full, Worker]);
+    cluster.handle(3, report(100));
+    cluster.run(SEC);
+    let listed = texts(&cluster.cores[1], kind.clone());
+    assert_eq!(listed.len(), MAX_PROBLEMS_PER_KIND);
+    assert_eq!(listed[0], "node node3: cause 0; fix");
+
+    cluster.handle(3, report(0));
+    cluster.run(SEC);
+    assert_eq!(kinds(&cluster.cores[1]), []);
+}
+
+#[test]
+fn router_failure_is_listed_at_once_and_then_on_other_nodes() {
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    let failure = NetworkEvent::Failure(Some("nft is missing".to_owned()));
+    cluster.handle(1, Event::Network(failure));
+    assert_eq!(kinds(&cluster.cores[1]), [ConditionKind::NetworkFailed]);
+
+    cluster.run(6 * SEC);
+    assert_reports(
+        &cluster.cores[2],
+        ConditionKind::NetworkFailed,
+        "node node1",
+    );
+    assert_eq!(kinds(&cluster.cores[1]), [ConditionKind::NetworkFailed]);
+}
+
+#[test]
+fn blocked_port_is_condition_of_its_service() {
+    let mut node = SingleNode::new_leader();
+    node.publish("web", "8080/tcp/ingress").unwrap();
+    let ports = [(8_080, "address in use".to_owned())].into();
+    node.handle(Event::Mesh(MeshEvent::PortsBlocked(ports)));
+
+    let expected = "service web: published port 8080 cannot be opened on one: address in use";
+    assert_reports(&node.core, ConditionKind::PortBlocked, expected);
+}
+
+#[test]
+fn too_few_full_nodes_are_one_condition() {
+    for roles in [&[Full, Full][..], &[Full, Worker], &[Full, Full, Worker]] {
+        let cluster = Cluster::new(roles);
+        assert_eq!(
+            kinds(&cluster.cores[0]),
+            [ConditionKind::SingleVoter],
+            "{roles:?}"
+        );
+    }
+}
+
+#[test]
+fn restored_voter_names_the_lost_node_that_it_waits_for() {
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    cluster.stopped.insert(2);
+    cluster.run(20 * SEC);
+
+    cluster.restart(1);
+    let now = cluster.mono;
+    cluster.cores[1].cluster.lease.on_disk_restored(now);
+    cluster.run(30 * SEC);
+
+    for core in &cluster.cores[..2] {
+        assert_reports(core, ConditionKind::VoterWaiting, "restored: node2; ");
+    }
+}
+
+#[test]
+fn book_lists_every_kind() {
+    let page = include_str!("../../../../docs/reference/conditions.md");
+    let rows = page
+        .lines()
+        .skip_while(|line| !line.starts_with("## "))
+        .filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    let documented: BTreeSet<&str> = rows.collect();
+
+    let all: BTreeSet<&str> = ConditionKind::ALL
+        .iter()
+        .map(ConditionKind::as_str)
+        .collect();
+    assert_eq!(documented, all);
+}

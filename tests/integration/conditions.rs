@@ -1,0 +1,71 @@
+//! Tests that `peer status` and `peer doctor` report the services that do not run.
+
+use crate::support::cli::{CliHarness, PEER};
+use crate::support::wait_until;
+use serde_json::Value;
+
+/// Returns the kind and the subject's name of each condition that `peer status` lists.
+async fn conditions(cli: &CliHarness, node: usize) -> Vec<String> {
+    let status: Value = serde_json::from_str(&cli.run(node, "status --format json").await).unwrap();
+    let describe = |condition: &Value| {
+        let kind = condition["Kind"].as_str().unwrap();
+        format!("{kind} {}", condition["Subject"]["Name"].as_str().unwrap())
+    };
+
+    status["Conditions"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(describe)
+        .collect()
+}
+
+async fn wait_for_conditions(cli: &CliHarness, node: usize, expected: &[&str]) {
+    wait_until("the status has the expected conditions", async || {
+        let actual = conditions(cli, node).await;
+        if actual == expected {
+            Ok(())
+        } else {
+            Err(format!("{actual:?}"))
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unscheduled_service_crash_loop_and_stuck_drain_are_reported_until_resolved() {
+    let cli = CliHarness::start(PEER, 3).await;
+    for command in [
+        "service create --name pinned --constraint node.hostname==node2 demo/greeter:1",
+        "service create -d --name nowhere --constraint node.labels.disk==ssd demo/greeter:1",
+        "service create -d --name crashing --restart-delay 100ms demo/greeter:bad",
+        "service create -d --name done --mode replicated-job demo/job:1",
+        "node update --availability drain node2",
+    ] {
+        cli.run(0, command).await;
+    }
+
+    let expected = [
+        "crash-loop crashing",
+        "replicas-missing nowhere",
+        "drain-stuck node2",
+    ];
+    for node in 0..3 {
+        wait_for_conditions(&cli, node, &expected).await;
+    }
+
+    let doctor = cli.try_run(2, "doctor").await;
+    assert_eq!(doctor.code, Some(1), "{}", doctor.text());
+    for text in [
+        "error [crash-loop]: service crashing: ",
+        "nowhere.1 is waiting: no suitable node",
+        "error [drain-stuck] on node2: its drain waits for service pinned: ",
+    ] {
+        assert!(doctor.stdout.contains(text), "{}", doctor.stdout);
+    }
+
+    cli.run(0, "service rm crashing nowhere").await;
+    cli.run(0, "node update --availability active node2").await;
+    wait_for_conditions(&cli, 1, &[]).await;
+    cli.demo.shutdown().await;
+}
