@@ -22,6 +22,13 @@ groups:
         annotations:
           summary: The leader changes too often
           description: "Voters are stalling or losing connectivity. Check `peer_local_health_multiplier`, the disks and the network between the voters."
+      - alert: PeerCondition
+        expr: max by (job, kind, subject_kind, subject) (peer_condition{severity="error"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject_kind }} {{ $labels.subject }}: {{ $labels.kind }}"
+          description: "`peer status` on any node shows the cause and the next command."
       - alert: PeerNodeDown
         expr: max by (job) (peer_members{state="down"}) > 0
         for: 2m

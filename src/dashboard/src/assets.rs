@@ -30,6 +30,7 @@ const FILES: &[(&str, &str)] = embed![
     "js/api.js",
     "js/chart.js",
     "js/components.js",
+    "js/conditions.js",
     "js/dom.js",
     "js/format.js",
     "js/main.js",

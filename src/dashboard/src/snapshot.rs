@@ -9,7 +9,7 @@ use peer_api::Snapshot;
 use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView, VolumeView};
 use peer_model::ids::{NodeId, ObjectId, TaskId};
 use peer_model::network::{Addresses, NetworkSupport};
-use peer_model::node::{EngineState, Liveness};
+use peer_model::node::Liveness;
 use peer_model::object::Object;
 use peer_model::rollout::Rollout;
 use peer_model::spec::{AppProtocol, Mode, MountKind, Order, PortGroup, PublishMode};
@@ -163,11 +163,8 @@ fn cluster(snapshot: &Snapshot) -> Value {
         "voters": view.voters.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "epoch": view.voter_set_epoch,
         "quorum": view.has_quorum,
-        "discardedChanges": snapshot.log.discarded.len(),
-        "diskError": view.disk_error,
         "encrypted": network.settings.encrypted,
-        "unreachable": network.unreachable.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "routerError": network.failure,
+        "conditions": snapshot.conditions,
     })
 }
 
@@ -216,10 +213,6 @@ fn node(view: &NodeView) -> Value {
     };
 
     let description = view.description.as_ref();
-    let engine_error = description.and_then(|d| match &d.engine {
-        EngineState::Unreachable(reason) => Some(reason.clone()),
-        EngineState::Unknown | EngineState::Ready => None,
-    });
     let network_error = description.and_then(|d| match &d.network {
         NetworkSupport::Unavailable(reason) => Some(reason),
         NetworkSupport::Available(_) => None,
@@ -237,13 +230,10 @@ fn node(view: &NodeView) -> Value {
         "addr": description.map(|d| d.addr.to_string()),
         "engine": description.map(|d| d.engine_version.clone()),
         "agent": description.map(|d| d.agent_version.clone()),
-        "engineError": engine_error,
-        "diskPressure": view.disk_pressure.is_some(),
         "networkError": network_error,
         "cpus": description.map(|d| d.nano_cpus),
         "memory": description.map(|d| d.memory_bytes),
         "labels": view.spec.labels,
-        "blockedPorts": description.map(|d| d.blocked_ports.clone()),
         "joined": description.map(|d| millis(d.joined)),
         "leader": view.is_leader,
         "voter": view.is_voter,

@@ -100,7 +100,7 @@ impl CoreChanges {
                 };
                 Snapshot::capture_selection(core, scope, Selection::Tasks(tasks))
             }
-            None => Snapshot::capture(core, SnapshotScope::ALL),
+            None => Snapshot::capture(core, SnapshotScope::STATUS),
         };
 
         Some(Self {

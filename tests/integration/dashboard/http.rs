@@ -448,6 +448,49 @@ async fn resume_action_retries_paused_update() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn down_node_is_condition_and_its_tasks_are_not_counted() {
+    let mut demo = start_cluster(3).await;
+    deploy(&demo, 3).await;
+    let (addr, _) = dashboard_link(&demo, 0);
+    let wait_for_metrics = async |lines: &[&str]| {
+        crate::support::wait_until("the metrics have the lines", async || {
+            let text = to_prometheus_format(&http::get("/metrics").send(addr).await.body);
+            if lines.iter().all(|line| text.contains(line)) {
+                Ok(())
+            } else {
+                Err(text)
+            }
+        })
+        .await;
+    };
+    wait_for_metrics(&["peer_voter_set_size 3", r#"running{service="greeters"} 3"#]).await;
+
+    demo.kill(2).await;
+    let mut stream = DashboardStream::open(addr).await;
+    stream
+        .read_until("the node's condition", |s| {
+            let cluster = s.state.get("cluster");
+            cluster.is_some_and(|cluster| cluster["conditions"][0]["Kind"] == "node-down")
+        })
+        .await;
+
+    // The lost task is replaced, and its last report no longer counts.
+    wait_for_metrics(&[
+        r#"peer_condition{kind="node-down",severity="error",subject_kind="node",subject="node3"} 1"#,
+        r#"running{service="greeters"} 3"#,
+    ])
+    .await;
+    let text = to_prometheus_format(&http::get("/metrics").send(addr).await.body);
+    let running: u32 = text
+        .lines()
+        .filter(|line| line.starts_with(r#"peer_tasks{phase="running""#))
+        .map(|line| line.rsplit(' ').next().unwrap().parse::<u32>().unwrap())
+        .sum();
+    assert_eq!(running, 3, "{text}");
+    demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn metrics_are_valid_prometheus_text_with_correct_values() {
     let demo = start_cluster(2).await;
     let id = deploy(&demo, 3).await;

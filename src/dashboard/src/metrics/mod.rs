@@ -39,7 +39,7 @@ struct CoreSample {
 impl CoreSample {
     fn capture(core: &Core) -> Self {
         Self {
-            snapshot: Snapshot::capture(core, SnapshotScope::ALL),
+            snapshot: Snapshot::capture(core, SnapshotScope::STATUS),
             health: core.query().health(),
             table_sizes: core.query().network_table().map(network::table_sizes),
             disk_space: core.query().disk_space(),

@@ -23,6 +23,7 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
         [(labels(&[("version", env!("CARGO_PKG_VERSION"))]), 1)],
     );
 
+    conditions(scrape, snapshot);
     members(scrape, &snapshot.nodes);
     lease(scrape, &snapshot.cluster);
     log(scrape, &snapshot.log);
@@ -30,6 +31,23 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
     store(scrape, &snapshot.cluster);
     tasks(scrape, snapshot);
     services(scrape, snapshot);
+}
+
+fn conditions(scrape: &mut Scrape, snapshot: &Snapshot) {
+    let rows = snapshot.conditions.iter().map(|condition| {
+        let labels = labels(&[
+            ("kind", condition.kind.as_str()),
+            ("severity", condition.severity.as_str()),
+            ("subject_kind", condition.subject.kind.as_str()),
+            ("subject", &condition.subject.name),
+        ]);
+        (labels, 1)
+    });
+    scrape.gauges(
+        "condition",
+        "1 for each thing that is wrong, as seen from this node. `peer status` has the cause",
+        rows,
+    );
 }
 
 fn members(scrape: &mut Scrape, nodes: &[NodeView]) {
@@ -167,6 +185,11 @@ fn store(scrape: &mut Scrape, cluster: &ClusterView) {
 fn tasks(scrape: &mut Scrape, snapshot: &Snapshot) {
     let mut counts: BTreeMap<(&str, bool), u64> = BTreeMap::new();
     for view in &snapshot.tasks {
+        // The last phase that an unavailable node has reported is probably no longer true.
+        if view.stale_reason.is_some() {
+            continue;
+        }
+
         let phase = view
             .status
             .as_ref()
@@ -181,7 +204,8 @@ fn tasks(scrape: &mut Scrape, snapshot: &Snapshot) {
     });
     scrape.gauges(
         "tasks",
-        "Tasks in the cluster, by phase and by whether they are assigned to this node",
+        "Tasks in the cluster, by phase and by whether they are assigned to this node, without the \
+         unfinished tasks of nodes that are down",
         rows,
     );
 }

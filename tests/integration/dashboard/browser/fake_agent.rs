@@ -27,8 +27,7 @@ fn empty_snapshot() -> Map<String, Value> {
         "voters": ["n0"],
         "epoch": 1,
         "quorum": true,
-        "diskError": null,
-        "unreachable": [],
+        "conditions": [],
     });
     Map::from_iter([("cluster".to_owned(), cluster)])
 }
@@ -47,11 +46,9 @@ fn small_snapshot() -> Map<String, Value> {
             "addr": "10.0.0.1:7373",
             "engine": "28.0",
             "agent": "0.1.0",
-            "engineError": null,
             "cpus": 8_000_000_000u64,
             "memory": 16u64 << 30,
             "labels": {"zone": format!("z{n}")},
-            "blockedPorts": {},
             "joined": 0,
             "leader": n == 0,
             "voter": n == 0,
@@ -132,11 +129,9 @@ fn large_snapshot() -> Map<String, Value> {
             "addr": "10.0.0.1:7373",
             "engine": "28.0",
             "agent": "0.1.0",
-            "engineError": null,
             "cpus": 8_000_000_000u64,
             "memory": 17_179_869_184u64,
             "labels": {},
-            "blockedPorts": {},
             "joined": 0,
             "leader": n == 0,
             "voter": n == 0,

@@ -6,6 +6,7 @@
 import { hideToast } from "./actions.js";
 import { loadToken, token } from "./api.js";
 import { banner, card, emptyState, loading, pageHeader } from "./components.js";
+import { conditionBanners } from "./conditions.js";
 import { h, patch } from "./dom.js";
 import { capitalize, formatTime } from "./format.js";
 import { connect, connection, model } from "./model.js";
@@ -92,14 +93,7 @@ function notices() {
       : capitalize(connection.error);
     return banner(status("bad", "The agent is not responding", "warning"), `${age}; reconnecting.`);
   }
-  if (lacksQuorum()) {
-    const explanation =
-      "Changes are refused until a majority of the voters is reachable. If they will never return, run peer cluster recover on one node.";
-    return banner(status("warn", "No quorum"), explanation);
-  }
-  const discarded = model.cluster?.discardedChanges;
-  const advice = `A forced recovery discarded ${discarded} of the changes on this node. To see them, run peer status here.`;
-  return discarded > 0 && banner(status("warn", "Changes were discarded"), advice);
+  return lacksQuorum() && conditionBanners(model.cluster.conditions.filter(({ Kind }) => Kind === "quorum-lost"));
 }
 
 let quorumLostAt = 0;

@@ -54,10 +54,8 @@ function applyEntries(entries, isSnapshot) {
   }
   for (const [key, value] of Object.entries(entries)) {
     const [kind, id] = key.split("/");
-    if (key === "cluster") {
-      for (const node of [...(model.cluster?.unreachable ?? []), ...value.unreachable]) changed.nodes.add(node);
-      model.cluster = value;
-    } else if (KINDS.includes(kind)) applyEntry(kind, id, value);
+    if (key === "cluster") model.cluster = value;
+    else if (KINDS.includes(kind)) applyEntry(kind, id, value);
   }
 }
 

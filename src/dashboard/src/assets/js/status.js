@@ -49,17 +49,10 @@ const NODE_TONES = { ready: "good", suspect: "warn", away: "warn", down: "bad" }
 
 export const nodeStatus = (node) => status(NODE_TONES[node.status] ?? "quiet", node.status);
 
-/** Returns a sentence for each problem of a node. */
-export function nodeProblems(node) {
+/** Describes the last contact with a node, unless it is ready. */
+export function lastContact(node) {
   const lastSeen = node.lastSeen ? `last seen ${formatTime(node.lastSeen)}` : "not seen since this agent started";
-  const blockedPorts = Object.keys(node.blockedPorts ?? {});
-  return [
-    node.status !== "ready" && capitalize((node.status === "suspect" ? "not responding, " : "") + lastSeen),
-    node.engineError && `Engine unreachable: ${node.engineError}`,
-    node.diskPressure && "Short of disk space, gets no new tasks",
-    model.cluster.unreachable.includes(node.id) && "Unreachable on the cluster network",
-    blockedPorts.length && `Port ${blockedPorts.join(", ")} is already in use on this node`,
-  ].filter(Boolean);
+  return node.status !== "ready" && capitalize((node.status === "suspect" ? "not responding, " : "") + lastSeen);
 }
 
 // ---- Services and rollouts

@@ -13,6 +13,7 @@ import {
   statusText,
   tag,
 } from "../components.js";
+import { conditionBanners } from "../conditions.js";
 import { h } from "../dom.js";
 import {
   compareNames,
@@ -29,7 +30,7 @@ import {
   hasOpenRollout,
   isCanaryActive,
   isLive,
-  nodeProblems,
+  lastContact,
   nodeStatus,
   rolloutStatus,
   rolloutText,
@@ -43,10 +44,12 @@ import { viewState } from "../view.js";
 // Above this number of nodes, the board is more compact.
 const MANY_NODES = 40;
 
+// A lost quorum is shown above every view.
 export function clusterView() {
   const services = sortedByName(model.service.values());
   return [
     pageHeader({ title: "Cluster" }),
+    conditionBanners(model.cluster.conditions.filter(({ Kind }) => Kind !== "quorum-lost")),
     clusterFigures(services),
     !services.length && card({ part: "empty" }, emptyState(NO_SERVICES)),
     openRollouts(services.filter(hasOpenRollout)),
@@ -173,7 +176,7 @@ function nodeColumn(node) {
       "div.head",
       h("div.node-title", h("h2", nodeLink(node.id)), inline(nodeTags(node)), statusText(nodeStatus(node))),
       h("p.muted", { title: facts }, facts),
-      nodeProblems(node).map((problem) => h("p.reason", problem)),
+      lastContact(node) && h("p.reason", lastContact(node)),
       nodeResources(node, tasks).map(gauge),
     ),
     tasks.length ? taskList(tasks) : h("p.no-tasks", "No tasks"),

@@ -1,31 +1,31 @@
 // The networks, and the problems of the cluster network.
 
 import { banner, card, inline, meter, pageHeader, prose, serviceLink, stackLink, table, tag } from "../components.js";
+import { conditionBanners } from "../conditions.js";
 import { h } from "../dom.js";
 import { compareNames, formatCount, sortedByName } from "../format.js";
 import { model } from "../model.js";
 import { hasEnded, status } from "../status.js";
 
+const NETWORK_KINDS = ["network-failed", "peers-unreachable", "subnet-missing"];
+
 export function networksView() {
   const description = `Container traffic between nodes is ${model.cluster.encrypted ? "" : "not "}encrypted.`;
   return [
     pageHeader({ title: "Networks", description }),
-    problems().map((text) => banner(status("bad", "Network problem", "warning"), text)),
+    conditionBanners(model.cluster.conditions.filter(({ Kind }) => NETWORK_KINDS.includes(Kind))),
+    unsupportedNodes().map((text) => banner(status("bad", "Network problem", "warning"), text)),
     card({ part: "networks" }, networksTable(sortedByName(model.network.values()), { showsStack: true })),
   ];
 }
 
-function problems() {
+// Describes the nodes that started without the cluster network.
+function unsupportedNodes() {
   const names = (nodes) => nodes.map((node) => node.name).join(", ");
   const nodes = sortedByName(model.node.values());
-  const unreachable = nodes.filter((node) => model.cluster.unreachable.includes(node.id));
   const reasons = [...new Set(nodes.map((node) => node.networkError).filter(Boolean))];
   const affected = (reason) => names(nodes.filter((node) => node.networkError === reason));
-  return [
-    model.cluster.routerError && `This node cannot configure the cluster network: ${model.cluster.routerError}.`,
-    unreachable.length && `This node cannot reach ${names(unreachable)}. To see what is blocked: peer network check`,
-    ...reasons.map((reason) => `The cluster network is unavailable on ${affected(reason)}: ${reason}.`),
-  ].filter(Boolean);
+  return reasons.map((reason) => `The cluster network is unavailable on ${affected(reason)}: ${reason}.`);
 }
 
 // Returns the names of the services on each network. A task can still use one that its service has left.

@@ -16,10 +16,11 @@ import {
   table,
   tag,
 } from "../components.js";
+import { conditionBanners, conditionsOf } from "../conditions.js";
 import { h } from "../dom.js";
 import { formatTime, plural, shellQuote, sortedByName } from "../format.js";
 import { model } from "../model.js";
-import { nodeName, nodeProblems, nodeStatus, status } from "../status.js";
+import { lastContact, nodeName, nodeStatus, status } from "../status.js";
 import { liveTasks, nodeLabels, nodeResources, nodeTags } from "./cluster.js";
 import { eventsCard } from "./events.js";
 import { tasksCard } from "./tasks.js";
@@ -40,7 +41,8 @@ export function nodeView(name) {
   const tasks = liveTasks(node.id);
   return [
     pageHeader({ title: node.name, parent: PARENT, badges: [badge(nodeStatus(node)), ...nodeTags(node)] }),
-    nodeProblems(node).map((problem) => banner(status(node.status === "down" ? "bad" : "warn", problem, "warning"))),
+    lastContact(node) && banner(status(node.status === "down" ? "bad" : "warn", lastContact(node), "warning")),
+    conditionBanners(conditionsOf("node", node.name)),
     usageCharts("nodes", node.id),
     h("div.columns", detailsCard(node, tasks), actionsCard(node)),
     tasksCard(tasks, { showsNode: false }),

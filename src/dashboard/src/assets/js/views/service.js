@@ -20,6 +20,7 @@ import {
   table,
   tag,
 } from "../components.js";
+import { conditionBanners, conditionsOf } from "../conditions.js";
 import { h } from "../dom.js";
 import { capitalize, formatTime, shellQuote, shortImage, sortedByName } from "../format.js";
 import { model, tasksOfService } from "../model.js";
@@ -123,6 +124,7 @@ function overviewTab(service) {
   return [
     hasOpenRollout(service) &&
       banner(rolloutStatus(service), rolloutText(service), { "data-part": "update" }, rolloutLink),
+    conditionBanners(conditionsOf("service", service.name)),
     h("div.columns", aboutCard(service), actionsCard(service)),
     usageCharts("services", service.id),
     tasksCard(tasksOfService(service.id).sort(bySlot), { showsNode: true }),
