@@ -35,6 +35,10 @@ pub async fn start(
 
     engine.open_image_ledger(data_dir.join(LEDGER_FILE)).await;
 
+    let reporter = agent.condition().problems().clone();
+    let watching = crate::data_disk::watch(data_dir.to_owned(), reporter);
+    tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+
     let (cleanup_trigger, triggers) = watch::channel(None);
     let measuring = measure(engine.clone(), measurements, cleanup_trigger);
     let cleaning = clean_up(engine.clone(), agent, triggers);

@@ -33,6 +33,7 @@ mod bootstrap;
 mod cluster_network;
 mod cluster_runtime;
 mod dashboard;
+mod data_disk;
 mod data_plane;
 mod disk_space;
 mod doctor;

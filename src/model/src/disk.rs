@@ -21,6 +21,27 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
+    /// Accounts for the file system's inodes, without which free space is useless. If the free
+    /// share of the inodes is as small as that of a full disk, it limits the available space.
+    /// `total_inodes` is 0 if the file system has no such limit.
+    pub fn limited_by_inodes(self, free_inodes: u64, total_inodes: u64) -> Self {
+        if total_inodes == 0 {
+            return self;
+        }
+
+        let share =
+            u128::from(self.total_bytes) * u128::from(free_inodes) / u128::from(total_inodes);
+        let limit = u64::try_from(share).unwrap_or(u64::MAX);
+        if limit >= self.required_bytes() {
+            return self;
+        }
+
+        Self {
+            available_bytes: self.available_bytes.min(limit),
+            ..self
+        }
+    }
+
     /// Returns whether unused images should be removed: less than 20% and less than 10 GiB are
     /// free.
     pub fn needs_cleanup(self) -> bool {
@@ -63,6 +84,18 @@ impl DiskSpace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn scarce_inodes_cause_pressure_on_empty_disk() {
+        let space = DiskSpace {
+            available_bytes: 90 * GIB,
+            total_bytes: 100 * GIB,
+        };
+
+        assert!(space.limited_by_inodes(5, 1_000).is_under_pressure(false));
+        assert_eq!(space.limited_by_inodes(100, 1_000), space);
+        assert_eq!(space.limited_by_inodes(0, 0), space);
+    }
 
     #[test]
     fn thresholds_use_a_fraction_on_small_disks_and_a_limit_on_large_ones() {

@@ -151,23 +151,24 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
     // Faults of single machines. Node 1 coordinates the checks, and its own clock is the wrong one.
     lab.stop_engine(2).unwrap();
     lab.set_clock(1, -3 * 3_600).unwrap();
-    cluster.run(
-        3,
-        &format!(
-            "fallocate -l $(( $(df --output=avail -m {0} | tail -1) - 3 ))M {0}/ballast",
-            lab.agent_data_dir(3).display()
-        ),
-    );
+
+    // Without its reserve, node 3 could not replicate its report of the full disk.
+    cluster.wait_voters(3, 3);
+    lab.fill_disk(3).unwrap();
+    cluster.wait_until(1, "node1 shows the full disk of node3", || {
+        let status = cluster.peer(1, &["status", "--format", "{{.Warnings}}"]);
+        status.contains("node node3: the file system of")
+    });
     let expected = [
         (
             "error engine-unreachable [node2] cannot connect to the Docker Engine",
             "systemctl restart docker",
         ),
-        ("warning disk [node3] the file system of", "df -h"),
         (
             "warning clock [node1] the clock is 3 hours behind",
             "timedatectl set-ntp true",
         ),
+        ("warning data-disk-low [node3] the file system of", "df -h"),
     ];
     expect(&cluster, 1, &expected);
 

@@ -199,6 +199,7 @@ async fn check_data_disk(data_dir: &Path) -> Option<Finding> {
         available_bytes: bytes(stats.f_bavail),
         total_bytes: bytes(stats.f_blocks),
     };
+    let space = space.limited_by_inodes(stats.f_favail, stats.f_files);
     if !space.is_under_pressure(false) {
         return None;
     }

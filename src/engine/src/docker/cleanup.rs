@@ -13,7 +13,7 @@ use peer_model::engine::OpError;
 use peer_model::time::WallTime;
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// An image is kept for this long after a task needed it, because its container may not exist yet.
@@ -64,12 +64,18 @@ impl EngineRoot {
             return Err(io::Error::other("it belongs to another engine"));
         }
 
-        let stats = rustix::fs::statvfs(&self.path)?;
-        Ok(DiskSpace {
-            available_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
-            total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
-        })
+        measure_file_system(&self.path)
     }
+}
+
+/// Measures the file system that contains `path`, including its inodes. This call blocks.
+pub fn measure_file_system(path: &Path) -> io::Result<DiskSpace> {
+    let stats = rustix::fs::statvfs(path)?;
+    let space = DiskSpace {
+        available_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+        total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+    };
+    Ok(space.limited_by_inodes(stats.f_favail, stats.f_files))
 }
 
 /// Returns whether a task needed the image shortly before `started`, or since then.
