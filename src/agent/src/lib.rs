@@ -40,6 +40,7 @@ mod doctor;
 mod duplicate;
 mod event_loop;
 mod inbox;
+mod leftovers;
 mod options;
 mod preflight;
 mod restore;

@@ -387,6 +387,10 @@ impl Startup {
             stop.clone(),
         );
         let disk_space = disk_space::start(&engine, parts.dir.path(), handle.clone(), stop).await;
+        if let AnyEngine::Docker(docker) = &engine {
+            let watching = crate::leftovers::watch(docker.clone(), owner.node, handle.clone());
+            tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+        }
         let node_stats = NodeStats::start(
             owner.node,
             handle.clone(),

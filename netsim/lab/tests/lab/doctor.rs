@@ -96,6 +96,19 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
         "Checked 3 nodes: no problems found.\n"
     );
 
+    // An earlier node on this engine has left a container behind.
+    cluster.run(
+        3,
+        "tar -c -T /dev/null | docker import - empty && docker create --label peer.task=x \
+         --label peer.node=0000000000000000000000001 empty true",
+    );
+    lab.stop_agent(3).unwrap();
+    lab.start_agent(3, None).unwrap();
+    let leftover = ("warning leftover-containers [node3]", "docker rm -f");
+    let report = expect(&cluster, 1, &[leftover]);
+    apply_fix(&cluster, 3, &report, 0);
+    expect(&cluster, 1, &[]);
+
     // A machine before its first start, whose port belongs to another process.
     let unused = lab.config.dir.join("unused");
     let socket = lab.engine_socket(1);

@@ -18,6 +18,7 @@ mod events;
 mod files;
 mod image_ledger;
 mod images;
+mod leftovers;
 mod logs;
 pub mod networks;
 mod observe;
