@@ -37,6 +37,7 @@ const EXPECTED_INVARIANTS: &[(&str, &str)] = &[
     ("ignores-older-keys", "K2"),
     ("no-rotation-after-demotion", "K3"),
     ("ignores-disk-pressure", "P9"),
+    ("hides-pending-tasks", "O1"),
     ("aborted-canary-spreads", "C5"),
     ("stable-slot-gets-canary", "C4"),
     ("routes-ignore-canary-share", "C"),

@@ -8,8 +8,10 @@
 //!
 //! The conditions for services, drains and routes are in `desired_state`. Those for the cluster
 //! network are in `addresses` and `network`, and those for workers and keys are in `keys`.
+//! `conditions` checks what the nodes report about the final state.
 
 use super::addresses::unsettled_address;
+use super::conditions::wrong_conditions;
 use super::desired_state::{
     failing_rollout_allowance_us, has_broken_image, stale_route, unconverged_service,
     unfinished_drain,
@@ -36,6 +38,8 @@ use std::time::Duration;
 const CONVERGENCE_TIMEOUT_US: u64 = 240 * SECOND;
 /// After it has converged, the cluster must stay unchanged for this long.
 const QUIET_PERIOD_US: u64 = 25 * SECOND;
+/// In a cluster at rest, the grace periods of all conditions end within this time.
+const CONDITION_DELAY_US: u64 = 200 * SECOND;
 /// A node collects an expired tombstone within this time, because collection runs periodically.
 const COLLECTION_DELAY: Duration = Duration::from_secs(20);
 
@@ -140,6 +144,13 @@ impl ConvergenceChecker {
 
         let quiet_since = self.last_activity_at.max(converged_at);
         if ctx.now - quiet_since < QUIET_PERIOD_US {
+            return;
+        }
+
+        if let Some(violation) = wrong_conditions(nodes, ctx.now) {
+            if ctx.now - quiet_since > CONDITION_DELAY_US {
+                ctx.report(Some(violation));
+            }
             return;
         }
 

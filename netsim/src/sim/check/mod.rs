@@ -10,6 +10,7 @@ pub mod addresses;
 mod canary;
 pub mod canary_analysis;
 mod canary_routes;
+mod conditions;
 pub mod convergence;
 mod desired_state;
 mod disk;
