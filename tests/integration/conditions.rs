@@ -69,3 +69,21 @@ async fn unscheduled_service_crash_loop_and_stuck_drain_are_reported_until_resol
     wait_for_conditions(&cli, 1, &[]).await;
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn port_of_another_process_is_reported_for_its_service() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let other_process = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
+    let port = other_process.local_addr().unwrap().port();
+
+    let create = format!("service create -d --name web --publish {port}:5000 demo/greeter:1");
+    cli.run(0, &create).await;
+    wait_for_conditions(&cli, 0, &["port-blocked web"]).await;
+
+    let warnings = cli.try_run(0, "service ps web").await.stderr;
+    assert!(
+        warnings.contains(&format!("port {port} cannot be opened on node1")),
+        "{warnings}"
+    );
+    cli.demo.shutdown().await;
+}

@@ -73,7 +73,15 @@ pub async fn print_tasks(
     }
 
     let rows = rows(&tasks, &services, &nodes, args.list.no_trunc, console.now());
-    listing::print_rows(&args.list, &HEADER, rows, console)
+    listing::print_rows(&args.list, &HEADER, rows, console)?;
+
+    // No task shows that a node cannot open a port of the routing mesh.
+    for service in services.iter().filter(|service| ids.contains(&service.id)) {
+        for warning in crate::progress::blocked_port_warnings(service, &nodes) {
+            console.warn(&warning);
+        }
+    }
+    Ok(())
 }
 
 fn rows(

@@ -808,7 +808,7 @@ fn completion_covers_tasks(
 
 /// Returns a warning for each published port that a live node cannot open. This is not an error,
 /// because other nodes can still serve the port.
-fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
+pub(crate) fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
     let mut warnings = Vec::new();
     for node in nodes.iter().filter(|node| !node.is_down()) {
         let Some(status) = &node.peer_status else {
