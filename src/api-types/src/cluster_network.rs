@@ -47,7 +47,8 @@ pub struct NetworkStatus {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkCheck {
-    /// Whether every node takes part in the cluster network and reaches every other node.
+    /// Whether every node takes part in the cluster network, forwards its containers' packets and
+    /// reaches every other node.
     pub healthy: bool,
     /// Whether the cluster encrypts the traffic between nodes.
     pub encrypted: bool,
@@ -82,6 +83,9 @@ pub struct CheckedNode {
     /// Why the node did not run its probes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// Why traffic does not reach the node's containers, and what to do about it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub not_forwarding: Option<String>,
 }
 
 /// A pair of nodes that is blocked or has a reduced MTU.

@@ -176,6 +176,8 @@ string_enum! {
         // Networks and published ports.
         /// A node cannot configure the cluster network.
         NetworkFailed = "network-failed",
+        /// A node does not forward the packets of its containers.
+        ForwardingFailed = "forwarding-failed",
         /// A node cannot reach other nodes on the cluster network.
         PeersUnreachable = "peers-unreachable",
         /// A node cannot open a published port.

@@ -12,6 +12,7 @@ use peer_api_types::{CheckedNode, CheckedPath, NetworkCheck, PathState};
 use peer_core::view::NodeView;
 use peer_model::ids::NodeId;
 use peer_model::network::{NETWORK_MTU, NetworkSupport};
+use peer_model::problem::printable;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -97,7 +98,9 @@ fn summarize(nodes: &[NodeView], reports: &BTreeMap<NodeId, ProbeReport>) -> Net
         .nodes
         .iter()
         .all(|node| node.unavailable.is_none() && node.error.is_none());
-    check.healthy = all_probed && check.blocked_pairs == 0 && check.untested_pairs == 0;
+    let all_forward = check.nodes.iter().all(|node| node.not_forwarding.is_none());
+    let all_connected = check.blocked_pairs == 0 && check.untested_pairs == 0;
+    check.healthy = all_probed && all_forward && all_connected;
     check
 }
 
@@ -164,6 +167,9 @@ fn checked_node(node: &NodeView, report: Option<&ProbeReport>) -> CheckedNode {
             .unwrap_or_default(),
         unavailable,
         error,
+        not_forwarding: description
+            .and_then(|description| description.traffic_problem())
+            .map(|problem| printable(&format!("{}: {}", problem.cause, problem.fix))),
     }
 }
 

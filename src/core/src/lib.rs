@@ -666,6 +666,13 @@ impl Core {
                 self.description
                     .set_routes(routes, &mut self.cluster.store, now)
             }
+            NetworkEvent::Forwarding(problem) => {
+                let kind = peer_model::problem::ConditionKind::ForwardingFailed;
+                let problems = problem.into_iter().collect();
+                let store = &mut self.cluster.store;
+                self.description
+                    .set_problems(kind, problems, store, &mut self.outbox, now);
+            }
             NetworkEvent::Failure(failure) => {
                 self.routes.set_network_failure(failure, &mut self.outbox)
             }

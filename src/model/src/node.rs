@@ -5,7 +5,7 @@
 
 use crate::ids::NodeId;
 use crate::network::NetworkSupport;
-use crate::problem::NodeProblem;
+use crate::problem::{ConditionKind, NodeProblem};
 use crate::time::WallTime;
 use crate::trust::PublicKey;
 use crate::wire::version::VersionRange;
@@ -54,6 +54,18 @@ pub struct NodeDescription {
     pub network: NetworkSupport,
     /// The node's current signing key. It replaces the key in the node's admission.
     pub signing_key: PublicKey,
+}
+
+impl NodeDescription {
+    /// Returns the reported problem that keeps traffic from reaching the node's containers, if any.
+    pub fn traffic_problem(&self) -> Option<&NodeProblem> {
+        self.problems.iter().find(|problem| {
+            matches!(
+                problem.kind,
+                ConditionKind::ForwardingFailed | ConditionKind::AddressLost
+            )
+        })
+    }
 }
 
 /// State of an agent's connection to its container engine.

@@ -342,4 +342,6 @@ pub enum NetworkEvent {
     Routes(Vec<Ipv4Net>),
     /// Why the router cannot apply the table, or `None` once it has recovered.
     Failure(Option<String>),
+    /// Why the node does not forward its containers' packets, or `None` if it does.
+    Forwarding(Option<peer_model::problem::NodeProblem>),
 }

@@ -64,6 +64,12 @@ pub async fn check(
         return Ok(());
     }
 
+    if check.nodes.iter().any(|node| node.not_forwarding.is_some()) {
+        return Err(CliError::new(
+            "traffic does not reach the containers of some nodes",
+        ));
+    }
+
     let is_disconnected =
         check.blocked_pairs > 0 || check.nodes.iter().any(|node| node.unavailable.is_some());
     if is_disconnected {
@@ -157,14 +163,15 @@ fn summary(check: &NetworkCheck) -> String {
     }
 }
 
-/// Lists the nodes that did not run probes, with one line for each reason.
+/// Lists the nodes that did not run probes or do not forward, with one line for each reason.
 fn node_problems(nodes: &[CheckedNode]) -> String {
     let mut groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for node in nodes {
-        let (title, reason) = match (&node.unavailable, &node.error) {
-            (Some(reason), _) => ("The cluster network is unavailable on", reason),
-            (None, Some(reason)) => ("No probes ran on", reason),
-            (None, None) => continue,
+        let (title, reason) = match (&node.unavailable, &node.not_forwarding, &node.error) {
+            (Some(reason), _, _) => ("The cluster network is unavailable on", reason),
+            (None, Some(reason), _) => ("Forwarding fails on", reason),
+            (None, None, Some(reason)) => ("No probes ran on", reason),
+            (None, None, None) => continue,
         };
         groups
             .entry((title, reason.as_str()))

@@ -23,7 +23,7 @@ mod network;
 
 pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
 
-use crate::cluster::{ClusterState, Members, StoreExt};
+use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Effect;
 use crate::outbox::Outbox;
 use network::{NetworkRoutes, NetworkUpdate};
@@ -93,6 +93,8 @@ pub struct Routes {
     port_conflicts: PortConflicts,
     /// See [`peer_routing::MeshEvent::DirectPortsBlocked`].
     blocked_direct_ports: BTreeMap<NodeId, BTreeSet<u16>>,
+    /// The nodes whose description had a traffic problem when it last changed.
+    impaired: BTreeSet<NodeId>,
     /// The nodes that do not respond to the router's probes.
     pub unreachable: BTreeSet<NodeId>,
     /// Why the router cannot apply its table.
@@ -118,6 +120,7 @@ impl Routes {
             members_dirty: true,
             port_conflicts: BTreeMap::new(),
             blocked_direct_ports: BTreeMap::new(),
+            impaired: BTreeSet::new(),
             unreachable: BTreeSet::new(),
             network_failure: None,
         }
@@ -138,7 +141,24 @@ impl Routes {
             Key::Rollout(id) | Key::CanaryCommand(id) if self.involves_canary(id, store) => {
                 self.mark_service(id)
             }
+            Key::NodeDescription(node) => self.track_traffic_problem(node, store),
             _ => {}
+        }
+    }
+
+    /// Marks a node's tasks for recomputation if its traffic problem has begun or ended.
+    fn track_traffic_problem(&mut self, node: NodeId, store: &Store) {
+        let has_changed = if has_traffic_problem(node, store) {
+            self.impaired.insert(node)
+        } else {
+            self.impaired.remove(&node)
+        };
+        if !has_changed {
+            return;
+        }
+
+        for task in store.tasks_on(node) {
+            self.record_changed(&Key::Task(task.id), store);
         }
     }
 
@@ -480,7 +500,7 @@ impl Routes {
         let node = task.node?;
         let node_addr = cluster.members.address(node)?;
         let status = cluster.store.status_of(task);
-        let liveness = liveness_of(node, &cluster.members, &self.unreachable);
+        let liveness = liveness_of(node, cluster, &self.unreachable);
         let canary = canary_of(task.service, &cluster.store);
         let is_in_canary_slot = canary.is_some_and(|canary| canary.has_slot(task.slot));
 
@@ -669,12 +689,26 @@ fn canary_traffic(service: ServiceId, store: &Store) -> Option<CanaryTraffic> {
     CanaryTraffic::new(canary_of(service, store)?, store.canary_command(service))
 }
 
-/// Returns a node's liveness for routing. A member counts as suspect if only other nodes can reach
-/// its agent, or if the tunnel to it is broken, because connections from this node would fail.
-fn liveness_of(node: NodeId, members: &Members, unreachable: &BTreeSet<NodeId>) -> Liveness {
+/// Returns true if the node reports that traffic does not reach its containers.
+fn has_traffic_problem(node: NodeId, store: &Store) -> bool {
+    let description = store.description(node);
+    description.is_some_and(|description| description.traffic_problem().is_some())
+}
+
+/// Returns a node's liveness for routing. A member counts as suspect if connections from this node
+/// would fail: only other nodes can reach its agent, the tunnel to it is broken, or it reports a
+/// traffic problem. Its replicas are then used only if a service has no others, so a false alarm
+/// never leaves a service without backends.
+fn liveness_of(node: NodeId, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> Liveness {
+    let members = &cluster.members;
     let liveness = members.liveness(node);
-    let is_cut_off = node != members.me()
-        && (members.detector.is_unresponsive(node) || unreachable.contains(&node));
+    if node == members.me() {
+        return liveness;
+    }
+
+    let is_cut_off = members.detector.is_unresponsive(node)
+        || unreachable.contains(&node)
+        || has_traffic_problem(node, &cluster.store);
     if is_cut_off {
         liveness.max(Liveness::Suspect)
     } else {

@@ -557,7 +557,7 @@ impl NetworkRoutes {
         let store = &cluster.store;
         let node = task.node?;
         let status = store.status_of(task);
-        let liveness = liveness_of(node, &cluster.members, unreachable);
+        let liveness = liveness_of(node, cluster, unreachable);
         let is_routable = peer_routing::is_routable(task, status, liveness);
         let awaits_ports =
             !is_routable && peer_routing::open_ports(task, status, liveness).is_some();
