@@ -5,6 +5,7 @@
 //! - [`removal`] decides from that table when a backend can be stopped without failing a request.
 //! - [`nft_share`] selects a percentage of the connections in a rule, and [`nft_counters`] reads
 //!   named counters.
+//! - [`forwarding_probe`] defines the packets that check whether a node forwards.
 //! - [`tool`] runs `nft` and `iptables`, and [`nft_table`] keeps a table installed.
 //!
 //! The crate is empty on other systems.
@@ -17,6 +18,7 @@
 )]
 
 pub mod conntrack;
+pub mod forwarding_probe;
 pub mod namespace;
 pub mod netlink;
 pub mod nft_counters;

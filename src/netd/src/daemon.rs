@@ -15,10 +15,11 @@ use crate::connections::{self, Job};
 use crate::process::{self, Resources, SOCKET_FILE, Settings};
 use crate::protocol::{Call, Connection, Reply, Report, Reporter, Request};
 use crate::router::{self, Router};
-use crate::{Context, RouterStats, SharedTable, dns, host, probe, read};
+use crate::{Context, RouterStats, SharedTable, dns, forwarding, host, probe, read};
 use ipnet::Ipv4Net;
 use peer_io_util::clock::aligned_interval;
 use peer_model::ids::ObjectId;
+use peer_model::problem::NodeProblem;
 use peer_network::table::Target;
 use peer_network::{Change, NetworkEvent, NetworkTable};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -212,6 +213,7 @@ async fn run(
     let notifications = host::Notifications::open().context("cannot watch the node's links")?;
     let mut daemon = Daemon::new(resources.clone(), &settings).await?;
     let mut probe_reports = daemon.prober.reports();
+    let mut forwarding_problems = daemon.forwarding.clone();
 
     resources.lock.set_nonblocking(true)?;
     let lock = UnixListener::from_std(resources.lock.try_clone()?)?;
@@ -253,6 +255,10 @@ async fn run(
                 let report = probe_reports.borrow_and_update().clone();
                 daemon.agent.event(NetworkEvent::Unreachable(report.unreachable));
                 daemon.router.set_mtus(report.reduced_mtus);
+            }
+            Ok(()) = forwarding_problems.changed() => {
+                daemon.report_forwarding();
+                continue;
             }
             _ = check.tick() => {
                 if socket_file.is_gone() {
@@ -299,6 +305,8 @@ struct Daemon {
     dns: Option<dns::Server>,
     prober: probe::Prober,
     probe_targets: watch::Sender<probe::Targets>,
+    /// Why the node does not forward its containers' packets.
+    forwarding: watch::Receiver<Option<NodeProblem>>,
     /// True if `probe_targets` must be updated.
     peers_changed: bool,
     /// The queue of the task that reports applied versions and drained tasks.
@@ -327,6 +335,9 @@ impl Daemon {
         let prober = probe::Prober::start(namespace, targets).context("cannot start the probes")?;
         let connections = connections::start(namespace, table.clone(), prober.reports())
             .context("cannot access the connection tracking table")?;
+        let accepts_ingress = settings.config.accepts_ingress;
+        let forwarding = forwarding::start(namespace, table.clone(), accepts_ingress)
+            .context("cannot start the forwarding checks")?;
 
         // No agent is connected yet, so reports go to a closed channel.
         let (no_agent, _) = mpsc::unbounded_channel();
@@ -340,6 +351,7 @@ impl Daemon {
             dns: None,
             prober,
             probe_targets,
+            forwarding,
             peers_changed: false,
             agent: Reporter(no_agent),
             unapplied_version: None,
@@ -381,6 +393,12 @@ impl Daemon {
             .event(NetworkEvent::Failure(self.failure.clone()));
         let unreachable = self.prober.reports().borrow().unreachable.clone();
         self.agent.event(NetworkEvent::Unreachable(unreachable));
+        self.report_forwarding();
+    }
+
+    fn report_forwarding(&self) {
+        let problem = self.forwarding.borrow().clone();
+        self.agent.event(NetworkEvent::Forwarding(problem));
     }
 
     /// Makes `table` the whole table. If there is one already, applies only the differences.

@@ -8,6 +8,7 @@
 //! - `daemon` is the main loop. `router` applies the table, and `host` watches the node.
 //! - `connections` reports when a change is in effect and when a task is drained.
 //! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
+//! - `forwarding` checks that the node itself forwards the containers' packets.
 //!
 //! # Terms
 //!
@@ -37,6 +38,8 @@ mod connections;
 mod daemon;
 #[cfg(target_os = "linux")]
 pub mod dns;
+#[cfg(target_os = "linux")]
+mod forwarding;
 #[cfg(target_os = "linux")]
 mod host;
 #[cfg(target_os = "linux")]

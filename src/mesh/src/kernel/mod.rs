@@ -213,7 +213,7 @@ impl RuleWriter {
             return Err(SyncError::Uninstalled);
         }
 
-        if rules.has_targets() {
+        if !rules.is_empty() {
             host::enable_ip_forwarding().map_err(SyncError::IpForwarding)?;
         }
         host::write_rules(rules, &self.config)

@@ -414,7 +414,7 @@ impl Reconciler {
         if self.generation != self.netfilter.generation() {
             self.has_forward_rule = false;
         }
-        if !self.has_forward_rule && rules.has_targets() {
+        if !self.has_forward_rule && !rules.is_empty() {
             self.install_forward_rule().await;
         }
 
@@ -518,7 +518,7 @@ impl Reconciler {
         // change the nftables generation, so also check periodically.
         if ruleset_changed || tick.is_multiple_of(FORWARD_RULE_CHECK_TICKS) {
             self.has_forward_rule = false;
-            if self.installed.has_targets() {
+            if !self.installed.is_empty() {
                 self.install_forward_rule().await;
             }
         }

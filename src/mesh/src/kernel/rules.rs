@@ -23,6 +23,7 @@ use super::ranges;
 use super::split::{CounterNames, Group};
 use peer_linux::conntrack::ConntrackEntry;
 pub use peer_linux::conntrack::{MARK, Target};
+use peer_linux::forwarding_probe;
 use peer_linux::nft_share::match_share;
 use peer_model::ids::TaskId;
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net};
@@ -366,7 +367,7 @@ impl Rules {
 
         self.write_published_ports(out, config)?;
         if let Some(subnet) = self.subnets.ingress {
-            self.write_ingress_targets(out)?;
+            self.write_ingress_targets(out, subnet)?;
             write_ingress_filter(out, subnet)?;
         }
         self.write_destination_nat(out)?;
@@ -536,7 +537,7 @@ impl Rules {
     }
 
     /// Writes the chain `ingress`, which translates ingress addresses to local replicas.
-    fn write_ingress_targets(&self, out: &mut String) -> std::fmt::Result {
+    fn write_ingress_targets(&self, out: &mut String, subnet: Ipv4Net) -> std::fmt::Result {
         const KEY: &str = "ip daddr . meta l4proto . th dport";
         const KEY_TYPE: &str = "ipv4_addr . inet_proto . inet_service";
 
@@ -551,8 +552,9 @@ impl Rules {
             .map(|(from, to)| format!("{} : {}", format_ingress_key(from), format_target(to)));
         write_collection(out, "map ingress_targets", &map_type, elements)?;
 
+        let mut rules = self.probe_rules(subnet);
+
         // The map cannot match a range, so each range has a rule of its own.
-        let mut rules = Vec::new();
         for (from, last) in &self.ingress_ranges {
             let Some(to) = self.ingress_targets.get(from) else {
                 continue;
@@ -571,6 +573,34 @@ impl Rules {
         rules.push(set_mark());
         rules.push(format!("dnat to {KEY} map @ingress_targets"));
         write_chain(out, "ingress", rules)
+    }
+
+    /// Returns the rules that forward this node's own probes like connections to a published port.
+    /// A probe of the node's address goes back to the router, and any other goes to its replica.
+    fn probe_rules(&self, subnet: Ipv4Net) -> Vec<String> {
+        let is_probe = format!(
+            "ip saddr {subnet} ip ttl {} tcp dport {}",
+            forwarding_probe::TTL,
+            forwarding_probe::PORT
+        );
+        let mark = set_mark();
+        let mut rules = vec![format!(
+            "{is_probe} fib daddr type local {mark} dnat to ip saddr"
+        )];
+
+        let replicas: BTreeMap<&Ipv4Addr, &Ipv4Addr> = self
+            .ingress_targets
+            .iter()
+            .map(|((_, from), to)| (from.ip(), to.ip()))
+            .collect();
+        if !replicas.is_empty() {
+            let keys = comma_separated(replicas.keys());
+            let pairs = comma_separated(replicas.iter().map(|(from, to)| format!("{from} : {to}")));
+            rules.push(format!(
+                "{is_probe} ip daddr {{ {keys} }} {mark} dnat to ip daddr map {{ {pairs} }}"
+            ));
+        }
+        rules
     }
 
     /// Writes the base chains that pass new connections to `published` and `ingress`.

@@ -136,6 +136,23 @@ impl Netlink {
             .retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
         ignoring(Errno::EXIST, request.execute().await)
     }
+
+    /// Makes sure that `link` is up, and has `address` and the route to its subnet.
+    async fn restore(&self, link: &Link, address: Ipv4Net) -> io::Result<()> {
+        if !link.is_up {
+            self.set(LinkUnspec::new_with_index(link.index).up())
+                .await?;
+        }
+        self.add_address(link, address).await?;
+
+        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(address.network(), address.prefix_len())
+            .output_interface(link.index)
+            .scope(RouteScope::Link)
+            .pref_source(address.addr())
+            .build();
+        ignoring(Errno::EXIST, self.handle.route().add(route).execute().await)
+    }
 }
 
 fn to_io(error: rtnetlink::Error) -> io::Error {
@@ -191,8 +208,8 @@ impl Links {
         Ok(())
     }
 
-    /// Creates the link to a network if necessary, and adds it to the network's bridge. Returns
-    /// false if the bridge does not exist.
+    /// Creates the link to a network if necessary, and adds it to the network's bridge. Repairs
+    /// a bridge that is down or has lost its address. Returns false if the bridge does not exist.
     pub async fn connect(&self, subnet: &Subnet) -> io::Result<bool> {
         let name = bridge_name(subnet.network);
         let address =
@@ -210,6 +227,15 @@ impl Links {
             self.host
                 .set(LinkUnspec::new_with_index(port.index).controller(bridge.index))
                 .await?;
+
+            // The engine may still be setting up a new bridge.
+            return Ok(true);
+        }
+
+        // This fails if the engine is removing the bridge.
+        let gateway = Ipv4Net::new_assert(subnet.gateway, address.prefix_len());
+        if let Err(error) = self.host.restore(&bridge, gateway).await {
+            tracing::debug!(%error, bridge = name, "cannot repair a bridge");
         }
         Ok(true)
     }
@@ -236,7 +262,7 @@ impl Links {
         if !connects_host {
             return Ok(is_new);
         }
-        self.host.add_address(&link, host_address).await?;
+        self.host.restore(&link, host_address).await?;
 
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(subnet.network(), subnet.prefix_len())

@@ -134,6 +134,7 @@ pub async fn uninstall() -> io::Result<()> {
         .context("cannot delete the router's links");
     let tunnel = Tunnel::uninstall().await;
     let host_guard = NftTable::delete(rules::HOST_TABLE).await;
+    crate::forwarding::uninstall().await;
 
     links.and(tunnel).and(host_guard)
 }

@@ -12,6 +12,7 @@
 
 use super::links::INGRESS_LINK;
 use peer_linux::conntrack::MARK;
+use peer_linux::forwarding_probe::PORT as PROBE_PORT;
 use peer_linux::nft_share::match_share;
 use peer_model::network::{BRIDGE_PREFIX, Subnet, bridge_name};
 use peer_network::NetworkTable;
@@ -107,6 +108,8 @@ table ip guard {{{chains}
         type filter hook input priority filter; policy drop;
         iifname "{BRIDGE_PREFIX}*" meta l4proto {{ tcp, udp }} th dport 53 accept
         meta l4proto icmp accept
+        iifname "{INGRESS_LINK}" tcp dport {PROBE_PORT} accept
+        tcp sport {PROBE_PORT} tcp flags & ack == ack accept
     }}
     chain forward {{
         type filter hook forward priority mangle;

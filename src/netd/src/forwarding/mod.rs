@@ -1,0 +1,285 @@
+//! Checks that this node forwards its containers' packets.
+//!
+//! The [probes of other nodes](crate::probe) end in their routers. A container's packets also cross
+//! the node's own namespace, with its bridges, routes and firewall. These checks send TCP
+//! connections from the router across that namespace, so they fail whatever the cause is:
+//!
+//! - The *loop* goes to the node's ingress address. The routing mesh translates it like a
+//!   connection to a published port, and forwards it back to the router. It needs no container.
+//! - A probe of a local container goes across its bridge, or through its ingress address.
+//!
+//! [`engine_rules`] covers the containers' access to the outside.
+//!
+//! A fault is reported after [`MAX_FAILURES`] consecutive rounds. Counting rounds instead of time
+//! keeps a stalled process from causing an alarm, and lets the other repairs finish first.
+
+mod engine_rules;
+mod probe;
+
+pub use engine_rules::uninstall;
+
+use crate::{SharedTable, read};
+use engine_rules::{Bridge, EngineRules};
+use futures_util::future::join_all;
+use peer_linux::forwarding_probe::PORT;
+use peer_linux::namespace::Namespace;
+use peer_model::network::bridge_name;
+use peer_model::problem::{ConditionKind, NodeProblem};
+use peer_network::table::Target;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Duration;
+use std::{fs, io};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+/// The time between rounds while all checks pass, and while one fails.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+const FAILING_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of consecutive rounds in which a check must fail.
+const MAX_FAILURES: u32 = 5;
+/// The number of containers that one round probes. The rounds take turns over the others.
+const ADDRESSES_PER_ROUND: usize = 16;
+const DEFAULT_BRIDGE: &str = "docker0";
+const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
+
+/// One check. If several fail, the first in this order is reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Check {
+    EngineRules,
+    DefaultBridge,
+    Loop,
+    Container(Ipv4Addr),
+}
+
+impl Check {
+    fn problem(self) -> NodeProblem {
+        let restart = "restart Docker on the node: `systemctl restart docker`".to_owned();
+        let find_rule = format!(
+            "on the node, look for a rule that drops forwarded packets with `iptables -S` and `nft \
+             list ruleset`; a deliberate rule must let the probes on TCP port {PORT} pass"
+        );
+
+        let (cause, fix) = match self {
+            Self::EngineRules => (
+                "another program removed Docker's iptables rules, which forward the packets of \
+                 containers",
+                restart,
+            ),
+            Self::DefaultBridge => ("the bridge docker0 is down or has no route", restart),
+            Self::Loop => (
+                "the node does not forward connections to published ports",
+                find_rule,
+            ),
+            Self::Container(_) => (
+                "the node does not forward packets to its containers",
+                find_rule,
+            ),
+        };
+
+        let cause = format!("{cause}, so other nodes avoid its replicas");
+        NodeProblem::error(ConditionKind::ForwardingFailed, cause, fix)
+    }
+}
+
+/// Starts the checks for the router in `namespace`. Returns the current problem.
+///
+/// `accepts_ingress` is [`crate::RouterConfig::accepts_ingress`].
+pub fn start(
+    namespace: &Namespace,
+    table: SharedTable,
+    accepts_ingress: bool,
+) -> io::Result<watch::Receiver<Option<NodeProblem>>> {
+    probe::start_listener(namespace)?;
+
+    let monitor = Monitor {
+        router: namespace.clone(),
+        table,
+        accepts_ingress,
+        engine_rules: EngineRules::open()?,
+        had_default_route: false,
+        last_probed: Ipv4Addr::UNSPECIFIED,
+        failures: BTreeMap::new(),
+    };
+    let (sender, problems) = watch::channel(None);
+    tokio::spawn(monitor.run(sender));
+    Ok(problems)
+}
+
+struct Monitor {
+    router: Namespace,
+    table: SharedTable,
+    accepts_ingress: bool,
+    engine_rules: EngineRules,
+    /// True once the engine's default bridge has had a route.
+    had_default_route: bool,
+    /// The address after which the next round continues.
+    last_probed: Ipv4Addr,
+    /// The checks that failed in the last round, each with its number of consecutive failures.
+    failures: BTreeMap<Check, u32>,
+}
+
+impl Monitor {
+    async fn run(mut self, problems: watch::Sender<Option<NodeProblem>>) {
+        loop {
+            let started = Instant::now();
+            match self.round().await {
+                Ok(failed) => self.record(failed),
+                // The round proves nothing, so the last result stays.
+                Err(error) => tracing::debug!(%error, "cannot check the forwarding of packets"),
+            }
+
+            let confirmed = self
+                .failures
+                .iter()
+                .find(|(_, count)| **count >= MAX_FAILURES);
+            let problem = confirmed.map(|(check, _)| check.problem());
+            if *problems.borrow() != problem {
+                problems.send_replace(problem);
+            }
+
+            let interval = if self.failures.is_empty() {
+                IDLE_INTERVAL
+            } else {
+                FAILING_INTERVAL
+            };
+            sleep_until(started + interval).await;
+        }
+    }
+
+    fn record(&mut self, failed: Vec<Check>) {
+        let previous = std::mem::take(&mut self.failures);
+        for check in failed {
+            let count = previous.get(&check).copied().unwrap_or_default();
+            self.failures.insert(check, count.saturating_add(1));
+        }
+    }
+
+    /// Runs the checks once, and returns those that failed.
+    async fn round(&mut self) -> io::Result<Vec<Check>> {
+        // The daemon changes nothing until it has a table.
+        if read(&self.table).transport.is_none() {
+            return Ok(Vec::new());
+        }
+        enable_ip_forwarding();
+
+        let mut failed = self.probe().await?;
+        let bridges = self.bridges()?;
+        if self.has_lost_default_route(&bridges)? {
+            failed.push(Check::DefaultBridge);
+        }
+
+        let is_unconfirmed = self.failures.values().any(|count| *count < MAX_FAILURES);
+        if self.engine_rules.are_missing(bridges, is_unconfirmed).await {
+            failed.push(Check::EngineRules);
+        }
+        Ok(failed)
+    }
+
+    /// Probes the loop and some containers, and returns the probes that failed.
+    async fn probe(&mut self) -> io::Result<Vec<Check>> {
+        let ingress = read(&self.table).ingress.filter(|_| self.accepts_ingress);
+        let addresses = self.next_addresses();
+        let mut sockets = probe::open_sockets(&self.router, addresses.len() + 1)?;
+        let mut failed = Vec::new();
+
+        if let Some(socket) = sockets.pop()
+            && let Some(ingress) = ingress
+            && probe::loop_fails(socket, ingress.host).await
+        {
+            failed.push(Check::Loop);
+        }
+
+        let probes = sockets
+            .into_iter()
+            .zip(addresses.clone())
+            .map(|(socket, address)| probe::container_fails(socket, address));
+        let results = join_all(probes).await;
+        for (address, has_failed) in addresses.into_iter().zip(results) {
+            if has_failed {
+                failed.push(Check::Container(address));
+            }
+        }
+        Ok(failed)
+    }
+
+    /// Returns the containers' addresses for this round: those that failed, and the next others.
+    fn next_addresses(&mut self) -> BTreeSet<Ipv4Addr> {
+        let mut local = Vec::new();
+        for (prefix, address) in &read(&self.table).addresses {
+            let is_local = match address.target {
+                Target::Container(_) => true,
+                Target::Host => self.accepts_ingress,
+                Target::Node(_) | Target::Virtual(_) => false,
+            };
+            if is_local {
+                local.push(prefix.addr());
+            }
+        }
+
+        let mut selected: BTreeSet<Ipv4Addr> = local
+            .iter()
+            .copied()
+            .filter(|address| self.failures.contains_key(&Check::Container(*address)))
+            .collect();
+
+        let next = local.partition_point(|address| *address <= self.last_probed);
+        local.rotate_left(next);
+        for address in local {
+            if selected.len() >= ADDRESSES_PER_ROUND {
+                break;
+            }
+            selected.insert(address);
+            self.last_probed = address;
+        }
+        selected
+    }
+
+    /// Returns the engine's default bridge and the bridges of the table's networks, if they exist.
+    fn bridges(&self) -> io::Result<Vec<Bridge>> {
+        let devices = fs::read_to_string("/proc/thread-self/net/dev")?;
+        let existing: BTreeSet<&str> = devices
+            .lines()
+            .filter_map(|line| Some(line.split_once(':')?.0.trim()))
+            .collect();
+
+        let mut bridges = vec![Bridge {
+            name: DEFAULT_BRIDGE.to_owned(),
+            is_internal: false,
+        }];
+        for subnet in read(&self.table).networks.values() {
+            bridges.push(Bridge {
+                name: bridge_name(subnet.network),
+                is_internal: subnet.internal,
+            });
+        }
+
+        bridges.retain(|bridge| existing.contains(bridge.name.as_str()));
+        Ok(bridges)
+    }
+
+    /// Returns true if the engine's default bridge exists and no longer has its route. The node
+    /// itself then cannot reach those containers either, so their probes prove nothing.
+    fn has_lost_default_route(&mut self, bridges: &[Bridge]) -> io::Result<bool> {
+        let routes = fs::read_to_string("/proc/thread-self/net/route")?;
+        let has_route = routes
+            .lines()
+            .any(|line| line.split_whitespace().next() == Some(DEFAULT_BRIDGE));
+        if has_route {
+            self.had_default_route = true;
+            return Ok(false);
+        }
+
+        let exists = bridges.iter().any(|bridge| bridge.name == DEFAULT_BRIDGE);
+        Ok(exists && self.had_default_route)
+    }
+}
+
+/// Turns IPv4 forwarding on again, as the engine does when it starts. If that fails, so do the
+/// probes.
+fn enable_ip_forwarding() {
+    let is_off = fs::read_to_string(IP_FORWARD_PATH).is_ok_and(|value| value.trim() == "0");
+    if is_off && fs::write(IP_FORWARD_PATH, "1").is_ok() {
+        tracing::warn!("net.ipv4.ip_forward was 0; set it to 1, because containers need it");
+    }
+}
