@@ -208,6 +208,25 @@ fn read_sysctl<T: std::str::FromStr>(name: &str) -> Option<T> {
     text.trim().parse().ok()
 }
 
+/// Makes this network namespace track half-closed connections as long as established ones.
+///
+/// By default, the kernel forgets them after 60 s without traffic. Their addresses are then no
+/// longer translated, so a late response is lost. A full table still drops these entries first.
+///
+/// # Errors
+/// Fails if the setting cannot be written.
+pub fn keep_half_closed_connections() -> io::Result<()> {
+    let timeouts = Timeouts::read();
+    if timeouts.close_wait >= timeouts.established {
+        return Ok(());
+    }
+
+    std::fs::write(
+        "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait",
+        timeouts.established.to_string(),
+    )
+}
+
 /// Deletes `entry`, so that the kernel treats the connection's next packet as a new connection. A
 /// missing entry is not an error.
 pub fn delete(netlink: &mut Netlink, entry: &ConntrackEntry) -> io::Result<()> {
@@ -367,17 +386,20 @@ impl Timeouts {
     /// Unacknowledged data is visible because it shortens the timeout of an established connection.
     /// A UDP entry gives no such signal and always counts as stuck, as does an ended connection.
     pub fn is_stuck(&self, entry: &ConntrackEntry) -> bool {
+        // One second without an acknowledgement, and one because the kernel rounds the remaining
+        // time down.
+        let shortened_timeout = self.unacknowledged.max(self.retransmitted);
+        let awaits_acknowledgement = entry.remaining_s.saturating_add(2) <= shortened_timeout;
+
         match entry.state {
             ConnectionState::Udp
             | ConnectionState::SynSent
             | ConnectionState::SynReceived
             | ConnectionState::Finished
             | ConnectionState::Reset => true,
-            ConnectionState::Established => {
-                // One second without an acknowledgement, and one because the kernel rounds the
-                // remaining time down.
-                let shortened_timeout = self.unacknowledged.max(self.retransmitted);
-                entry.remaining_s.saturating_add(2) <= shortened_timeout
+            ConnectionState::Established => awaits_acknowledgement,
+            ConnectionState::CloseWait if self.close_wait > shortened_timeout => {
+                awaits_acknowledgement
             }
             ConnectionState::FinWait | ConnectionState::CloseWait => !self.is_active(entry),
         }
@@ -571,6 +593,13 @@ mod tests {
             "an idle connection is not stuck"
         );
         assert!(stuck(1, 120) && stuck(5, 40) && !stuck(5, 60));
+        let raised = Timeouts {
+            close_wait: 432_000,
+            ..timeouts.clone()
+        };
+        let half_closed = |remaining_s| decode(&encode_entry(5, remaining_s, SEEN_REPLY, MARK));
+        assert!(!raised.is_stuck(&half_closed(431_000).unwrap()));
+        assert!(raised.is_stuck(&half_closed(298).unwrap()));
         let udp_entry = |remaining_s| ConntrackEntry {
             state: ConnectionState::Udp,
             ..decode(&encode_entry(0, remaining_s, SEEN_REPLY, MARK)).unwrap()

@@ -75,6 +75,10 @@ pub fn start(
     table: SharedTable,
     probes: watch::Receiver<probe::Report>,
 ) -> io::Result<mpsc::UnboundedSender<Job>> {
+    if let Err(error) = namespace.run(conntrack::keep_half_closed_connections) {
+        tracing::warn!(%error, "half-closed connections to virtual IPs end after 60 s of silence");
+    }
+
     let (netlink, timeouts) = namespace.run(|| Ok((Netlink::open()?, Timeouts::read())))?;
     let (sender, jobs) = mpsc::unbounded_channel();
     let poller = Poller {

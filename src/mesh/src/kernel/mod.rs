@@ -115,6 +115,12 @@ impl KernelDataPlane {
         let KernelAccess { config, lock } = access;
         let netlink = Netlink::open()?;
         let existing_rules = host::list_rules().await;
+        if let Err(error) = conntrack::keep_half_closed_connections() {
+            tracing::warn!(
+                %error,
+                "half-closed connections to published ports end after 60 s of silence"
+            );
+        }
 
         // The userspace data plane reports to the reconciler, which combines the events of both.
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);

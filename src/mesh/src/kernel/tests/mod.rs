@@ -5,6 +5,7 @@
 //! `unshare`, `nsenter`, `nft` and `iptables`. Without them, they print a notice and are skipped.
 
 mod canary;
+mod connections;
 mod direct_ports;
 mod ingress;
 mod ranges;
