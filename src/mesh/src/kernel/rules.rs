@@ -28,7 +28,7 @@ use peer_linux::nft_share::match_share;
 use peer_model::ids::TaskId;
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net};
 use peer_model::spec::{PortOptions, Protocol};
-use peer_routing::{Backend, BackendAddress, Backends, Port, RouteTable, Subnets};
+use peer_routing::{Backend, BackendAddress, Backends, Port, RouteTable, Split, Subnets};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -169,21 +169,42 @@ fn forwarded_targets(
         return None;
     }
 
-    // All options except `preview` need features that only the userspace listener has.
-    let options = PortOptions {
-        preview: false,
-        ..table.options(port)
-    };
-    if options != PortOptions::default() {
+    let options = table.options(port);
+    if options.is_http() || options.proxy_protocol.is_some() {
         return None;
     }
 
     // A split never uses direct ports. See `Group::from_split`.
     if table.splits.contains_key(&port) {
+        if options.sticky_source {
+            return None;
+        }
         return dnat_targets(port, backends, &BTreeSet::new());
     }
 
-    dnat_targets(port, backends, direct_peers)
+    // The kernel has no rendezvous hashing. The only local replica needs none.
+    let backends = preferred(backends, options);
+    let is_one_local = backends.len() == 1 && backends.iter().all(is_local_backend);
+    if options.sticky_source && !(options.prefer_local && is_one_local) {
+        return None;
+    }
+
+    dnat_targets(port, &backends, direct_peers)
+}
+
+/// Returns the backends that receive connections: only the local ones if the port prefers them and
+/// has any.
+fn preferred(backends: &Backends, options: PortOptions) -> Backends {
+    if !options.prefer_local || !backends.iter().any(is_local_backend) {
+        return backends.clone();
+    }
+
+    let local = backends.iter().filter(|backend| is_local_backend(backend));
+    local.cloned().collect()
+}
+
+fn is_local_backend(backend: &Backend) -> bool {
+    matches!(backend.address, BackendAddress::Local(_))
 }
 
 /// Makes a round robin over `targets` start at [`RuleConfig::round_robin_offset`].
@@ -208,7 +229,11 @@ impl Rules {
 
             // With a split, the only targets are those of the groups that receive connections.
             if let Some(split) = table.splits.get(&port) {
-                let mut groups = Group::from_split(split);
+                let mut groups = Group::from_split(&Split {
+                    percent: split.percent,
+                    stable: preferred(&split.stable, table.options(port)),
+                    canary: preferred(&split.canary, table.options(port)),
+                });
                 targets.clear();
                 for group in &mut groups {
                     targets.extend_from_slice(&group.targets);

@@ -86,7 +86,8 @@ fn merge_replicas(
             is_routable = true;
             counts = counts_by_addr.remove(&addr).unwrap_or_default();
         } else if let Some(addr) = dnat_target(&backend) {
-            is_routable = targets.contains(&addr);
+            // A remote replica has no rule while the port prefers a local one.
+            is_routable = targets.contains(&addr) || is_standby(port, task);
             counts = counts_by_addr.get(&addr).copied().unwrap_or_default();
         } else {
             continue;
@@ -101,6 +102,13 @@ fn merge_replicas(
         add_counts(port, &backend, is_routable, counts);
         backends.insert(task, backend);
     }
+}
+
+/// Returns true if `port` prefers local replicas, and its route table lists `task` as routable.
+fn is_standby(port: &PortView, task: TaskId) -> bool {
+    let replica = port.replicas.iter().find(|replica| replica.task == task);
+    let is_routable = replica.is_some_and(|replica| replica.state == ReplicaState::Routable);
+    port.options.prefer_local && is_routable
 }
 
 fn add_counts(port: &mut PortView, backend: &Backend, is_routable: bool, counts: ConnectionCounts) {

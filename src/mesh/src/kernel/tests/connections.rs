@@ -26,3 +26,43 @@ fn half_closed_connection_outlives_the_default_conntrack_timeout() {
     assert_eq!(stream.read(&mut [0]).unwrap(), 1);
     agent.exit();
 }
+
+#[test]
+fn port_that_prefers_local_replicas_keeps_the_client_address() {
+    let [node, one, _, _, other, client] = create_namespaces();
+    let _one = one.replica("one", 80);
+    let _other = other.replica("other", 80);
+    let mut agent = node.run(Node::start);
+
+    let preferring = |replicas: &[Ipv4Addr], sticky_source| {
+        let options = peer_model::spec::PortOptions {
+            prefer_local: true,
+            sticky_source,
+            ..Default::default()
+        };
+        let mut routes = RouteTable::clone(&table(replicas));
+        routes.options.insert(WEB, options);
+        Arc::new(routes)
+    };
+
+    for (version, is_sticky) in [(1, false), (2, true)] {
+        agent.apply_table(version, preferring(&[ONE, OTHER], is_sticky));
+        for _ in 0..4 {
+            assert_eq!(
+                client.read_greeting(NODE, WEB.1),
+                Ok(format!("one {CLIENT}"))
+            );
+        }
+
+        let states = agent.replica_states();
+        assert!(
+            states
+                .iter()
+                .all(|(_, state, _)| *state == ReplicaState::Routable)
+        );
+    }
+
+    agent.apply_table(3, preferring(&[OTHER], false));
+    assert_eq!(client.responders(2, NODE, WEB.1), ["other", "other"]);
+    agent.exit();
+}
