@@ -3,7 +3,7 @@
 //! A direct peer is suspected when a client's connection attempt to it is unanswered. The agent
 //! then connects to the same port itself, and repeats that for as long as it fails. A working port
 //! is never probed continuously, because each probe is a connection to a replica. UDP has no
-//! handshake, so blocked UDP ports are not detected.
+//! handshake, so it never uses direct ports.
 //!
 //! The [crate's documentation](crate#terms) defines *direct ports* and *direct peer*.
 

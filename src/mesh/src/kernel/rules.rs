@@ -10,6 +10,7 @@
 //! With *direct ports*, a connection to a remote replica goes to the same published port on that
 //! replica's node. That node recognizes the sender's address and selects one of its own replicas.
 //! A range never uses direct ports, because a program on that node may listen on one of its ports.
+//! Neither does UDP.
 //!
 //! During a canary release, a port's chain has one rule for each [`Group`] of replicas.
 //!
@@ -117,7 +118,11 @@ pub fn direct_target(port: Port, backend: &Backend) -> Option<SocketAddrV4> {
     let BackendAddress::Remote { agent, .. } = &backend.address else {
         return None;
     };
-    let (_, published_port) = port;
+
+    // UDP has no handshake, so a firewall that blocks the port between nodes would go unnoticed.
+    let (Protocol::Tcp, published_port) = port else {
+        return None;
+    };
     Some(SocketAddrV4::new(*as_ipv4(agent)?.ip(), published_port))
 }
 
@@ -539,7 +544,8 @@ impl Rules {
 
         let mut verdicts = Vec::new();
         for (port, targets) in &self.ports {
-            if self.ranges.contains_key(port) {
+            let (protocol, _) = port;
+            if self.ranges.contains_key(port) || *protocol != Protocol::Tcp {
                 continue;
             }
 
@@ -1029,6 +1035,16 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
         assert_eq!(listing.ports, port_targets);
         let text = Rules::default().render(&config());
         assert_eq!(text, "add table ip peer\ndelete table ip peer\n");
+    }
+
+    #[test]
+    fn udp_port_with_direct_peer_uses_the_ingress_network() {
+        let peers = BTreeSet::from([Ipv4Addr::new(10, 0, 0, 3)]);
+        let backends = Backends::from([remote(3, REMOTE_IP)]);
+        let target = |port| dnat_targets(port, &backends, &peers).unwrap()[0].to_string();
+
+        assert_eq!(target(WEB), "10.0.0.3:9000");
+        assert_eq!(target(DNS), "10.192.0.3:80");
     }
 
     #[test]
