@@ -55,6 +55,8 @@ struct Inner {
     replicas: BTreeMap<(Port, TaskId), ReplicaStats>,
     /// Ports that cannot be bound on this node, with the error.
     blocked: BTreeMap<Port, String>,
+    /// The addresses on which another program listens, for the ports that are open on the others.
+    taken: BTreeSet<(Port, IpAddr)>,
 }
 
 /// The live counters behind [`PortTotals`].
@@ -192,6 +194,7 @@ impl RoutingState {
             totals: BTreeMap::new(),
             replicas: BTreeMap::new(),
             blocked: BTreeMap::new(),
+            taken: BTreeSet::new(),
         };
 
         Arc::new(Self {
@@ -431,6 +434,16 @@ impl RoutingState {
     /// Replaces the set of ports that cannot be bound, each with its error.
     pub fn set_blocked(&self, blocked: BTreeMap<Port, String>) {
         self.lock().blocked = blocked;
+    }
+
+    /// Records the addresses of open ports on which another program listens.
+    pub fn set_taken_addresses(&self, taken: BTreeSet<(Port, IpAddr)>) {
+        self.lock().taken = taken;
+    }
+
+    /// Returns the value of the last [`Self::set_taken_addresses`].
+    pub fn taken_addresses(&self) -> BTreeSet<(Port, IpAddr)> {
+        self.lock().taken.clone()
     }
 
     /// Returns the published ports, except those that could not be bound.

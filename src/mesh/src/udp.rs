@@ -213,11 +213,12 @@ impl Listener {
     /// Binds the socket. For `0.0.0.0`, first tries a dual-stack socket, so that IPv6 clients are
     /// also served.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
-        if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED)
-            && let Ok(listener) =
-                Self::bind_to(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()))
-        {
-            return Ok(listener);
+        if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
+            match Self::bind_to(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port())) {
+                // The machine has no IPv6.
+                Err(error) if error.kind() != io::ErrorKind::AddrInUse => {}
+                result => return result,
+            }
         }
 
         Self::bind_to(addr)

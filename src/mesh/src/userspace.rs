@@ -4,6 +4,9 @@
 //! HTTP-aware port, by a reverse proxy ([`super::http`]). Each published UDP port has one socket
 //! ([`super::udp`]). A range of ports would need thousands of sockets, so it gets none.
 //!
+//! If another program listens on a port at one address, the wildcard address cannot be bound. The
+//! port then gets one socket for each other address of the machine.
+//!
 //! The [crate's documentation](crate#terms) defines *route table*, *HTTP-aware*, *range*, *tunnel*,
 //! *drain* and *blocked*.
 
@@ -32,7 +35,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 /// Maximum number of concurrent connections through this node's mesh.
@@ -123,7 +126,7 @@ impl UserspaceDataPlane {
             http_clients: http_clients.clone(),
             stop: closing.clone(),
             open: BTreeMap::new(),
-            blocked: BTreeMap::new(),
+            problems: BTreeMap::new(),
         };
         let (tables, latest_table) = watch::channel((0, Arc::default()));
         tokio::spawn(listeners.run(latest_table));
@@ -264,11 +267,14 @@ struct Listeners {
     udp_limits: udp::FlowLimits,
     http_clients: TaskTracker,
     stop: CancellationToken,
-    /// The ports that have a listener, each with the token that closes it.
-    open: BTreeMap<Port, CancellationToken>,
-    /// The ports that cannot be opened, each with the reason.
-    blocked: BTreeMap<Port, String>,
+    /// The ports that have a listener.
+    open: BTreeMap<Port, Sockets>,
+    /// The ports that cannot be opened on some or all addresses, each with the reason.
+    problems: BTreeMap<Port, String>,
 }
+
+/// The sockets of one port by their address. Dropping a guard closes its socket.
+type Sockets = BTreeMap<IpAddr, DropGuard>;
 
 /// An active route table for which [`MeshEvent::Applied`] has not been sent yet.
 struct PendingTable {
@@ -311,7 +317,7 @@ impl Listeners {
                     }
                     continue;
                 }
-                () = tokio::time::sleep_until(rebind), if !self.blocked.is_empty() => {}
+                () = tokio::time::sleep_until(rebind), if self.must_rebind() => {}
             }
 
             rebind = Instant::now() + REBIND_INTERVAL;
@@ -341,9 +347,7 @@ impl Listeners {
             .copied()
             .collect();
 
-        for (_, stop) in self.open.extract_if(.., |port, _| !desired.contains(port)) {
-            stop.cancel();
-        }
+        self.open.retain(|port, _| desired.contains(port));
 
         let mut blocked = BTreeMap::new();
         if self.ranges == Ranges::Blocked {
@@ -352,41 +356,115 @@ impl Listeners {
             }
         }
 
+        let mut problems = BTreeMap::new();
+        let mut taken = BTreeSet::new();
         for port in desired {
-            if self.open.contains_key(&port) {
+            let mut sockets = self.open.remove(&port).unwrap_or_default();
+            match self.open_sockets(port, &mut sockets) {
+                Ok(addresses) if addresses.is_empty() => {}
+                Ok(addresses) => {
+                    problems.insert(port, taken_reason(port, &addresses));
+                    taken.extend(addresses.into_iter().map(|ip| (port, ip)));
+                }
+                Err(error) => {
+                    blocked.insert(port, blocked_reason(port, &error));
+                }
+            }
+
+            if !sockets.is_empty() {
+                self.open.insert(port, sockets);
+            }
+        }
+
+        problems.extend(blocked.clone());
+        if problems != self.problems {
+            self.context.routing.set_taken_addresses(taken);
+            self.context.routing.set_blocked(blocked);
+            self.report_problems(problems).await;
+        }
+    }
+
+    /// Returns true if a port may gain a socket when another program exits or an address appears.
+    fn must_rebind(&self) -> bool {
+        let is_partial = |sockets: &Sockets| !sockets.contains_key(&self.bind);
+        !self.problems.is_empty() || self.open.values().any(is_partial)
+    }
+
+    /// Sends [`MeshEvent::PortsBlocked`]. TCP and UDP share the entry of their port number.
+    async fn report_problems(&mut self, problems: BTreeMap<Port, String>) {
+        let mut reasons: BTreeMap<u16, String> = BTreeMap::new();
+        for ((_, number), reason) in &problems {
+            let text = reasons.entry(*number).or_default();
+            if !text.is_empty() {
+                text.push_str("; ");
+            }
+            text.push_str(reason);
+        }
+
+        self.problems = problems;
+        let _ = self.events.send(MeshEvent::PortsBlocked(reasons)).await;
+    }
+
+    /// Adds the missing sockets of `port`. Returns the addresses that another program has, except
+    /// for loopback addresses, which no client of the cluster uses.
+    ///
+    /// A port with separate sockets never returns to the wildcard address. That would keep the
+    /// other program from restarting.
+    fn open_sockets(&self, port: Port, sockets: &mut Sockets) -> io::Result<Vec<IpAddr>> {
+        if sockets.is_empty() {
+            // Other systems let a single address take the traffic of a program's wildcard socket.
+            let may_split = cfg!(target_os = "linux") && self.bind.is_unspecified();
+            match self.open_socket(port, self.bind) {
+                Ok(socket) => {
+                    sockets.insert(self.bind, socket);
+                }
+                Err(error) if may_split && error.kind() == io::ErrorKind::AddrInUse => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if sockets.contains_key(&self.bind) {
+            return Ok(Vec::new());
+        }
+
+        let addresses = machine_addresses()?;
+        sockets.retain(|ip, _| addresses.contains(ip));
+
+        let mut taken = Vec::new();
+        for ip in addresses {
+            // IPv4 comes first. If another program has all of it, the port is that program's.
+            let is_port_lost = ip.is_ipv6() && sockets.is_empty();
+            if is_port_lost || sockets.contains_key(&ip) {
                 continue;
             }
 
-            let stop = self.stop.child_token();
-            if let Err(error) = self.open_listener(port, stop.clone()) {
-                blocked.insert(port, error.to_string());
-            } else {
-                self.open.insert(port, stop);
+            match self.open_socket(port, ip) {
+                Ok(socket) => {
+                    sockets.insert(ip, socket);
+                }
+                // The address is not usable yet, or has just been removed.
+                Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
+                Err(_) if ip.is_loopback() => {}
+                Err(_) => taken.push(ip),
             }
         }
 
-        if blocked != self.blocked {
-            self.report_blocked(blocked).await;
+        if sockets.is_empty() {
+            return Err(io::ErrorKind::AddrInUse.into());
         }
+        Ok(taken)
     }
 
-    /// Records the ports that cannot be opened, and sends [`MeshEvent::PortsBlocked`].
-    async fn report_blocked(&mut self, blocked: BTreeMap<Port, String>) {
-        self.blocked.clone_from(&blocked);
-        self.context.routing.set_blocked(blocked.clone());
-
-        let reasons_by_number = blocked
-            .into_iter()
-            .map(|((_, number), reason)| (number, reason))
-            .collect();
-        let event = MeshEvent::PortsBlocked(reasons_by_number);
-        let _ = self.events.send(event).await;
+    /// Serves `port` on `ip` until the returned guard is dropped.
+    fn open_socket(&self, port: Port, ip: IpAddr) -> io::Result<DropGuard> {
+        let stop = self.stop.child_token();
+        self.open_listener(port, ip, stop.clone())?;
+        Ok(stop.drop_guard())
     }
 
-    /// Binds `port`, and spawns a task that serves it until `stop` is cancelled.
-    fn open_listener(&self, port: Port, stop: CancellationToken) -> io::Result<()> {
+    /// Binds `port` on `ip`, and spawns a task that serves it until `stop` is cancelled.
+    fn open_listener(&self, port: Port, ip: IpAddr, stop: CancellationToken) -> io::Result<()> {
         let (protocol, number) = port;
-        let addr = SocketAddr::new(self.bind, number);
+        let addr = SocketAddr::new(ip, number);
         let context = self.context.clone();
 
         if protocol == Protocol::Udp {
@@ -416,6 +494,33 @@ impl Listeners {
     }
 }
 
+/// Returns the addresses of this machine, except for link-local ones.
+fn machine_addresses() -> io::Result<BTreeSet<IpAddr>> {
+    let interfaces = if_addrs::get_if_addrs()?;
+    let usable = interfaces
+        .iter()
+        .filter(|interface| !interface.is_link_local());
+    Ok(usable.map(if_addrs::Interface::ip).collect())
+}
+
+fn blocked_reason((protocol, number): Port, error: &io::Error) -> String {
+    let protocol = protocol.as_str();
+    if error.kind() == io::ErrorKind::AddrInUse {
+        format!("{number}/{protocol} is in use by another program")
+    } else {
+        format!("cannot bind {number}/{protocol}: {error}")
+    }
+}
+
+fn taken_reason((protocol, number): Port, addresses: &[IpAddr]) -> String {
+    let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+    format!(
+        "{number}/{} is in use by another program on {}, and is published on the other addresses",
+        protocol.as_str(),
+        addresses.join(", ")
+    )
+}
+
 fn blocked_range_reason((protocol, first): Port, last: u16) -> String {
     format!(
         "the range {first}-{last}/{} needs the kernel data plane, because the userspace data plane \
@@ -427,10 +532,12 @@ fn blocked_range_reason((protocol, first): Port, last: u16) -> String {
 /// Binds a TCP listener. For `0.0.0.0`, first tries a dual-stack socket, so that IPv6 clients are
 /// also served.
 fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
-    if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED)
-        && let Ok(listener) = listen_on(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()))
-    {
-        return Ok(listener);
+    if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
+        match listen_on(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port())) {
+            // The machine has no IPv6.
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {}
+            result => return result,
+        }
     }
 
     listen_on(addr)

@@ -815,7 +815,10 @@ pub(crate) fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<St
             continue;
         };
 
-        for port in service.endpoint.ports.iter().map(|port| port.published()) {
+        // One entry covers both protocols of a number, and its reason names them.
+        let ports = service.endpoint.ports.iter();
+        let numbers: BTreeSet<_> = ports.map(|port| port.published()).collect();
+        for port in numbers {
             if let Some(reason) = status.blocked_ports.get(&port) {
                 warnings.push(format!(
                     "published port {port} cannot be opened on {}: {reason}",

@@ -9,10 +9,13 @@ use peer_routing::{Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// The last port of each target that stands for a range. The target has the range's first port.
 pub type RangeTargets = BTreeMap<Target, u16>;
+
+/// A port on which another program listens, and its address. `0.0.0.0` stands for all.
+pub type HostPort = (Port, Ipv4Addr);
 
 /// The states of a listening TCP socket and of an unconnected UDP socket in `/proc/net`.
 const TCP_LISTEN: &str = "0A";
@@ -105,7 +108,7 @@ pub fn unreachable(table: &RouteTable) -> BTreeMap<Port, String> {
 /// Returns the ports inside `ranges` on which a program on this machine listens. They are unrelated
 /// to ports that are published in host mode. For a single port, the listener's failure to bind
 /// shows the same.
-pub fn host_ports(ranges: &BTreeMap<Port, u16>) -> BTreeSet<Port> {
+pub fn host_ports(ranges: &BTreeMap<Port, u16>) -> BTreeSet<HostPort> {
     let mut ports = BTreeSet::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let has_range = ranges
@@ -124,12 +127,32 @@ pub fn host_ports(ranges: &BTreeMap<Port, u16>) -> BTreeSet<Port> {
         }
     }
 
-    ports.retain(|port| range_of(ranges, *port).is_some());
+    ports.retain(|(port, ip)| range_of(ranges, *port).is_some() && !ip.is_loopback());
     ports
 }
 
+/// Parses an address in `/proc/net`, which prints each four bytes as one number. Returns `None` for
+/// an IPv6 address that receives no IPv4 traffic.
+fn parse_listen_address(hex: &str) -> Option<Ipv4Addr> {
+    let mut bytes = Vec::new();
+    for start in (0..hex.len()).step_by(8) {
+        let word = u32::from_str_radix(hex.get(start..start + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+
+    if let Ok(octets) = <[u8; 4]>::try_from(bytes.as_slice()) {
+        return Some(octets.into());
+    }
+
+    let ip = Ipv6Addr::from(<[u8; 16]>::try_from(bytes.as_slice()).ok()?);
+    if ip.is_unspecified() {
+        return Some(Ipv4Addr::UNSPECIFIED);
+    }
+    ip.to_ipv4_mapped()
+}
+
 /// Returns the ports that accept traffic, from a list of `sockets` such as `/proc/net/tcp`.
-fn listening_ports(sockets: File, protocol: Protocol) -> Vec<Port> {
+fn listening_ports(sockets: File, protocol: Protocol) -> Vec<HostPort> {
     let is_tcp = protocol == Protocol::Tcp;
     let listening_state = if is_tcp { TCP_LISTEN } else { UDP_UNCONNECTED };
 
@@ -144,9 +167,11 @@ fn listening_ports(sockets: File, protocol: Protocol) -> Vec<Port> {
 
         if state == listening_state {
             // The address has the form `IP:PORT`, in hexadecimal.
-            let hex_port = local_address.rsplit(':').next().unwrap_or_default();
-            if let Ok(number) = u16::from_str_radix(hex_port, 16) {
-                ports.push((protocol, number));
+            if let Some((hex_ip, hex_port)) = local_address.split_once(':')
+                && let Some(ip) = parse_listen_address(hex_ip)
+                && let Ok(number) = u16::from_str_radix(hex_port, 16)
+            {
+                ports.push(((protocol, number), ip));
             }
         } else if is_tcp {
             // The kernel lists all listeners before the connections.

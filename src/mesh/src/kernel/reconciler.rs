@@ -23,7 +23,7 @@ use super::direct_probe::DirectProbe;
 use super::error::SyncError;
 use super::listing::Listing;
 use super::netfilter::Netfilter;
-use super::ranges::{self, TargetIndex};
+use super::ranges::{self, HostPort, TargetIndex};
 use super::rules::{self, HostState, Rules, Target};
 use super::stale_entries::{Scan, StaleEntryCleaner};
 use super::{BackendsByPort, DrainRequest, RuleWriter};
@@ -37,7 +37,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
 use peer_routing::{Backend, MeshEvent, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -361,7 +361,7 @@ impl Reconciler {
 
         let host = HostState {
             open_ports: self.userspace_ports.clone(),
-            host_ports: ranges::host_ports(&self.table.ranges),
+            host_ports: self.host_ports(),
             blocked_peers: self.direct_probe.blocked_peers(),
             // The routes give the subnets of the local replicas, which need hairpin NAT.
             routes: std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default(),
@@ -382,6 +382,17 @@ impl Reconciler {
         if newest_pending.is_none_or(|newest| *newest < self.version) {
             self.tracker.add_version(self.version, Instant::now());
         }
+    }
+
+    /// Returns the addresses and published ports on which other programs listen.
+    fn host_ports(&self) -> BTreeSet<HostPort> {
+        let mut ports = ranges::host_ports(&self.table.ranges);
+        for (port, ip) in self.userspace.taken_addresses() {
+            if let IpAddr::V4(ip) = ip {
+                ports.insert((port, ip));
+            }
+        }
+        ports
     }
 
     /// Returns true if the previous agent process's rules must stay, because the route table may
@@ -444,10 +455,10 @@ impl Reconciler {
             }
         }
 
-        for (protocol, port) in rules.host_ports.difference(&self.installed.host_ports) {
+        for ((protocol, port), ip) in rules.host_ports.difference(&self.installed.host_ports) {
             let protocol = protocol.as_str();
             tracing::info!(
-                "port {port}/{protocol} is in use on this node, so its published range skips it"
+                "port {port}/{protocol} is in use on {ip}, so the mesh leaves it to that program"
             );
         }
 
@@ -526,7 +537,7 @@ impl Reconciler {
         if must_rewrite {
             self.needs_rewrite = true;
             self.install_rules().await;
-        } else if ranges::host_ports(&self.installed.ranges) != self.installed.host_ports {
+        } else if self.host_ports() != self.installed.host_ports {
             // Another program has opened or closed a port inside a range.
             self.install_rules().await;
         }

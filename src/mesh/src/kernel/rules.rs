@@ -20,7 +20,7 @@
 //! The [crate's documentation](crate#terms) defines *route table*, *backend*, *ingress network*,
 //! *direct peer*, *range* and *split*.
 
-use super::ranges;
+use super::ranges::{self, HostPort};
 use super::split::{CounterNames, Group};
 use peer_linux::conntrack::ConntrackEntry;
 pub use peer_linux::conntrack::{MARK, Target};
@@ -62,8 +62,8 @@ pub struct Rules {
     pub splits: BTreeMap<Port, Vec<Group>>,
     /// See [`RouteTable::ranges`]. Each range is in `ports`, even if it has no target.
     pub ranges: BTreeMap<Port, u16>,
-    /// The ports inside `ranges` that other programs use. They are not forwarded.
-    pub host_ports: BTreeSet<Port>,
+    /// The addresses and published ports that other programs use. They are not forwarded.
+    pub host_ports: BTreeSet<HostPort>,
     /// The local replica behind each ingress address and port.
     pub ingress_targets: BTreeMap<Target, SocketAddrV4>,
     /// See [`RouteTable::ingress_ranges`].
@@ -140,7 +140,7 @@ pub struct HostState {
     /// The ports that the userspace data plane could open. Only these get rules.
     pub open_ports: BTreeSet<Port>,
     /// See [`Rules::host_ports`].
-    pub host_ports: BTreeSet<Port>,
+    pub host_ports: BTreeSet<HostPort>,
     /// The direct peers that do not accept this node's connections.
     pub blocked_peers: BTreeSet<Ipv4Addr>,
     /// The content of `/proc/net/route`.
@@ -409,17 +409,7 @@ impl Rules {
 
     /// Returns the statements that select one of `targets` for a port or a range.
     fn select_replica(&self, port: &Port, targets: &[SocketAddrV4]) -> Vec<String> {
-        let mut statements = Vec::new();
-
-        // A range skips the ports that other programs use.
-        if let Some(last) = self.ranges.get(port) {
-            let (protocol, _) = *port;
-            let host_ports = self.host_ports.range(*port..=(protocol, *last));
-            let numbers = comma_separated(host_ports.map(|(_, number)| number));
-            if !numbers.is_empty() {
-                statements.push(format!("th dport {{ {numbers} }} return"));
-            }
-        }
+        let mut statements = self.skip_host_ports(port);
 
         // A dropped packet leaves no conntrack entry, which would keep a UDP flow away from the
         // first replica.
@@ -436,6 +426,29 @@ impl Rules {
                 }
             }
             None => statements.push(self.round_robin(port, targets)),
+        }
+        statements
+    }
+
+    /// Returns the statements that leave other programs their traffic within a port or a range.
+    fn skip_host_ports(&self, port: &Port) -> Vec<String> {
+        let (protocol, first) = *port;
+        let last = self.ranges.get(port).copied().unwrap_or(first);
+        let inside = (*port, Ipv4Addr::UNSPECIFIED)..=((protocol, last), Ipv4Addr::BROADCAST);
+
+        let mut numbers_by_ip: BTreeMap<Ipv4Addr, Vec<u16>> = BTreeMap::new();
+        for ((_, number), ip) in self.host_ports.range(inside) {
+            numbers_by_ip.entry(*ip).or_default().push(*number);
+        }
+
+        let mut statements = Vec::new();
+        for (ip, numbers) in numbers_by_ip {
+            let skip = format!("th dport {{ {} }} return", comma_separated(numbers));
+            if ip.is_unspecified() {
+                statements.push(skip);
+            } else {
+                statements.push(format!("ip daddr {ip} {skip}"));
+            }
         }
         statements
     }
@@ -800,7 +813,7 @@ pub fn sample() -> Rules {
             vec![group(true, Some(10)), group(false, None)],
         )]),
         ranges: BTreeMap::from([((Protocol::Udp, 80), 400)]),
-        host_ports: BTreeSet::from([(Protocol::Udp, 123)]),
+        host_ports: BTreeSet::from([((Protocol::Udp, 123), *addr.ip())]),
         ingress_targets: BTreeMap::from([((Protocol::Tcp, addr), addr)]),
         ingress_ranges: BTreeMap::from([((Protocol::Tcp, addr), 400)]),
         direct_peers: BTreeSet::from([Ipv4Addr::new(192, 0, 2, 2)]),

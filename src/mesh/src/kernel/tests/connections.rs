@@ -66,3 +66,50 @@ fn port_that_prefers_local_replicas_keeps_the_client_address() {
     assert_eq!(client.responders(2, NODE, WEB.1), ["other", "other"]);
     agent.exit();
 }
+
+#[test]
+fn listener_on_one_address_keeps_it_and_the_port_opens_on_the_others() {
+    let [node, one, _, three, _, client] = create_namespaces();
+    let _one = one.replica("one", 80);
+    let replica = one.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)).unwrap());
+    replica.set_read_timeout(Some(DEADLINE)).unwrap();
+
+    let stub_address = Ipv4Addr::new(127, 0, 0, 53);
+    let stub = node.run(move || UdpSocket::bind((stub_address, DNS.1)).unwrap());
+    stub.set_read_timeout(Some(DEADLINE)).unwrap();
+    let program = node.run(|| TcpListener::bind((GATEWAY, WEB.1)).unwrap());
+
+    // The listener on a loopback address is not a problem.
+    let mut agent = node.run(Node::start);
+    agent.plane.as_ref().unwrap().apply(1, table(&[ONE]));
+    let reason = "9000/tcp is in use by another program on 172.30.0.1, and is published on the \
+                  other addresses";
+    agent.await_event(&MeshEvent::PortsBlocked(
+        [(WEB.1, reason.to_owned())].into(),
+    ));
+    agent.await_event(&MeshEvent::Applied { version: 1 });
+
+    assert_eq!(
+        client.read_greeting(NODE, WEB.1),
+        Ok(format!("one {CLIENT}"))
+    );
+    assert_eq!(node.responders(1, Ipv4Addr::LOCALHOST, WEB.1), ["one"]);
+    let _connection = three.run(|| TcpStream::connect((GATEWAY, WEB.1)).unwrap());
+    program.set_nonblocking(true).unwrap();
+    wait_until("the program has its client", || program.accept().is_ok());
+
+    let send = |from: &Namespace, to: Ipv4Addr| {
+        let socket = from.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap());
+        socket.send_to(b"query", (to, DNS.1)).unwrap();
+    };
+    send(&client, NODE);
+    assert_eq!(replica.recv(&mut [0; 5]).unwrap(), 5);
+    send(&node, stub_address);
+    assert_eq!(stub.recv(&mut [0; 5]).unwrap(), 5);
+
+    // The mesh takes the address when the program exits.
+    drop(program);
+    agent.await_event(&MeshEvent::PortsBlocked(BTreeMap::new()));
+    assert_eq!(three.responders(1, GATEWAY, WEB.1), ["one"]);
+    agent.exit();
+}

@@ -77,6 +77,8 @@ fn range_is_forwarded_without_sockets_and_spares_ports_of_other_programs() {
         "the connections to all ports of the range are counted"
     );
 
+    // The rules for the second listener show that the first one has been noticed too.
+    let _loopback = node.run(|| TcpListener::bind((Ipv4Addr::LOCALHOST, LAST)).unwrap());
     let _host = node.replica("host", 15_000);
     wait_until("the program gets its port", || {
         client.responders(1, NODE, 15_000) == ["host"]
