@@ -18,11 +18,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// A connection without traffic for this long is closed. It was probably abandoned, or dropped by a
-/// middlebox.
+/// A half-closed connection without traffic for this long is closed, because the proxy no longer
+/// reads from one side and would not notice its death. An open connection has no idle timeout.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
-/// Idle time before the first TCP keepalive probe. Probes detect a dead peer earlier than
-/// [`IDLE_TIMEOUT`] does.
+/// Idle time before the first TCP keepalive probe. The probes detect a dead peer.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_PROBES: u32 = 3;
@@ -244,8 +243,8 @@ impl Drop for HalfCopy {
 /// Copies in both directions until both reach end of file. Forwards half-closes.
 ///
 /// # Errors
-/// Fails on an error on either side, or after [`IDLE_TIMEOUT`] without traffic. Both directions
-/// then stop, so the forwarded data may be truncated.
+/// Fails on an error on either side, or if the connection is half-closed and has no traffic for
+/// [`IDLE_TIMEOUT`]. Both directions then stop, so the forwarded data may be truncated.
 pub async fn copy<A, B>(connection: TrackedConnection, client: A, replica: B) -> io::Result<()>
 where
     A: AsyncRead + AsyncWrite + Unpin,
@@ -280,6 +279,7 @@ where
 
     connection.touch();
     let mut timer = std::pin::pin!(tokio::time::sleep(idle_timeout));
+    let mut is_half_closed = false;
 
     // One task polls both directions in turn, so the streams do not need to be split.
     poll_fn(|cx| {
@@ -293,6 +293,14 @@ where
         )?;
         if sent.is_ready() && received.is_ready() {
             return Poll::Ready(Ok(()));
+        }
+
+        if sent.is_pending() && received.is_pending() {
+            return Poll::Pending;
+        }
+        if !is_half_closed {
+            is_half_closed = true;
+            timer.as_mut().reset(Instant::now() + idle_timeout);
         }
 
         // Traffic does not reset the timer. When it fires, it is set to the time that is left.

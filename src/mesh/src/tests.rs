@@ -396,7 +396,7 @@ async fn view_lists_draining_replica_until_its_connections_close() {
 
 /// Uses tokio's paused clock, so that hours pass instantly.
 #[tokio::test(start_paused = true)]
-async fn connection_closes_only_after_idle_timeout() {
+async fn idle_connection_times_out_only_when_half_closed() {
     let routing = RoutingState::new();
     drop(routing.replace_table(table(80, &[1])));
     let connection = routing
@@ -408,6 +408,10 @@ async fn connection_closes_only_after_idle_timeout() {
     let copying = tokio::spawn(async move {
         copy_with_timeout(&connection, client_side, replica_side, IDLE_TIMEOUT, |_| ()).await
     });
+    tokio::time::sleep(IDLE_TIMEOUT * 48).await;
+    assert!(!copying.is_finished());
+
+    server.shutdown().await.unwrap();
     let started = tokio::time::Instant::now();
     for _ in 0..3 {
         tokio::time::sleep(IDLE_TIMEOUT / 2).await;

@@ -9,7 +9,7 @@
 //!
 //! The [crate's documentation](crate#terms) defines *target*, *deregistered* and *drain*.
 
-use super::copy::{configure_socket, copy, reset_on_close};
+use super::copy::{close_gracefully, configure_socket, copy, reset_on_close};
 use super::routing::{RoutingState, TrackedConnection};
 use super::udp_framing;
 use peer_model::ids::{NodeId, TaskId};
@@ -221,18 +221,21 @@ where
         return Ok(());
     }
 
+    // Unless the copy succeeds, the replica gets a TCP reset instead of a FIN, so it does not
+    // accept truncated data. That also holds if the agent is killed.
+    reset_on_close(&replica);
+
     let mut tunnel = tokio::io::join(recv, send);
     let copied = tokio::select! {
         copied = copy(tracked, &mut tunnel, &mut replica) => copied,
         () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
     if copied.is_err() {
-        // The replica gets a TCP reset instead of a FIN, so it does not accept truncated data.
-        reset_on_close(&replica);
         let (_, send) = tunnel.into_inner();
         return Err(send);
     }
 
+    close_gracefully(&replica);
     Ok(())
 }
 

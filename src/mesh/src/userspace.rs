@@ -666,6 +666,7 @@ async fn accept_loop(
                 remote_addr: from,
                 local_addr: to,
                 usage: ConnectionUsage::new(budget.clone()),
+                end: Arc::default(),
                 _permits: permits,
             };
             http_clients.spawn(http::serve(client, context, client_info, stop.clone()));
@@ -782,6 +783,9 @@ async fn transfer(
 ) {
     // Reset by default until the copy succeeds, because the agent may exit during the transfer.
     reset_on_close(client);
+    if let ReplicaStream::Tcp(stream) = &*replica {
+        reset_on_close(stream);
+    }
 
     let copied = tokio::select! {
         copied = copy_with_timeout(
@@ -795,9 +799,13 @@ async fn transfer(
         () = routing.wait_for_node_down(backend) => Err(io::ErrorKind::NotConnected.into()),
     };
 
-    match copied {
-        Ok(()) => close_gracefully(client),
-        Err(_) => replica.reset_on_close(),
+    if copied.is_err() {
+        return replica.reset_on_close();
+    }
+
+    close_gracefully(client);
+    if let ReplicaStream::Tcp(stream) = &*replica {
+        close_gracefully(stream);
     }
 }
 

@@ -282,6 +282,10 @@ impl OutgoingRequest<'_> {
         drop(connect_guard);
 
         let request = self.body.build_request(&self.parts, &connection, &pooled);
+        if let Some(end) = pooled.end() {
+            end.attach(self.client_info.end.clone(), pooled.all_sent());
+        }
+
         let result = tokio::select! {
             result = await_response(pooled.sender.send(request), &mut attempt) => result,
             // A tunnel is slow to detect a dead node, so also watch the membership state.
@@ -390,6 +394,14 @@ impl OutgoingRequest<'_> {
     ) -> NextStep {
         if is_caused_by_client_or_tunnel(error.error()) {
             attempt.discard();
+        }
+
+        // The replica has received the client's FIN, and may have given up the request for that.
+        let has_passed_fin = pooled.end().is_some_and(|end| !end.detach());
+        if has_passed_fin && self.client_info.end.has_sent_fin() {
+            let reason = "the replica closed the connection after the client did";
+            self.set_error(StatusCode::BAD_GATEWAY, reason);
+            return NextStep::GiveUp;
         }
         self.context.pool.evict(self.client_info.port, backend.task);
 
@@ -587,6 +599,10 @@ fn proxy_response(
         return response;
     };
 
+    if let Some(end) = pooled.end() {
+        end.record_upgrade();
+    }
+
     let replica_upgrade = hyper::upgrade::on(&mut response);
     let client_info = client_info.clone();
     let usage = usage.clone();
@@ -617,6 +633,6 @@ async fn relay_upgraded(connection: TrackedConnection, client: OnUpgrade, replic
     // After the upgrade, drain this connection like any other TCP connection.
     connection.set_blocks_drain(false);
 
-    // hyper cannot reset an upgraded connection, so an error only closes both sides.
+    // After an error, dropping the streams resets them.
     let _ = copy(connection, TokioIo::new(client), TokioIo::new(replica)).await;
 }

@@ -25,6 +25,7 @@ mod metered;
 mod outcome;
 mod pool;
 mod stall;
+mod stream_end;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -33,10 +34,11 @@ mod validate;
 pub use budget::{NodeBudget, PortBudget};
 pub use forward::MAX_BUFFERED_BODIES;
 pub use pool::Pool;
+pub use stream_end::ClientEnd;
 pub use usage::ConnectionUsage;
 
 use super::connector::Connector;
-use super::copy::{IDLE_TIMEOUT, limit_unsent_bytes, reset_on_close};
+use super::copy::{IDLE_TIMEOUT, close_gracefully, limit_unsent_bytes, reset_on_close};
 use super::routing::RoutingState;
 use super::userspace::ConnectionPermits;
 use futures_util::FutureExt;
@@ -52,7 +54,7 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -103,6 +105,8 @@ pub struct ClientInfo {
     pub local_addr: SocketAddr,
     /// The memory that the connection holds, and the progress of its transfers.
     pub usage: Arc<ConnectionUsage>,
+    /// Records how the connection ends.
+    pub end: Arc<ClientEnd>,
     /// Counts the connection against the limits. An upgraded connection keeps it.
     pub _permits: ConnectionPermits,
 }
@@ -116,6 +120,10 @@ pub async fn serve(
 ) {
     limit_unsent_bytes(&client);
 
+    // The stream undoes this when it is dropped normally. If the agent is killed, the reset keeps a
+    // truncated response from looking complete.
+    reset_on_close(&client);
+
     let activity = Arc::new(ClientActivity {
         started: Instant::now(),
         last_active_ms: AtomicU64::new(0),
@@ -126,6 +134,8 @@ pub async fn serve(
         inner: client,
         activity: activity.clone(),
         usage: client_info.usage.clone(),
+        end: client_info.end.clone(),
+        is_shut_down: false,
     });
 
     let client_info = Arc::new(client_info);
@@ -164,9 +174,9 @@ pub async fn serve(
                 if closing {
                     break true;
                 }
-                match activity.time_left() {
+                match activity.time_left(&client_info.end) {
                     Some(time_left) => timer.as_mut().reset(Instant::now() + time_left),
-                    None => break false,
+                    None => break client_info.end.has_sent_fin(),
                 }
             }
         }
@@ -184,6 +194,7 @@ fn new_server(executor: StreamExecutor) -> auto::Builder<StreamExecutor> {
     server
         .http1()
         .timer(TokioTimer::new())
+        .half_close(true)
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(MAX_HEAD_BYTES)
         .max_headers(MAX_HEADERS);
@@ -222,16 +233,21 @@ impl ClientActivity {
         self.last_active_ms.store(now, Ordering::Relaxed);
     }
 
-    /// Returns how much longer the connection may stay idle, or `None` if it must be closed. It is
+    /// Returns the time until the next check, or `None` if the connection must be closed. It is
     /// first called after [`HEAD_TIMEOUT`].
-    fn time_left(&self) -> Option<Duration> {
+    fn time_left(&self, end: &ClientEnd) -> Option<Duration> {
         if !self.received_request.load(Ordering::Relaxed) {
             return None;
         }
 
+        // A response may pause for any time, unless the client may be gone.
         let last_active = Duration::from_millis(self.last_active_ms.load(Ordering::Relaxed));
         let idle_time = self.started.elapsed().saturating_sub(last_active);
-        (idle_time < IDLE_TIMEOUT).then(|| IDLE_TIMEOUT - idle_time)
+        if end.has_sent_fin() && idle_time >= IDLE_TIMEOUT {
+            return None;
+        }
+
+        Some(HEAD_TIMEOUT)
     }
 }
 
@@ -240,9 +256,28 @@ struct MonitoredStream {
     inner: TcpStream,
     activity: Arc<ClientActivity>,
     usage: Arc<ConnectionUsage>,
+    end: Arc<ClientEnd>,
+    /// True once the client was sent a FIN.
+    is_shut_down: bool,
 }
 
 impl MonitoredStream {
+    /// Records the client's FIN, and fails if the client is gone. hyper does not read while a
+    /// request waits for its response, but it flushes in every poll.
+    fn watch_for_fin(&self, cx: &mut Context<'_>) -> std::io::Result<()> {
+        // A keepalive probe fails if the client has closed its socket completely.
+        if self.end.has_sent_fin() {
+            return self.inner.take_error()?.map_or(Ok(()), Err);
+        }
+
+        let mut byte = [0];
+        let peeked = self.inner.poll_peek(cx, &mut ReadBuf::new(&mut byte))?;
+        if peeked == Poll::Ready(0) {
+            self.end.record_fin();
+        }
+        Ok(())
+    }
+
     fn record_write(&self, polled: &Poll<std::io::Result<usize>>) {
         match polled {
             Poll::Ready(Ok(_)) => {
@@ -257,8 +292,10 @@ impl MonitoredStream {
 
 impl Drop for MonitoredStream {
     fn drop(&mut self) {
-        if self.activity.truncated.load(Ordering::Relaxed) || self.usage.is_evicted() {
-            reset_on_close(&self.inner);
+        let is_truncated = self.activity.truncated.load(Ordering::Relaxed);
+        let is_aborted_upgrade = self.end.is_upgraded() && !self.is_shut_down;
+        if !is_truncated && !is_aborted_upgrade && !self.usage.is_evicted() {
+            close_gracefully(&self.inner);
         }
     }
 }
@@ -305,10 +342,12 @@ impl AsyncWrite for MonitoredStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(cx)
+        ready!(Pin::new(&mut self.inner).poll_flush(cx))?;
+        Poll::Ready(self.watch_for_fin(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        self.is_shut_down = true;
         Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 }

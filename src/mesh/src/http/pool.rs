@@ -8,6 +8,7 @@
 //! *route table*.
 
 use super::body::RequestBody;
+use super::stream_end::{ControlledStream, ReplicaEnd};
 use crate::connector::ReplicaStream;
 use crate::routing::RoutingState;
 use hyper::body::Incoming;
@@ -82,6 +83,7 @@ impl PoolKey {
 /// An HTTP/1.1 connection that no request is using.
 struct IdleConnection {
     sender: http1::SendRequest<RequestBody>,
+    end: ReplicaEnd,
     last_used: Instant,
 }
 
@@ -129,7 +131,12 @@ struct Connections {
 /// The handle for sending requests on a connection to a replica.
 pub enum RequestSender {
     /// An HTTP/1.1 connection, used by one request at a time.
-    H1(http1::SendRequest<RequestBody>),
+    H1 {
+        /// Sends requests on the connection.
+        sender: http1::SendRequest<RequestBody>,
+        /// Passes the end of the client's connection on.
+        end: ReplicaEnd,
+    },
     /// An h2c connection, shared with other requests.
     H2 {
         /// Sends requests on the connection.
@@ -146,7 +153,7 @@ impl RequestSender {
         request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         match self {
-            Self::H1(sender) => sender.try_send_request(request).await,
+            Self::H1 { sender, .. } => sender.try_send_request(request).await,
             Self::H2 { sender, .. } => sender.try_send_request(request).await,
         }
     }
@@ -171,14 +178,25 @@ impl PooledConnection {
         self.all_sent.clone()
     }
 
+    /// Returns the handle that ends an HTTP/1.1 connection. An h2c connection is shared, and has
+    /// none.
+    pub fn end(&self) -> Option<&ReplicaEnd> {
+        match &self.sender {
+            RequestSender::H1 { end, .. } => Some(end),
+            RequestSender::H2 { .. } => None,
+        }
+    }
+
     /// Returns the connection to the pool if it is reusable. Call this after the whole response was
     /// forwarded.
     pub fn release(self) {
-        if let RequestSender::H1(sender) = self.sender
-            && self.all_sent.load(Ordering::Relaxed)
-            && !sender.is_closed()
-        {
-            self.pool.insert_h1(self.key, sender);
+        let RequestSender::H1 { sender, end } = self.sender else {
+            return;
+        };
+
+        let is_writable = end.detach();
+        if is_writable && self.all_sent.load(Ordering::Relaxed) && !sender.is_closed() {
+            self.pool.insert_h1(self.key, sender, end);
         }
     }
 }
@@ -253,12 +271,14 @@ impl Pool {
     /// Removes the most recently used HTTP/1.1 connection that is ready. Closes those that are not.
     async fn take_h1(&self, key: PoolKey) -> Option<RequestSender> {
         loop {
-            let mut sender = self.lock().idle.get_mut(&key)?.pop()?.sender;
+            let IdleConnection {
+                mut sender, end, ..
+            } = self.lock().idle.get_mut(&key)?.pop()?;
             if sender.is_ready() {
-                return Some(RequestSender::H1(sender));
+                return Some(RequestSender::H1 { sender, end });
             }
             if let Ok(Ok(())) = timeout(READY_WAIT, sender.ready()).await {
-                return Some(RequestSender::H1(sender));
+                return Some(RequestSender::H1 { sender, end });
             }
         }
     }
@@ -273,7 +293,6 @@ impl Pool {
         stream: ReplicaStream,
     ) -> Result<PooledConnection, hyper::Error> {
         let key = PoolKey::new(port, backend);
-        let io = TokioIo::new(stream);
 
         let sender = if h2 {
             let mut client = http2::Builder::new(TokioExecutor::new());
@@ -284,7 +303,7 @@ impl Pool {
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS as u32);
 
-            let (sender, connection) = client.handshake(io).await?;
+            let (sender, connection) = client.handshake(TokioIo::new(stream)).await?;
             tokio::spawn(connection);
 
             // Other requests may use the connection at once.
@@ -297,9 +316,15 @@ impl Pool {
         } else {
             let mut client = http1::Builder::new();
             client.max_buf_size(MAX_HEAD_BYTES).max_headers(MAX_HEADERS);
-            let (sender, connection) = client.handshake(io).await?;
+
+            let end = ReplicaEnd::default();
+            let stream = ControlledStream {
+                inner: stream,
+                end: end.clone(),
+            };
+            let (sender, connection) = client.handshake(TokioIo::new(stream)).await?;
             tokio::spawn(connection.with_upgrades());
-            RequestSender::H1(sender)
+            RequestSender::H1 { sender, end }
         };
 
         Ok(PooledConnection {
@@ -311,7 +336,7 @@ impl Pool {
         })
     }
 
-    fn insert_h1(&self, key: PoolKey, sender: http1::SendRequest<RequestBody>) {
+    fn insert_h1(&self, key: PoolKey, sender: http1::SendRequest<RequestBody>, end: ReplicaEnd) {
         let mut connections = self.lock();
         if !self.routing.may_pool(key.port, key.task, key.target) {
             return;
@@ -321,6 +346,7 @@ impl Pool {
         if idle.len() < MAX_IDLE {
             idle.push(IdleConnection {
                 sender,
+                end,
                 last_used: Instant::now(),
             });
             self.inserted.notify_one();

@@ -1,0 +1,281 @@
+//! Passes the end of a client's connection on to the replica, which hyper does not do.
+//!
+//! A client that has sent its FIN may be gone, or may wait for its response. The proxy cannot tell
+//! which, so the replica gets the FIN too, and decides as it would without a proxy.
+//!
+//! After a protocol upgrade, a stream that is dropped before its FIN was sent is reset.
+
+use crate::connector::ReplicaStream;
+use futures_util::task::AtomicWaker;
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// The state of a client's connection.
+#[derive(Default)]
+pub struct ClientEnd {
+    has_sent_fin: AtomicBool,
+    is_upgraded: AtomicBool,
+    /// Wakes the connection to the replica that has the client's request.
+    replica: AtomicWaker,
+}
+
+impl ClientEnd {
+    /// Records that the client sends nothing more.
+    pub fn record_fin(&self) {
+        self.has_sent_fin.store(true, Ordering::Release);
+        self.replica.wake();
+    }
+
+    /// Returns true after [`Self::record_fin`].
+    pub fn has_sent_fin(&self) -> bool {
+        self.has_sent_fin.load(Ordering::Acquire)
+    }
+
+    /// Returns true after [`ReplicaEnd::record_upgrade`].
+    pub fn is_upgraded(&self) -> bool {
+        self.is_upgraded.load(Ordering::Acquire)
+    }
+}
+
+/// The request that uses a connection to a replica.
+struct Exchange {
+    client: Arc<ClientEnd>,
+    /// Set when hyper has taken the whole request body.
+    all_sent: Arc<AtomicBool>,
+    /// True once a part of the request has been written.
+    has_started: bool,
+}
+
+#[derive(Default)]
+struct ReplicaState {
+    exchange: Option<Exchange>,
+    has_sent_fin: bool,
+    is_upgraded: bool,
+}
+
+/// A handle to an HTTP/1.1 connection to a replica. Clones share their state.
+#[derive(Clone, Default)]
+pub struct ReplicaEnd(Arc<Mutex<ReplicaState>>);
+
+impl ReplicaEnd {
+    fn lock(&self) -> MutexGuard<'_, ReplicaState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the FIN of `client` follow its request. Call this before the request is sent.
+    pub fn attach(&self, client: Arc<ClientEnd>, all_sent: Arc<AtomicBool>) {
+        self.lock().exchange = Some(Exchange {
+            client,
+            all_sent,
+            has_started: false,
+        });
+    }
+
+    /// Undoes [`Self::attach`]. Returns true if the connection can carry another request.
+    pub fn detach(&self) -> bool {
+        let mut state = self.lock();
+        state.exchange = None;
+        !state.has_sent_fin
+    }
+
+    /// Records that both connections have switched protocols. The copy loop then passes each FIN.
+    pub fn record_upgrade(&self) {
+        let mut state = self.lock();
+        state.is_upgraded = true;
+        if let Some(exchange) = state.exchange.take() {
+            exchange.client.is_upgraded.store(true, Ordering::Release);
+        }
+    }
+
+    fn record_write(&self) {
+        if let Some(exchange) = &mut self.lock().exchange {
+            exchange.has_started = true;
+        }
+    }
+
+    /// Returns true once, when the client's FIN must be sent. Otherwise the task is woken when the
+    /// FIN arrives.
+    fn take_fin(&self, cx: &Context<'_>) -> bool {
+        let mut state = self.lock();
+        let Some(exchange) = &state.exchange else {
+            return false;
+        };
+        exchange.client.replica.register(cx.waker());
+
+        let is_request_written = exchange.has_started && exchange.all_sent.load(Ordering::Relaxed);
+        if state.has_sent_fin || !is_request_written || !exchange.client.has_sent_fin() {
+            return false;
+        }
+
+        state.has_sent_fin = true;
+        true
+    }
+}
+
+/// The stream that a [`ReplicaEnd`] controls.
+pub struct ControlledStream {
+    /// The connection to the replica.
+    pub inner: ReplicaStream,
+    /// The handle.
+    pub end: ReplicaEnd,
+}
+
+impl Drop for ControlledStream {
+    fn drop(&mut self) {
+        let state = self.end.lock();
+        if state.is_upgraded && !state.has_sent_fin {
+            self.inner.reset_on_close();
+        }
+    }
+}
+
+impl AsyncRead for ControlledStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for ControlledStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.end.record_write();
+        Pin::new(&mut self.inner).poll_write(cx, bytes)
+    }
+
+    /// hyper calls this in every poll of the connection in which its own buffer is empty.
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.inner).poll_flush(cx))?;
+
+        // Both kinds of stream shut down at once. The next read reports a failure.
+        if self.end.take_fin(cx) {
+            let _ = Pin::new(&mut self.inner).poll_shutdown(cx);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let was_sent = std::mem::replace(&mut self.end.lock().has_sent_fin, true);
+        if was_sent {
+            return Poll::Ready(Ok(()));
+        }
+
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::copy::{IDLE_TIMEOUT, reset_on_close};
+    use crate::http::tests::http_table;
+    use crate::tests::{LOCALHOST, Mesh, free_port, within};
+    use std::io::ErrorKind;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+
+    /// Both ends of one request through an HTTP port.
+    struct Ends {
+        client: TcpStream,
+        replica: TcpStream,
+        _mesh: Mesh,
+    }
+
+    /// Sends `request`, and waits until the replica has read its head.
+    async fn send(request: &str) -> Ends {
+        let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+        let target = listener.local_addr().unwrap().port();
+        let port = free_port().await;
+        let mut mesh = Mesh::start();
+        mesh.activate(1, http_table(port, &[target])).await;
+
+        let mut client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
+        client.write_all(request.as_bytes()).await.unwrap();
+        let (mut replica, _) = within("the request", listener.accept()).await.unwrap();
+        read_until(&mut replica, "\r\n\r\n").await;
+
+        Ends {
+            client,
+            replica,
+            _mesh: mesh,
+        }
+    }
+
+    async fn read_until(stream: &mut TcpStream, end: &str) {
+        let mut bytes = Vec::new();
+        while !bytes.ends_with(end.as_bytes()) {
+            bytes.push(within(end, stream.read_u8()).await.unwrap());
+        }
+    }
+
+    async fn read_to_end(stream: &mut TcpStream) -> Result<String, ErrorKind> {
+        let mut text = String::new();
+        let result = within("the end of the stream", stream.read_to_string(&mut text)).await;
+        result.map(|_| text).map_err(|error| error.kind())
+    }
+
+    #[tokio::test]
+    async fn half_close_reaches_the_replica_and_its_response_reaches_the_client() {
+        let mut ends = send("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\n").await;
+        ends.client.write_all(b"body").await.unwrap();
+        ends.client.shutdown().await.unwrap();
+        assert_eq!(read_to_end(&mut ends.replica).await.unwrap(), "body");
+
+        let response = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nlate";
+        ends.replica.write_all(response).await.unwrap();
+        assert!(
+            read_to_end(&mut ends.client)
+                .await
+                .unwrap()
+                .ends_with("late")
+        );
+    }
+
+    #[tokio::test]
+    async fn event_stream_survives_hours_of_silence() {
+        let mut ends = send("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        let head = b"HTTP/1.1 200 OK\r\n\r\nfirst";
+        ends.replica.write_all(head).await.unwrap();
+        read_until(&mut ends.client, "first\r\n").await;
+
+        tokio::time::pause();
+        tokio::time::sleep(IDLE_TIMEOUT * 3).await;
+        tokio::time::resume();
+
+        ends.replica.write_all(b"second").await.unwrap();
+        read_until(&mut ends.client, "second").await;
+    }
+
+    #[tokio::test]
+    async fn reset_of_upgraded_connection_reaches_the_other_side() {
+        const HEADERS: &str = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
+
+        for is_client_reset in [true, false] {
+            let mut ends = send(&format!("GET / HTTP/1.1\r\nhost: a\r\n{HEADERS}")).await;
+            let response = format!("HTTP/1.1 101 Switching Protocols\r\n{HEADERS}");
+            ends.replica.write_all(response.as_bytes()).await.unwrap();
+            read_until(&mut ends.client, "\r\n\r\n").await;
+
+            let (failing, mut other) = if is_client_reset {
+                (ends.client, ends.replica)
+            } else {
+                (ends.replica, ends.client)
+            };
+            reset_on_close(&failing);
+            drop(failing);
+            assert_eq!(
+                read_to_end(&mut other).await,
+                Err(ErrorKind::ConnectionReset)
+            );
+        }
+    }
+}
