@@ -824,6 +824,12 @@ impl TaskMachine {
             }) => {
                 self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
             }
+            Some(ContainerState::Running {
+                health: Health::Disconnected,
+            }) => {
+                let reason = "the container was disconnected from its network";
+                self.end_attempt(TaskPhase::Failed, reason, ctx);
+            }
             _ => return false,
         }
         true

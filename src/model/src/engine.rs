@@ -308,4 +308,6 @@ pub enum Health {
     Healthy,
     /// The health check failed too many times in a row.
     Unhealthy,
+    /// The container has lost one of its networks, whatever its health check reports.
+    Disconnected,
 }

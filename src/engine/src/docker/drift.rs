@@ -6,9 +6,11 @@
 //! - A renamed container gets its name back, because its files and its API socket are stored by
 //!   name.
 //! - A paused container is resumed after [`MAX_PAUSE`], because it still receives traffic.
-//! - A container that has lost a network or its address is reported as unhealthy, and is replaced.
+//! - A container that has lost a network or its address is reported as disconnected, and is
+//!   replaced. So is one whose [link](super::links) is broken.
 //! - The secrets and the API socket of a removed container are deleted.
 
+use super::links::LinkTracker;
 use super::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as ListState, EndpointSettings};
 use bollard::query_parameters::RenameContainerOptionsBuilder;
@@ -47,6 +49,7 @@ pub fn networks_label(networks: &[ResolvedNetwork]) -> String {
 #[derive(Default)]
 pub(super) struct DriftTracker {
     histories: Mutex<BTreeMap<String, ContainerHistory>>,
+    links: Mutex<LinkTracker>,
 }
 
 #[derive(Default)]
@@ -171,7 +174,7 @@ impl ContainerHistory {
             tracing::warn!(
                 container = self.name,
                 network,
-                "a task's container was disconnected; reporting it as unhealthy"
+                "a task's container was disconnected; replacing it"
             );
         }
         true
@@ -232,7 +235,13 @@ impl DockerEngine {
         owner: ContainerOwner,
         listed: &mut [ContainerSummary],
     ) -> BTreeSet<String> {
-        let drift = self.inner.drift.detect(listed, Instant::now());
+        let mut drift = self.inner.drift.detect(listed, Instant::now());
+
+        // Only a node with a router is known to share its network namespace with the engine.
+        if self.router().is_some() {
+            let broken = lock(&self.inner.drift.links).check(listed);
+            drift.disconnected.extend(broken);
+        }
 
         for name in &drift.removed {
             self.inner.api_sockets.close(name);

@@ -19,6 +19,7 @@ mod files;
 mod image_ledger;
 mod images;
 mod leftovers;
+mod links;
 mod logs;
 pub mod networks;
 mod observe;

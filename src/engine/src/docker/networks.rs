@@ -27,7 +27,7 @@ use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError,
 };
 use peer_model::ids::ObjectId;
-use peer_model::network::{Attachments, Ipv4Net, is_node_local, overlaps};
+use peer_model::network::{Attachments, Ipv4Net, bridge_name, is_node_local, overlaps};
 use peer_model::object::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
 use std::collections::{HashMap, VecDeque};
@@ -484,6 +484,20 @@ impl DockerEngine {
             return Err(OpError::Busy(format!(
                 "network {name} has new settings, but containers on this node still use the old \
                  network: stop them; `docker network inspect {name}` on the node lists them"
+            )));
+        }
+
+        // The engine creates a deleted bridge device again only with the network.
+        let is_routed = network.overlay.is_some() && self.router().is_some();
+        if is_routed && routes::lacks_device(&bridge_name(network.id)) {
+            let was_removed = self.remove_if_idle(existing, Removal::Obsolete).await?;
+            if was_removed {
+                return Ok(false);
+            }
+            return Err(OpError::Busy(format!(
+                "the bridge device of network {name} was deleted, but containers on this node \
+                 still use the network: stop them; `docker network inspect {name}` on the node \
+                 lists them"
             )));
         }
 

@@ -214,7 +214,7 @@ impl DockerEngine {
         for container in &mut containers {
             if running(&container.state) && disconnected.contains(&container.id) {
                 container.state = ContainerState::Running {
-                    health: Health::Unhealthy,
+                    health: Health::Disconnected,
                 };
             }
         }

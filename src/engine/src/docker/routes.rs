@@ -8,6 +8,22 @@ pub fn find_overlap(subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
     find_in(&std::fs::read_to_string("/proc/net/route").ok()?, subnet)
 }
 
+/// Returns the destination and the interface of each route in the main table.
+pub fn list() -> std::io::Result<Vec<(Ipv4Net, String)>> {
+    let table = std::fs::read_to_string("/proc/net/route")?;
+    Ok(table.lines().filter_map(parse).collect())
+}
+
+/// Returns true if the node is known to have no network device with this name.
+pub fn lacks_device(name: &str) -> bool {
+    let Ok(devices) = std::fs::read_to_string("/proc/net/dev") else {
+        return false;
+    };
+
+    let mut names = devices.lines().filter_map(|line| line.split(':').next());
+    !names.any(|device| device.trim() == name)
+}
+
 fn find_in(table: &str, subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
     // Shorter prefixes are default routes. A VPN often installs one as two halves.
     let is_specific = |route: Ipv4Net| route.prefix_len() >= *SUBNET_PREFIX_LENGTHS.start();
