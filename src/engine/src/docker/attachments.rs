@@ -27,6 +27,8 @@ use tokio::sync::{mpsc, watch};
 /// and a series of short-lived containers can reuse the bridge.
 const REQUEST_LINGER: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between scans. A bridge whose removal has failed causes no further event.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of events that one scan handles.
 const MAX_EVENTS_PER_SCAN: usize = 256;
 /// The maximum number of a container's further names on one network.
@@ -181,8 +183,10 @@ impl Watcher {
         self.containers.clear();
         self.scan(&BTreeSet::new()).await?;
 
+        let mut rescan = std::pin::pin!(tokio::time::sleep(RESCAN_INTERVAL));
         loop {
             let changed = tokio::select! {
+                () = rescan.as_mut() => BTreeSet::new(),
                 _ = requests.changed() => BTreeSet::new(),
                 // The report that ends a claim must have the container, whose event may be late.
                 _ = claims.changed() => {
@@ -198,6 +202,7 @@ impl Watcher {
                 }
             };
             self.scan(&changed).await?;
+            rescan.set(tokio::time::sleep(RESCAN_INTERVAL));
         }
     }
 
@@ -262,7 +267,10 @@ impl Watcher {
             let id = match &container.id {
                 Some(id) if !is_task(container) => id,
                 _ => {
-                    referenced.extend(network_names(container));
+                    // An exited task container is kept only for its logs.
+                    if container.state != Some(ListState::EXITED) {
+                        referenced.extend(network_names(container));
+                    }
                     continue;
                 }
             };
