@@ -106,6 +106,7 @@ async fn forward_to_engine(
             standalone::forward_container_query(api, engine, request).await
         }
         ["containers", reference, "start" | "restart"] if request.method() == Method::POST => {
+            standalone::check_static_addresses(api, engine, reference).await?;
             attach::start_container(api, engine, reference, request).await
         }
         _ => engine.forward(request).await,

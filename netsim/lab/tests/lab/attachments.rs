@@ -214,6 +214,23 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
     run_container(&cluster, "pinned", &format!("--network front --ip {free}"));
     assert_eq!(wait_success(&cluster, 2, "pinned", REACH_WEB), free);
 
+    // Another node takes the address while its container is stopped.
+    docker(&cluster, 2, "kill pinned");
+    let rival = format!(
+        "run -d --name rival --network front --ip {free} {}",
+        busybox_image()
+    );
+    cluster.wait_until(1, "the address is free on node 1", || {
+        try_docker(&cluster, 1, &rival).status.success()
+    });
+    wait_success(&cluster, 2, "tool", "nslookup -type=a rival");
+    let refused = try_docker(&cluster, 2, "start pinned");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("is in use by rival"),
+        "{refused:?}"
+    );
+    docker(&cluster, 1, "rm -f rival");
+
     run_container(&cluster, "late", "");
     docker(&cluster, 2, "network connect --alias joined front late");
     reach("joined");

@@ -17,11 +17,12 @@ use crate::response::{ApiError, ApiResult};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, header};
-use peer_api_types::NetworkCreateRequest;
+use peer_api_types::{NetworkCreateRequest, percent_encode};
 use peer_core::view::ObjectView;
 use peer_engine::Bridges;
-use peer_engine::docker::networks::NetworkGuard;
+use peer_engine::docker::networks::{NetworkGuard, name_beside_swarm};
 use peer_engine::docker::{NetworkRequest, dns};
+use peer_model::ids::ObjectId;
 use peer_model::network::{INGRESS_NETWORK, OverlayAttachment, is_node_local};
 use peer_model::object::{Object, ObjectKind, ResolvedNetwork};
 use peer_model::spec::DnsConfig;
@@ -66,6 +67,19 @@ struct NetworkingConfig {
 #[serde(default, rename_all = "PascalCase")]
 struct ConnectBody {
     endpoint_config: Option<EndpointConfig>,
+}
+
+/// The fields of `GET /containers/{id}/json` that concern addresses.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct InspectBody {
+    network_settings: NetworkSettings,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct NetworkSettings {
+    networks: BTreeMap<String, Option<EndpointConfig>>,
 }
 
 #[derive(Deserialize)]
@@ -258,6 +272,32 @@ fn requested_endpoints(
     endpoints
 }
 
+/// Checks the static addresses of a container that is about to start. Another node may have taken
+/// one while it was stopped.
+pub async fn check_static_addresses(
+    api: &Api,
+    engine: &EngineProxy,
+    reference: &str,
+) -> Result<(), ApiError> {
+    // Let the engine report a container that does not exist.
+    let path = format!("/containers/{}/json", percent_encode(reference));
+    let container: InspectBody = engine.get_json(&path).await.unwrap_or_default();
+
+    for (name, endpoint) in container.network_settings.networks {
+        let Some(address) = static_address(endpoint) else {
+            continue;
+        };
+
+        for ObjectView { object, .. } in networks(api).await? {
+            if name == object.name || name == name_beside_swarm(&object.name) {
+                check_static_address(api, object.id, address).await?;
+            }
+        }
+    }
+
+    Ok(())
+}
+
 /// Forwards a container list or inspect request.
 pub async fn forward_container_query(
     api: &Api,
@@ -314,7 +354,9 @@ async fn prepare_networks(
 
     // The network table has a network's addresses only now that the router is connected to it.
     for network in &resolved {
-        check_static_address(api, network).await?;
+        if let Some(address) = network.overlay.as_ref().and_then(|overlay| overlay.address) {
+            check_static_address(api, network.id, address).await?;
+        }
     }
 
     Ok(PreparedNetworks {
@@ -389,14 +431,14 @@ async fn await_attachment(
 }
 
 /// Rejects a static address that is in use elsewhere. The engine detects only local conflicts.
-async fn check_static_address(api: &Api, network: &ResolvedNetwork) -> Result<(), ApiError> {
-    let Some(address) = network.overlay.as_ref().and_then(|overlay| overlay.address) else {
-        return Ok(());
-    };
-
+async fn check_static_address(
+    api: &Api,
+    network: ObjectId,
+    address: Ipv4Addr,
+) -> Result<(), ApiError> {
     match api.backend.network_address(address).await? {
         Some(entry)
-            if entry.network == network.id && !matches!(entry.target, Target::Container(_)) =>
+            if entry.network == network && !matches!(entry.target, Target::Container(_)) =>
         {
             let user = entry.name.unwrap_or_else(|| "another node".to_owned());
             let reason = format!("address {address} is in use by {user}: choose another address");
