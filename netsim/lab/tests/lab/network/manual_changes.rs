@@ -7,7 +7,7 @@ use netsim_lab::address;
 use std::collections::BTreeSet;
 
 /// Waits until consecutive requests to node 1's published port succeed and reach all three tasks.
-fn wait_all_serve(fixture: &Fixture) {
+pub fn wait_all_serve(fixture: &Fixture) {
     fixture.wait_until(1, "the published port reaches all tasks", || {
         let responses: Result<BTreeSet<String>, _> = (0..6).map(|_| get(1, 9000)).collect();
         responses.is_ok_and(|responses| responses.len() == 3)

@@ -1,6 +1,7 @@
 //! Tests of the cluster network. A lab is slow to start, so each test runs several checks in one.
 
 mod changes;
+mod forwarding;
 mod manual_changes;
 mod names;
 mod nodes;
@@ -235,6 +236,15 @@ const MANUAL_CHANGES: &[Check] = checks![
     manual_changes::new_address_is_announced_or_reported,
 ];
 
+const FORWARDING: &[Check] = checks![
+    forwarding::node_that_drops_packets_is_named_and_avoided,
+    forwarding::devices_routes_and_settings_are_repaired,
+    forwarding::flushed_rules_are_replaced_and_reported,
+    forwarding::killed_agent_resets_proxied_connections,
+];
+
+const LOST_DEVICES: &[Check] = checks![forwarding::tasks_without_their_devices_are_replaced];
+
 const PLANNED_CHANGES: &[Check] = checks![changes::no_request_between_services_fails];
 
 #[test]
@@ -250,6 +260,16 @@ fn network_recovers_from_faults_and_excludes_former_members() {
 #[test]
 fn nodes_follow_manual_changes() {
     run(Cluster::up(3), MANUAL_CHANGES);
+}
+
+#[test]
+fn forwarding_faults_are_repaired_or_named() {
+    run(Cluster::up(3), FORWARDING);
+}
+
+#[test]
+fn forwarding_recovers_from_deleted_devices() {
+    run(Cluster::up(3), LOST_DEVICES);
 }
 
 #[test]

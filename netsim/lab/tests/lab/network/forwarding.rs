@@ -1,0 +1,177 @@
+//! Checks of nodes that stop forwarding their containers' packets.
+
+use super::manual_changes::wait_all_serve;
+use super::nodes::wait_recovered;
+use super::{FRONT, Fixture};
+use crate::support::{TIMEOUT, get, output_text};
+use netsim_lab::address;
+use std::collections::BTreeSet;
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
+
+/// Waits until the network check on node 1 reports that node 2 does not forward, for `cause`.
+fn wait_named(fixture: &Fixture, cause: &str) {
+    fixture.wait_until(1, &format!("the network check reports {cause:?}"), || {
+        let output = fixture.try_peer(1, &["network", "check"]);
+        let text = output_text(&output);
+        !output.status.success()
+            && text.contains("Forwarding fails on node2")
+            && text.contains(cause)
+    });
+}
+
+fn wait_healthy(fixture: &Fixture) {
+    fixture.wait_until(1, "the network check passes", || {
+        fixture.try_peer(1, &["network", "check"]).status.success()
+    });
+    wait_recovered(fixture);
+    wait_all_serve(fixture);
+}
+
+/// Returns the name of the bridge of the network `front`, which is the same on all nodes.
+fn front_bridge(fixture: &Fixture) -> String {
+    let script = format!("ip -o route show {FRONT}.0/24 | cut -d' ' -f3");
+    fixture.run(1, &script).trim().to_owned()
+}
+
+pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
+    const TABLE: &str = "nft 'add table inet other; \
+                         add chain inet other f { type filter hook forward priority 0; \
+                         policy drop; }'";
+    const BRIDGED: &str = "DOCKER-USER -i pb-+ -o pb-+ -p tcp -j DROP";
+    let faults = [
+        (
+            TABLE.to_owned(),
+            "nft delete table inet other".to_owned(),
+            "published ports",
+        ),
+        (
+            "iptables -w -I DOCKER-USER -j REJECT".to_owned(),
+            "iptables -w -D DOCKER-USER -j REJECT".to_owned(),
+            "published ports",
+        ),
+        (
+            format!("iptables -w -I {BRIDGED}"),
+            format!("iptables -w -D {BRIDGED}"),
+            "to its containers",
+        ),
+    ];
+
+    let client = fixture.container(1, "web");
+    for (add_rule, delete_rule, cause) in faults {
+        fixture.run(2, &add_rule);
+        wait_named(fixture, cause);
+
+        let doctor = output_text(&fixture.try_peer(1, &["doctor"]));
+        assert!(doctor.contains("does not forward"), "{doctor}");
+
+        let responses: BTreeSet<String> = (0..6).map(|_| get(1, 9000).unwrap()).collect();
+        assert_eq!(responses.len(), 2, "{responses:?}");
+        client.run("for n in $(seq 12); do timeout 5 wget -qO- http://web:5000/ || exit 1; done");
+
+        // This fails if the agent has removed the operator's rule.
+        fixture.run(2, &delete_rule);
+        wait_healthy(fixture);
+    }
+}
+
+pub fn devices_routes_and_settings_are_repaired(fixture: &Fixture) {
+    let bridge = front_bridge(fixture);
+    let container = fixture.wait_container(2, "web");
+
+    for fault in [
+        "echo 0 > /proc/sys/net/ipv4/ip_forward".to_owned(),
+        format!("ip link set {bridge} down"),
+        format!("ip address flush dev {bridge}"),
+        format!("ip route del {FRONT}.0/24"),
+        format!("ip link del {}", bridge.replace("pb-", "pr-")),
+        "ip route flush dev peer-ingress".to_owned(),
+        "ip link del peer-ingress".to_owned(),
+    ] {
+        eprintln!("{fault}");
+        fixture.run(2, &fault);
+        wait_recovered(fixture);
+        wait_all_serve(fixture);
+    }
+
+    assert_eq!(fixture.wait_container(2, "web"), container);
+}
+
+pub fn flushed_rules_are_replaced_and_reported(fixture: &Fixture) {
+    for flush in ["iptables -w -F && iptables -w -X", "nft flush ruleset"] {
+        fixture.run(2, flush);
+        wait_named(fixture, "restart Docker");
+
+        // Only the way to the outside stays closed.
+        let server = fixture.container(2, "web").address(FRONT);
+        fixture.container(1, "web").wait_reaches(server);
+        fixture.wait_until(2, "the port on node 2 reaches all tasks", || {
+            (0..6).all(|_| get(2, 9000).is_ok())
+        });
+
+        fixture.lab.stop_engine(2).unwrap();
+        fixture.lab.start_engine(2).unwrap();
+        wait_healthy(fixture);
+        assert!(!fixture.run(2, "iptables -w -S").contains("peer network"));
+    }
+}
+
+pub fn killed_agent_resets_proxied_connections(fixture: &Fixture) {
+    let port = "published=9001,target=5000,protocol=http";
+    fixture.peer(
+        1,
+        &["service", "update", "-d", "--publish-add", port, "web"],
+    );
+    fixture.wait_response(3, 9001);
+
+    let mut stream = TcpStream::connect((address(3).as_str(), 9001)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream
+        .write_all(b"GET / HTTP/1.1\r\nhost: web\r\n\r\n")
+        .unwrap();
+    stream.read_exact(&mut [0]).unwrap();
+
+    fixture.lab.kill_agent(3).unwrap();
+    let result = stream.read_to_end(&mut Vec::new());
+    fixture.lab.start_agent(3, None).unwrap();
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
+pub fn tasks_without_their_devices_are_replaced(fixture: &Fixture) {
+    let bridge = front_bridge(fixture);
+
+    // An unused bridge of the cluster, as a failed removal leaves it.
+    let cluster = fixture.run(
+        1,
+        "docker network inspect front -f '{{index .Labels \"peer.cluster\"}}'",
+    );
+    let labels = format!(
+        "--label peer.network=x --label peer.cluster={}",
+        cluster.trim()
+    );
+    fixture.run(1, &format!("docker network create {labels} unused"));
+
+    let veth = format!("$(ip -o link show master {bridge} | grep -o 'veth[0-9a-f]*')");
+    let mut old = Vec::new();
+    for (node, device) in [(2, &bridge), (3, &veth)] {
+        old.push((node, fixture.wait_container(node, "web")));
+        fixture.run(node, &format!("ip link del {device}"));
+    }
+
+    for (node, container) in old {
+        fixture.wait_until(1, &format!("the task on node {node} is replaced"), || {
+            !fixture.containers(node, "web").contains(&container)
+        });
+    }
+
+    wait_healthy(fixture);
+    let tasks = fixture.tasks(1, "web");
+    let disconnected = tasks
+        .iter()
+        .filter(|task| task.error.contains("disconnected"));
+    assert_eq!(disconnected.count(), 2, "{tasks:?}");
+
+    fixture.wait_until(1, "the unused bridge is removed", || {
+        !fixture.run(1, "docker network ls").contains("unused")
+    });
+}
