@@ -5,8 +5,8 @@
 //!
 //! - What an operator declares: [`spec`], [`service`], [`object`], [`image`],
 //!   [`pushed_image`] and [`generic_resources`].
-//! - What the cluster decides and observes: [`task`], [`rollout`], [`canary`], [`traffic`],
-//!   [`node`], [`problem`], [`network`], [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
+//! - What the cluster decides and observes: [`task`], [`rollout`], [`progress`], [`canary`],
+//!   [`traffic`], [`node`], [`problem`], [`network`], [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
 //! - Which nodes are members, and with which rights: [`trust`].
 //! - Which clients may use the TCP API: [`access`].
 //! - Encrypted values and the cluster key: [`sealed`].
@@ -69,6 +69,7 @@ pub mod node;
 pub mod object;
 pub mod probes;
 pub mod problem;
+pub mod progress;
 pub mod pushed_image;
 pub mod rebalance;
 pub mod record;

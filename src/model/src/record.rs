@@ -33,6 +33,7 @@ use crate::disk::DiskSpace;
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use crate::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use crate::object::{Object, ObjectKind};
+use crate::progress::Progress;
 use crate::pushed_image::PushedImage;
 use crate::rebalance::{Rebalance, RebalancePolicy};
 use crate::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken};
@@ -222,6 +223,8 @@ pub enum Key {
     CanaryCommand(ServiceId),
     /// The measurements of the canary release with this id. Written by the leader.
     CanaryReport(ServiceId, RevisionId),
+    /// The verdicts on a service. Written by the leader.
+    Progress(ServiceId),
     /// A key that this build cannot read, usually because a later release has introduced its kind.
     Unknown(Box<RawKey>),
 }
@@ -313,6 +316,8 @@ pub enum Value {
     CanaryCommand(CanaryCommand),
     /// Value of [`Key::CanaryReport`].
     CanaryReport(Box<CanaryReport>),
+    /// Value of [`Key::Progress`].
+    Progress(Box<Progress>),
     /// A value that this build cannot read. It can appear under any key.
     Unknown(Box<RawValue>),
 }
@@ -408,6 +413,7 @@ impl Key {
                 revision.service == *service && revision.id == *id
             }
             (Key::Rollout(id), Value::Rollout(rollout)) => rollout.service == *id,
+            (Key::Progress(id), Value::Progress(progress)) => progress.service == *id,
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
             (Key::Audit(id), Value::Audit(entry))

@@ -288,6 +288,25 @@ impl TaskStatus {
         self.attempt > 0 || self.phase >= TaskPhase::Failed
     }
 
+    /// Returns true if the container of any recorded attempt has started.
+    pub fn has_started(&self) -> bool {
+        let has_exited = self.exit_code.is_some()
+            || self
+                .past_attempts
+                .iter()
+                .any(|past| past.exit_code.is_some());
+        has_exited || matches!(self.phase, TaskPhase::Starting | TaskPhase::Running)
+    }
+
+    /// Returns the error of the latest recorded attempt that has one.
+    pub fn latest_error(&self) -> Option<&str> {
+        let past_errors = self.past_attempts.iter().rev().map(|past| &past.error);
+        std::iter::once(&self.error)
+            .chain(past_errors)
+            .map(String::as_str)
+            .find(|error| !error.is_empty())
+    }
+
     /// Returns true if the current attempt has ended. The node may still start another attempt (see
     /// `retry_at`).
     pub fn has_ended(&self) -> bool {

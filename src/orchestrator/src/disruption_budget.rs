@@ -407,7 +407,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns the failed successors of `current` that are still in the task history.
-    fn failed_successors(&self, current: &Task) -> impl Iterator<Item = &Task> {
+    pub(super) fn failed_successors(&self, current: &Task) -> impl Iterator<Item = &Task> {
         self.tasks
             .in_slot(current.slot)
             .filter(move |task| task.replaces == Some(current.id) && !task.desired.is_live())

@@ -8,6 +8,7 @@
 use peer_model::canary::{Canary, CanaryCommand, Verdict};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::object::FileRef;
+use peer_model::progress::Progress;
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
@@ -28,6 +29,8 @@ pub trait Records {
     fn service(&self, id: ServiceId) -> Option<&Service>;
     /// Returns a service's latest rollout.
     fn rollout(&self, service: ServiceId) -> Option<&Rollout>;
+    /// Returns the stored verdicts on a service.
+    fn progress(&self, service: ServiceId) -> Option<&Progress>;
     /// Returns the requests of operators for a service's canary release.
     fn canary_command(&self, service: ServiceId) -> Option<&CanaryCommand>;
     /// Returns the remaining moves of a service's rebalancing.

@@ -19,6 +19,7 @@
 //! marks of the other slots from earlier reconciliations.
 
 use super::ServiceReconciler;
+use super::progress::SlotVerdict;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use peer_model::ids::TaskId;
@@ -226,6 +227,21 @@ impl ServiceReconciler<'_> {
 
             self.index.set(Mark::JobOpen, slot, is_open);
             self.index.set(Mark::JobBusy, slot, is_busy);
+        }
+    }
+
+    /// Records the verdict on each loaded slot that has a task in the current run.
+    pub(super) fn judge_job_slots(&mut self, soft_state: &SoftState) {
+        for (slot, state) in self.job_slot_states(soft_state) {
+            let task = self.tasks.live_in_slot(slot).next();
+            let verdict = match task {
+                _ if state.completed => SlotVerdict::Completed,
+                Some(task) if state.failed => SlotVerdict::Failed(self.task_error(task)),
+                Some(task) if self.is_skipped(task, soft_state) => SlotVerdict::Skipped,
+                _ if state.is_busy() => SlotVerdict::Pending,
+                _ => SlotVerdict::Unused,
+            };
+            self.set_slot_verdict(slot, verdict);
         }
     }
 

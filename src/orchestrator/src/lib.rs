@@ -13,6 +13,7 @@
 //! | `placement` | Assigns tasks to nodes |
 //! | `task_overlay` | Collects the changes of tasks |
 //! | `rollout_status` | Starts, pauses, rolls back and completes an update |
+//! | `progress` | The verdict on a service: in progress, converged or failed |
 //! | `canary`, `analysis` | The steps of a canary release, and the comparison of its traffic |
 //! | `fencing` | Run permits of at-most-once tasks |
 //! | `volumes` | Keeps tasks with their data |
@@ -39,6 +40,8 @@
 //! - A task is **placed** if it has a node. With the desired state `Ready` it is only **prepared**:
 //!   its node pulls the image and creates the container, but does not start it.
 //! - An **attempt** is one run of a task's container. A restart on the same node is a new attempt.
+//! - A task has **completed** if it exited with code 0 and its restart condition is not `any`.
+//!   That is a success. With the condition `any`, every exit is a failure.
 //! - An **at-most-once** task runs only while it has a time-limited **run permit** from the leader.
 //! - A node is **lost** if it is down or removed, or if its engine has stayed unreachable.
 //! - A slot's **current** task serves it, or is expected to. Its **successor** is replacing it.
@@ -72,6 +75,7 @@ mod input;
 mod job;
 mod orchestrator;
 mod placement;
+mod progress;
 mod provisional;
 mod rebalance;
 mod replacement_rules;
@@ -99,11 +103,12 @@ pub use rebalance::{RebalanceError, plan_rebalance};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{Availability, Liveness};
+use peer_model::progress::Progress;
 use peer_model::rebalance::{Moves, Rebalance};
 use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::service::Service;
-use peer_model::spec::{ServiceSpec, UpdateConfig};
+use peer_model::spec::{RestartCondition, ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volume::VolumeBinding;
@@ -130,6 +135,8 @@ const ENGINE_GRACE: Duration = Duration::from_secs(2);
 pub struct Plan {
     /// The records to write or delete. There is at most one change per task.
     pub changes: Vec<Change>,
+    /// The verdicts on services that have changed. They must be written after `changes`.
+    pub progress: Vec<Progress>,
     /// The time at which to reconcile again, even if nothing has changed.
     pub wake_at: Option<MonoTime>,
     /// The number of tasks in the slots that were reconciled.
@@ -188,6 +195,8 @@ struct ServiceReconciler<'a> {
     stored_rollout: Option<&'a Rollout>,
     /// The rollout of the service's current revision, including the changes so far.
     rollout: Option<Rollout>,
+    /// Why the automatic rollback of the current revision started, if it has.
+    rollback_cause: Option<String>,
     volumes: &'a mut VolumeTable,
     /// The remaining moves of the service's rebalancing, including the changes so far.
     moves: Moves,
@@ -261,6 +270,7 @@ impl<'a> ServiceReconciler<'a> {
             failures_by_node: RefCell::default(),
             stored_rollout: input.records.rollout(service.id),
             rollout: input.current_rollout(service).cloned(),
+            rollback_cause: None,
             volumes,
             moves,
             now: *now,
@@ -303,6 +313,7 @@ impl<'a> ServiceReconciler<'a> {
             let has_canary = had_canary || self.active_canary().is_some();
             self.advance_canary(spec, soft_state);
             self.count_failures(soft_state);
+            self.record_rollback_cause();
             self.require_all_slots_if_rollout_changed(initial_state)?;
 
             // The failures may have triggered a rollback to a revision with different slots, and a
@@ -322,6 +333,9 @@ impl<'a> ServiceReconciler<'a> {
         self.reap(soft_state);
         self.index_capacity_waits();
         self.index_volumes();
+
+        let target = self.specs.get(&self.target_revision()).unwrap_or(spec);
+        plan.progress.extend(self.judge(target, soft_state));
         self.emit(plan);
         Ok(())
     }
@@ -496,6 +510,13 @@ impl<'a> ServiceReconciler<'a> {
             .is_some_and(|status| status.will_not_restart)
     }
 
+    /// Returns whether the task has exited successfully, as its restart policy allows.
+    fn has_completed(&self, task: &Task) -> bool {
+        let spec = self.specs.get(&task.revision);
+        self.phase(task.id) == TaskPhase::Complete
+            && spec.is_some_and(|spec| spec.task.restart.condition != RestartCondition::Any)
+    }
+
     /// Returns whether the task has ended and will not run again. Until then, it keeps its
     /// reservation.
     fn is_finished(&self, task: &Task) -> bool {
@@ -516,6 +537,18 @@ impl<'a> ServiceReconciler<'a> {
 
     fn is_on_lost_node(&self, task: &Task, soft_state: &SoftState) -> bool {
         task.node.is_some_and(|node| self.is_lost(node, soft_state))
+    }
+
+    /// Returns whether the slot belongs to one node, which accepts no new tasks. A node that is
+    /// suspect or away does not count, because it is ready or down again within seconds.
+    fn is_slot_of_unusable_node(&self, slot: Slot) -> bool {
+        let Slot::Node(node) = slot else { return false };
+        let Some(node) = self.nodes.get(&node) else {
+            return false;
+        };
+
+        let is_in_doubt = matches!(node.liveness, Liveness::Suspect | Liveness::Away);
+        !accepts_new_tasks(node) && !is_in_doubt
     }
 
     fn is_drained(&self, node: NodeId) -> bool {

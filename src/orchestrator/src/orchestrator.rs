@@ -89,6 +89,11 @@ impl Orchestrator {
         self.changes.scopes.add(service, Scope::of([]));
     }
 
+    /// Reports a change of the verdicts on a service. An earlier leader may have written them.
+    pub fn progress_changed(&mut self, service: ServiceId) {
+        self.changes.scopes.add(service, Scope::of([]));
+    }
+
     /// Reports that a volume's binding has changed.
     pub fn volume_changed(&mut self, name: &str) {
         self.changes.volumes.insert(name.to_owned());

@@ -21,10 +21,10 @@
 //! *serving*, and a slot's *current* task and its *successor*. `probes::hit` only records that a
 //! test has reached a rare case.
 
+use super::ServiceReconciler;
 use super::slot_index::Mark;
 use super::slots::SlotTasks;
 use super::soft_state::SoftState;
-use super::{ServiceReconciler, accepts_new_tasks};
 use peer_model::canary::CanaryOutcome;
 use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -394,7 +394,7 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether `task` counts as a failure of the rollout. Sets a timer if a timeout could
     /// change the result.
-    fn has_failed(
+    pub(super) fn has_failed(
         &mut self,
         task: &Task,
         spec: &ServiceSpec,
@@ -513,10 +513,7 @@ impl ServiceReconciler<'_> {
 
         // A node that accepts no new tasks cannot be updated now. Its task is updated later.
         if let Slot::Node(node) = current.slot
-            && self
-                .nodes
-                .get(&node)
-                .is_some_and(|node| !accepts_new_tasks(node))
+            && self.is_slot_of_unusable_node(current.slot)
         {
             let is_paused = self.nodes[&node].spec.availability == Availability::Pause;
             if probes::ENABLED && is_paused && self.is_outdated(&current) {

@@ -47,6 +47,12 @@ pub(super) enum Mark {
     RolloutFailed,
     /// The slot's updated task has ended permanently or could not be placed in time.
     RolloutNotRunning,
+    /// The verdict on the service waits for the slot.
+    Pending,
+    /// The slot's task has completed successfully.
+    Completed,
+    /// The verdict on the service leaves the slot out, because its node cannot run the task now.
+    Skipped,
     /// The job's slot counts against the number of concurrent tasks.
     JobBusy,
     /// The job's slot needs a task.
@@ -106,6 +112,8 @@ pub(super) struct SlotIndex {
     queued: BTreeMap<Slot, (Queue, Priority)>,
     /// The failures of each slot that has any.
     pub failures: BTreeMap<Slot, Vec<Failure>>,
+    /// The error of each slot whose verdict is a failure.
+    pub errors: BTreeMap<Slot, String>,
     /// The slots that have claimed each volume.
     pub volumes: BTreeMap<String, BTreeSet<Slot>>,
 }
@@ -141,6 +149,7 @@ impl SlotIndex {
             slots.remove(&slot);
         }
         self.failures.remove(&slot);
+        self.errors.remove(&slot);
         self.dequeue(slot);
     }
 

@@ -16,6 +16,7 @@ use peer_model::canary::Canary;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{EngineState, Liveness};
+use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::Moves;
 use peer_model::record::RevisionId;
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
@@ -77,6 +78,8 @@ struct TaskTimers {
     /// evaluated the failures before that.
     initial_attempt: u32,
     running: Option<MonoTime>,
+    /// True if an earlier leader found the task stable, and it has been running ever since.
+    was_stable: bool,
     /// The longest uninterrupted time that the task ran before its latest failure or stop.
     longest_run: Option<Duration>,
     /// The container is created and should run, but the task is not serving yet.
@@ -95,6 +98,7 @@ impl TaskTimers {
         if !is_running {
             let last_run = self.running.map(|since| now.since(since));
             self.longest_run = self.longest_run.max(last_run);
+            self.was_stable = false;
         }
 
         let is_live = task.desired.is_live();
@@ -230,6 +234,15 @@ impl SoftState {
         });
 
         for task in records.tasks(TaskFilter::All) {
+            // A new leader does not monitor the tasks of converged services again.
+            if !self.has_observed_tasks {
+                let verdict = records
+                    .progress(task.service)
+                    .map(|progress| &progress.tasks);
+                let timers = self.tasks.entry(task.id).or_default();
+                timers.was_stable = verdict == Some(&RolloutVerdict::Converged);
+            }
+
             self.observe_task(task, records.status(task), now);
         }
         self.has_observed_tasks = true;
@@ -316,6 +329,13 @@ impl SoftState {
         // The phases from `Failed` on are `Failed` and `Rejected`. Each restart of the container
         // raises `attempt`.
         status.phase >= TaskPhase::Failed || status.attempt > initial_attempt
+    }
+
+    /// Returns whether an earlier leader found the task stable, and it has been running ever since.
+    pub(super) fn was_stable_before_term(&self, task: TaskId) -> bool {
+        self.tasks
+            .get(&task)
+            .is_some_and(|timers| timers.was_stable)
     }
 
     pub(super) fn running_since(&self, task: TaskId) -> Option<MonoTime> {

@@ -7,6 +7,7 @@ use peer_model::canary::CanaryCommand;
 use peer_model::limits::START_TIMEOUT;
 use peer_model::node::Availability;
 use peer_model::object::FileRef;
+use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::Hlc;
 use peer_model::rollout::RolloutState;
@@ -23,6 +24,7 @@ mod capacity;
 mod disk_pressure;
 mod failures;
 mod jobs;
+mod progress;
 mod properties;
 mod provisional;
 mod rebalance;
@@ -56,6 +58,7 @@ struct Harness {
     service: Service,
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
     rollout: Option<Rollout>,
+    progress: Option<Progress>,
     command: Option<CanaryCommand>,
     assessment: Assessment,
     tasks: BTreeMap<TaskId, Task>,
@@ -203,6 +206,7 @@ impl Harness {
             service,
             specs: BTreeMap::from([(revision, Arc::new(spec))]),
             rollout: None,
+            progress: None,
             command: None,
             assessment: Assessment::default(),
             tasks: BTreeMap::new(),
@@ -267,6 +271,15 @@ impl Harness {
             plan.changes, expected.changes,
             "reconciling the due slots must equal reconciling all slots"
         );
+        assert_eq!(
+            plan.progress, expected.progress,
+            "judging the due slots must equal judging all slots"
+        );
+
+        // The verdicts change no task, so every plan stores them, even if a test discards the rest.
+        if let Some(progress) = plan.progress.last() {
+            self.progress = Some(progress.clone());
+        }
         (self.orchestrator, self.last_task_id) = (orchestrator, last_task_id);
         plan
     }
@@ -577,6 +590,22 @@ impl Harness {
         self.rollout.as_ref().map(|r| r.state)
     }
 
+    /// Returns the leader's verdict on the current revision.
+    fn verdict(&self) -> RolloutVerdict {
+        match &self.progress {
+            Some(progress) if progress.is_about(&self.service) => progress.rollout.clone(),
+            _ => RolloutVerdict::InProgress,
+        }
+    }
+
+    /// Runs until the current revision is no longer in progress, and returns the verdict.
+    fn run_to_verdict(&mut self) -> RolloutVerdict {
+        self.run_until("a verdict", |harness| {
+            harness.verdict() != RolloutVerdict::InProgress
+        });
+        self.verdict()
+    }
+
     fn fail_task(&mut self, task: TaskId) {
         let status = self.status.get_mut(&task).unwrap();
         status.phase = TaskPhase::Failed;
@@ -620,6 +649,10 @@ impl Records for Harness {
 
     fn rollout(&self, _: ServiceId) -> Option<&Rollout> {
         self.rollout.as_ref()
+    }
+
+    fn progress(&self, _: ServiceId) -> Option<&Progress> {
+        self.progress.as_ref()
     }
 
     fn canary_command(&self, _: ServiceId) -> Option<&CanaryCommand> {

@@ -12,6 +12,7 @@ use peer_model::canary::{CanaryCommand, CanaryReport};
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{NodeBlocks, Subnet};
 use peer_model::object::{Object, ObjectKind};
+use peer_model::progress::Progress;
 use peer_model::pushed_image::PushedImage;
 use peer_model::rebalance::Rebalance;
 use peer_model::record::WriteId;
@@ -108,6 +109,23 @@ impl Store {
         let values = self.records.values(KeyKind::Rollout);
         values.filter_map(|value| match value {
             Value::Rollout(rollout) => Some(rollout),
+            _ => None,
+        })
+    }
+
+    /// Returns the leader's verdicts on `service`. They may be about an earlier change.
+    pub fn progress(&self, service: ServiceId) -> Option<&Progress> {
+        match self.get(&Key::Progress(service))? {
+            Value::Progress(progress) => Some(&**progress),
+            _ => None,
+        }
+    }
+
+    /// Iterates over the leader's verdicts on all services.
+    pub fn all_progress(&self) -> impl Iterator<Item = &Progress> {
+        let values = self.records.values(KeyKind::Progress);
+        values.filter_map(|value| match value {
+            Value::Progress(progress) => Some(&**progress),
             _ => None,
         })
     }

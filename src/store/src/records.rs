@@ -52,6 +52,7 @@ pub(super) enum KeyKind {
     PushedImage,
     CanaryCommand,
     CanaryReport,
+    Progress,
     Unknown,
 }
 
@@ -80,6 +81,7 @@ impl KeyKind {
             Key::PushedImage(_) => KeyKind::PushedImage,
             Key::CanaryCommand(_) => KeyKind::CanaryCommand,
             Key::CanaryReport(..) => KeyKind::CanaryReport,
+            Key::Progress(_) => KeyKind::Progress,
             Key::RemovedNodes(_) => KeyKind::RemovedNodes,
             Key::Admission(_) => KeyKind::Admission,
             Key::JoinToken(_) => KeyKind::JoinToken,

@@ -16,6 +16,7 @@ use peer_model::network::{
 };
 use peer_model::node::{Availability, EngineState, NodeDescription, NodeSpec};
 use peer_model::object::{Object, ObjectKind};
+use peer_model::progress::{Outcome, Progress, RolloutVerdict};
 use peer_model::pushed_image::{ImageVersion, PushedImage};
 use peer_model::rebalance::{Rebalance, RebalancePolicy};
 use peer_model::record::{ClusterSettings, Key, Record, RevisionId, SwarmSettings, Value, WriteId};
@@ -255,8 +256,26 @@ fn service_samples() -> Vec<(Key, Value)> {
         moves: [(TASK, NODE)].into(),
         is_automatic: true,
     };
+    let outcome = Outcome {
+        revision: revision(43),
+        verdict: RolloutVerdict::Paused("paused".into()),
+        was_reverted: true,
+    };
+    let progress = Progress {
+        service: SERVICE,
+        revision: revision(44),
+        updated: wall(45),
+        rollout: RolloutVerdict::RolledBack("crashed".into()),
+        tasks: RolloutVerdict::Converged,
+        slots: 3,
+        is_complete: true,
+        warning: "skipped".into(),
+        rollback_cause: Some("crashed".into()),
+        outcomes: vec![outcome],
+    };
 
     vec![
+        (Key::Progress(SERVICE), Value::Progress(Box::new(progress))),
         (Key::Service(SERVICE), Value::Service(service)),
         (
             Key::Revision(SERVICE, revision(44)),

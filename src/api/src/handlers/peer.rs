@@ -72,7 +72,7 @@ fn render_revision(view: &RevisionView) -> Revision<RawObject> {
         source: author.map(|actor| actor.source.clone()).unwrap_or_default(),
         created_at: view.revision.created.rfc3339(),
         spec: spec(&view.revision.spec_json, false),
-        verdict: Default::default(),
+        verdict: view.verdict.to_api(),
         canary: view.canary.clone(),
     }
 }

@@ -268,6 +268,7 @@ impl EventRecorder {
             | Key::UnlockKey
             | Key::MinProtocol(_)
             | Key::Volume(_)
+            | Key::Progress(_)
             | Key::Rebalance(_)
             | Key::RebalancePolicy
             | Key::Unknown(_)

@@ -207,7 +207,12 @@ impl Garbage {
         let old_revisions = match store.service(id) {
             Some(service) => revisions_beyond_history(service, store),
             None => {
-                let keys = [Key::Rollout(id), Key::Rebalance(id), Key::CanaryCommand(id)];
+                let keys = [
+                    Key::Rollout(id),
+                    Key::Progress(id),
+                    Key::Rebalance(id),
+                    Key::CanaryCommand(id),
+                ];
                 self.add_existing(keys, store);
                 store.revisions(id).map(|revision| revision.id).collect()
             }
@@ -406,6 +411,7 @@ fn services_with_records(store: &Store) -> BTreeSet<ServiceId> {
     let mut services = BTreeSet::new();
     services.extend(store.all_revisions().map(|(service, _)| service));
     services.extend(store.rollouts().map(|rollout| rollout.service));
+    services.extend(store.all_progress().map(|progress| progress.service));
     services.extend(store.rebalances().map(|rebalance| rebalance.service));
     services.extend(store.canary_commands().map(|command| command.service));
     services.extend(store.all_canary_reports().map(|report| report.service));

@@ -212,6 +212,7 @@ impl Planner {
             }
             Key::VirtualIps(id) => self.mark_service_addresses(*id),
             Key::Rebalance(service) => self.orchestrator.moves_changed(*service),
+            Key::Progress(service) => self.orchestrator.progress_changed(*service),
             Key::CanaryCommand(service) => self.orchestrator.service_changed(*service),
             Key::Volume(name) => self.orchestrator.volume_changed(name),
 
@@ -296,6 +297,14 @@ impl Planner {
         for change in plan.changes {
             writes.add(change, &cluster.store, outbox);
         }
+
+        // A verdict follows the changes on which it is based, because nodes apply records in order.
+        for progress in plan.progress {
+            let key = Key::Progress(progress.service);
+            let value = Value::Progress(Box::new(progress));
+            writes.decisions.push((key, Some(value)));
+        }
+
         for (key, value) in writes.ordered {
             let change = OrderedChange {
                 base: cluster.store.index(&key),
@@ -438,6 +447,7 @@ impl Planner {
 
         let changes = plan.changes.iter().map(|change| format!("{change:?}"));
         changes
+            .chain(plan.progress.iter().map(|progress| format!("{progress:?}")))
             .chain(writes.iter().map(|write| format!("{write:?}")))
             .collect()
     }

@@ -16,6 +16,7 @@ use peer_model::canary::CanaryCommand;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::REBALANCE_DELAY;
 use peer_model::object::FileRef;
+use peer_model::progress::Progress;
 use peer_model::rebalance::Moves;
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
@@ -74,6 +75,10 @@ impl Records for ClusterState {
 
     fn rollout(&self, service: ServiceId) -> Option<&Rollout> {
         self.store.rollout(service)
+    }
+
+    fn progress(&self, service: ServiceId) -> Option<&Progress> {
+        self.store.progress(service)
     }
 
     fn canary_command(&self, service: ServiceId) -> Option<&CanaryCommand> {

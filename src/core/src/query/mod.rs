@@ -16,6 +16,7 @@ mod images;
 mod keys;
 mod networks;
 mod nodes;
+mod progress;
 mod services;
 mod tasks;
 mod trust;

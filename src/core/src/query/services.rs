@@ -180,6 +180,7 @@ impl Query<'_> {
             previous: previous.and_then(|id| Some((id, spec_json_of(id)?))),
             rollback_json: rollback_target.and_then(spec_json_of),
             rollout: self.rollout_view(service, &counts.unscheduled_reason),
+            progress: self.service_progress(service),
             running: counts.running,
             desired,
             completed,
@@ -230,7 +231,9 @@ impl Query<'_> {
                     ..revision.clone()
                 },
                 current: revision.id == effective,
-                rolled_back_from: rolled_back_from == Some(revision.id),
+                rolled_back_from: rolled_back_from == Some(revision.id)
+                    || self.was_reverted(service, revision.id),
+                verdict: self.revision_verdict(service, revision.id),
                 fallback: fallback == Some(revision.id),
                 replaced: replaced == Some(revision.id),
                 canary: self.canary_status(service, revision.id),

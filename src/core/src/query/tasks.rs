@@ -124,7 +124,7 @@ impl<'a> Query<'a> {
     }
 
     /// Returns true if the task need not be replaced to run its service's `effective` revision.
-    fn is_up_to_date(&self, task: &Task, effective: RevisionId) -> bool {
+    pub(super) fn is_up_to_date(&self, task: &Task, effective: RevisionId) -> bool {
         if task.revision == effective {
             return true;
         }

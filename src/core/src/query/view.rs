@@ -9,11 +9,13 @@
 //! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
 //!   that belong to its slot alone.
 
+use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};
 use peer_model::network::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
 use peer_model::node::{Liveness, NodeDescription, NodeSpec};
 use peer_model::object::Object;
+use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::{Hlc, RevisionId, SwarmSettings, Term};
 use peer_model::rollout::Rollout;
@@ -51,6 +53,8 @@ pub struct ServiceView {
     pub rollback_json: Option<String>,
     /// The rollout of `service.current`, if any.
     pub rollout: Option<Rollout>,
+    /// The leader's verdicts on the service's latest change.
+    pub progress: ServiceProgress,
     /// The number of running tasks, excluding those being stopped and those on nodes that are down.
     pub running: u32,
     /// The desired number of tasks. For a job, the number that may run concurrently.
@@ -87,9 +91,10 @@ pub struct RevisionView {
     pub revision: Revision,
     /// True if this is the service's effective revision.
     pub current: bool,
-    /// True if the latest rollback moved away from this revision. Earlier rollbacks are not
-    /// recorded.
+    /// True if the latest rollback, or an earlier one by an operator, moved away from this revision.
     pub rolled_back_from: bool,
+    /// The verdict on the revision's rollout.
+    pub verdict: RolloutVerdict,
     /// True if an active or paused rollout started from this revision and its tasks still run. The
     /// revision is therefore a safe rollback target.
     pub fallback: bool,

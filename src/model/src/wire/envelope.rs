@@ -214,6 +214,7 @@ record_kinds! {
     104 => VirtualIps(service), version 1, Feature::BASE;
     105 => NodeBlocks(node), version 1, Feature::BASE;
     107 => CanaryReport(service, canary), version 1, Feature::BASE;
+    120 => Progress(service), version 1, Feature::BASE;
     150 => NodeDescription(node), version 1, Feature::BASE;
     151 => TaskStatus(task), version 1, Feature::BASE;
     152 => Attachments(node), version 1, Feature::BASE;

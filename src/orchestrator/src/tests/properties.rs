@@ -145,6 +145,7 @@ proptest! {
         harness.reconcile_and_apply();
         harness.command(u8::MAX, false);
         harness.run_until("the last deployment is serving", |s| s.serving_count(revision) == 3 && s.serving().len() == 3);
+        prop_assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
     }
 
     /// An update or drain without failures never exceeds the disruption budget.

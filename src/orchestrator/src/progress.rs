@@ -1,0 +1,427 @@
+//! The verdict on a service: in progress, converged, or failed with a cause.
+//!
+//! Each slot has a verdict of its own, which the slot index keeps between reconciliations. The
+//! service's verdict follows from those and from the state of its rollout. It changes no task.
+//!
+//! A task that keeps restarting is a failure only if a rollout has given up on it. A new service
+//! stays in progress instead, because its tasks may crash until another service has started.
+//!
+//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *serving*, *outdated* and
+//! *completed*, and a slot's *current* task and its *successor*.
+
+use super::ServiceReconciler;
+use super::slot_index::Mark;
+use super::soft_state::SoftState;
+use peer_model::progress::{Outcome, Progress, RolloutVerdict};
+use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::task::{Slot, Task, TaskPhase};
+
+/// The maximum length of a task's error in a cause.
+const MAX_ERROR_CHARS: usize = 200;
+/// The maximum number of nodes that a warning names.
+const MAX_NAMED_NODES: usize = 3;
+
+/// The verdict on one slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum SlotVerdict {
+    /// The service must wait for the slot.
+    Pending,
+    /// The slot's task is up to date, and has run for the monitor period.
+    Stable,
+    /// The slot's task is up to date, and has completed.
+    Completed,
+    /// The slot belongs to a node that cannot run the new task now.
+    Skipped,
+    /// The slot has failed with this error.
+    Failed(String),
+    /// The service does not need the slot, and its tasks have stopped.
+    Unused,
+}
+
+impl<'a> ServiceReconciler<'a> {
+    /// Returns the service's record of verdicts, if it differs from the stored one. `spec` is that
+    /// of the target revision.
+    pub(super) fn judge(&mut self, spec: &ServiceSpec, soft_state: &SoftState) -> Option<Progress> {
+        if spec.mode.is_job() {
+            self.judge_job_slots(soft_state);
+        } else {
+            for slot in self.tasks.slots() {
+                let verdict = self.slot_verdict(slot, spec, soft_state);
+                self.set_slot_verdict(slot, verdict);
+            }
+        }
+
+        let slots = self.awaited_slots(spec);
+        let tasks = self.tasks_verdict(spec, slots);
+        let rollout = self.rollout_verdict(&tasks);
+        let has_converged = tasks == RolloutVerdict::Converged;
+
+        let progress = Progress {
+            service: self.service.id,
+            revision: self.service.current,
+            updated: self.service.updated,
+            outcomes: self.outcomes(&rollout),
+            rollout,
+            tasks,
+            slots: u32::try_from(slots).unwrap_or(u32::MAX),
+            is_complete: has_converged && self.index.count(Mark::Completed) == slots,
+            warning: self.warning(spec, slots),
+            rollback_cause: self.rollback_cause.clone(),
+        };
+        let stored = self.input.records.progress(self.service.id);
+        (stored != Some(&progress)).then_some(progress)
+    }
+
+    /// Returns the stored record, if it is about the service's current revision.
+    fn stored_progress(&self) -> Option<&'a Progress> {
+        let stored = self.input.records.progress(self.service.id)?;
+        (stored.revision == self.service.current).then_some(stored)
+    }
+
+    // ---- Slots
+
+    /// Records the verdict on a loaded slot in the index.
+    pub(super) fn set_slot_verdict(&mut self, slot: Slot, verdict: SlotVerdict) {
+        let index = &mut *self.index;
+        index.set(Mark::Pending, slot, verdict == SlotVerdict::Pending);
+        index.set(Mark::Completed, slot, verdict == SlotVerdict::Completed);
+        index.set(Mark::Skipped, slot, verdict == SlotVerdict::Skipped);
+
+        if let SlotVerdict::Failed(error) = verdict {
+            index.errors.insert(slot, error);
+        } else {
+            index.errors.remove(&slot);
+        }
+    }
+
+    /// Returns the verdict on a slot of a long-running service.
+    fn slot_verdict(
+        &mut self,
+        slot: Slot,
+        spec: &ServiceSpec,
+        soft_state: &SoftState,
+    ) -> SlotVerdict {
+        let have_old_tasks_stopped = self.have_old_tasks_stopped(slot, soft_state);
+        if !self.is_desired(slot) && have_old_tasks_stopped {
+            return SlotVerdict::Unused;
+        }
+
+        let tasks = self.assign_roles(slot, soft_state);
+        let Some(newest) = tasks.successor.or(tasks.current) else {
+            return SlotVerdict::Pending;
+        };
+        let newest = self.tasks[newest].clone();
+        let is_up_to_date = !self.is_outdated(&newest);
+        let has_completed = is_up_to_date && self.has_completed(&newest);
+
+        if !has_completed && self.is_skipped(&newest, soft_state) {
+            return SlotVerdict::Skipped;
+        }
+
+        let is_serving = is_up_to_date && self.is_serving(&newest);
+        if !is_serving && !has_completed {
+            return match self.slot_error(&newest, spec, soft_state) {
+                Some(error) => SlotVerdict::Failed(error),
+                None => SlotVerdict::Pending,
+            };
+        }
+
+        let has_other_tasks = tasks.successor.is_some() || !tasks.surplus.is_empty();
+        if has_other_tasks || !have_old_tasks_stopped {
+            return SlotVerdict::Pending;
+        }
+        if has_completed {
+            return SlotVerdict::Completed;
+        }
+
+        let monitor = self.update_config(spec).monitor;
+        let since = soft_state.running_since(newest.id);
+        if soft_state.was_stable_before_term(newest.id)
+            || self.is_overdue(Some(slot), since, monitor)
+        {
+            SlotVerdict::Stable
+        } else {
+            SlotVerdict::Pending
+        }
+    }
+
+    /// Returns whether the slot's tasks that should stop have done so. See [`Self::has_stopped`].
+    fn have_old_tasks_stopped(&mut self, slot: Slot, soft_state: &SoftState) -> bool {
+        let old_tasks: Vec<_> = self
+            .tasks
+            .in_slot(slot)
+            .filter(|task| !task.desired.is_live())
+            .map(|task| task.id)
+            .collect();
+
+        old_tasks
+            .into_iter()
+            .all(|id| self.has_stopped(id, soft_state))
+    }
+
+    /// Returns whether the task belongs to one node, on which it cannot run as it should now.
+    pub(super) fn is_skipped(&self, task: &Task, soft_state: &SoftState) -> bool {
+        if !self.is_slot_of_unusable_node(task.slot) {
+            return false;
+        }
+
+        // A paused node, for example, still runs a task that it already has.
+        task.node.is_none() || self.is_outdated(task) || self.is_on_lost_node(task, soft_state)
+    }
+
+    /// Returns the error of a slot that does not serve its revision, if waiting for it is futile.
+    fn slot_error(
+        &mut self,
+        newest: &Task,
+        spec: &ServiceSpec,
+        soft_state: &SoftState,
+    ) -> Option<String> {
+        let is_outdated = self.is_outdated(newest);
+        if !is_outdated && self.will_not_restart(newest.id) {
+            return Some(self.task_error(newest));
+        }
+
+        // Only a rollout gives up on a task that may still recover.
+        self.rollout.as_ref()?;
+
+        // The slot is between two attempts to replace its task.
+        if is_outdated {
+            let failed_successor = self
+                .failed_successors(newest)
+                .filter(|task| !self.is_outdated(task))
+                .last()?;
+            return Some(self.task_error(failed_successor));
+        }
+
+        let config = self.update_config(spec);
+        let has_failed = self.has_failed(newest, spec, &config, soft_state)
+            || self.placement_timed_out(newest, soft_state);
+        has_failed.then(|| self.task_error(newest))
+    }
+
+    /// Describes why a task is not running.
+    pub(super) fn task_error(&self, task: &Task) -> String {
+        let error = match self.input.records.status(task) {
+            None => task.message.as_str(),
+            Some(status) => match status.latest_error() {
+                Some(error) => error.trim_start_matches("task: "),
+                None if status.phase == TaskPhase::Complete || status.attempt > 0 => {
+                    "exited with code 0"
+                }
+                None => "did not start in time",
+            },
+        };
+
+        error.chars().take(MAX_ERROR_CHARS).collect()
+    }
+
+    // ---- The service
+
+    /// Returns the number of slots that the verdict waits for.
+    fn awaited_slots(&self, spec: &ServiceSpec) -> usize {
+        let index = &*self.index;
+        match spec.mode {
+            Mode::Replicated(_) => index.count(Mark::Desired),
+            Mode::Global => index.count(Mark::Desired) - index.count(Mark::Skipped),
+            Mode::ReplicatedJob { total, .. } => total as usize,
+            Mode::GlobalJob => {
+                index.count(Mark::Pending) + index.count(Mark::Completed) + index.errors.len()
+            }
+        }
+    }
+
+    /// Combines the verdicts on all slots.
+    fn tasks_verdict(&self, spec: &ServiceSpec, slots: usize) -> RolloutVerdict {
+        let index = &*self.index;
+        let is_job = spec.mode.is_job();
+        let is_pending = index.count(Mark::Pending) + index.count(Mark::JobOpen) > 0;
+
+        // The other tasks of a job finish first, so that the result is complete.
+        if is_job && is_pending {
+            return RolloutVerdict::InProgress;
+        }
+
+        if let Some(error) = index.errors.values().next() {
+            let count = index.errors.len();
+            let failed = if is_job {
+                "failed permanently"
+            } else {
+                "failed"
+            };
+            return RolloutVerdict::Failed(format!(
+                "{count} out of {slots} tasks {failed}: {error}"
+            ));
+        }
+        if is_pending {
+            return RolloutVerdict::InProgress;
+        }
+
+        if slots == 0 && index.count(Mark::Skipped) > 0 {
+            let nodes = self.skipped_nodes();
+            return RolloutVerdict::Failed(format!("no eligible node accepts new tasks: {nodes}"));
+        }
+        RolloutVerdict::Converged
+    }
+
+    /// Returns the verdict on the service's current revision.
+    fn rollout_verdict(&self, tasks: &RolloutVerdict) -> RolloutVerdict {
+        let Some(rollout) = &self.rollout else {
+            return tasks.clone();
+        };
+
+        // The first cause stays, because the task that it describes is deleted in time.
+        let stored = self.stored_progress().map(|stored| &stored.rollout);
+        match (rollout.state, stored) {
+            (RolloutState::Updating | RolloutState::RollbackStarted, _) => {
+                RolloutVerdict::InProgress
+            }
+            (RolloutState::Paused, Some(verdict @ RolloutVerdict::Paused(_)))
+            | (RolloutState::RollbackPaused, Some(verdict @ RolloutVerdict::RollbackPaused(_))) => {
+                verdict.clone()
+            }
+            (RolloutState::Paused, _) => RolloutVerdict::Paused(self.failure_cause(rollout)),
+            (RolloutState::RollbackPaused, _) => {
+                RolloutVerdict::RollbackPaused(self.failure_cause(rollout))
+            }
+            (RolloutState::Completed | RolloutState::RollbackCompleted, _) => {
+                match &self.rollback_cause {
+                    Some(cause) => RolloutVerdict::RolledBack(cause.clone()),
+                    None => tasks.clone(),
+                }
+            }
+        }
+    }
+
+    /// Records the cause of an automatic rollback. This must precede the rollback's completion,
+    /// which replaces the rollout's message.
+    pub(super) fn record_rollback_cause(&mut self) {
+        let Some(rollout) = &self.rollout else { return };
+        if self.target_revision() == rollout.to {
+            return;
+        }
+
+        let stored = self
+            .stored_progress()
+            .and_then(|stored| stored.rollback_cause.clone());
+        self.rollback_cause = Some(stored.unwrap_or_else(|| self.failure_cause(rollout)));
+    }
+
+    /// Returns the message of a failed rollout, with the error of the task that it names.
+    fn failure_cause(&self, rollout: &Rollout) -> String {
+        let message = &rollout.message;
+        let failed_task = rollout
+            .failed_task()
+            .and_then(|id| self.input.records.task(id));
+
+        // The message already has the error of a canary task, or of a task without a node.
+        match failed_task {
+            Some(task) if task.node.is_some() && rollout.rejection_reason().is_none() => {
+                format!("{message} ({})", self.task_error(task))
+            }
+            _ => message.clone(),
+        }
+    }
+
+    /// Returns what the operator must know in addition to a verdict, or an empty string.
+    fn warning(&self, spec: &ServiceSpec, slots: usize) -> String {
+        if self.index.count(Mark::Skipped) > 0 {
+            return format!(
+                "nodes that are down, paused, drained or short of disk space were skipped, and get \
+                 the task when they accept it: {}",
+                self.skipped_nodes()
+            );
+        }
+
+        if slots == 0 && matches!(spec.mode, Mode::Global | Mode::GlobalJob) {
+            return "it has no tasks, because no available node meets its placement rules"
+                .to_owned();
+        }
+        String::new()
+    }
+
+    /// Lists the first few nodes whose slots are skipped.
+    fn skipped_nodes(&self) -> String {
+        let slots = self.index.slots(Mark::Skipped);
+        let mut names = Vec::new();
+        for slot in slots.iter().take(MAX_NAMED_NODES) {
+            if let Slot::Node(node) = slot {
+                names.push(self.hostname(*node));
+            }
+        }
+
+        if slots.len() > MAX_NAMED_NODES {
+            names.push(format!("and {} more", slots.len() - MAX_NAMED_NODES));
+        }
+        names.join(", ")
+    }
+
+    // ---- History
+
+    /// Returns the outcomes of the service's revisions, given the `verdict` on its current one.
+    fn outcomes(&self, verdict: &RolloutVerdict) -> Vec<Outcome> {
+        let revision = self.service.current;
+        let mut outcomes = match self.input.records.progress(self.service.id) {
+            Some(stored) if stored.revision == revision => stored.outcomes.clone(),
+            Some(stored) => self.outcomes_after_change(stored),
+            None => Vec::new(),
+        };
+
+        match outcomes
+            .iter_mut()
+            .find(|outcome| outcome.revision == revision)
+        {
+            // Tasks whose failure the rollout has tolerated can recover.
+            Some(outcome) => {
+                let had_failed = matches!(outcome.verdict, RolloutVerdict::Failed(_));
+                if had_failed && *verdict == RolloutVerdict::Converged {
+                    outcome.verdict = RolloutVerdict::Converged;
+                }
+            }
+            None if *verdict == RolloutVerdict::InProgress => {}
+            None => outcomes.push(Outcome {
+                revision,
+                verdict: verdict.clone(),
+                was_reverted: false,
+            }),
+        }
+
+        outcomes
+    }
+
+    /// Returns the outcomes to keep from `stored`, after an operator has selected another revision.
+    fn outcomes_after_change(&self, stored: &Progress) -> Vec<Outcome> {
+        let mut outcomes: Vec<Outcome> = stored
+            .outcomes
+            .iter()
+            .filter(|outcome| outcome.revision != stored.revision)
+            .cloned()
+            .collect();
+
+        // A revision that was in progress gets no outcome, because a later one may continue its
+        // rollout. A rollback rules that out.
+        let verdict = match (stored.outcome(stored.revision), &stored.rollback_cause) {
+            (Some(outcome), _) => Some(outcome.verdict.clone()),
+            (None, Some(cause)) => Some(RolloutVerdict::RolledBack(cause.clone())),
+            (None, None) => self
+                .service
+                .rolled_back
+                .then_some(RolloutVerdict::Superseded),
+        };
+        if let Some(verdict) = verdict {
+            outcomes.push(Outcome {
+                revision: stored.revision,
+                verdict,
+                was_reverted: self.service.rolled_back,
+            });
+        }
+
+        // A rollback selects an earlier revision again, which then needs a new outcome.
+        outcomes
+            .into_iter()
+            .filter(|outcome| outcome.revision != self.service.current)
+            .filter(|outcome| self.specs.contains_key(&outcome.revision))
+            .filter(|outcome| !self.service.is_revision_of_predecessor(outcome.revision))
+            .collect()
+    }
+}

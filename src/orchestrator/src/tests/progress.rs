@@ -1,0 +1,277 @@
+//! Tests of the verdict on a service.
+
+use super::*;
+use serde_json::Value;
+
+const UPDATE_DELAY: Duration = Duration::from_secs(10);
+
+/// Returns a spec in `mode` with the restart `condition`. `update` adds to its update config.
+fn spec(tag: &str, mode: &Value, condition: &str, mut update: Value) -> ServiceSpec {
+    update["Monitor"] = json!(u64::try_from(MONITOR.as_nanos()).unwrap());
+    update["Parallelism"] = json!(1);
+    let task = json!({
+        "ContainerSpec": {"Image": format!("web:{tag}")},
+        "RestartPolicy": {"Condition": condition},
+    });
+    let text = json!({"Name": "web", "TaskTemplate": task, "Mode": mode, "UpdateConfig": update});
+    parse(&text.to_string()).unwrap()
+}
+
+fn replicated(replicas: u32) -> Value {
+    json!({"Replicated": {"Replicas": replicas}})
+}
+
+fn with_delay() -> Value {
+    json!({"Delay": u64::try_from(UPDATE_DELAY.as_nanos()).unwrap()})
+}
+
+fn global(tag: &str) -> ServiceSpec {
+    spec(tag, &json!({"Global": {}}), "any", with_delay())
+}
+
+/// Returns a cluster of three nodes in which `spec` has converged.
+fn converged(spec: ServiceSpec) -> Harness {
+    let mut harness = Harness::with_spec(3, spec);
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+    harness
+}
+
+fn progress(harness: &Harness) -> &Progress {
+    harness.progress.as_ref().unwrap()
+}
+
+#[test]
+fn new_service_converges_after_monitor_period() {
+    let mut harness = Harness::new(3, &Deployment::default());
+    harness.run_until("all tasks serve", |harness| harness.serving().len() == 4);
+
+    harness.run_for(MONITOR - TICK * 2);
+    assert_eq!(harness.verdict(), RolloutVerdict::InProgress);
+    harness.run_ticks(3);
+    assert_eq!(harness.verdict(), RolloutVerdict::Converged);
+    assert!(!progress(&harness).is_complete);
+}
+
+#[test]
+fn converged_service_stays_converged_under_new_leader() {
+    let mut harness = converged(Deployment::default().spec());
+    harness.change_leader();
+    assert_eq!(harness.plan().progress, []);
+}
+
+#[test]
+fn global_update_with_delay_converges_after_last_node() {
+    let mut harness = converged(global("1"));
+    let revision = harness.deploy_spec(global("2"));
+
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+    assert_eq!(harness.serving_count(revision), 3);
+    assert_eq!(harness.rollout_state(), Some(RolloutState::Completed));
+}
+
+#[test]
+fn global_update_that_fails_on_later_node_is_paused() {
+    let mut harness = converged(global("1"));
+    let revision = harness.deploy_spec(global("2"));
+    harness.run_until("one node is updated", |harness| {
+        harness.serving_count(revision) == 1
+    });
+    harness.behavior = |tag| {
+        if tag == "2" {
+            Behavior::ImageMissing
+        } else {
+            Behavior::Serves
+        }
+    };
+
+    let verdict = harness.run_to_verdict();
+    assert!(
+        matches!(&verdict, RolloutVerdict::Paused(cause) if cause.ends_with("(non-zero exit (1))")),
+        "{verdict:?}"
+    );
+}
+
+#[test]
+fn global_update_waits_for_suspect_node_and_names_down_node() {
+    let mut harness = converged(global("1"));
+    harness.node(id(3)).liveness = Liveness::Suspect;
+    harness.deploy_spec(global("2"));
+    harness.run_for(UPDATE_DELAY * 3);
+    assert_eq!(harness.rollout_state(), Some(RolloutState::Updating));
+
+    harness.node(id(3)).liveness = Liveness::Down;
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+
+    let hostname = &harness.nodes[&id(3)].description.hostname;
+    assert!(progress(&harness).warning.ends_with(hostname.as_str()));
+    assert_eq!(progress(&harness).slots, 2);
+}
+
+#[test]
+fn global_update_follows_nodes_that_are_drained_or_become_eligible() {
+    let mut harness = Harness::with_spec(3, global("1"));
+    harness.node(id(3)).spec.availability = Availability::Drain;
+    harness.run_to_verdict();
+
+    let revision = harness.deploy_spec(global("2"));
+    harness.run_until("one node is updated", |harness| {
+        harness.serving_count(revision) == 1
+    });
+    harness.node(id(2)).spec.availability = Availability::Drain;
+    harness.node(id(3)).spec.availability = Availability::Active;
+
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+    assert_eq!(harness.distribution(), [1, 0, 1]);
+    assert_eq!(harness.serving_count(revision), 2);
+    assert_eq!(progress(&harness).warning, "");
+}
+
+#[test]
+fn global_service_without_eligible_node_converges_with_warning() {
+    let mut harness = Harness::with_spec(1, global("1"));
+    harness.node(id(1)).spec.availability = Availability::Drain;
+
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+    assert!(progress(&harness).warning.contains("no tasks"));
+}
+
+#[test]
+fn global_update_that_reaches_no_node_fails() {
+    let mut harness = converged(global("1"));
+    for node in harness.nodes.values_mut() {
+        node.spec.availability = Availability::Pause;
+    }
+    harness.deploy_spec(global("2"));
+
+    assert!(matches!(
+        harness.run_to_verdict(),
+        RolloutVerdict::Failed(_)
+    ));
+}
+
+#[test]
+fn scale_down_converges_when_removed_tasks_have_stopped() {
+    let mut harness = converged(Deployment::default().spec());
+    harness.unstoppable = harness.tasks.keys().copied().collect();
+    harness.deploy(&Deployment {
+        replicas: 0,
+        ..Deployment::default()
+    });
+    harness.run_for(MONITOR * 2);
+    assert_eq!(harness.verdict(), RolloutVerdict::InProgress);
+
+    harness.unstoppable.clear();
+    harness.run_ticks(1);
+    assert_eq!(harness.verdict(), RolloutVerdict::Converged);
+}
+
+#[test]
+fn update_that_tolerates_failures_completes_but_does_not_converge() {
+    for order in ["stop-first", "start-first"] {
+        for (failure_action, max_failure_ratio) in [("continue", 0.0), ("pause", 1.0)] {
+            let deployment = Deployment {
+                order,
+                failure_action,
+                max_failure_ratio,
+                ..Deployment::default()
+            };
+            let mut harness = converged(deployment.spec());
+            harness.behavior = crashes_unless_tag_1;
+            harness.deploy(&Deployment {
+                tag: "2",
+                ..deployment
+            });
+
+            let cause = "4 out of 4 tasks failed: non-zero exit (1)".to_owned();
+            assert_eq!(harness.run_to_verdict(), RolloutVerdict::Failed(cause));
+            assert_eq!(harness.rollout_state(), Some(RolloutState::Completed));
+        }
+    }
+}
+
+/// With start-first, the rollback starts and completes in one plan.
+#[test]
+fn automatic_rollback_keeps_its_cause_after_later_updates() {
+    let deployment = Deployment {
+        order: "start-first",
+        failure_action: "rollback",
+        ..Deployment::default()
+    };
+    let mut harness = converged(deployment.spec());
+    let first = harness.service.current;
+    harness.behavior = |tag| {
+        if tag == "2" {
+            Behavior::Crashes
+        } else {
+            Behavior::Serves
+        }
+    };
+    let bad = harness.deploy(&Deployment {
+        tag: "2",
+        ..deployment
+    });
+
+    let verdict = harness.run_to_verdict();
+    let RolloutVerdict::RolledBack(cause) = &verdict else {
+        panic!("{verdict:?}");
+    };
+    assert!(cause.ends_with("(non-zero exit (1))"), "{cause}");
+
+    harness.deploy(&Deployment {
+        tag: "3",
+        ..deployment
+    });
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+    let outcome = |revision| progress(&harness).outcome(revision).unwrap();
+    assert_eq!(outcome(first).verdict, RolloutVerdict::Converged);
+    assert_eq!(outcome(bad).verdict, verdict);
+}
+
+#[test]
+fn task_that_is_not_restarted_fails_new_service() {
+    let mut harness = Harness::with_spec(3, spec("1", &replicated(1), "none", json!({})));
+    harness.behavior = |_| Behavior::FailsPermanently;
+
+    let cause = "1 out of 1 tasks failed: non-zero exit (1)".to_owned();
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Failed(cause));
+}
+
+#[test]
+fn task_that_is_restarted_keeps_new_service_in_progress() {
+    let mut harness = Harness::new(1, &Deployment::default());
+    harness.broken_nodes.insert(id(1));
+    harness.run_for(MONITOR * 3);
+    assert_eq!(harness.verdict(), RolloutVerdict::InProgress);
+
+    harness.broken_nodes.clear();
+    for status in harness.status.values_mut() {
+        status.phase = TaskPhase::Running;
+    }
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+}
+
+#[test]
+fn job_has_verdict_when_all_its_tasks_have_ended() {
+    let replicated_job = json!({"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 3}});
+    for mode in [replicated_job, json!({"GlobalJob": {}})] {
+        let job = |tag: &str| {
+            let task = json!({"ContainerSpec": {"Image": format!("web:{tag}")}});
+            parse(&json!({"Name": "web", "TaskTemplate": task, "Mode": mode}).to_string()).unwrap()
+        };
+        let mut harness = Harness::with_spec(3, job("1"));
+        harness.behavior = |tag| {
+            if tag == "1" {
+                Behavior::Completes
+            } else {
+                Behavior::FailsPermanently
+            }
+        };
+        assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+        assert!(progress(&harness).is_complete);
+        assert_eq!(harness.tasks.len(), 3);
+
+        harness.deploy_spec(job("2"));
+        let cause = "3 out of 3 tasks failed permanently: non-zero exit (1)".to_owned();
+        assert_eq!(harness.run_to_verdict(), RolloutVerdict::Failed(cause));
+    }
+}
