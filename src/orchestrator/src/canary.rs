@@ -72,12 +72,7 @@ fn slot_count(steps: &[CanaryStep], step: u8, replicas: u32) -> usize {
 
 /// Describes the failure of a canary task with its most recent error.
 fn describe_crash(task: &Task, status: &TaskStatus) -> String {
-    let past_errors = status.past_attempts.iter().rev().map(|past| &past.error);
-    let latest_error = std::iter::once(&status.error)
-        .chain(past_errors)
-        .find(|error| !error.is_empty());
-
-    let cause = match latest_error {
+    let cause = match status.latest_error() {
         Some(error) => {
             let error = error.trim_start_matches("task: ");
             let shortened: String = error.chars().take(MAX_ERROR_CHARS).collect();
@@ -489,8 +484,17 @@ impl ServiceReconciler<'_> {
         end
     }
 
-    /// Returns whether the slot has a serving task on a node that is not suspected of a failure.
+    /// Returns whether the slot has a serving task on a node that is not suspected of a failure, or
+    /// a task that has completed.
     fn has_reliable_task(&self, slot: Slot, soft_state: &SoftState) -> bool {
+        if self
+            .tasks
+            .live_in_slot(slot)
+            .any(|task| self.has_completed(task))
+        {
+            return true;
+        }
+
         self.tasks
             .live_in_slot(slot)
             .filter(|task| self.is_serving(task))
@@ -611,7 +615,8 @@ impl ServiceReconciler<'_> {
         };
 
         let status = self.tasks.status(task.id)?;
-        if status.crash_count() > 0 || task.is_finished(Some(status)) {
+        let has_ended_early = task.is_finished(Some(status)) && !self.has_completed(task);
+        if status.crash_count() > 0 || has_ended_early {
             return Some(describe_crash(task, status));
         }
 

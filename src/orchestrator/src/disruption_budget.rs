@@ -180,22 +180,22 @@ impl ServiceReconciler<'_> {
             return uses_budget;
         }
 
-        if self.is_serving(current) {
+        if self.is_serving(current) || self.has_completed(current) {
             self.is_within_update_delay(spec, current.id, soft_state)
         } else {
             is_starting
         }
     }
 
-    /// Returns whether the task has been running for less than the update delay. If so, sets a
-    /// timer for the end of the delay.
+    /// Returns whether the task began to serve, or completed, less than the update delay ago. If
+    /// so, sets a timer for the end of the delay.
     fn is_within_update_delay(
         &mut self,
         spec: &ServiceSpec,
         id: TaskId,
         soft_state: &SoftState,
     ) -> bool {
-        let Some(since) = soft_state.running_since(id) else {
+        let Some(since) = soft_state.running_since(id).or(soft_state.ended_since(id)) else {
             return false;
         };
 

@@ -80,8 +80,7 @@ impl ServiceReconciler<'_> {
             return None;
         }
 
-        let replaces_outdated_tasks = !self.is_rollout_paused() && self.active_canary().is_none();
-        if replaces_outdated_tasks && self.is_outdated(task) {
+        if self.awaits_update(task) {
             // A global service's task cannot be updated while its node accepts no new tasks.
             if is_global && !accepts_new_tasks(node) {
                 return None;
@@ -103,6 +102,12 @@ impl ServiceReconciler<'_> {
             return None;
         }
         self.cause_to_move(self.slot_spec(task.slot, spec), task, node)
+    }
+
+    /// Returns whether the task is outdated, and neither a pause nor a canary release holds its
+    /// replacement back.
+    pub(super) fn awaits_update(&self, task: &Task) -> bool {
+        !self.is_rollout_paused() && self.active_canary().is_none() && self.is_outdated(task)
     }
 
     /// Returns whether the rollout is paused, and the task returns to the revision from before the
@@ -226,6 +231,9 @@ impl ServiceReconciler<'_> {
         }
         if is_superseded {
             return Some("superseded");
+        }
+        if self.has_completed(successor) {
+            return None;
         }
 
         // Between two attempts, a failing task looks like one that is starting. It therefore

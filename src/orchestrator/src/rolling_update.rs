@@ -131,7 +131,7 @@ impl ServiceReconciler<'_> {
     /// Returns whether a task on a lost node should be replaced on another node.
     fn is_reschedulable(&self, task: &Task) -> bool {
         // As in Swarm, such a task stays down until the spec changes.
-        if self.will_not_restart(task.id) {
+        if self.will_not_restart(task.id) && !self.awaits_update(task) {
             return false;
         }
 
@@ -292,12 +292,12 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns whether the successor has come as far as it can while the old task runs: it is
-    /// prepared (stop-first) or serving (start-first).
+    /// prepared (stop-first), or it is serving or has completed (start-first).
     fn can_take_over(&self, successor: &Task) -> bool {
         if successor.desired == DesiredState::Ready || is_injected(Bug::StopsOldBeforeNewRuns) {
             (TaskPhase::Ready..TaskPhase::Complete).contains(&self.phase(successor.id))
         } else {
-            self.is_serving(successor)
+            self.is_serving(successor) || self.has_completed(successor)
         }
     }
 

@@ -401,6 +401,10 @@ impl ServiceReconciler<'_> {
         config: &UpdateConfig,
         soft_state: &SoftState,
     ) -> bool {
+        if self.has_completed(task) {
+            return false;
+        }
+
         // A task that was shut down or lost with its node has not failed by itself.
         if !task.desired.is_live() || self.is_on_lost_node(task, soft_state) {
             return false;
@@ -434,8 +438,8 @@ impl ServiceReconciler<'_> {
 
     // ---- Completion
 
-    /// Completes the rollout once every desired slot serves the target revision and the monitor
-    /// period has passed.
+    /// Completes the rollout once every desired slot has served the target revision for the monitor
+    /// period, or has run it to completion.
     ///
     /// As in Swarm, the rollout does not wait for slots whose failure was tolerated. Those slots
     /// keep being retried. It also does not wait for tasks that have ended permanently or could not
@@ -522,6 +526,11 @@ impl ServiceReconciler<'_> {
             return SlotProgress::Done;
         }
 
+        if tasks.successor.is_none() && !self.is_outdated(&current) && self.has_completed(&current)
+        {
+            return SlotProgress::Done;
+        }
+
         let config = self.update_config(spec);
         let must_move = self.violates_new_placement(&current, spec);
         let needs_successor = must_move || self.is_outdated(&current);
@@ -535,6 +544,11 @@ impl ServiceReconciler<'_> {
 
         let latest = tasks.successor.map_or(current, |id| self.tasks[id].clone());
         if self.is_outdated(&latest) {
+            return SlotProgress::Pending;
+        }
+
+        // The task that the successor replaces has yet to be shut down.
+        if self.has_completed(&latest) {
             return SlotProgress::Pending;
         }
 

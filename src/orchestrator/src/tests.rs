@@ -49,6 +49,8 @@ enum Behavior {
     ImageMissing,
     /// Runs briefly and exits successfully.
     Completes,
+    /// Exits successfully before it is reported as running.
+    CompletesAtOnce,
     /// Runs briefly, exits with an error and has no restarts left.
     FailsPermanently,
 }
@@ -386,6 +388,7 @@ impl Harness {
                 let can_take_over = |t: &Task| {
                     let phase = self.status.get(&t.id).map(|s| s.phase);
                     self.is_serving(t)
+                        || phase == Some(TaskPhase::Complete)
                         || (t.desired == DesiredState::Ready && phase == Some(TaskPhase::Ready))
                         || (t.replaces == Some(*id) && phase == Some(TaskPhase::Ready))
                 };
@@ -524,6 +527,11 @@ impl Harness {
                 }
                 (DesiredState::Running, TaskPhase::Starting) if behavior == Behavior::Crashes => {
                     TaskPhase::Failed
+                }
+                (DesiredState::Running, TaskPhase::Starting)
+                    if behavior == Behavior::CompletesAtOnce =>
+                {
+                    TaskPhase::Complete
                 }
                 (DesiredState::Running, TaskPhase::Starting) => TaskPhase::Running,
                 (DesiredState::Running, TaskPhase::Running) if behavior == Behavior::Completes => {

@@ -275,3 +275,112 @@ fn job_has_verdict_when_all_its_tasks_have_ended() {
         assert_eq!(harness.run_to_verdict(), RolloutVerdict::Failed(cause));
     }
 }
+
+// ---- Tasks that complete
+
+/// Returns the number of completed tasks of `revision`.
+fn completed_count(harness: &Harness, revision: RevisionId) -> usize {
+    let tasks = harness
+        .tasks
+        .values()
+        .filter(|task| task.revision == revision);
+    tasks
+        .filter_map(|task| harness.status.get(&task.id))
+        .filter(|status| status.phase == TaskPhase::Complete)
+        .count()
+}
+
+#[test]
+fn update_of_service_that_completes_runs_it_once_more_and_converges() {
+    let behaviors: [fn(&str) -> Behavior; 2] =
+        [|_| Behavior::Completes, |_| Behavior::CompletesAtOnce];
+    let policies = [
+        ("on-failure", "stop-first"),
+        ("none", "stop-first"),
+        ("none", "start-first"),
+    ];
+
+    for behavior in behaviors {
+        for mode in [replicated(3), json!({"Global": {}})] {
+            for (condition, order) in policies {
+                let update = json!({"Order": order, "FailureAction": "rollback"});
+                let mut harness =
+                    Harness::with_spec(3, spec("1", &mode, condition, update.clone()));
+                harness.behavior = behavior;
+                assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+                assert!(progress(&harness).is_complete);
+
+                let revision = harness.deploy_spec(spec("2", &mode, condition, update));
+                assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+                assert_eq!(
+                    harness.rollout.as_ref().unwrap().message,
+                    "update completed"
+                );
+                assert_eq!(completed_count(&harness, revision), 3);
+                assert_eq!(harness.tasks.len(), 6);
+            }
+        }
+    }
+}
+
+#[test]
+fn exit_with_zero_pauses_update_if_every_exit_restarts() {
+    let mut harness = converged(spec("1", &replicated(2), "any", json!({})));
+    harness.behavior = |tag| {
+        if tag == "1" {
+            Behavior::Serves
+        } else {
+            Behavior::Completes
+        }
+    };
+    harness.deploy_spec(spec("2", &replicated(2), "any", json!({})));
+
+    let verdict = harness.run_to_verdict();
+    assert!(
+        matches!(&verdict, RolloutVerdict::Paused(cause) if cause.ends_with("(exited with code 0)")),
+        "{verdict:?}"
+    );
+}
+
+#[test]
+fn completed_task_runs_again_only_for_update_after_its_node_is_gone() {
+    let changes: [fn(&mut NodeInfo); 2] = [
+        |node| node.liveness = Liveness::Down,
+        |node| node.spec.availability = Availability::Drain,
+    ];
+
+    for change in changes {
+        let mut harness = Harness::with_spec(3, spec("1", &replicated(1), "on-failure", json!({})));
+        harness.behavior = |_| Behavior::Completes;
+        harness.run_to_verdict();
+
+        let node = harness.tasks.values().next().unwrap().node.unwrap();
+        change(harness.node(node));
+        harness.run_for(MONITOR);
+        assert_eq!(harness.tasks.len(), 1);
+        assert_eq!(harness.verdict(), RolloutVerdict::Converged);
+
+        let revision = harness.deploy_spec(spec("2", &replicated(1), "on-failure", json!({})));
+        assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+        assert_eq!(completed_count(&harness, revision), 1);
+    }
+}
+
+#[test]
+fn canary_release_of_service_that_completes_is_promoted() {
+    let with_canary = |tag: &str| {
+        let task = json!({
+            "ContainerSpec": {"Image": format!("web:{tag}")},
+            "RestartPolicy": {"Condition": "on-failure"},
+        });
+        let text = json!({"Name": "web", "Labels": {"peer.canary": "50:1s"}, "TaskTemplate": task});
+        parse(&text.to_string()).unwrap()
+    };
+    let mut harness = Harness::with_spec(3, with_canary("1"));
+    harness.behavior = |_| Behavior::Completes;
+    harness.run_to_verdict();
+
+    let revision = harness.deploy_spec(with_canary("2"));
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+    assert_eq!(completed_count(&harness, revision), 1);
+}
