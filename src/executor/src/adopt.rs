@@ -16,11 +16,6 @@ use std::time::Duration;
 impl TaskMachine {
     /// Chooses the task's first step, once the engine's containers have been listed.
     pub(super) fn adopt(&mut self, ctx: &mut TaskContext<'_>) {
-        let past_attempts = self.status.past_attempts.iter();
-        let outages =
-            past_attempts.filter(|past| past.error.starts_with(ERROR_STOPPED_WHILE_OFFLINE));
-        self.restart_history.add_exempt_restarts(outages.count());
-
         self.catch_up_with_containers(ctx);
         self.restore_attempt_state(ctx);
         self.choose_initial_step(ctx);
@@ -91,6 +86,9 @@ impl TaskMachine {
     }
 
     fn adopt_ended_attempt(&mut self, ctx: &TaskContext<'_>) {
+        self.attempt.ended_during_outage =
+            self.status.error.starts_with(ERROR_STOPPED_WHILE_OFFLINE);
+
         // Continue the pending restart delay by the wall clock, capped at the policy's delay.
         if let Some(at) = self.status.retry_at {
             let delay = self

@@ -132,7 +132,10 @@ impl TaskMachine {
         }
 
         let outcome = AttemptOutcome {
-            attempt: self.status.attempt,
+            restarts: self
+                .status
+                .attempt
+                .saturating_sub(self.status.outage_restarts),
             phase: self.status.phase,
             exempt: self.attempt.ended_during_outage,
         };
@@ -162,8 +165,11 @@ impl TaskMachine {
             self.stale_containers.insert(name, ctx.now.mono);
         }
 
-        let is_exempt = self.attempt.ended_during_outage;
-        self.restart_history.record_restart(is_exempt, ctx.now.mono);
+        if self.attempt.ended_during_outage {
+            self.status.outage_restarts = self.status.outage_restarts.saturating_add(1);
+        } else {
+            self.restart_history.record_restart(ctx.now.mono);
+        }
 
         // If the container was created, the image is already present.
         let must_pull = self.status.phase == TaskPhase::Rejected && !self.attempt.created;
@@ -183,6 +189,7 @@ impl TaskMachine {
     pub(super) fn reset_status_for_attempt(&mut self, attempt: u32, ctx: &TaskContext<'_>) {
         let new = TaskStatus {
             attempt,
+            outage_restarts: self.status.outage_restarts,
             phase: TaskPhase::Preparing,
             message: "preparing".to_owned(),
             ..TaskStatus::new(self.id, self.status.node, ctx.now.wall)

@@ -8,9 +8,8 @@
 //! with its engine restarts immediately, unless the backoff is already active.
 //!
 //! As in Swarm, `max_attempts` counts restarts, but restarts after an engine outage are exempt.
-//! Without a window, the count is the attempt number, which survives an agent restart. The exempt
-//! restarts are then recovered from the last few attempts only. With a window, only restarts in the
-//! current generation of the agent count.
+//! Without a window, the count is in the task's status, which survives an agent restart. With a
+//! window, only restarts in the current generation of the agent count.
 //!
 //! The [crate's documentation](crate#terms) defines *attempt*, *outage*, *generation* and *adopt*.
 
@@ -38,8 +37,8 @@ pub(super) enum RestartDecision {
 /// The result of an ended attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AttemptOutcome {
-    /// The attempt number, starting at 0.
-    pub attempt: u32,
+    /// The number of earlier restarts that count toward `max_attempts`.
+    pub restarts: u32,
     /// The attempt's terminal phase.
     pub phase: TaskPhase,
     /// Whether the attempt ended during an engine or agent outage. It then does not count toward
@@ -52,8 +51,6 @@ pub(super) struct AttemptOutcome {
 pub(super) struct RestartHistory {
     /// The times of the restarts that count toward `max_attempts`, oldest first.
     restarts: VecDeque<MonoTime>,
-    /// Number of restarts caused by outages. They do not count toward `max_attempts`.
-    exempt_restarts: u32,
     consecutive_short_runs: u32,
 }
 
@@ -69,20 +66,8 @@ impl RestartHistory {
         }
     }
 
-    /// Records restarts from earlier generations of the agent that were caused by an engine or
-    /// machine outage.
-    pub fn add_exempt_restarts(&mut self, restarts: usize) {
-        let restarts = u32::try_from(restarts).unwrap_or(u32::MAX);
-        self.exempt_restarts = self.exempt_restarts.saturating_add(restarts);
-    }
-
-    /// Records a restart. An `exempt` restart does not count toward `max_attempts`.
-    pub fn record_restart(&mut self, exempt: bool, now: MonoTime) {
-        if exempt {
-            self.exempt_restarts = self.exempt_restarts.saturating_add(1);
-            return;
-        }
-
+    /// Records a restart that counts toward `max_attempts`.
+    pub fn record_restart(&mut self, now: MonoTime) {
         self.restarts.push_back(now);
         if self.restarts.len() > MAX_RECORDED_RESTARTS {
             self.restarts.pop_front();
@@ -104,20 +89,20 @@ impl RestartHistory {
         if !allowed {
             return RestartDecision::GiveUp;
         }
-        if !outcome.exempt && self.attempts_exhausted(policy, outcome.attempt, now) {
+        if !outcome.exempt && self.attempts_exhausted(policy, outcome.restarts, now) {
             return RestartDecision::GiveUp;
         }
 
         RestartDecision::RestartAfter(self.delay(policy.delay, outcome.exempt))
     }
 
-    fn attempts_exhausted(&self, policy: &RestartPolicy, attempt: u32, now: MonoTime) -> bool {
+    fn attempts_exhausted(&self, policy: &RestartPolicy, restarts: u32, now: MonoTime) -> bool {
         if policy.max_attempts == 0 {
             return false;
         }
 
         let used = if policy.window.is_zero() {
-            u64::from(attempt.saturating_sub(self.exempt_restarts))
+            u64::from(restarts)
         } else {
             self.restarts
                 .iter()
@@ -147,9 +132,9 @@ mod tests {
 
     const NOW: MonoTime = MonoTime(1_000_000_000);
 
-    fn failed(attempt: u32) -> AttemptOutcome {
+    fn failed(restarts: u32) -> AttemptOutcome {
         AttemptOutcome {
-            attempt,
+            restarts,
             phase: TaskPhase::Failed,
             exempt: false,
         }
@@ -269,8 +254,8 @@ mod tests {
             ..without_window
         };
         let mut history = RestartHistory::default();
-        history.record_restart(false, NOW);
-        history.record_restart(false, NOW + Duration::from_secs(30));
+        history.record_restart(NOW);
+        history.record_restart(NOW + Duration::from_secs(30));
         assert_eq!(
             history.decide(&windowed, failed(2), NOW + Duration::from_secs(31)),
             RestartDecision::GiveUp

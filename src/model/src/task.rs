@@ -177,6 +177,9 @@ pub struct TaskStatus {
     pub node: NodeId,
     /// Attempt number. It starts at 0 and increases with each local restart.
     pub attempt: u32,
+    /// How many of those restarts followed an outage of the engine or the machine. They do not
+    /// count toward the restart policy's limit.
+    pub outage_restarts: u32,
     /// Phase of the current attempt.
     pub phase: TaskPhase,
     /// When the task entered this phase, on the node's wall clock.
@@ -250,6 +253,7 @@ impl TaskStatus {
             task,
             node,
             attempt: 0,
+            outage_restarts: 0,
             phase: TaskPhase::Assigned,
             since: now,
             message: String::new(),
@@ -280,6 +284,20 @@ impl TaskStatus {
         let has_crashed = self.phase >= TaskPhase::Failed && is_crash(&self.error);
 
         past_crashes + usize::from(has_crashed)
+    }
+
+    /// Returns true if the attempt with the number `first`, or a later one, has ended for a reason
+    /// inside its container. An attempt that is too old to be recorded is assumed to have done so.
+    pub fn has_ended_by_itself_since(&self, first: u32) -> bool {
+        if self.attempt >= first && self.has_ended() && is_crash(&self.error) {
+            return true;
+        }
+
+        let interrupted = self
+            .past_attempts
+            .iter()
+            .filter(|past| past.attempt >= first && !is_crash(&past.error));
+        self.attempt.saturating_sub(first) as usize > interrupted.count()
     }
 
     /// Returns true if the current attempt has failed or was rejected, or if the task was ever

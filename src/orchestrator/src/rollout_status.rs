@@ -420,9 +420,8 @@ impl ServiceReconciler<'_> {
             return self.placement_timed_out(task, soft_state);
         };
 
-        let has_failed_or_ended = soft_state.has_failed(status) || status.has_ended();
         let has_passed_monitor = soft_state.has_run_for(task.id, config.monitor, self.now.mono);
-        if has_failed_or_ended && !has_passed_monitor {
+        if soft_state.has_failed(status) && !has_passed_monitor {
             return true;
         }
 

@@ -74,8 +74,8 @@ pub(super) struct SoftState {
 struct TaskTimers {
     /// The task's service and slot, which are needed after its record is deleted.
     slot: Option<(ServiceId, Slot)>,
-    /// The task's attempt number when this leader first reconciled. Earlier leaders have already
-    /// evaluated the failures before that.
+    /// The first attempt whose failure counts against a rollout. An earlier leader, or an earlier
+    /// rollout, has evaluated the attempts before it.
     initial_attempt: u32,
     running: Option<MonoTime>,
     /// True if an earlier leader found the task stable, and it has been running ever since.
@@ -320,15 +320,13 @@ impl SoftState {
         longest_run.is_some_and(|run| run >= duration)
     }
 
-    /// Returns whether the task is failed now or has restarted since this leader took over.
+    /// Returns whether an attempt that counts against a rollout has ended. A reboot does not count.
     pub(super) fn has_failed(&self, status: &TaskStatus) -> bool {
         let initial_attempt = self
             .tasks
             .get(&status.task)
             .map_or(0, |timers| timers.initial_attempt);
-        // The phases from `Failed` on are `Failed` and `Rejected`. Each restart of the container
-        // raises `attempt`.
-        status.phase >= TaskPhase::Failed || status.attempt > initial_attempt
+        status.has_ended_by_itself_since(initial_attempt)
     }
 
     /// Returns whether an earlier leader found the task stable, and it has been running ever since.

@@ -376,6 +376,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         open_ports: Some([80, 443].into()),
         closed_ports: [8_443].into(),
         chosen_ports: vec![30_001, 30_000],
+        outage_restarts: 1,
     };
 
     vec![

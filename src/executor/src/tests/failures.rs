@@ -116,6 +116,34 @@ fn exit_during_outage_is_reported_as_outage() {
 }
 
 #[test]
+fn outages_beyond_recorded_attempts_do_not_use_up_restart_limit() {
+    let mut limited = spec();
+    limited.task.restart.max_attempts = 1;
+    let mut harness = Harness::running(limited);
+
+    let outages = peer_model::limits::MAX_PAST_ATTEMPTS as u32 + 2;
+    for attempt in 0..outages {
+        harness.run(secs(20));
+        harness.engine.disconnect(harness.mono, false, false);
+        let name = harness.container_name(1, attempt);
+        harness.engine.exit(&name, 255, harness.mono);
+        harness.run(secs(1));
+        harness.engine.connect(harness.mono);
+        harness.run(secs(5));
+    }
+    harness.restart_agent();
+    harness.run(secs(5));
+
+    let name = harness.container_name(1, outages);
+    harness.engine.exit(&name, 1, harness.mono);
+    harness.run(secs(20));
+    assert_eq!(
+        (harness.status(1).attempt, harness.phase(1)),
+        (outages + 1, Running)
+    );
+}
+
+#[test]
 fn restart_pulls_removed_image_without_failing_again() {
     let mut harness = Harness::running(spec());
     harness.engine.image_removed = true;

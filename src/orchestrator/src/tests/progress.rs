@@ -1,6 +1,7 @@
 //! Tests of the verdict on a service.
 
 use super::*;
+use peer_model::task::ERROR_STOPPED_WHILE_OFFLINE;
 use serde_json::Value;
 
 const UPDATE_DELAY: Duration = Duration::from_secs(10);
@@ -383,4 +384,41 @@ fn canary_release_of_service_that_completes_is_promoted() {
     let revision = harness.deploy_spec(with_canary("2"));
     assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
     assert_eq!(completed_count(&harness, revision), 1);
+}
+
+// ---- The monitor period
+
+/// Runs until a task of `revision` serves, and returns it.
+fn first_serving_task(harness: &mut Harness, revision: RevisionId) -> TaskId {
+    harness.run_until("a new task serves", |harness| {
+        harness.serving_count(revision) > 0
+    });
+    let serving = harness.serving();
+    serving
+        .iter()
+        .find(|task| task.revision == revision)
+        .unwrap()
+        .id
+}
+
+/// Starts the next attempt of a task that has failed.
+fn restart(harness: &mut Harness, task: TaskId) {
+    let status = harness.status.get_mut(&task).unwrap();
+    record_failed_attempt(status);
+    status.phase = TaskPhase::Preparing;
+    status.error.clear();
+}
+
+#[test]
+fn reboot_during_monitor_period_does_not_pause_update() {
+    let mut harness = converged(global("1"));
+    let revision = harness.deploy_spec(global("2"));
+    let task = first_serving_task(&mut harness, revision);
+
+    harness.fail_task(task);
+    harness.status.get_mut(&task).unwrap().error = ERROR_STOPPED_WHILE_OFFLINE.to_owned();
+    harness.run_ticks(1);
+    restart(&mut harness, task);
+
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
 }
