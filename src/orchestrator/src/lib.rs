@@ -307,7 +307,7 @@ impl<'a> ServiceReconciler<'a> {
             self.reconcile_job(spec, soft_state, new_id);
         } else {
             self.update_desired_slots(spec)?;
-            self.begin_rollout(spec);
+            self.begin_rollout(spec, soft_state);
             self.require_all_slots_if_rollout_changed(initial_state)?;
 
             let has_canary = had_canary || self.active_canary().is_some();

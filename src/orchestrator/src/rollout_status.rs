@@ -59,12 +59,12 @@ enum SlotProgress {
 
 impl ServiceReconciler<'_> {
     /// Starts a rollout if a live task does not match the current revision's spec or placement
-    /// rules.
+    /// rules, or if the previous rollout has left tasks to monitor.
     ///
     /// A manual rollback always starts a rollout, even if no task has to change, so that the
     /// operator sees it complete. So does any change that ends a canary release, because the record
     /// must list the canary slots until their tasks have stopped.
-    pub(super) fn begin_rollout(&mut self, spec: &ServiceSpec) {
+    pub(super) fn begin_rollout(&mut self, spec: &ServiceSpec, soft_state: &mut SoftState) {
         if self.rollout.is_some() {
             return;
         }
@@ -85,7 +85,9 @@ impl ServiceReconciler<'_> {
             .filter(|task| self.is_outdated(task) || self.violates_new_placement(task, spec))
             .collect();
         let is_manual_rollback = self.service.rolled_back;
-        if to_replace.is_empty() && !is_manual_rollback && self.canary_in_progress().is_none() {
+        let to_monitor = self.unproven_tasks(spec, soft_state);
+        let has_work = !to_replace.is_empty() || !to_monitor.is_empty();
+        if !has_work && !is_manual_rollback && self.canary_in_progress().is_none() {
             return;
         }
 
@@ -97,10 +99,12 @@ impl ServiceReconciler<'_> {
             .find(|revision| !self.service.is_revision_of_predecessor(*revision));
         let from = self.last_good_revision().or(running_revision);
 
-        let slots: BTreeSet<Slot> = to_replace.iter().map(|task| task.slot).collect();
+        let mut slots: BTreeSet<Slot> = to_replace.iter().map(|task| task.slot).collect();
         let canary = self.canary_of_new_rollout(spec, from, slots.len());
+        slots.extend(to_monitor.iter().map(|task| task.slot));
         if !self.continues_previous_rollout() {
             self.exclude_up_to_date_tasks();
+            self.monitor_again(to_monitor, soft_state);
         }
 
         let (state, message) = if is_manual_rollback {
@@ -120,6 +124,48 @@ impl ServiceReconciler<'_> {
             failed: BTreeSet::new(),
             canary,
         });
+    }
+
+    /// Returns the tasks that the previous rollout created and that have not passed their monitor
+    /// period, if the current revision continues or resumes that rollout.
+    fn unproven_tasks(&self, spec: &ServiceSpec, soft_state: &SoftState) -> Vec<Task> {
+        let Some(previous) = self.stored_rollout else {
+            return Vec::new();
+        };
+        let is_unfinished = matches!(
+            previous.state,
+            RolloutState::Updating | RolloutState::Paused
+        );
+        let has_same_tasks = self
+            .specs
+            .get(&previous.to)
+            .is_some_and(|previous_spec| !spec.needs_replacement(previous_spec));
+        if !is_unfinished || !has_same_tasks || self.service.rolled_back {
+            return Vec::new();
+        }
+
+        self.tasks
+            .live()
+            .filter(|task| task.in_rollout && self.is_desired(task.slot))
+            .filter(|task| !self.is_outdated(task) && !self.has_completed(task))
+            .filter(|task| !soft_state.has_run_for(task.id, spec.update.monitor, self.now.mono))
+            .cloned()
+            .collect()
+    }
+
+    /// Makes the tasks of a paused update part of the rollout that resumes it. The operator may
+    /// have removed the cause of their failures, so they get another attempt if they can restart.
+    fn monitor_again(&mut self, tasks: Vec<Task>, soft_state: &mut SoftState) {
+        for task in tasks {
+            if let Some(status) = self.tasks.status(task.id)
+                && !status.will_not_restart
+            {
+                soft_state.forget_failures(status);
+            }
+
+            // This version of the task still has `in_rollout` set.
+            self.tasks.put(task);
+        }
     }
 
     /// Returns the paused rollout, retargeted to the current revision, if that revision only scales
@@ -575,15 +621,14 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns the progress of a slot whose task is up to date and serving. The rollout waits for
-    /// the monitor period of the tasks that it has created, unless their slot has already failed.
+    /// the monitor period of the tasks that belong to it, unless their slot has already failed.
     fn updated_slot_progress(
         &mut self,
         task: &Task,
         monitor: Duration,
         soft_state: &SoftState,
     ) -> SlotProgress {
-        let is_from_this_rollout = task.in_rollout && task.revision == self.target_revision();
-        if !is_from_this_rollout || self.has_counted_failure(task.slot) {
+        if !task.in_rollout || self.has_counted_failure(task.slot) {
             return SlotProgress::Done;
         }
 

@@ -329,6 +329,13 @@ impl SoftState {
         status.has_ended_by_itself_since(initial_attempt)
     }
 
+    /// Lets only the task's future failures count against a rollout.
+    pub(super) fn forget_failures(&mut self, status: &TaskStatus) {
+        if let Some(timers) = self.tasks.get_mut(&status.task) {
+            timers.initial_attempt = status.attempt.saturating_add(status.has_ended().into());
+        }
+    }
+
     /// Returns whether an earlier leader found the task stable, and it has been running ever since.
     pub(super) fn was_stable_before_term(&self, task: TaskId) -> bool {
         self.tasks

@@ -422,3 +422,51 @@ fn reboot_during_monitor_period_does_not_pause_update() {
 
     assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
 }
+
+#[test]
+fn resumed_update_monitors_task_that_had_failed() {
+    for fails_again in [true, false] {
+        let mut harness = converged(spec("1", &replicated(1), "any", json!({})));
+        let revision = harness.deploy_spec(spec("2", &replicated(1), "any", json!({})));
+        let task = first_serving_task(&mut harness, revision);
+
+        // The leader sees only the next attempt, so the paused update does not revert the task.
+        harness.fail_task(task);
+        restart(&mut harness, task);
+        assert!(matches!(
+            harness.run_to_verdict(),
+            RolloutVerdict::Paused(_)
+        ));
+
+        harness.deploy_spec(spec("2", &replicated(1), "any", json!({})));
+        harness.run_until("the task serves", |harness| {
+            harness.serving_count(revision) == 1
+        });
+        assert_eq!(harness.rollout_state(), Some(RolloutState::Updating));
+
+        if fails_again {
+            harness.fail_task(task);
+            assert!(matches!(
+                harness.run_to_verdict(),
+                RolloutVerdict::Paused(_)
+            ));
+        } else {
+            assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+        }
+    }
+}
+
+#[test]
+fn scaling_during_last_monitor_period_keeps_failure_action() {
+    let mut harness = converged(spec("1", &replicated(1), "any", json!({})));
+    let revision = harness.deploy_spec(spec("2", &replicated(1), "any", json!({})));
+    let task = first_serving_task(&mut harness, revision);
+
+    harness.deploy_spec(spec("2", &replicated(2), "any", json!({})));
+    harness.run_ticks(1);
+    harness.fail_task(task);
+    assert!(matches!(
+        harness.run_to_verdict(),
+        RolloutVerdict::Paused(_)
+    ));
+}
