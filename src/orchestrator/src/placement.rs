@@ -225,6 +225,12 @@ impl ServiceReconciler<'_> {
         self.fits_with_desired_state(DesiredState::Running, successor)
     }
 
+    /// Returns whether an unplaced start-first successor would fit in place of the old task.
+    pub(super) fn fits_only_stop_first(&self, successor: &Task) -> bool {
+        !self.fits_start_first(successor)
+            && self.fits_with_desired_state(DesiredState::Ready, successor)
+    }
+
     /// Returns whether an unplaced start-first successor should use stop-first instead.
     ///
     /// This is the case if the successor fits only by reusing the old task's reservation, and the
@@ -247,8 +253,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        let fits_only_stop_first = !self.fits_start_first(successor)
-            && self.fits_with_desired_state(DesiredState::Ready, successor);
+        let fits_only_stop_first = self.fits_only_stop_first(successor);
         if fits_only_stop_first {
             probes::hit("a successor needed the reservation of a failing task");
         }

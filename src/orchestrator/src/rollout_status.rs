@@ -365,13 +365,11 @@ impl ServiceReconciler<'_> {
 
     /// Pauses the rollout or rolls it back, after `failed_task` has exceeded the failure ratio.
     fn apply_failure_action(&mut self, action: FailureAction, failed_task: TaskId) {
+        let reason = self.failure_reason(&self.tasks[failed_task]);
         let Some(rollout) = &mut self.rollout else {
             return;
         };
 
-        // The id must come last, because `Rollout::failed_task` parses it from the message. The
-        // record has no field for it.
-        let reason = format!("due to failure or early termination of task {failed_task}");
         let has_rollback_target = rollout
             .from
             .is_some_and(|from| self.specs.contains_key(&from));
@@ -398,6 +396,23 @@ impl ServiceReconciler<'_> {
                 rollout.message = format!("update paused {reason}");
             }
         }
+    }
+
+    /// Returns the end of the message of a rollout that `task` has failed.
+    ///
+    /// The id must come last, because [`Rollout::failed_task`] parses it from the message.
+    fn failure_reason(&self, task: &Task) -> String {
+        let id = task.id;
+        if task.node.is_some() {
+            return format!("due to failure or early termination of task {id}");
+        }
+
+        // A task without a node leaves no history, so the message must have its reason.
+        let mut cause = self.task_error(task);
+        if self.fits_only_stop_first(task) {
+            cause.push_str("; it would fit with the update order stop-first");
+        }
+        format!("due to a timeout ({cause}) while placing task {id}")
     }
 
     /// Pauses the update if its rollback target is still missing after a grace period.

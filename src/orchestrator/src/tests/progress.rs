@@ -470,3 +470,24 @@ fn scaling_during_last_monitor_period_keeps_failure_action() {
         RolloutVerdict::Paused(_)
     ));
 }
+
+#[test]
+fn start_first_update_without_room_pauses_with_reason() {
+    let one_per_node = |tag| {
+        let mut spec = spec(tag, &replicated(3), "any", json!({"Order": "start-first"}));
+        spec.task.resources.reserve_nano_cpus = 3_000_000_000;
+        spec
+    };
+    let mut harness = converged(one_per_node("1"));
+    harness.deploy_spec(one_per_node("2"));
+
+    let verdict = harness.run_to_verdict();
+    let RolloutVerdict::Paused(cause) = &verdict else {
+        panic!("{verdict:?}");
+    };
+    assert!(
+        cause.contains("insufficient") && cause.contains("stop-first"),
+        "{cause}"
+    );
+    assert_eq!(harness.serving().len(), 3);
+}
