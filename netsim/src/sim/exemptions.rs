@@ -51,8 +51,6 @@ exemptions! {
     StrandedWorker = "stranded-worker",
     /// A fault and a planned stop together may exceed the disruption budget.
     BudgetDuringFault = "budget-during-fault",
-    /// A cancelled replacement may start serving before its node stops it.
-    CancelledReplacement = "cancelled-replacement",
     /// A node whose agent or engine is down cannot stop an at-most-once task.
     FencingWithoutAgent = "fencing-without-agent",
     /// A machine whose clocks stood still relies on its lease and its run permits for too long.

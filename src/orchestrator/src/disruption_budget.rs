@@ -388,6 +388,7 @@ impl ServiceReconciler<'_> {
                 self.tasks.remove(successor);
                 has_spare_capacity = false;
             } else {
+                self.stop_useless_standby_tasks(slot, Some(successor), soft_state);
                 self.index.set(Mark::Unplaced, slot, is_unplaced);
                 self.mark_transition(spec, current, Some(successor), cause.as_ref());
             }

@@ -279,6 +279,8 @@ impl ServiceReconciler<'_> {
             }
         }
 
+        self.stop_useless_standby_tasks(current.slot, tasks.successor, soft_state);
+
         let Some(successor) = tasks.successor.map(|id| self.tasks[id].clone()) else {
             self.advance_slot_without_successor(&current, soft_state);
             return;
@@ -289,6 +291,56 @@ impl ServiceReconciler<'_> {
         } else if self.can_take_over(&successor) {
             self.hand_over(spec, &current, &successor, remaining_budget, soft_state);
         }
+    }
+
+    /// Stops the slot's standby tasks that cannot begin to serve soon, or that are in the way of
+    /// `successor`. See [`Self::is_standby`].
+    pub(super) fn stop_useless_standby_tasks(
+        &mut self,
+        slot: Slot,
+        successor: Option<TaskId>,
+        soft_state: &SoftState,
+    ) {
+        // Such a successor needs the capacity, or must not run beside another task.
+        let is_in_the_way = successor.is_some_and(|id| {
+            let task = &self.tasks[id];
+            task.node.is_none() || task.desired == DesiredState::Ready
+        });
+
+        let useless: Vec<TaskId> = self
+            .tasks
+            .live_in_slot(slot)
+            .filter(|task| self.is_standby(task))
+            .filter(|task| is_in_the_way || !self.may_serve_soon(task.id, soft_state))
+            .map(|task| task.id)
+            .collect();
+        for id in useless {
+            self.shut_down(id, "superseded");
+        }
+
+        if probes::ENABLED
+            && self
+                .tasks
+                .live_in_slot(slot)
+                .any(|task| self.is_standby(task))
+        {
+            probes::hit("a superseded successor kept running as a standby");
+        }
+    }
+
+    /// Returns whether a task that is not serving could do so before an order reaches its node.
+    fn may_serve_soon(&self, id: TaskId, soft_state: &SoftState) -> bool {
+        let Some(status) = self.tasks.status(id).filter(|status| status.has_ended()) else {
+            return true;
+        };
+        let Some(retry_at) = status.retry_at else {
+            return false;
+        };
+
+        // Both times are from the node's clock. The first half of the delay is safe.
+        let restart_delay = retry_at.since(status.since);
+        let ended = soft_state.ended_since(id).unwrap_or(self.now.mono);
+        self.now.mono.since(ended) >= restart_delay / 2
     }
 
     /// Returns whether the successor has come as far as it can while the old task runs: it is

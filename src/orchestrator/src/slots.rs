@@ -28,7 +28,8 @@ pub(super) struct SlotTasks {
     pub(super) current: Option<TaskId>,
     /// The task that is replacing `current`.
     pub(super) successor: Option<TaskId>,
-    /// Any further live tasks. Leaders that had not seen each other's writes can create them.
+    /// Any further live tasks: standby tasks, and those of leaders that had not seen each other's
+    /// writes.
     pub(super) surplus: Vec<TaskId>,
 }
 
@@ -326,7 +327,7 @@ impl ServiceReconciler<'_> {
 
         let successor = live
             .iter()
-            .find(|task| task.replaces == Some(current))
+            .find(|task| task.replaces == Some(current) && !self.is_standby(task))
             .map(|task| task.id);
         let surplus = live
             .iter()
@@ -339,6 +340,25 @@ impl ServiceReconciler<'_> {
             successor,
             surplus,
         }
+    }
+
+    /// Returns whether the task is a *standby*: a start-first successor that a later decision has
+    /// superseded, while neither it nor the task that it replaces is serving.
+    ///
+    /// It may begin to serve before an order to stop reaches its node, and would then be the slot's
+    /// last serving task. It therefore keeps running, but does not delay the next successor.
+    pub(super) fn is_standby(&self, task: &Task) -> bool {
+        let Some(old) = task.replaces.and_then(|id| self.tasks.get(id)) else {
+            return false;
+        };
+        if task.desired != DesiredState::Running || task.node.is_none() || !old.desired.is_live() {
+            return false;
+        }
+        if self.is_serving(task) || self.is_serving(old) {
+            return false;
+        }
+
+        self.needs_replacement(task, self.revision_for_new_tasks(task.slot))
     }
 
     fn rank_in_slot(&self, task: &Task, soft_state: &SoftState) -> TaskRank {

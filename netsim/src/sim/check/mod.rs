@@ -333,7 +333,6 @@ impl Checkers {
 
             if let Some(Value::Task(task)) = &record.value {
                 self.budgets.record_stop_order(core, task);
-                self.budgets.record_cancelled_replacement(nodes, n, task);
             }
         }
 

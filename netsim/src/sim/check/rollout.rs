@@ -16,10 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub struct BudgetChecker {
     budgets: DisruptionBudgets,
-    /// Replacements that the leader cancelled while neither they nor the old task were reported as
-    /// running. Such a task may start serving while the decision is in transit. Otherwise an update
-    /// to a working revision would have to wait until the broken revision times out.
-    cancelled: BTreeSet<TaskId>,
     /// The serving tasks that were stopped for replacement, by the task that each had replaced.
     stopped_successors: BTreeMap<TaskId, Task>,
     /// The tasks that had a replacement when the leader ordered their stop.
@@ -102,10 +98,6 @@ impl BudgetChecker {
             return;
         }
 
-        if self.cancelled.contains(&task.id) && ctx.is_exempt(Exemption::CancelledReplacement) {
-            return;
-        }
-
         // A later update may have stopped the serving successor while this task was still
         // deregistering. That later decision is the one that disrupts the slot.
         let cause = stopped_successor.as_ref().unwrap_or(task);
@@ -127,26 +119,12 @@ impl BudgetChecker {
     /// Records whether `task`, which the leader `core` has just written, is stopped after its
     /// replacement has run.
     pub fn record_stop_order(&mut self, core: &Core, task: &Task) {
-        if task.desired == DesiredState::Shutdown && has_replacement(core, task) {
-            self.replaced_before_stop.insert(task.id);
-        }
-    }
-
-    /// Exempts `task`, which the leader `n` has just written, from the budget if it is a cancelled
-    /// replacement.
-    pub fn record_cancelled_replacement(&mut self, nodes: &Nodes, n: usize, task: &Task) {
         // A replacement that is between two attempts has no container to stop, so `check_stop`
         // misses it.
         self.budgets.record_removed_slot(task);
 
-        let (Some(core), Some(old)) = (nodes[n].core.as_ref(), task.replaces) else {
-            return;
-        };
-        let old_task = core.inspect().store().task(old);
-        let old_stays = old_task.is_some_and(|old| old.desired.is_live());
-        let is_cancelled = task.desired == DesiredState::Shutdown && old_stays;
-        if is_cancelled && !is_reported_running(core, old) && !is_reported_running(core, task.id) {
-            self.cancelled.insert(task.id);
+        if task.desired == DesiredState::Shutdown && has_replacement(core, task) {
+            self.replaced_before_stop.insert(task.id);
         }
     }
 
@@ -358,10 +336,8 @@ mod tests {
         assert!(is_over(&world));
     }
 
-    /// The replacement can start serving while the leader's decision is in transit. It is then the
-    /// last serving task of its slot, which the leader could not foresee.
     #[test]
-    fn replacement_cancelled_before_slot_is_served_may_be_stopped() {
+    fn stop_of_cancelled_replacement_that_serves_alone_is_violation() {
         let (world, old) = world_with_assigned_task();
         let nodes = &world.cluster.nodes;
         let replacement = Task {
@@ -371,14 +347,10 @@ mod tests {
             ..old
         };
 
-        let mut unaware = BudgetChecker::default();
+        let mut checker = BudgetChecker::default();
         assert_eq!(
-            violation_of_stop(&mut unaware, nodes, &replacement),
+            violation_of_stop(&mut checker, nodes, &replacement),
             Some("U2")
         );
-
-        let mut checker = BudgetChecker::default();
-        checker.record_cancelled_replacement(nodes, 0, &replacement);
-        assert_eq!(violation_of_stop(&mut checker, nodes, &replacement), None);
     }
 }

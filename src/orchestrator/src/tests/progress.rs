@@ -491,3 +491,30 @@ fn start_first_update_without_room_pauses_with_reason() {
     );
     assert_eq!(harness.serving().len(), 3);
 }
+
+#[test]
+fn superseded_successor_runs_until_another_task_serves_its_slot() {
+    let start_first = |tag| spec(tag, &replicated(1), "any", json!({"Order": "start-first"}));
+    let mut harness = Harness::with_spec(3, start_first("1"));
+    harness.behavior = |tag| {
+        if tag == "3" {
+            Behavior::Serves
+        } else {
+            Behavior::NeverServes
+        }
+    };
+    harness.run_ticks(10);
+    let slow = harness.deploy_spec(start_first("2"));
+    harness.run_ticks(10);
+    let is_slow_task_live = |harness: &Harness| {
+        let mut tasks = harness.tasks.values();
+        tasks.any(|task| task.revision == slow && task.desired.is_live())
+    };
+
+    let fixed = harness.deploy_spec(start_first("3"));
+    harness.run_until("the superseded task is stopped", |harness| {
+        !is_slow_task_live(harness)
+    });
+    assert_eq!(harness.serving_count(fixed), 1);
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+}
