@@ -82,15 +82,15 @@ impl Task {
         }
     }
 
-    /// Returns true if the task has ended and will not run again, given its latest status. Until
-    /// then it keeps its reservations and addresses.
+    /// Returns true if the task's container has exited and will not run again, given its latest
+    /// status. Until then the task keeps its reservations and addresses.
     pub fn is_finished(&self, status: Option<&TaskStatus>) -> bool {
         let Some(status) = status else {
             return false;
         };
 
         let may_restart = self.desired.is_live() && !status.will_not_restart;
-        status.has_ended() && !may_restart
+        status.has_exited() && !may_restart
     }
 }
 
@@ -308,12 +308,12 @@ impl TaskStatus {
 
     /// Returns true if the container of any recorded attempt has started.
     pub fn has_started(&self) -> bool {
-        let has_exited = self.exit_code.is_some()
+        let has_exit_code = self.exit_code.is_some()
             || self
                 .past_attempts
                 .iter()
                 .any(|past| past.exit_code.is_some());
-        has_exited || matches!(self.phase, TaskPhase::Starting | TaskPhase::Running)
+        has_exit_code || matches!(self.phase, TaskPhase::Starting | TaskPhase::Running)
     }
 
     /// Returns the error of the latest recorded attempt that has one.
@@ -329,6 +329,11 @@ impl TaskStatus {
     /// `retry_at`).
     pub fn has_ended(&self) -> bool {
         self.phase >= TaskPhase::Complete
+    }
+
+    /// Returns true if the current attempt has ended, and its container is not running any more.
+    pub fn has_exited(&self) -> bool {
+        self.has_ended() && !self.is_stopping()
     }
 
     /// Returns true if the attempt has failed, but its container is still running. A failed health

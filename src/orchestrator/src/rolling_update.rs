@@ -27,7 +27,7 @@ use peer_model::limits::RESTART_GRACE;
 use peer_model::network::Addresses;
 use peer_model::record::RevisionId;
 use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
@@ -459,7 +459,7 @@ impl ServiceReconciler<'_> {
             && old.endpoint_mode == new.endpoint_mode
     }
 
-    /// Returns whether other tasks can stop waiting for this one: it has ended, its node is lost,
+    /// Returns whether other tasks can stop waiting for this one: it has exited, its node is lost,
     /// or stopping it has timed out. Sets a timer for that timeout.
     pub(super) fn has_stopped(&mut self, id: TaskId, soft_state: &SoftState) -> bool {
         // A task that was deleted or never placed has no container to wait for.
@@ -471,7 +471,8 @@ impl ServiceReconciler<'_> {
         if task.desired.is_live() {
             return false;
         }
-        if self.is_terminal(id) || self.is_lost(node, soft_state) {
+        let has_exited = self.tasks.status(id).is_some_and(TaskStatus::has_exited);
+        if has_exited || self.is_lost(node, soft_state) {
             return true;
         }
 

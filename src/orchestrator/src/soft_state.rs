@@ -84,7 +84,7 @@ struct TaskTimers {
     longest_run: Option<Duration>,
     /// The container is created and should run, but the task is not serving yet.
     starting: Option<MonoTime>,
-    /// The desired state is shutdown or remove, but the node has not reported the end yet.
+    /// The desired state is shutdown or remove, but the node has not reported the exit yet.
     stopping: Option<MonoTime>,
     /// The current attempt has ended.
     ended: Option<MonoTime>,
@@ -93,7 +93,8 @@ struct TaskTimers {
 }
 
 impl TaskTimers {
-    fn observe(&mut self, task: &Task, phase: TaskPhase, now: MonoTime) {
+    fn observe(&mut self, task: &Task, status: Option<&TaskStatus>, now: MonoTime) {
+        let phase = status.map_or(TaskPhase::Pending, |status| status.phase);
         let is_running = phase == TaskPhase::Running;
         if !is_running {
             let last_run = self.running.map(|since| now.since(since));
@@ -104,12 +105,13 @@ impl TaskTimers {
         let is_live = task.desired.is_live();
         // The phases from `Complete` on are `Complete`, `Shutdown`, `Failed` and `Rejected`.
         let has_ended = phase >= TaskPhase::Complete;
+        let has_exited = status.is_some_and(TaskStatus::has_exited);
         let is_created = matches!(phase, TaskPhase::Ready | TaskPhase::Starting);
         let is_starting = is_created && task.desired == DesiredState::Running;
 
         update_timer(&mut self.running, is_running, now);
         update_timer(&mut self.starting, is_starting, now);
-        update_timer(&mut self.stopping, !is_live && !has_ended, now);
+        update_timer(&mut self.stopping, !is_live && !has_exited, now);
         update_timer(&mut self.ended, has_ended, now);
         update_timer(&mut self.unplaced, is_live && task.node.is_none(), now);
     }
@@ -256,8 +258,7 @@ impl SoftState {
             timers.initial_attempt = status.map_or(0, |status| status.attempt);
         }
 
-        let phase = status.map_or(TaskPhase::Pending, |status| status.phase);
-        timers.observe(task, phase, now);
+        timers.observe(task, status, now);
     }
 
     /// Drops the timers of a deleted task, and returns its service and slot so that the caller can

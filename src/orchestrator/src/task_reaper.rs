@@ -44,7 +44,7 @@ fn is_reapable(
     let is_node_gone = soft_state
         .down_for(node, now)
         .is_some_and(|downtime| downtime >= LOST_NODE_RETENTION);
-    let has_exited = status.is_some_and(|status| status.has_ended() && !status.is_stopping());
+    let has_exited = status.is_some_and(TaskStatus::has_exited);
     is_node_removed || is_node_gone || has_exited
 }
 

@@ -174,10 +174,9 @@ fn planned_task<'a>(task: Cow<'a, Task>, cluster: &ClusterState) -> PlannedTask<
 
     // A container keeps its addresses until it has exited.
     let status = cluster.store.status_of(&task);
-    let is_stopping = status.is_some_and(|status| status.is_stopping());
 
     PlannedTask {
-        is_finished: task.is_finished(status) && !is_stopping,
+        is_finished: task.is_finished(status),
         new_networks: is_new.then(|| networks_of(task.revision, cluster)),
         task,
     }

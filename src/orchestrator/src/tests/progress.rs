@@ -518,3 +518,19 @@ fn superseded_successor_runs_until_another_task_serves_its_slot() {
     assert_eq!(harness.serving_count(fixed), 1);
     assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
 }
+
+#[test]
+fn stop_first_successor_waits_for_exit_of_unhealthy_container() {
+    let mut harness = converged(spec("1", &replicated(1), "any", json!({})));
+    let old = harness.serving()[0].id;
+    harness.fail_task(old);
+    harness.status.get_mut(&old).unwrap().pid = Some(7);
+
+    let revision = harness.deploy_spec(spec("2", &replicated(1), "any", json!({})));
+    harness.run_for(MONITOR);
+    assert!(!harness.tasks[&old].is_finished(harness.status.get(&old)));
+    assert_eq!(harness.serving_count(revision), 0);
+
+    harness.status.get_mut(&old).unwrap().pid = None;
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+}
