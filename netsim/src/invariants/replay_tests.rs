@@ -158,6 +158,7 @@ impl TraceBuilder {
             previous: Some(revision(1)),
             before_last_write: Some(revision(1)),
             rolled_back: false,
+            retired_ports: Vec::new(),
             ports: Vec::new(),
         };
         self.write_on_all_nodes(

@@ -42,6 +42,7 @@ fn sample(secret: Vec<u8>) -> Backup {
         previous: Some(id),
         before_last_write: None,
         rolled_back: true,
+        retired_ports: Vec::new(),
         ports: peer_model::spec::parse(SPEC).unwrap().ports,
     };
     let author = Some(Actor {

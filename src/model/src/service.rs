@@ -39,6 +39,10 @@ pub struct Service {
     /// The published ports of `current`, even after an automatic rollback. Every port that the spec
     /// leaves as 0 has an assigned number here.
     pub ports: Vec<PublishedPort>,
+    /// The ports with an automatically assigned number that were removed or changed since the
+    /// service last converged. A rollback restores these numbers. No other service gets them until
+    /// `current` has converged.
+    pub retired_ports: Vec<PublishedPort>,
 }
 
 impl Service {

@@ -202,6 +202,7 @@ impl Harness {
             previous: None,
             before_last_write: None,
             rolled_back: false,
+            retired_ports: Vec::new(),
             ports: Vec::new(),
         };
         Self {

@@ -232,6 +232,7 @@ fn service_samples() -> Vec<(Key, Value)> {
         previous: Some(revision(43)),
         before_last_write: Some(revision(42)),
         rolled_back: true,
+        retired_ports: Vec::new(),
         ports: vec![PublishedPort {
             name: "dns".into(),
             protocol: Protocol::Sctp,

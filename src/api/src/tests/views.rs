@@ -189,6 +189,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
             previous: None,
             before_last_write: None,
             rolled_back: false,
+            retired_ports: Vec::new(),
             ports: vec![port(30000)],
         },
         index: Hlc::new(NOW, 1),

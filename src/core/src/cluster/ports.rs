@@ -8,7 +8,8 @@
 //! run: the restored one after an automatic rollback, and otherwise the current one.
 //!
 //! A *dynamic* port has no published number in its spec, and gets a free one when the service is
-//! written. A port's *target* is the port in the container.
+//! written. A revision does not store that number. If an update removes or changes such a port, the
+//! record keeps it in [`Service::retired_ports`]. A port's *target* is the port in the container.
 
 use super::{SpecCache, StoreExt};
 use peer_model::record::RevisionId;
@@ -20,23 +21,6 @@ use std::collections::BTreeSet;
 
 /// A protocol and a published port number.
 type PortNumber = (Protocol, u16);
-
-/// How a dynamic port may have changed from the restored (older) revision to the current one.
-///
-/// A revision does not store the numbers of its dynamic ports. To find such a number again, a
-/// rollback looks for the port's *successor*: the current port that the update turned it into.
-///
-/// For example, an update changes the target of a dynamic port from 80 to 8080, and the record
-/// has `30000:8080`. That is the successor by `TargetChanged`, so a rollback publishes `30000:80`.
-#[derive(Clone, Copy)]
-enum PortChange {
-    /// The port is still dynamic, and has the same target.
-    Kept,
-    /// The port has the same target, but the spec now fixes its number.
-    NumberFixed,
-    /// The port is still dynamic, but has another target.
-    TargetChanged,
-}
 
 impl SpecCache {
     /// Returns the ports of the service's effective revision. See [`SpecCache::ports_of`].
@@ -51,8 +35,8 @@ impl SpecCache {
     /// Returns the ports that the service publishes if it returns to `revision`. The result is
     /// borrowed if they are those of the record.
     ///
-    /// A dynamic port has no number in its spec, and takes one of the service's numbers. If none is
-    /// left, the port is omitted, because only an operator's API request can assign a free number.
+    /// A dynamic port has no number in its spec, and takes the one that it had. If the record has
+    /// none, the port is omitted, because only an operator's API request can assign a free number.
     pub fn ports_of<'a>(
         &self,
         service: &'a Service,
@@ -70,63 +54,64 @@ impl SpecCache {
             return Cow::Borrowed(&service.ports);
         }
 
-        let fixed = current_ports.into_iter().flatten().map(number).collect();
         let mut ports = restored.ports.clone();
-        reuse_numbers(&mut ports, &service.ports, &fixed);
+        reuse_numbers(
+            &mut ports,
+            service,
+            current_ports.map_or(&[][..], Vec::as_slice),
+        );
 
         ports.retain(|port| !lacks_number(port));
         Cow::Owned(ports)
     }
 }
 
-/// Gives each dynamic port the number of its successor, best matches first. See [`PortChange`].
-///
-/// `ports` belong to the restored revision. `published` are the ports in the service's record,
-/// with their assigned numbers. `fixed` are the numbers that the current spec sets.
-fn reuse_numbers(
-    ports: &mut [PublishedPort],
-    published: &[PublishedPort],
-    fixed: &BTreeSet<PortNumber>,
-) {
+/// Gives each dynamic port in `ports` the number that the service has, or had, for its target.
+/// `requested` are the ports in the current spec.
+fn reuse_numbers(ports: &mut [PublishedPort], service: &Service, requested: &[PublishedPort]) {
+    let mut candidates = service.retired_ports.clone();
+    candidates.extend(dynamic_ports(requested, &service.ports));
+
     let mut used: BTreeSet<PortNumber> = ports.iter().map(number).collect();
+    for port in ports.iter_mut().filter(|port| lacks_number(port)) {
+        let earlier = candidates
+            .iter()
+            .filter(|candidate| !used.contains(&number(candidate)))
+            .find(|candidate| {
+                (candidate.protocol, candidate.target) == (port.protocol, port.target)
+            });
 
-    for change in [
-        PortChange::Kept,
-        PortChange::NumberFixed,
-        PortChange::TargetChanged,
-    ] {
-        for port in ports.iter_mut().filter(|port| lacks_number(port)) {
-            let successor = published
-                .iter()
-                .filter(|candidate| !used.contains(&number(candidate)))
-                .find(|candidate| change.turns_into(port, candidate, fixed));
-
-            port.published = successor.map_or(0, |successor| successor.published);
-            used.insert(number(port));
-        }
+        port.published = earlier.map_or(0, |earlier| earlier.published);
+        used.insert(number(port));
     }
 }
 
-impl PortChange {
-    /// Returns true if this change would turn the dynamic port `old` into `new`.
-    fn turns_into(
-        self,
-        old: &PublishedPort,
-        new: &PublishedPort,
-        fixed: &BTreeSet<PortNumber>,
-    ) -> bool {
-        if new.mode != old.mode || new.protocol != old.protocol {
-            return false;
-        }
+/// Returns those of the `published` ports whose number was assigned automatically. `requested` are
+/// the ports in their spec.
+pub fn dynamic_ports(
+    requested: &[PublishedPort],
+    published: &[PublishedPort],
+) -> Vec<PublishedPort> {
+    let fixed: BTreeSet<PortNumber> = requested.iter().map(number).collect();
+    published
+        .iter()
+        .filter(|port| port.mode == PublishMode::Ingress && !fixed.contains(&number(port)))
+        .cloned()
+        .collect()
+}
 
-        let has_same_target = new.target == old.target;
-        let is_fixed = fixed.contains(&number(new));
-        match self {
-            Self::Kept => has_same_target && !is_fixed,
-            Self::NumberFixed => has_same_target && is_fixed,
-            Self::TargetChanged => !has_same_target && !is_fixed,
-        }
+/// Returns the retired ports that are still reserved for the service, because its current revision
+/// has not converged yet.
+pub fn reserved_ports<'a>(service: &'a Service, store: &Store) -> &'a [PublishedPort] {
+    if service.retired_ports.is_empty() {
+        return &[];
     }
+
+    let progress = store.progress(service.id);
+    if progress.is_some_and(|progress| progress.has_converged(service)) {
+        return &[];
+    }
+    &service.retired_ports
 }
 
 fn number(port: &PublishedPort) -> PortNumber {

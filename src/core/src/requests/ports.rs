@@ -10,7 +10,7 @@
 //! here. An automatic rollback changes a service's ports without rewriting its record (see
 //! [`SpecCache::ports_of`]).
 
-use crate::cluster::{Members, SpecCache, StoreExt};
+use crate::cluster::{Members, SpecCache, StoreExt, reserved_ports};
 use crate::io::RequestError;
 use peer_model::ids::ServiceId;
 use peer_model::limits::MAX_CLUSTER_PORTS;
@@ -30,7 +30,7 @@ struct PortUsers<'a> {
     store: &'a Store,
     /// The services for which the store's index is wrong.
     rolled_back: BTreeSet<ServiceId>,
-    /// The ports that those services really publish.
+    /// The ports that those services really publish, and the ports that are reserved for a rollback.
     restored: BTreeMap<Port, Vec<(&'a Service, PublishMode)>>,
 }
 
@@ -39,6 +39,11 @@ impl<'a> PortUsers<'a> {
         let mut rolled_back = BTreeSet::new();
         let mut restored: BTreeMap<Port, Vec<_>> = BTreeMap::new();
         for service in store.services() {
+            for port in reserved_ports(service, store) {
+                let users = restored.entry((port.protocol, port.published)).or_default();
+                users.push((service, port.mode));
+            }
+
             // Borrowed ports are those of the record.
             let Cow::Owned(ports) = specs.effective_ports(service, store) else {
                 continue;

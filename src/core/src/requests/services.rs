@@ -23,7 +23,7 @@ use super::ports::{assign_ports, check_cluster_ports};
 use super::write::ValidatedWrite;
 use crate::cluster::references::Resolver;
 use crate::cluster::sealing::{RevisionSealer, open_spec};
-use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
+use crate::cluster::{ClusterState, Members, SpecCache, StoreExt, dynamic_ports, reserved_ports};
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use peer_crypto::Keyring;
@@ -120,6 +120,7 @@ impl<'a> ServiceValidator<'a> {
             previous: None,
             before_last_write: None,
             rolled_back: false,
+            retired_ports: Vec::new(),
             ports,
         };
         let revision = current_revision(&service, new);
@@ -186,7 +187,7 @@ impl<'a> ServiceValidator<'a> {
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         check_immutable_fields(&service, old_spec, &spec)?;
         self.check_references(&spec, old_spec, new_object)?;
-        let ports = self.assign_ports(id, &spec, &self.specs.ports_of(&service, effective))?;
+        let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
         let binding_warning =
             old_spec.and_then(|old| self.ignored_binding_warning(service.public_id(), old, &spec));
 
@@ -213,6 +214,7 @@ impl<'a> ServiceValidator<'a> {
             warnings.push(warning);
         }
 
+        service.retired_ports = self.retired_ports(&service, effective, &new.parsed, &ports);
         service.ports = ports;
         service.before_last_write = Some(effective);
         service.updated = now.wall;
@@ -412,7 +414,9 @@ impl<'a> ServiceValidator<'a> {
         };
         self.check_references(spec, old_spec, None)?;
 
-        service.ports = self.assign_ports(id, spec, &self.specs.ports_of(&service, effective))?;
+        let ports = self.assign_ports(id, spec, &self.own_ports(&service, effective))?;
+        service.retired_ports = self.retired_ports(&service, effective, spec, &ports);
+        service.ports = ports;
         service.before_last_write = Some(effective);
         service.rolled_back = true;
         service.updated = now.wall;
@@ -580,6 +584,44 @@ impl<'a> ServiceValidator<'a> {
             revisions.insert(from);
         }
         revisions
+    }
+
+    /// Returns the ports that the service publishes with its `effective` revision, followed by those
+    /// that are reserved for it.
+    fn own_ports(&self, service: &Service, effective: RevisionId) -> Vec<PublishedPort> {
+        let mut ports = self.specs.ports_of(service, effective).into_owned();
+        ports.extend_from_slice(reserved_ports(service, self.store));
+        ports
+    }
+
+    /// Returns the service's retired ports after a change from `effective` to the spec `new`, which
+    /// publishes `new_ports`.
+    fn retired_ports(
+        &self,
+        service: &Service,
+        effective: RevisionId,
+        new: &ServiceSpec,
+        new_ports: &[PublishedPort],
+    ) -> Vec<PublishedPort> {
+        let mut candidates = reserved_ports(service, self.store).to_vec();
+        if let Some(old) = self.specs.get(effective) {
+            let old_ports = self.specs.ports_of(service, effective);
+            candidates.extend(dynamic_ports(&old.ports, &old_ports));
+        }
+
+        // The ports that stay dynamic are not retired, and no port is retired twice.
+        let key = |port: &PublishedPort| (port.protocol, port.published, port.target);
+        let mut known: BTreeSet<_> = dynamic_ports(&new.ports, new_ports)
+            .iter()
+            .map(key)
+            .collect();
+        let mut retired = Vec::new();
+        for port in candidates {
+            if known.insert(key(&port)) {
+                retired.push(port);
+            }
+        }
+        retired
     }
 
     /// Validates the spec's ports, and returns them with their numbers. `previous` are the ports

@@ -135,19 +135,44 @@ fn automatic_rollback_restores_ports_options_and_reservations() {
 fn restored_dynamic_ports_keep_their_numbers() {
     let stable = [(0, 5000), (0, 7000)];
     let both = [(30_000, 5000), (30_001, 7000)];
-    for (rejected, restored) in [
-        (&[(81, 5000), (0, 7000), (0, 5000)][..], &both[..]),
-        (&[(30_000, 5000), (0, 7000)], &both),
-        (&[(0, 6000), (0, 7000)], &both),
-        (&[(0, 7000)], &both[1..]),
+    for rejected in [
+        &[(81, 5000), (0, 7000), (0, 5000)][..],
+        &[(30_000, 5000), (0, 7000)],
+        &[(81, 5000), (0, 7000)],
+        &[(0, 6000), (0, 7000)],
+        &[(0, 7000)],
+        &[],
     ] {
         let mut web = Web::create(&stable, "");
         web.update("web:2", rejected, "").unwrap();
         web.roll_back_automatically();
-        web.assert_ports(restored);
+        web.assert_ports(&both);
         web.update("web:1", &stable, "").unwrap();
         web.assert_ports(&both);
     }
+}
+
+#[test]
+fn removed_dynamic_port_is_reserved_until_service_converges() {
+    let mut web = Web::create(&[(0, 5000)], "");
+    web.update("web:2", &[], "").unwrap();
+    web.update("web:3", &[], "").unwrap();
+
+    let error = web.node.publish("a", "30000/tcp/ingress").unwrap_err();
+    assert_eq!(error.code(), io::ErrorCode::PortInUse);
+    web.node.publish("b", "0/tcp/ingress").unwrap();
+
+    // Without replicas, the service converges at once.
+    let mode = r#"{"Mode": {"Replicated": {"Replicas": 0}}, "#;
+    let request = Request::UpdateService {
+        id: web.id,
+        version: None,
+        spec_json: SPEC.replacen('{', mode, 1),
+        auth: None,
+    };
+    web.node.request(request).unwrap();
+    web.node.advance(Duration::from_millis(100));
+    web.node.publish("a", "30000/tcp/ingress").unwrap();
 }
 
 #[test]
