@@ -571,6 +571,14 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     cli.demo.shutdown().await;
 }
 
+#[track_caller]
+fn assert_lines_start_with(text: &str, prefixes: &[&str]) {
+    assert_eq!(text.lines().count(), prefixes.len(), "{text}");
+    for (line, prefix) in text.lines().zip(prefixes) {
+        assert!(line.starts_with(prefix), "{text}");
+    }
+}
+
 /// After two failed updates in a row, a rollback from the second to the first cannot succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
@@ -610,9 +618,13 @@ async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
             "service history --format {{.Revision}}|{{.Changes}}|{{.Note}} web",
         )
         .await;
-    assert_eq!(
-        history, "3|image|rolled back\n2|image|current, rollback paused\n1||still serving\n",
-        "the history should show which revision still runs"
+    assert_lines_start_with(
+        &history,
+        &[
+            "3|image|rolled back, failed: ",
+            "2|image|current, rollback paused, failed: non-zero exit (1)",
+            "1||still serving",
+        ],
     );
 
     let output = cli.run(1, "service rollback --to 1 web").await;
@@ -623,9 +635,13 @@ async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
     let history = cli
         .run(0, "service history --format {{.Revision}}|{{.Note}} web")
         .await;
-    assert_eq!(
-        history,
-        "3|\n2|rolled back\n1|current, restored by rollback\n"
+    assert_lines_start_with(
+        &history,
+        &[
+            "3|rolled back, failed: ",
+            "2|rolled back, failed: non-zero exit (1)",
+            "1|current, restored by rollback",
+        ],
     );
     cli.demo.shutdown().await;
 }

@@ -4,7 +4,7 @@ use super::display::{CANARY_LINE, ProgressDisplay};
 use crate::canary;
 use crate::console::Console;
 use crate::error::CliError;
-use peer_api_types::{CanaryStatus, Service, TaskSpec, UpdateState};
+use peer_api_types::{CanaryStatus, Service, UpdateState};
 use std::time::{Duration, Instant};
 
 /// The time between two lines with traffic counts, if the output is not a terminal.
@@ -15,18 +15,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct CanaryProgress {
     /// The release at the last poll, if the rollout has one.
     status: Option<CanaryStatus>,
-    /// The first release that was observed, until a promotion.
-    candidate: Option<Candidate>,
     /// When the traffic counts were last displayed.
     counts_shown_at: Option<Instant>,
-}
-
-/// The identity of a release, for detecting that another update has replaced it.
-struct Candidate {
-    /// The id of the change that started the release.
-    change: String,
-    /// The spec of the release's tasks.
-    task_template: Option<TaskSpec>,
 }
 
 impl CanaryProgress {
@@ -36,35 +26,6 @@ impl CanaryProgress {
         self.status = canary::of_latest_rollout(service)
             .filter(|status| is_updating || !canary::is_active(status))
             .cloned();
-
-        if self.is_promoted() {
-            self.candidate = None;
-        } else if self.candidate.is_none()
-            && let Some(status) = self.active()
-        {
-            self.candidate = Some(Candidate {
-                change: status.change.clone(),
-                task_template: service.spec.task_template.clone(),
-            });
-        }
-    }
-
-    /// Returns true if another update has replaced the tasks of the observed release.
-    pub fn is_superseded(&self, service: &Service) -> bool {
-        let Some(candidate) = &self.candidate else {
-            return false;
-        };
-        if canary::active(service).is_some_and(|status| status.change == candidate.change) {
-            return false;
-        }
-
-        // An update that changes only the policy still delivers the same tasks.
-        if service.spec.task_template == candidate.task_template {
-            return false;
-        }
-
-        // A rollback is reported separately, with its cause.
-        !service.update_state().is_some_and(UpdateState::is_rollback)
     }
 
     /// Returns true if the rollout has a canary release.

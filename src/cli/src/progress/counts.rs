@@ -1,10 +1,10 @@
 //! Counts of a service's up-to-date tasks. One task is counted per slot, or per node for a
-//! global service.
+//! global service. The counts are only displayed, and never end a wait.
 
 use super::display::{Bar, OVERALL_LINE, ProgressDisplay};
 use crate::{task_error, units};
 use jiff::Timestamp;
-use peer_api_types::{Availability, ModeKind, Node, NodeState, Service, Task, TaskState};
+use peer_api_types::{ModeKind, Node, Service, ServiceProgress, Task, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -33,38 +33,38 @@ struct TaskLine<'a> {
 /// The progress of a service's tasks at one poll.
 pub struct TaskCounts<'a> {
     lines: Vec<TaskLine<'a>>,
-    /// Number of running tasks. For a job, the number of completed tasks.
+    /// Number of tasks that are running or have completed. For a job, only the latter count.
     running: usize,
-    /// Desired number of tasks. `None` for a global service that has no tasks yet.
+    /// Desired number of tasks. `None` for a global service until the leader has reported it.
     desired: Option<usize>,
-    /// For a job, the errors of the tasks that failed and will not be restarted.
-    failures: Vec<&'a str>,
+    /// True if the lines are numbered, and false if they are named after nodes.
+    is_numbered: bool,
     is_job: bool,
 }
 
 impl<'a> TaskCounts<'a> {
     /// Counts the tasks of `service`. `tasks` must contain only its up-to-date tasks.
-    pub fn new(service: &Service, tasks: &'a [Task], nodes: &[Node]) -> Self {
+    pub fn new(
+        service: &Service,
+        progress: &ServiceProgress,
+        tasks: &'a [Task],
+        nodes: &[Node],
+    ) -> Self {
         let alive: BTreeSet<&str> = nodes
             .iter()
             .filter(|node| !node.is_down())
             .map(|node| node.id.as_str())
             .collect();
         let is_alive = |node: &str| alive.contains(node);
+        let node_count = progress
+            .is_observed
+            .then(|| slot_count(Some(progress.desired_tasks)));
 
         match service.spec.mode_kind() {
-            Some(ModeKind::Global) => {
-                let mut counts =
-                    Self::per_node(tasks, |task| is_alive(&task.node_id) && is_wanted(task));
-
-                // If no node can run the service, there is nothing to wait for.
-                let has_no_candidate = !nodes.is_empty() && !nodes.iter().any(is_schedulable);
-                if counts.desired.is_none() && has_no_candidate {
-                    counts.desired = Some(0);
-                }
-                counts
-            }
-            Some(ModeKind::GlobalJob) => Self::per_node(tasks, |_| true).into_job(),
+            Some(ModeKind::Global) => Self::per_node(tasks, node_count, |task| {
+                is_alive(&task.node_id) && is_wanted(task)
+            }),
+            Some(ModeKind::GlobalJob) => Self::per_node(tasks, node_count, |_| true).into_job(),
             Some(ModeKind::ReplicatedJob) => {
                 let total = service
                     .spec
@@ -78,19 +78,13 @@ impl<'a> TaskCounts<'a> {
 
     /// Converts the counts for a job, which counts completed tasks instead of running tasks.
     fn into_job(self) -> Self {
-        let mut completed = 0;
-        let mut failures = Vec::new();
-        for task in self.tasks() {
-            if task.status.state == TaskState::Complete {
-                completed += 1;
-            } else if task.peer_restarts_exhausted {
-                failures.push(task.status.err.as_str());
-            }
-        }
+        let completed = self
+            .tasks()
+            .filter(|task| task.status.state == TaskState::Complete)
+            .count();
 
         Self {
             running: completed,
-            failures,
             is_job: true,
             ..self
         }
@@ -99,17 +93,6 @@ impl<'a> TaskCounts<'a> {
     /// Returns the counted tasks.
     fn tasks(&self) -> impl Iterator<Item = &'a Task> {
         self.lines.iter().map(|line| line.task)
-    }
-
-    /// Returns an error message if all tasks of a job have finished and at least one failed.
-    pub fn job_failure(&self) -> Option<String> {
-        let error = self.failures.first()?;
-        let finished = self.running + self.failures.len();
-        let desired = self.desired.filter(|desired| finished >= *desired)?;
-        Some(format!(
-            "{} out of {desired} tasks failed permanently: {error}",
-            self.failures.len()
-        ))
     }
 
     /// Returns true if the service is a job.
@@ -126,7 +109,7 @@ impl<'a> TaskCounts<'a> {
             }
         }
 
-        let running = slots.values().filter(|task| is_running(task)).count();
+        let running = slots.values().filter(|task| is_up(task)).count();
         let lines = slots
             .into_values()
             .zip(1..)
@@ -140,25 +123,23 @@ impl<'a> TaskCounts<'a> {
             lines,
             running,
             desired: Some(replicas),
-            failures: Vec::new(),
+            is_numbered: true,
             is_job: false,
         }
     }
 
-    /// Counts one task per node. The API does not report how many nodes should run the service. The
-    /// leader creates all their tasks at once, so the number of tasks is used.
-    fn per_node(tasks: &'a [Task], is_counted: impl Fn(&Task) -> bool) -> Self {
+    /// Counts one task per node.
+    fn per_node(
+        tasks: &'a [Task],
+        desired: Option<usize>,
+        is_counted: impl Fn(&Task) -> bool,
+    ) -> Self {
         let mut by_node: BTreeMap<&str, &Task> = BTreeMap::new();
         for task in tasks.iter().filter(|task| is_counted(task)) {
             keep_least_advanced(&mut by_node, task.node_id.as_str(), task);
         }
 
-        let desired = if tasks.is_empty() {
-            None
-        } else {
-            Some(by_node.len())
-        };
-        let running = by_node.values().filter(|task| is_running(task)).count();
+        let running = by_node.values().filter(|task| is_up(task)).count();
         let lines = by_node
             .into_iter()
             .map(|(node, task)| TaskLine {
@@ -171,39 +152,33 @@ impl<'a> TaskCounts<'a> {
             lines,
             running,
             desired,
-            failures: Vec::new(),
+            is_numbered: false,
             is_job: false,
         }
     }
 
-    /// Returns true if all desired tasks are running or, for a job, complete.
-    pub fn converged(&self) -> bool {
-        self.desired == Some(self.running)
+    /// Returns true if all desired tasks are running or have completed.
+    pub fn are_all_up(&self) -> bool {
+        self.desired.is_some_and(|desired| self.running >= desired)
     }
 
-    /// Returns true if the desired number of tasks is zero.
-    pub fn is_empty(&self) -> bool {
-        self.desired == Some(0)
-    }
-
-    /// Returns how long the most recently started task has been running.
-    pub fn min_uptime(&self, now: Timestamp) -> Duration {
+    /// Returns how long the most recently started task has been running, if any is.
+    pub fn min_uptime(&self, now: Timestamp) -> Option<Duration> {
         self.tasks()
             .filter(|task| is_running(task))
             .map(|task| units::age(&task.status.timestamp, now).unwrap_or_default())
             .min()
-            .unwrap_or_default()
     }
 
-    /// Returns true if the service has not converged and a task reports an error.
+    /// Returns true if not all tasks are up, and a task reports an error.
     pub fn has_task_error(&self) -> bool {
         self.first_task_error().is_some()
     }
 
-    /// Returns the first task error, prefixed with its line id. Returns `None` once the service has
-    /// converged.
+    /// Returns the first task error, prefixed with its line id. Returns `None` once all tasks
+    /// are up.
     pub fn first_task_error(&self) -> Option<String> {
-        if self.converged() {
+        if self.are_all_up() {
             return None;
         }
 
@@ -221,9 +196,10 @@ impl<'a> TaskCounts<'a> {
             .map(|(_cause, advice)| advice)
     }
 
-    /// Returns true if a task reports an error or has stopped.
+    /// Returns true if a task reports an error or has stopped without completing.
     pub fn has_failure(&self) -> bool {
-        self.has_task_error() || self.tasks().any(|task| task.status.state.is_terminal())
+        let has_stopped = |task: &Task| task.status.state.is_terminal() && !has_completed(task);
+        self.has_task_error() || self.tasks().any(has_stopped)
     }
 
     /// Updates the overall line and the task lines of `display`.
@@ -245,8 +221,10 @@ impl<'a> TaskCounts<'a> {
         }
 
         // The tasks that do not exist yet get empty lines.
-        for number in self.lines.len() + 1..=desired {
-            display.reserve(&format!("{number}/{desired}"));
+        if self.is_numbered {
+            for number in self.lines.len() + 1..=desired {
+                display.reserve(&format!("{number}/{desired}"));
+            }
         }
 
         let goal = if self.is_job {
@@ -265,7 +243,10 @@ impl<'a> TaskCounts<'a> {
         } else {
             ("", "updated")
         };
-        let mut text = format!("{prefix}{} out of {desired} tasks", self.running);
+        let mut text = format!(
+            "{prefix}{} out of {desired} tasks",
+            self.running.min(desired)
+        );
 
         if let Some(serving) = rollout.serving {
             // In a start-first update, the old and the new task both run briefly. Do not show more
@@ -292,6 +273,11 @@ impl TaskLine<'_> {
         let has_details = !matches!(status.message.as_str(), "" | "preparing");
         if *state == TaskState::Preparing && has_details {
             display.set(&self.id, &shorten(&status.message));
+            return;
+        }
+
+        if has_completed(self.task) && *goal == TaskState::Running {
+            display.set(&self.id, state.as_str());
             return;
         }
 
@@ -361,16 +347,17 @@ fn advancement(task: &Task) -> Advancement {
     }
 }
 
-fn is_running(task: &Task) -> bool {
-    task.status.state == TaskState::Running && !task.desired_state.is_terminal()
+fn is_up(task: &Task) -> bool {
+    is_running(task) || has_completed(task)
 }
 
-fn is_schedulable(node: &Node) -> bool {
-    node.status.state == NodeState::Ready
-        && !matches!(
-            node.spec.availability,
-            Availability::Drain | Availability::Pause
-        )
+/// Returns true if the task has exited with code 0 and is not restarted.
+fn has_completed(task: &Task) -> bool {
+    task.status.state == TaskState::Complete && task.peer_restarts_exhausted
+}
+
+fn is_running(task: &Task) -> bool {
+    task.status.state == TaskState::Running && !task.desired_state.is_terminal()
 }
 
 /// Returns the ids of the counted tasks.

@@ -1,8 +1,8 @@
 //! Waits for a service to converge and displays the progress, like the docker CLI.
 //!
-//! The display first counts the running tasks. It then counts down the monitor period, during which
-//! no task may fail. The wait fails if the update is paused or rolled back. It succeeds early if a
-//! canary release reaches a step that only an operator can end.
+//! The cluster decides how the wait ends (see [`verdict`]). The task counts and the countdown of the
+//! monitor period are only displayed. The wait succeeds early if a canary release reaches a step
+//! that only an operator can end.
 //!
 //! The CLI polls the current state instead of subscribing to events, so an agent restart only costs
 //! a few polls. Keep the progress lines within 80 columns, because the terminal cuts off longer
@@ -15,29 +15,29 @@ mod verdict;
 
 pub use verdict::{Milestone, has_reached};
 
-use super::client::{ApiError, Client, service_path, with_query};
+use super::client::{ApiError, Client, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::encode_filters;
 use super::task_error;
-use super::units;
 use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
 use display::{OVERALL_LINE, ProgressDisplay, ROLLBACK_LINE, VERIFY_LINE};
-use peer_api_types::{
-    CanaryStatus, Node, Revision, Service, Task, TaskState, UpdateState, UpdateStatus,
-    percent_encode,
-};
+use jiff::Timestamp;
+use peer_api_types::{CanaryStatus, Node, Service, Task, TaskState, UpdateState, VerdictState};
 use peer_model::spec::DEFAULT_MONITOR;
 use peer_model::units::Nanos;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
+use verdict::{ServicePoll, recovery_command};
 
 /// Default time between two polls.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// How long the agent may be unreachable before the wait fails. This is long enough for an agent
 /// restart.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long after the countdown the display mentions that the verdict is still outstanding.
+const VERDICT_SLACK: Duration = Duration::from_secs(1);
 const HINT_LINE: &str = "hint";
 const RECOVERY_LINE: &str = "to recover";
 /// A rollback that has not converged after this many polls (about 30 s) counts as stalled, even if
@@ -105,9 +105,9 @@ pub enum Operation {
 
 /// Waits until the service has converged.
 ///
-/// Fails if the update is paused or rolled back, a job fails, the service is removed, the agent
-/// stays unreachable, the timeout expires or the user presses Ctrl-C. The cluster continues the
-/// operation regardless.
+/// Fails if the cluster reports that the change has failed or was superseded. Also fails if the
+/// service is removed, the agent stays unreachable, the timeout expires or the user presses Ctrl-C.
+/// The cluster then continues the operation.
 pub async fn wait(
     target: &WaitTarget<'_>,
     client: &Client,
@@ -225,8 +225,10 @@ struct ServiceWatcher<'a> {
     target: &'a WaitTarget<'a>,
     client: &'a Client,
     display: ProgressDisplay,
-    /// The local time since which all desired tasks have been running.
-    converged_since: Option<Instant>,
+    /// The number of the awaited revision, once it is known.
+    revision: Option<u16>,
+    /// The end of the displayed countdown, while all desired tasks are running.
+    countdown_end: Option<Instant>,
     /// The number of polls that have counted the tasks.
     poll_count: usize,
     /// True once the service appears unable to converge by itself. The hints have then been
@@ -236,12 +238,10 @@ struct ServiceWatcher<'a> {
     task_error: Option<String>,
     /// The advice of a task that waited for its volume at the last poll.
     volume_advice: Option<String>,
-    /// The reason for an automatic rollback, if one was observed.
-    rollback_reason: Option<String>,
     /// When the last poll succeeded.
     last_response: Instant,
-    /// One warning for each published port and node on which the port cannot be opened.
-    port_warnings: Vec<String>,
+    /// The warnings of the last poll, which are printed if the service converges.
+    warnings: Vec<String>,
     canary: CanaryProgress,
 }
 
@@ -291,14 +291,14 @@ impl<'a> ServiceWatcher<'a> {
             target,
             client,
             display,
-            converged_since: None,
+            revision: target.revision,
+            countdown_end: None,
             poll_count: 0,
             stalled: false,
             task_error: None,
             volume_advice: None,
-            rollback_reason: None,
             last_response: Instant::now(),
-            port_warnings: Vec::new(),
+            warnings: Vec::new(),
             canary: CanaryProgress::default(),
         }
     }
@@ -373,42 +373,64 @@ impl<'a> ServiceWatcher<'a> {
         }
     }
 
-    /// Reads the service and fails if its rollout has failed. Then polls either its canary release
-    /// or its tasks.
+    /// Reads the verdict, and displays either the service's canary release or its tasks.
     async fn poll_once(&mut self, console: &mut Console) -> Result<PollOutcome, PollError> {
-        let service: Service = self.client.get(&service_path(self.target.id)).await?;
-        let update = service.update_status.clone().unwrap_or_default();
+        let poll = ServicePoll::read(self.target, self.revision, self.client).await?;
+        self.revision.get_or_insert(poll.progress.revision);
 
-        self.canary.observe(&service);
-        self.check_not_superseded(&service)?;
+        // The service's tasks belong to the other update.
+        if poll.verdict.state == VerdictState::Superseded {
+            return Err(poll.error(self.target, self.client).await.into());
+        }
+
+        self.canary.observe(&poll.service);
         self.canary.update_display(&mut self.display, console);
-        self.check_update_state(&update).await?;
+        self.show_rollback(&poll);
         self.check_abort_in_time()?;
 
-        if update.state == UpdateState::Updating {
-            if let Some(release) = self.canary.active().cloned() {
-                return self.poll_canary(&service, &release, console).await;
-            }
-
-            // The rollback that the abort causes has not started yet.
-            if self.target.operation == Operation::Abort {
-                return Ok(PollOutcome::Continue);
-            }
+        match self.canary.active().cloned() {
+            Some(release) => self.show_canary_tasks(&poll.service, &release).await?,
+            None => self.show_tasks(&poll, console.now()).await?,
         }
+        self.display.draw(console)?;
 
-        self.poll_tasks(&service, &update, console).await
+        match poll.verdict.state {
+            VerdictState::Converged => Ok(PollOutcome::Converged),
+            VerdictState::InProgress if self.may_leave_canary(&poll) => {
+                Ok(PollOutcome::CanaryContinues)
+            }
+            VerdictState::InProgress => Ok(PollOutcome::Continue),
+            VerdictState::RolledBack if self.target.operation == Operation::Abort => {
+                Ok(PollOutcome::Converged)
+            }
+            _ => Err(self.failure(&poll).await.into()),
+        }
     }
 
-    /// Fails if another update has replaced the canary release that this command started.
-    fn check_not_superseded(&self, service: &Service) -> Result<(), CliError> {
-        if self.target.operation == Operation::Deploy && self.canary.is_superseded(service) {
-            let name = self.target.display_name;
-            let message = format!("the canary release of {name} was superseded by another update");
-            let hint = format!("see the revisions with: peer service history {name}");
-            return Err(CliError::new(message).hint(hint));
+    /// Returns true if a canary release is in progress, but the command has reached its goal.
+    fn may_leave_canary(&self, poll: &ServicePoll) -> bool {
+        if self.canary.active().is_none() {
+            return false;
         }
 
-        Ok(())
+        match self.target.operation {
+            Operation::Scale => poll.progress.tasks.state == VerdictState::Converged,
+            Operation::Abort | Operation::Rollback => false,
+            Operation::Deploy | Operation::Unchanged => poll.waits_for_promotion(),
+        }
+    }
+
+    /// Returns the error for a verdict that is a failure.
+    async fn failure(&self, poll: &ServicePoll) -> CliError {
+        if poll.verdict.state == VerdictState::RolledBack
+            && let Some(error) = self
+                .canary
+                .failure(self.target.display_name, &poll.verdict.cause)
+        {
+            return error;
+        }
+
+        poll.error(self.target, self.client).await
     }
 
     /// Fails if this command aborts a canary release that was promoted first.
@@ -432,64 +454,48 @@ impl<'a> ServiceWatcher<'a> {
             .await
     }
 
-    /// Counts and displays the tasks that have the current spec, and checks whether they are
-    /// stable.
-    async fn poll_tasks(
-        &mut self,
-        service: &Service,
-        update: &UpdateStatus,
-        console: &mut Console,
-    ) -> Result<PollOutcome, PollError> {
-        let tasks = self.tasks("_up-to-date", "true").await?;
-        let nodes: Vec<Node> = self.client.get("/nodes").await?;
-        let counts = TaskCounts::new(service, &tasks, &nodes);
+    /// Counts and displays the tasks that have the current spec.
+    async fn show_tasks(&mut self, poll: &ServicePoll, time: Timestamp) -> Result<(), ApiError> {
+        let ServicePoll {
+            service, progress, ..
+        } = poll;
 
-        // Until a requested rollback starts, the leader has not checked whether the running tasks
-        // may stay on their nodes. They would wrongly count as done.
-        let has_no_rollout = update.state == UpdateState::default();
-        if self.target.operation == Operation::Rollback && has_no_rollout && !counts.is_job() {
+        // Until the leader has checked whether the running tasks may stay on their nodes, they would
+        // wrongly count as done.
+        if self.target.operation == Operation::Rollback && !progress.is_observed {
             self.display
                 .set(OVERALL_LINE, "waiting for the rollback to begin");
-            self.display.draw(console)?;
-            return Ok(PollOutcome::Continue);
+            return Ok(());
         }
+
+        let tasks = self.tasks("_up-to-date", "true").await?;
+        let nodes: Vec<Node> = self.client.get("/nodes").await?;
+        let counts = TaskCounts::new(service, progress, &tasks, &nodes);
 
         self.poll_count += 1;
-        self.show_progress(&counts, &update.state).await?;
-
-        if let Some(reason) = counts.job_failure() {
-            self.display.draw(console)?;
-            return Err(job_error(self.target.display_name, &reason).into());
+        self.show_progress(service, &counts).await;
+        if poll.verdict.state == VerdictState::InProgress && !counts.is_job() {
+            self.show_countdown(&counts, monitor_period(service), time);
         }
 
-        // A finished job needs no monitor period.
-        let monitor = if counts.is_job() {
-            Duration::ZERO
-        } else {
-            monitor_period(service, update.state.is_rollback())
-        };
-        let completed =
-            update.state.is_completed() && completion_covers_tasks(update, &counts, console.now());
-        let outcome = self.check_stability(&counts, monitor, completed, console);
-
-        self.port_warnings = blocked_port_warnings(service, &nodes);
-        self.display.draw(console)?;
-        Ok(outcome)
+        self.warnings = blocked_port_warnings(service, &nodes);
+        if !progress.warning.is_empty() {
+            let name = self.target.display_name;
+            self.warnings
+                .push(format!("service {name}: {}", progress.warning));
+        }
+        Ok(())
     }
 
     /// Updates the lines of the tasks. Adds hints if the service appears unable to converge.
-    async fn show_progress(
-        &mut self,
-        counts: &TaskCounts<'_>,
-        state: &UpdateState,
-    ) -> Result<(), ApiError> {
+    async fn show_progress(&mut self, service: &Service, counts: &TaskCounts<'_>) {
+        let state = service.update_state().cloned().unwrap_or_default();
         let rolling_back = state.is_rollback();
         let in_progress = state.is_in_progress() && !counts.is_job();
-        let serving = if in_progress {
-            self.serving_task_count().await?
-        } else {
-            None
-        };
+        let serving = service
+            .service_status
+            .filter(|_| in_progress)
+            .map(|status| status.running_tasks);
         counts.update_display(
             &mut self.display,
             RolloutState {
@@ -509,7 +515,9 @@ impl<'a> ServiceWatcher<'a> {
 
             // A rollback would wait for the same volume.
             let can_roll_back = in_progress && self.volume_advice.is_none();
-            if can_roll_back && let Some(command) = self.recovery_command(state).await {
+            if can_roll_back
+                && let Some(command) = recovery_command(self.target, &state, self.client).await
+            {
                 self.display.set(RECOVERY_LINE, &command);
             }
         }
@@ -517,17 +525,14 @@ impl<'a> ServiceWatcher<'a> {
         if let Some(advice) = &self.volume_advice {
             show_advice(&mut self.display, advice);
         }
-        Ok(())
     }
 
-    /// Displays the tasks of the canary release in progress. The release, not the number of updated
-    /// tasks, determines when the wait ends.
-    async fn poll_canary(
+    /// Displays the tasks of the canary release in progress.
+    async fn show_canary_tasks(
         &mut self,
         service: &Service,
         release: &CanaryStatus,
-        console: &mut Console,
-    ) -> Result<PollOutcome, PollError> {
+    ) -> Result<(), ApiError> {
         let tasks = self.tasks("desired-state", "running").await?;
         let (new, old): (Vec<&Task>, Vec<&Task>) = tasks
             .iter()
@@ -555,18 +560,7 @@ impl<'a> ServiceWatcher<'a> {
             self.display.set("task error", "resolved");
         }
         self.task_error = error;
-        self.display.draw(console)?;
-
-        let is_done = match self.target.operation {
-            Operation::Scale => new_running == slots && old_running == replicas,
-            Operation::Abort | Operation::Rollback => false,
-            Operation::Deploy | Operation::Unchanged => crate::canary::is_waiting(release),
-        };
-        if is_done {
-            Ok(PollOutcome::CanaryContinues)
-        } else {
-            Ok(PollOutcome::Continue)
-        }
+        Ok(())
     }
 
     fn print_closing_lines(&self, console: &mut Console) {
@@ -582,141 +576,32 @@ impl<'a> ServiceWatcher<'a> {
     fn is_rollback_stalled(&self, counts: &TaskCounts<'_>) -> bool {
         self.target.operation == Operation::Rollback
             && self.poll_count >= STALLED_ROLLBACK_POLLS
-            && !counts.converged()
+            && !counts.are_all_up()
     }
 
-    /// Returns the number of running tasks of the service, across all revisions.
-    async fn serving_task_count(&self) -> Result<Option<u64>, ApiError> {
-        let filters = filters(&[("id", self.target.id)]);
-        let path = with_query("/services", &[("status", "true"), ("filters", &filters)]);
-        let services: Vec<Service> = self.client.get(&path).await?;
-        Ok(services
-            .first()
-            .map(|service| service.service_status.unwrap_or_default().running_tasks))
-    }
+    /// Displays the reason for a rollback.
+    fn show_rollback(&mut self, poll: &ServicePoll) {
+        let update = poll.service.update_status.as_ref();
+        let started = update.filter(|update| update.state == UpdateState::RollbackStarted);
+        let Some(update) = started else { return };
 
-    /// Returns the command that recovers from a failing rollout: a rollback to the revision that is
-    /// still serving, if known. A rollback without `--to` could select a revision that also fails.
-    async fn recovery_command(&self, state: &UpdateState) -> Option<String> {
-        let display_name = self.target.display_name;
-        let path = format!("/peer/services/{}/history", percent_encode(self.target.id));
-
-        // Ignore errors: without the history, the hint is only less specific.
-        let history: Vec<Revision> = self.client.get(&path).await.unwrap_or_default();
-        match history.iter().find(|revision| revision.fallback) {
-            Some(revision) => Some(format!(
-                "peer service rollback --to {} {display_name}",
-                revision.number
-            )),
-            None if state.is_rollback() => Some(format!(
-                "peer service rollback --to N {display_name} (find N with: peer service history \
-                 {display_name})"
-            )),
-            None => None,
-        }
-    }
-
-    /// Returns " (error)" for the task that paused the rollout, or "" if no error is available.
-    async fn failed_task_detail(&self, update: &UpdateStatus) -> String {
-        let Some(id) = &update.peer_failed_task_id else {
-            return String::new();
-        };
-
-        // Ignore errors: the detail is optional, and the task may have been deleted.
-        let task: Task = self
-            .client
-            .get(&format!("/tasks/{}", percent_encode(id)))
-            .await
-            .unwrap_or_default();
-
-        match task.status.plain_error() {
-            "" => String::new(),
-            error => format!(" ({})", task_error::shorten(error, MAX_ERROR_CHARS)),
-        }
-    }
-
-    /// Checks the update state. Fails if the update or rollback is paused. Records an automatic
-    /// rollback, so that the wait fails once the service has converged.
-    async fn check_update_state(&mut self, update: &UpdateStatus) -> Result<(), CliError> {
-        let is_rollback_unexpected =
-            matches!(self.target.operation, Operation::Deploy | Operation::Scale);
-
-        match update.state {
-            UpdateState::Paused | UpdateState::RollbackPaused => {
-                return Err(self.paused_error(update).await);
-            }
-            UpdateState::RollbackStarted | UpdateState::RollbackCompleted
-                if is_rollback_unexpected =>
-            {
-                self.record_automatic_rollback(update);
-            }
-            UpdateState::RollbackStarted => {
-                self.display
-                    .set(ROLLBACK_LINE, "manually requested rollback");
-            }
-            _ => {}
-        }
-
-        Ok(())
-    }
-
-    /// Returns the error for a paused update or rollback, with the command that recovers from it.
-    async fn paused_error(&self, update: &UpdateStatus) -> CliError {
-        let name = self.target.display_name;
-        let message = &update.message;
-        let command = self
-            .recovery_command(&update.state)
-            .await
-            .unwrap_or_else(|| format!("peer service rollback {name}"));
-        let detail = self.failed_task_detail(update).await;
-
-        let (rollout, action) = if update.state == UpdateState::RollbackPaused {
-            ("rollback", "try another revision")
-        } else {
-            ("update", "roll back")
-        };
-        CliError::new(format!("service {rollout} paused: {message}{detail}")).hint(format!(
-            "see task errors with: peer service ps --no-trunc {name}; {action} with: {command}"
-        ))
-    }
-
-    /// Stores and displays the reason for a rollback, unless an earlier poll has done that.
-    fn record_automatic_rollback(&mut self, update: &UpdateStatus) {
-        if self.rollback_reason.is_some() {
-            return;
-        }
-
-        // The rollback may finish between two polls. The message then reports its completion
-        // instead of its cause, except after a canary release.
-        let message_has_cause =
-            update.state == UpdateState::RollbackStarted || self.canary.exists();
-        let reason = if message_has_cause && !update.message.is_empty() {
-            update.message.as_str()
-        } else {
-            "update rolled back due to failure of new tasks"
-        };
-
-        let line = if self.canary.exists() {
+        let is_automatic = matches!(self.target.operation, Operation::Deploy | Operation::Scale);
+        let line = if !is_automatic {
+            "manually requested rollback"
+        } else if self.canary.exists() {
             "returning to the stable revision"
         } else {
-            reason
+            update.message.as_str()
         };
         self.display.set(ROLLBACK_LINE, line);
-        self.rollback_reason = Some(reason.to_owned());
     }
 
-    /// Counts down the monitor period, which starts when the last task starts running. `completed`
-    /// means that the leader has already observed the full period.
-    fn check_stability(
-        &mut self,
-        counts: &TaskCounts,
-        monitor: Duration,
-        completed: bool,
-        console: &Console,
-    ) -> PollOutcome {
-        if !counts.converged() {
-            let was_converged = self.converged_since.take().is_some();
-            if was_converged {
+    /// Counts down the monitor period, which starts when the last task starts running. This is an
+    /// estimate: the leader measures the period itself.
+    fn show_countdown(&mut self, counts: &TaskCounts, monitor: Duration, time: Timestamp) {
+        if !counts.are_all_up() {
+            let was_counting = self.countdown_end.take().is_some();
+            if was_counting {
                 // The count also drops when more tasks are replaced or a node is lost. Those are
                 // not task failures.
                 let status = if counts.has_failure() {
@@ -726,60 +611,40 @@ impl<'a> ServiceWatcher<'a> {
                 };
                 self.display.set(VERIFY_LINE, status);
             }
-            return PollOutcome::Continue;
+            return;
         }
-
-        let since = self.converged_since.get_or_insert_with(Instant::now);
 
         // If the tasks were already running at the first poll, that time counts towards the monitor
         // period.
-        if self.poll_count == 1
-            && let Some(last_start) = Instant::now().checked_sub(counts.min_uptime(console.now()))
-        {
-            *since = last_start.min(*since);
-        }
+        let period = match counts.min_uptime(time) {
+            Some(uptime) if self.poll_count == 1 => monitor.saturating_sub(uptime),
+            Some(_) => monitor,
+            None => Duration::ZERO,
+        };
+        let now = Instant::now();
+        let end = *self.countdown_end.get_or_insert(now + period);
 
-        let remaining = monitor.saturating_sub(since.elapsed());
-        if completed || remaining.is_zero() || counts.is_empty() {
-            return PollOutcome::Converged;
+        if now < end {
+            let seconds = end.duration_since(now).as_nanos().div_ceil(1_000_000_000);
+            let text = format!("Waiting {seconds} seconds to verify that tasks are stable...");
+            self.display.set(VERIFY_LINE, &text);
+        } else if now.duration_since(end) >= VERDICT_SLACK {
+            let text = "Waiting for old tasks to stop, and for the leader's verdict...";
+            self.display.set(VERIFY_LINE, text);
         }
-
-        let seconds = remaining.as_nanos().div_ceil(1_000_000_000);
-        let text = format!("Waiting {seconds} seconds to verify that tasks are stable...");
-        self.display.set(VERIFY_LINE, &text);
-        PollOutcome::Continue
     }
 
-    /// Ends the wait for a service that has converged. Fails if it did so through an automatic
-    /// rollback.
+    /// Ends the wait for a service that has converged.
     fn finish(&mut self, console: &mut Console) -> Result<(), CliError> {
         let text = format!("Service {} converged", self.target.id);
         self.display.set(VERIFY_LINE, &text);
         self.display.draw(console)?;
 
-        for warning in &self.port_warnings {
+        for warning in &self.warnings {
             console.warn(warning);
         }
-
-        let Some(reason) = &self.rollback_reason else {
-            return Ok(());
-        };
-
-        let name = self.target.display_name;
-        if let Some(error) = self.canary.failure(name, reason) {
-            return Err(error);
-        }
-
-        let hint = format!("see task errors with: peer service ps --no-trunc {name}");
-        Err(CliError::new(format!("service update rolled back: {reason}")).hint(hint))
+        Ok(())
     }
-}
-
-fn job_error(name: &str, reason: &str) -> CliError {
-    CliError::new(format!("job failed: {reason}")).hint(format!(
-        "see task errors with: peer service ps --no-trunc {name}; run the job again with: \
-         peer service update --force {name}"
-    ))
 }
 
 /// Counts the slots in which at least one of `tasks` runs.
@@ -790,20 +655,6 @@ fn count_running_slots(tasks: &[&Task]) -> u64 {
         .map(|task| task.slot)
         .collect();
     slots.len() as u64
-}
-
-/// Returns true if all running tasks started before the update completed. A task that started later
-/// has not passed its monitor period yet.
-fn completion_covers_tasks(
-    update: &UpdateStatus,
-    counts: &TaskCounts,
-    now: jiff::Timestamp,
-) -> bool {
-    let since = update
-        .completed_at
-        .as_deref()
-        .and_then(|time| units::age(time, now));
-    since.is_none_or(|since| counts.min_uptime(now) >= since)
 }
 
 /// Returns a warning for each published port that a live node cannot open. This is not an error,
@@ -831,8 +682,8 @@ pub(crate) fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<St
     warnings
 }
 
-fn monitor_period(service: &Service, rolling_back: bool) -> Duration {
-    let config = if rolling_back {
+fn monitor_period(service: &Service) -> Duration {
+    let config = if service.update_state().is_some_and(UpdateState::is_rollback) {
         &service.spec.rollback_config
     } else {
         &service.spec.update_config

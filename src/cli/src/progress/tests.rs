@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::testing::{FakeAgent, FakeRequest, console, from_json};
+use peer_api_types::ServiceProgress;
 use serde_json::{Value, json};
 
 /// The agent's state at one poll: the update's state and message, and each task's state.
@@ -11,7 +12,12 @@ struct PollState {
     tasks: Vec<&'static str>,
     monitor_ms: u64,
     global: bool,
-    completed_at: &'static str,
+    /// The state of the cluster's verdict, and its cause.
+    verdict: (&'static str, &'static str),
+    /// False until the leader has reacted to the change.
+    is_observed: bool,
+    /// The number of the latest revision. Tests wait for number 2.
+    revision: u16,
     /// The revision that is still serving, or 0 for none.
     fallback: u64,
     /// The error of the tasks that are not running.
@@ -24,7 +30,9 @@ fn poll_state(tasks: &[&'static str]) -> PollState {
         tasks: tasks.to_vec(),
         monitor_ms: 0,
         global: false,
-        completed_at: "",
+        verdict: ("in_progress", ""),
+        is_observed: true,
+        revision: 2,
         fallback: 0,
         error: "",
     }
@@ -34,6 +42,22 @@ impl PollState {
     fn with_update(mut self, state: &'static str, message: &'static str) -> Self {
         self.update = Some((state, message));
         self
+    }
+
+    fn with_verdict(self, state: &'static str, cause: &'static str) -> Self {
+        let verdict = (state, cause);
+        Self { verdict, ..self }
+    }
+
+    fn converged(self) -> Self {
+        self.with_verdict("converged", "")
+    }
+
+    fn unobserved(self) -> Self {
+        Self {
+            is_observed: false,
+            ..self
+        }
     }
 
     fn with_error(self, error: &'static str) -> Self {
@@ -55,12 +79,18 @@ impl PollState {
         let mut service = json!({ "ID": "abc", "Spec": { "Name": "web", "Mode": mode,
             "UpdateConfig": { "Monitor": monitor }, "RollbackConfig": { "Monitor": monitor } } });
         if let Some((state, message)) = self.update {
-            service["UpdateStatus"] =
-                json!({ "State": state, "Message": message, "CompletedAt": self.completed_at });
-            if message.ends_with(" task t1") {
-                service["UpdateStatus"]["PeerFailedTaskID"] = json!("t1");
-            }
+            service["UpdateStatus"] = json!({ "State": state, "Message": message });
         }
+
+        let (state, cause) = self.verdict;
+        service["ServiceStatus"] = json!({ "RunningTasks": 2 });
+        service["PeerProgress"] = json!({
+            "Revision": self.revision,
+            "IsObserved": self.is_observed,
+            "Rollout": { "State": state, "Cause": cause },
+            "Tasks": { "State": "converged" },
+            "DesiredTasks": 3,
+        });
         service
     }
 
@@ -88,15 +118,11 @@ fn scripted_agent(states: Vec<PollState>) -> FakeAgent {
             .cloned()
             .unwrap();
         match request.path.as_str() {
-            "/services/abc" => (200, current.service()),
-            r#"/services?status=true&filters={"id":{"abc":true}}"# => (
-                200,
-                json!([{ "ID": "abc", "ServiceStatus": { "RunningTasks": 2, "DesiredTasks": 2 } }]),
-            ),
+            "/services/abc?status=true" => (200, current.service()),
             // Only `Fallback` marks a safe rollback target. Being the previous revision is not
             // enough.
             "/peer/services/abc/history" => {
-                let revision = |number: u64| json!({ "Number": number, "Current": number == 2, "Fallback": number == current.fallback });
+                let revision = |number: u64| json!({ "Number": number, "Current": number == 2, "Fallback": number == current.fallback, "Verdict": { "State": "superseded" } });
                 (200, (1..=3).map(revision).collect())
             }
             "/nodes" => (
@@ -104,10 +130,6 @@ fn scripted_agent(states: Vec<PollState>) -> FakeAgent {
                 (1..=3)
                     .map(|n| json!({ "ID": format!("node{n}"), "Status": { "State": "ready" } }))
                     .collect(),
-            ),
-            "/tasks/t1" => (
-                200,
-                json!({ "ID": "t1", "Status": { "Err": "task: non-zero exit (1)" } }),
             ),
             tasks => {
                 assert_eq!(
@@ -133,7 +155,7 @@ async fn wait_on_agent(agent: &FakeAgent, operation: Operation) -> (Result<(), C
     let target = WaitTarget {
         id: "abc",
         display_name: "web",
-        revision: None,
+        revision: Some(2),
         operation,
         options: WaitOptions::new(false, None),
         poll_interval: Duration::from_millis(1),
@@ -147,12 +169,12 @@ async fn wait_on_agent(agent: &FakeAgent, operation: Operation) -> (Result<(), C
 }
 
 #[tokio::test]
-async fn wait_ends_when_all_tasks_run() {
+async fn wait_shows_each_change_of_tasks() {
     let states = vec![
         poll_state(&[]),
         poll_state(&["preparing"]),
         poll_state(&["running", "starting"]),
-        poll_state(&["running", "running"]),
+        poll_state(&["running", "running"]).converged(),
     ];
     let (result, out) = wait_on_states(states, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
@@ -171,6 +193,7 @@ async fn monitor_period_restarts_after_task_failure() {
         poll_state(&["running", "running"]).with_monitor(HOUR_MS),
         poll_state(&["running", "failed"]).with_monitor(HOUR_MS),
         poll_state(&["running", "running"]).with_monitor(30),
+        poll_state(&["running", "running"]).converged(),
     ];
     let (result, out) = wait_on_states(states, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
@@ -192,24 +215,40 @@ async fn monitor_period_restarts_after_task_failure() {
 }
 
 #[tokio::test]
-async fn monitor_period_is_skipped_for_long_running_tasks() {
-    let agent = scripted_agent(vec![
-        poll_state(&["running", "running"]).with_monitor(3_600_000),
-    ]);
-    let (mut console, out, _) = console(false);
-    console.set_now("2026-11-22T21:35:30Z");
-    let target = WaitTarget {
-        id: "abc",
-        display_name: "web",
-        revision: None,
-        operation: Operation::Deploy,
-        options: WaitOptions::new(false, None),
-        poll_interval: Duration::from_millis(1),
+async fn wait_ends_with_verdict_whatever_tasks_show() {
+    let running = || poll_state(&["running", "running"]);
+    let states = vec![
+        running().unobserved(),
+        running(),
+        running().with_update("completed", "update completed"),
+        running().with_verdict("failed", "1 out of 2 tasks failed: non-zero exit (1)"),
+    ];
+    let (result, out) = wait_on_states(states, Operation::Deploy).await;
+    assert_eq!(
+        result.unwrap_err().message(),
+        "service web did not converge: 1 out of 2 tasks failed: non-zero exit (1)"
+    );
+    assert!(!out.contains("converged"), "{out}");
+
+    let states = vec![
+        poll_state(&["complete"])
+            .with_monitor(3_600_000)
+            .converged(),
+    ];
+    assert_eq!(wait_on_states(states, Operation::Deploy).await.0, Ok(()));
+}
+
+#[tokio::test]
+async fn wait_fails_when_later_update_has_superseded_its_revision() {
+    let overtaken = PollState {
+        revision: 3,
+        ..poll_state(&["running", "running"]).converged()
     };
-    super::wait(&target, &agent.client(), &mut console)
-        .await
-        .unwrap();
-    assert!(out.text().ends_with("verify: Service abc converged\n"));
+    let (result, _) = wait_on_states(vec![overtaken], Operation::Deploy).await;
+    assert_eq!(
+        result.unwrap_err().message(),
+        "the change of service web was superseded by another update"
+    );
 }
 
 /// The cluster never abandons a task that has not started yet. Without a timeout, a pipeline would
@@ -249,9 +288,9 @@ async fn timeout_reports_task_error() {
 async fn wait_fails_when_update_pauses() {
     let states = vec![
         poll_state(&["starting"]).with_update("updating", "update in progress"),
-        poll_state(&["failed"]).with_update(
+        poll_state(&["failed"]).with_verdict(
             "paused",
-            "update paused due to failure or early termination of task t1",
+            "update paused due to failure or early termination of task t1 (non-zero exit (1))",
         ),
     ];
     let (result, _) = wait_on_states(states, Operation::Deploy).await;
@@ -281,9 +320,9 @@ async fn recovery_hint_names_serving_revision() {
             poll_state(&["starting"])
                 .with_update("rollback_started", "manually requested rollback"),
             poll_state(&["failed"]).with_update("rollback_started", "manually requested rollback"),
-            poll_state(&["failed"]).with_update(
+            poll_state(&["failed"]).with_verdict(
                 "rollback_paused",
-                "rollback paused due to failure of task t1",
+                "rollback paused due to failure of task t1 (non-zero exit (1))",
             ),
         ]
     };
@@ -316,7 +355,7 @@ async fn recovery_hint_names_serving_revision() {
         "{hint}"
     );
     let paused = vec![with_fallback(
-        poll_state(&["failed"]).with_update("paused", "update paused"),
+        poll_state(&["failed"]).with_verdict("paused", "update paused"),
     )];
     let (result, _) = wait_on_states(paused, Operation::Deploy).await;
     assert!(
@@ -336,7 +375,7 @@ async fn stalled_rollback_shows_recovery_hint() {
         ..poll_state(&["starting"]).with_update("rollback_started", "manually requested rollback")
     };
     let mut states = vec![waiting; STALLED_ROLLBACK_POLLS + 1];
-    states.push(poll_state(&["failed"]).with_update("rollback_paused", "rollback paused"));
+    states.push(poll_state(&["failed"]).with_verdict("rollback_paused", "rollback paused"));
     let (result, out) = wait_on_states(states, Operation::Rollback).await;
     assert_eq!(result.unwrap_err().code(), 1);
     let expected = "hint: Ctrl-C only stops waiting; details: peer service ps --no-trunc web\n\
@@ -354,7 +393,7 @@ async fn update_that_waits_for_volume_shows_whole_advice_and_no_rollback() {
             .with_error(error)
     };
     let (_, out) = wait_on_states(
-        vec![waiting, poll_state(&["running", "running"])],
+        vec![waiting, poll_state(&["running", "running"]).converged()],
         Operation::Deploy,
     )
     .await;
@@ -372,10 +411,12 @@ async fn update_that_waits_for_volume_shows_whole_advice_and_no_rollback() {
 #[tokio::test]
 async fn rollback_is_not_counted_before_it_starts() {
     let states = vec![
-        poll_state(&["running", "running"]),
+        poll_state(&["running", "running"]).unobserved(),
         poll_state(&["running", "starting"])
             .with_update("rollback_started", "manually requested rollback"),
-        poll_state(&["running", "running"]).with_update("rollback_completed", "rollback completed"),
+        poll_state(&["running", "running"])
+            .with_update("rollback_completed", "rollback completed")
+            .converged(),
     ];
     let (result, out) = wait_on_states(states, Operation::Rollback).await;
     assert_eq!(result, Ok(()));
@@ -404,7 +445,9 @@ async fn update_counts_updated_and_serving_tasks_without_false_failure() {
         poll_state(&["running"])
             .with_monitor(3_600_000)
             .with_update("updating", "update in progress"),
-        poll_state(&["running", "running"]).with_update("completed", "update completed"),
+        poll_state(&["running", "running"])
+            .with_update("completed", "update completed")
+            .converged(),
     ];
     let (result, out) = wait_on_states(states, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
@@ -417,14 +460,15 @@ async fn update_counts_updated_and_serving_tasks_without_false_failure() {
 }
 
 #[tokio::test]
-async fn wait_fails_after_automatic_rollback_converges() {
+async fn wait_fails_after_automatic_rollback_has_ended() {
     let message = "update rolled back due to failure or early termination of task t1";
     let states = || {
         vec![
             poll_state(&["failed"]).with_update("updating", ""),
             poll_state(&["running"]).with_update("rollback_started", message),
             poll_state(&["running", "running"])
-                .with_update("rollback_completed", "rollback completed"),
+                .with_update("rollback_completed", "rollback completed")
+                .with_verdict("rolled_back", message),
         ]
     };
     let (result, out) = wait_on_states(states(), Operation::Deploy).await;
@@ -440,43 +484,12 @@ async fn wait_fails_after_automatic_rollback_converges() {
         ),
         "{out}"
     );
-    // The same states are a success if the user requested the rollback.
-    let (result, out) = wait_on_states(states(), Operation::Rollback).await;
-    assert_eq!(result, Ok(()));
-    assert!(
-        out.contains("rollback: manually requested rollback\n"),
-        "{out}"
-    );
-}
+    assert!(!out.contains("converged"), "{out}");
 
-#[tokio::test]
-async fn completed_update_skips_monitor_period() {
-    let states = vec![
-        poll_state(&["running", "running"])
-            .with_monitor(3_600_000)
-            .with_update("completed", "update completed"),
-    ];
-    assert_eq!(wait_on_states(states, Operation::Deploy).await.0, Ok(()));
-}
-
-/// Regression test: a rollback after a paused update was reported as converged after 0.1 s, when
-/// its task had only just started.
-#[tokio::test]
-async fn task_started_after_completion_is_monitored() {
-    let completed = |timestamp: &'static str| PollState {
-        completed_at: timestamp,
-        ..poll_state(&["running", "running"])
-            .with_monitor(30)
-            .with_update("rollback_completed", "rollback completed")
-    };
-    // The tasks have been running since 20:35:30.
-    let (result, out) =
-        wait_on_states(vec![completed("2026-11-22T20:35:29Z")], Operation::Rollback).await;
-    assert_eq!(result, Ok(()));
-    assert!(out.contains("verify: Waiting 1 seconds to verify"), "{out}");
-    let (_, out) =
-        wait_on_states(vec![completed("2026-11-22T20:35:30Z")], Operation::Rollback).await;
-    assert!(!out.contains("Waiting"), "{out}");
+    // The same states are a success if the user requested the rollback, or changed nothing.
+    for operation in [Operation::Abort, Operation::Unchanged] {
+        assert_eq!(wait_on_states(states(), operation).await.0, Ok(()));
+    }
 }
 
 #[test]
@@ -498,15 +511,15 @@ fn blocked_port_warning_names_node() {
 }
 
 #[tokio::test]
-async fn global_service_waits_for_tasks_to_appear() {
+async fn global_service_shows_number_of_nodes_that_leader_reports() {
     let global = |tasks: &[&'static str]| PollState {
         global: true,
         ..poll_state(tasks)
     };
     let states = vec![
-        global(&[]),
-        global(&["running", "starting", "running"]),
-        global(&["running", "running", "running"]),
+        global(&[]).unobserved(),
+        global(&["running", "running"]),
+        global(&["running", "running", "running"]).converged(),
     ];
     let (result, out) = wait_on_states(states, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
@@ -553,51 +566,30 @@ fn counts_use_least_advanced_task_and_skip_down_nodes() {
         task("gone", 2, "a", "remove", "running"),
         task("done", 2, "a", "shutdown", "running"),
     ]));
-    let counts = TaskCounts::new(&service, &tasks, &nodes);
+    let counts = TaskCounts::new(&service, &ServiceProgress::default(), &tasks, &nodes);
     assert_eq!(counts::counted_task_ids(&counts), ["new", "done"]);
-    assert!(!counts.converged());
-}
-
-/// Regression test: the wait for a global service never ended while one node was drained.
-#[test]
-fn global_service_counts_only_eligible_nodes() {
-    let service = from_json(json!({ "Spec": { "Mode": { "Global": {} } } }));
-    let task = |node: &str, desired: &str, state: &str| json!({ "ID": node, "NodeID": node, "DesiredState": desired, "Status": { "State": state } });
-    let node = |id: &str, state: &str| json!({ "ID": id, "Status": { "State": state } });
-    let nodes: Vec<Node> = from_json(json!([
-        node("a", "ready"),
-        node("b", "down"),
-        node("c", "ready")
-    ]));
-    let tasks: Vec<Task> = from_json(json!([
-        task("a", "running", "running"),
-        task("b", "running", "running"),
-        task("c", "shutdown", "shutdown")
-    ]));
-    assert!(TaskCounts::new(&service, &tasks, &nodes).converged());
-    let tasks: Vec<Task> = from_json(json!([
-        task("a", "running", "running"),
-        task("c", "running", "starting")
-    ]));
-    assert!(!TaskCounts::new(&service, &tasks, &nodes).converged());
-    assert!(
-        !TaskCounts::new(&service, &[], &nodes).converged(),
-        "no task has been created yet"
-    );
+    assert!(!counts.are_all_up());
 }
 
 /// Starts an agent that reports a job. Each poll lists every task's state and whether the task will
-/// not be restarted.
-fn scripted_job_agent(polls: Vec<Vec<(&'static str, bool)>>) -> FakeAgent {
+/// not be restarted. The last poll has the verdict `last`.
+fn scripted_job_agent(polls: Vec<Vec<(&'static str, bool)>>, last: Value) -> FakeAgent {
     let mut poll_count = 0;
     FakeAgent::start(move |request: FakeRequest| {
         if request.path.starts_with("/services/abc") {
             poll_count += 1;
             let mode = json!({ "ReplicatedJob": { "MaxConcurrent": 2, "TotalCompletions": 3 } });
-            return (
-                200,
-                json!({ "ID": "abc", "Spec": { "Name": "web", "Mode": mode } }),
-            );
+            let verdict = if poll_count < polls.len() {
+                json!({ "State": "in_progress" })
+            } else {
+                last.clone()
+            };
+            let service = json!({
+                "Spec": { "Name": "web", "Mode": mode },
+                "JobStatus": {},
+                "PeerProgress": { "Revision": 2, "IsObserved": true, "Rollout": verdict },
+            });
+            return (200, service);
         }
         let tasks = polls.get(poll_count - 1).or(polls.last()).unwrap();
         let task = |(n, (state, restarts_exhausted)): (usize, &(&str, bool))| {
@@ -613,11 +605,14 @@ fn scripted_job_agent(polls: Vec<Vec<(&'static str, bool)>>) -> FakeAgent {
 
 #[tokio::test]
 async fn job_wait_ends_when_all_tasks_complete() {
-    let agent = scripted_job_agent(vec![
-        vec![("running", false), ("running", false)],
-        vec![("complete", true), ("failed", false), ("running", false)],
-        vec![("complete", true), ("complete", true), ("complete", true)],
-    ]);
+    let agent = scripted_job_agent(
+        vec![
+            vec![("running", false), ("running", false)],
+            vec![("complete", true), ("failed", false), ("running", false)],
+            vec![("complete", true), ("complete", true), ("complete", true)],
+        ],
+        json!({ "State": "converged" }),
+    );
     let (result, out) = wait_on_agent(&agent, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
     let progress: Vec<&str> = out
@@ -635,16 +630,19 @@ async fn job_wait_ends_when_all_tasks_complete() {
 }
 
 #[tokio::test]
-async fn failed_job_is_reported_after_other_tasks_finish() {
-    let agent = scripted_job_agent(vec![
-        vec![("failed", true), ("running", false)],
-        vec![("failed", true), ("complete", true), ("running", false)],
-        vec![("failed", true), ("complete", true), ("complete", true)],
-    ]);
+async fn failed_job_is_reported_with_its_cause() {
+    let agent = scripted_job_agent(
+        vec![
+            vec![("failed", true), ("running", false)],
+            vec![("failed", true), ("complete", true), ("running", false)],
+            vec![("failed", true), ("complete", true), ("complete", true)],
+        ],
+        json!({ "State": "failed", "Cause": "1 out of 3 tasks failed permanently: non-zero exit (3)" }),
+    );
     let (result, _) = wait_on_agent(&agent, Operation::Deploy).await;
     let error = result.unwrap_err().to_string();
     assert!(
-        error.contains("job failed: 1 out of 3 tasks failed permanently: task: non-zero exit (3)"),
+        error.contains("job failed: 1 out of 3 tasks failed permanently: non-zero exit (3)"),
         "{error}"
     );
 }
@@ -658,7 +656,12 @@ async fn unschedulable_task_shows_interrupt_hint_once() {
         match request.path.split('?').next().unwrap() {
             "/services/abc" => {
                 polls += 1;
-                (200, poll_state(&[]).service())
+                let state = if polls < 4 {
+                    "in_progress"
+                } else {
+                    "converged"
+                };
+                (200, poll_state(&[]).with_verdict(state, "").service())
             }
             "/tasks" => {
                 let (state, error) = if polls < 4 {

@@ -11,7 +11,9 @@ use crate::task_error;
 use crate::units;
 use clap::Args;
 use jiff::Timestamp;
-use peer_api_types::{ModeKind, Revision, Service, ServiceSpec, UpdateState, percent_encode};
+use peer_api_types::{
+    ModeKind, Revision, Service, ServiceSpec, UpdateState, VerdictState, percent_encode,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -74,8 +76,7 @@ pub async fn history(
     list::print_rows(&args.list, &HEADER, rows, console)
 }
 
-/// Returns the note on the current revision's rollout, or "" after a successful update. The agent
-/// keeps no state for earlier rollouts.
+/// Returns the note on the current revision's rollout, or "" after a successful update.
 fn rollout_note(state: &UpdateState) -> &'static str {
     match state {
         UpdateState::Updating => "rolling out",
@@ -125,7 +126,7 @@ fn row(
         units::format_ago(&revision.created_at, now),
         author,
         task_error::shorten(&changes, max_chars),
-        note_cell(revision, rollout),
+        note_cell(revision, rollout, no_trunc),
     ];
     Row::new(number, &FIELDS, cells)
 }
@@ -142,7 +143,7 @@ fn replicas_cell(spec: &ServiceSpec) -> String {
 }
 
 /// Returns the NOTE column. `rollout` is the note on the current revision's rollout.
-fn note_cell(revision: &Revision, rollout: &str) -> String {
+fn note_cell(revision: &Revision, rollout: &str, no_trunc: bool) -> String {
     let mut notes = Vec::new();
     if revision.current {
         notes.push("current".to_owned());
@@ -151,11 +152,16 @@ fn note_cell(revision: &Revision, rollout: &str) -> String {
         }
     }
 
-    // The outcome of a canary release already mentions its rollback.
+    // The outcome of a canary release already mentions its rollback, and the cause.
     let release = revision.canary.as_ref();
     let is_rollback_in_outcome = release.is_some_and(|status| status.state == "rolled_back");
-    if revision.rolled_back_from && !is_rollback_in_outcome {
+    let verdict = &revision.verdict;
+    let was_rolled_back = revision.rolled_back_from || verdict.state == VerdictState::RolledBack;
+    if was_rolled_back && !is_rollback_in_outcome {
         notes.push("rolled back".to_owned());
+    }
+    if verdict.state == VerdictState::Superseded && !was_rolled_back && release.is_none() {
+        notes.push("superseded".to_owned());
     }
     if revision.fallback {
         notes.push("still serving".to_owned());
@@ -164,7 +170,27 @@ fn note_cell(revision: &Revision, rollout: &str) -> String {
         notes.push(canary::outcome(release));
     }
 
+    // A release that was not promoted has ended the rollout, so its outcome is the cause.
+    let is_cause_in_outcome = release.is_some_and(|status| status.state != "promoted");
+    if !verdict.cause.is_empty() && !is_cause_in_outcome {
+        let cause = if no_trunc {
+            verdict.cause.as_str()
+        } else {
+            short_cause(&verdict.cause)
+        };
+        notes.push(format!("failed: {cause}"));
+    }
+
     notes.join(", ")
+}
+
+/// Returns only the task's error, if `cause` ends with one in parentheses.
+fn short_cause(cause: &str) -> &str {
+    let error = cause
+        .split_once(" of task ")
+        .and_then(|(_, task)| task.split_once(" ("))
+        .and_then(|(_, error)| error.strip_suffix(')'));
+    error.unwrap_or(cause)
 }
 
 #[cfg(test)]
@@ -216,6 +242,23 @@ mod tests {
             out.text(),
             "3: replicas 6->8; current, update paused\n2: image; \n1: ; \n"
         );
+    }
+
+    #[test]
+    fn note_of_earlier_revision_has_its_outcome_and_cause() {
+        let cause = "update rolled back due to failure of task t1 (non-zero exit (1))";
+        let note = |state: &str, cause: &str, no_trunc| {
+            let revision = json!({ "Verdict": { "State": state, "Cause": cause } });
+            note_cell(&crate::testing::from_json(revision), "", no_trunc)
+        };
+
+        assert_eq!(
+            note("rolled_back", cause, false),
+            "rolled back, failed: non-zero exit (1)"
+        );
+        assert_eq!(note("paused", cause, true), format!("failed: {cause}"));
+        assert_eq!(note("superseded", "", false), "superseded");
+        assert_eq!(note("converged", "", false), "");
     }
 
     #[tokio::test]

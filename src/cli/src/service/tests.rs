@@ -418,9 +418,12 @@ async fn create_resolves_image_sends_spec_and_waits() {
             assert_eq!(request.body, fixtures::create_publish());
             (201, json!({ "ID": "abc", "Warnings": null }))
         }
-        "/services/abc" => (
+        "/services/abc?status=true" => (
             200,
-            json!({ "ID": "abc", "Spec": { "Mode": { "Replicated": { "Replicas": 0 } } } }),
+            json!({
+                "Spec": { "Mode": { "Replicated": { "Replicas": 0 } } },
+                "PeerProgress": { "Rollout": { "State": "converged" } },
+            }),
         ),
         _ => (200, json!([])),
     });
