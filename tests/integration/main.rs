@@ -40,6 +40,7 @@ mod overload;
 mod peer_cli;
 mod queue;
 mod remote_api;
+mod rollouts;
 mod security;
 mod snapshots;
 mod stack;

@@ -675,3 +675,44 @@ fn pending_task_survives_label_update_but_not_constraint_update() {
     cluster.request(0, update(spec("2", "node0"))).unwrap();
     cluster.run_until(|cluster| cluster.store(0).tasks().any(|task| task.node.is_some()));
 }
+
+#[test]
+fn verdict_on_earlier_change_is_hidden_until_leader_has_planned() {
+    use peer_api_types::VerdictState;
+
+    let mut node = SingleNode::new_leader();
+    let spec_json = SPEC.replacen('{', r#"{"Mode": {"Replicated": {"Replicas": 0}}, "#, 1);
+    let request = Request::CreateService {
+        spec_json,
+        auth: None,
+    };
+    assert_eq!(node.request(request).unwrap().revision, Some(1));
+    node.advance(Duration::from_millis(100));
+
+    let mut service = node.core.cluster.store.services().next().unwrap().clone();
+    let id = service.id;
+    let verdict = |node: &SingleNode| {
+        node.core
+            .query()
+            .service(id)
+            .unwrap()
+            .progress
+            .rollout
+            .state
+    };
+    assert_eq!(verdict(&node), VerdictState::Converged);
+
+    // The record arrives as it does on a follower, without a plan.
+    service.updated = WallTime(service.updated.0 + 1);
+    let now = node.now();
+    let cluster = &mut node.core.cluster;
+    let term = cluster.lease.held_term(now.mono).unwrap();
+    let stamp = entries::next_stamp(term, cluster, now);
+    let changes = vec![(Key::Service(id), Some(Value::Service(service)))];
+    let changes = entries::encode_changes(changes, stamp, 0);
+    cluster
+        .store
+        .apply_ordered(entries::decode_records(&changes));
+
+    assert_eq!(verdict(&node), VerdictState::InProgress);
+}
