@@ -1,7 +1,7 @@
 //! Desired-state conditions that must hold after the faults end.
 //!
 //! - P6: the desired tasks are running, and no others.
-//! - U4: no rollout is stuck.
+//! - U4: no rollout is stuck, and a service that runs as desired has a verdict.
 //! - `reason`: every unscheduled task has a message that explains why.
 //! - D3: a drained node is empty if its tasks can run elsewhere.
 //! - E3: every node routes to exactly the serving tasks.
@@ -16,6 +16,7 @@ use peer_core::Core;
 use peer_core::view::{NodeView, ServiceView};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::{Availability, Liveness};
+use peer_model::progress::RolloutVerdict;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::{Mode, Protocol, PublishMode, PublishedPort, ServiceSpec};
 use peer_model::task::{Slot, Task};
@@ -104,7 +105,26 @@ impl ServiceState<'_> {
             return None;
         }
 
-        self.outdated_task().or_else(|| self.wrong_task_count(now))
+        self.outdated_task()
+            .or_else(|| self.wrong_task_count(now))
+            .or_else(|| self.missing_verdict())
+    }
+
+    /// Describes a service whose tasks all run, but for which a client would wait forever.
+    fn missing_verdict(&self) -> Option<Violation> {
+        let service = &self.service.service;
+        if self.service.running as usize != self.tasks.len() {
+            return None;
+        }
+
+        let progress = self.core.inspect().store().progress(service.id);
+        let has_verdict = progress.is_some_and(|progress| {
+            progress.is_about(service) && progress.rollout != RolloutVerdict::InProgress
+        });
+        (!has_verdict).then(|| {
+            let message = format!("service {} has no verdict: {progress:?}", service.name);
+            Violation::new("U4", message)
+        })
     }
 
     fn unplaced_count(&self) -> usize {

@@ -30,6 +30,7 @@ mod rollout;
 mod survivors;
 pub mod tasks;
 mod tokens;
+mod verdicts;
 mod volumes;
 
 use super::context::Context;
@@ -333,6 +334,9 @@ impl Checkers {
 
             if let Some(Value::Task(task)) = &record.value {
                 self.budgets.record_stop_order(core, task);
+            }
+            if let Some(Value::Progress(progress)) = &record.value {
+                verdicts::check_verdict(ctx, n, core, progress);
             }
         }
 
