@@ -94,7 +94,7 @@ pub(super) async fn load_or_create_identity(
 
 /// Fails if `--join` names a different cluster, as identified by the token.
 ///
-/// `--join` for the node's own cluster is ignored, because a systemd unit passes it at every start.
+/// For the node's own cluster, `--join` is only another address: see [`crate::seed`].
 fn check_cluster(
     dir: &DataDir,
     identity: &Identity,
@@ -319,7 +319,7 @@ async fn join_cluster(
 }
 
 /// Returns the addresses of `host`, which is a name or an IP address with an optional port.
-async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
+pub(super) async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
     let unknown_host = |reason: String| JoinError::UnknownHost {
         host: host.to_owned(),
         reason,

@@ -12,6 +12,7 @@
 //! - `event_loop` passes events to the core and executes its effects. `inbox` orders the
 //!   transport's events for it.
 //! - `admission` handles other nodes' requests to join.
+//! - `seed` finds the cluster of a member through `--join`.
 //! - `address` follows changes of the machine's address, and `duplicate` handles a copied data
 //!   directory.
 //! - `autolock` unlocks the node's keys, and keeps them encrypted with the current unlock key.
@@ -45,6 +46,7 @@ mod options;
 mod preflight;
 mod restore;
 mod run;
+mod seed;
 mod startup;
 #[cfg(test)]
 mod tests;

@@ -31,8 +31,10 @@ pub struct AgentConfig {
     pub listen: SocketAddr,
     /// The address that other nodes connect to. Detected automatically if `None`.
     pub advertise: Option<SocketAddr>,
-    /// The cluster to join, if this node is not a member yet.
+    /// The cluster to join, if this node is not a member yet. A member uses only the address.
     pub join: Option<JoinTarget>,
+    /// The address in a member's `--join` that has no token, as `HOST` or `HOST:PORT`.
+    pub seed: Option<String>,
     /// Whether a node without a cluster waits for `docker swarm init` or `join` instead of creating
     /// one.
     pub standby: bool,
@@ -127,7 +129,7 @@ impl EngineChoice {
 }
 
 /// Options from the command line. A field that is `None` falls back to the saved setting, then to
-/// the default. `join`, `labels`, `availability` and `network` are never saved.
+/// the default. `join`, `seed`, `labels`, `availability` and `network` are never saved.
 #[derive(Debug, Clone)]
 pub struct StartOptions {
     /// The directory that holds the node's identity, state and settings.
@@ -138,6 +140,8 @@ pub struct StartOptions {
     pub advertise: Option<(IpAddr, Option<u16>)>,
     /// The cluster to join.
     pub join: Option<JoinTarget>,
+    /// The address in a member's `--join` that has no token.
+    pub seed: Option<String>,
     /// Whether a node without a cluster waits for `docker swarm init` or `join`.
     pub standby: Option<bool>,
     /// The container engine.
@@ -253,6 +257,7 @@ impl StartOptions {
             listen,
             advertise: advertise.or(saved.advertise),
             join: self.join,
+            seed: self.seed,
             standby: self.standby.unwrap_or(saved.standby),
             engine: self.engine.unwrap_or(saved_engine),
             socket: self.socket.unwrap_or(saved.socket),
@@ -348,6 +353,7 @@ pub(super) mod tests {
             listen: None,
             advertise: None,
             join: None,
+            seed: None,
             standby: None,
             engine: Some(EngineChoice::Demo),
             socket: None,

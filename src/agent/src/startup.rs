@@ -10,7 +10,7 @@ use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
 use crate::{
     Agent, AgentConfig, ExitReason, admission, api_tls, cluster_network, dashboard, disk_space,
-    doctor, options, restore,
+    doctor, options, restore, seed,
 };
 use anyhow::Context;
 use peer_api::agent_handle::{AgentHandle, Command};
@@ -484,6 +484,15 @@ impl Startup {
             None => serve_api(config, api).await?,
         }
 
+        let seed = seed::start(
+            config,
+            &parts.dir,
+            self.kind == StartKind::Restart,
+            handle.clone(),
+            net.clone(),
+            stop.clone(),
+        )?;
+
         // The event loop takes over.
         let drivers = Drivers {
             net: net.clone(),
@@ -514,6 +523,7 @@ impl Startup {
             network: parts.network_events,
             attachments,
             disk_space,
+            seed,
             commands: parts.commands,
         };
         let first_start = self.kind != StartKind::Restart;

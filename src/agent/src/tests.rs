@@ -24,6 +24,7 @@ fn config(dir: &Path) -> AgentConfig {
         listen: SocketAddr::new(LOCALHOST, port),
         advertise: None,
         join: None,
+        seed: None,
         standby: false,
         engine: EngineChoice::Demo,
         socket: dir.join("peer.sock"),

@@ -152,6 +152,10 @@ string_enum! {
         ChangesDiscarded = "changes-discarded",
         /// A forced recovery discarded the admission of a node that still runs.
         JoinDiscarded = "join-discarded",
+        /// A worker reaches none of the full nodes that it knows.
+        NoFullNode = "no-full-node",
+        /// A node of another cluster responds at the address of a member's `--join`.
+        JoinOtherCluster = "join-other-cluster",
 
         // A node's agent, engine and disks.
         /// A node does not respond, or its agent was stopped.

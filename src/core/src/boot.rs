@@ -167,6 +167,7 @@ impl Core {
                 specs: SpecCache::default(),
                 keys: ClusterKeys::new(me, &boot.secrets),
                 discarded: Default::default(),
+                vouched_node: None,
                 members: Members::new(me, boot.addr, membership),
                 lease,
                 log,

@@ -223,6 +223,16 @@ pub enum Event {
         /// The problems. An empty list clears the kind.
         problems: Vec<NodeProblem>,
     },
+    /// A member has responded at the address that an operator has given with `--join`.
+    SeedFound {
+        /// The member, authenticated by the connection.
+        node: NodeId,
+        /// Its address.
+        addr: SocketAddr,
+        /// True if the operator vouches that the member is a full node. A worker that reaches no
+        /// full node then accepts the command log from it, which contains the missed promotions.
+        is_vouched: bool,
+    },
     /// Other members must reach this node at a new address.
     AddressChanged(SocketAddr),
     /// This node has saved a new signing key, and uses it for new connections.

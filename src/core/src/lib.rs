@@ -292,6 +292,11 @@ impl Core {
                 self.description
                     .set_problems(kind, problems, store, &mut self.outbox, now);
             }
+            Event::SeedFound {
+                node,
+                addr,
+                is_vouched,
+            } => self.cluster.contact_seed(node, addr, is_vouched, now.mono),
             Event::AddressChanged(addr) => {
                 self.cluster.members.set_address(addr, now.mono);
                 self.description
@@ -561,6 +566,15 @@ impl Core {
         let problems = self.query().observed_problems();
         self.description
             .set_observed_problems(problems, &mut self.cluster.store, now);
+
+        let problems = Vec::from_iter(self.cluster.check_full_nodes());
+        self.description.set_problems(
+            peer_model::problem::ConditionKind::NoFullNode,
+            problems,
+            &mut self.cluster.store,
+            &mut self.outbox,
+            now,
+        );
     }
 
     /// Runs the timers of the failure detector, the lease, the log, the executor, the outbox and

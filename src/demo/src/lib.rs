@@ -222,6 +222,7 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
         listen: SocketAddr::new(ip, free_udp_port(ip)?),
         advertise: None,
         join: None,
+        seed: None,
         standby: false,
         engine: EngineChoice::Demo,
         hostname: format!("node{number}"),

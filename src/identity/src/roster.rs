@@ -9,6 +9,8 @@
 //!    only after the commit, so this proves that the local list is behind. Without this rule, a
 //!    node that was down while its peers were replaced could never catch up.
 //!
+//! An operator can also [vouch](Roster::vouch_for) for a node that a listed worker has endorsed.
+//!
 //! Invariant: a key that is known to be removed or replaced supports no credential.
 
 use crate::{Credential, Identity};
@@ -31,6 +33,13 @@ pub enum Untrusted {
     /// The node is not listed, and no listed full node has endorsed it as a full node.
     #[error("the node is not in the list of members")]
     Unlisted,
+}
+
+/// The listed nodes whose endorsements of other nodes count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Endorsers {
+    FullNodes,
+    AnyMember,
 }
 
 /// One node's copy of the list of members.
@@ -101,6 +110,25 @@ impl Roster {
 
     /// Checks a credential whose key the connection has authenticated.
     pub fn authorize(&self, credential: &Credential) -> Result<(), Untrusted> {
+        self.check(credential, Endorsers::FullNodes)
+    }
+
+    /// Lists an unlisted node as a full node, because an operator has named it as one. A listed
+    /// member must have endorsed it. That may be a worker, whose promotion this node has missed.
+    pub fn vouch_for(&mut self, credential: &Credential) {
+        let is_listed = self.members.contains_key(&credential.node());
+        if is_listed || self.check(credential, Endorsers::AnyMember).is_err() {
+            return;
+        }
+
+        let entry = RosterEntry {
+            key: credential.key(),
+            role: Role::Full,
+        };
+        self.members.insert(credential.node(), entry);
+    }
+
+    fn check(&self, credential: &Credential, endorsers: Endorsers) -> Result<(), Untrusted> {
         let node = credential.node();
         if credential.cluster() != self.cluster {
             return Err(Untrusted::OtherCluster);
@@ -114,7 +142,7 @@ impl Roster {
         } else {
             Untrusted::Unlisted
         };
-        let Some(distance) = self.distance_to_listed_key(credential) else {
+        let Some(distance) = self.distance_to_listed_key(credential, endorsers) else {
             return Err(refusal);
         };
 
@@ -131,7 +159,11 @@ impl Roster {
 
     /// Returns how many endorsements precede the first listed key, if they are all permitted. It
     /// does not check their signatures.
-    fn distance_to_listed_key(&self, credential: &Credential) -> Option<usize> {
+    fn distance_to_listed_key(
+        &self,
+        credential: &Credential,
+        endorsers: Endorsers,
+    ) -> Option<usize> {
         // The listed node that the chain has reached with a key other than its listed one.
         let mut listed_node = None;
         // True while the chain consists only of keys of the credential's own node.
@@ -155,7 +187,8 @@ impl Roster {
             match self.members.get(&endorsement.node) {
                 // Any node may endorse its own next key. Only a full node may endorse other nodes.
                 Some(entry) if entry.key == endorsement.key => {
-                    let may_endorse = is_own_key || entry.role == Role::Full;
+                    let may_endorse =
+                        is_own_key || entry.role == Role::Full || endorsers == Endorsers::AnyMember;
                     return may_endorse.then_some(index);
                 }
                 // The node may have rotated its key. Its listed key must then follow in the chain.
@@ -249,6 +282,24 @@ mod tests {
             roster_of(&[&first]).authorize(promoted_by_itself.credential()),
             Err(Untrusted::Unlisted)
         );
+    }
+
+    #[test]
+    fn vouching_lists_only_a_node_that_a_member_has_endorsed() {
+        let first = founder();
+        let promoted = admit(&first, Role::Worker);
+        let successor = admit(&promoted, Role::Full);
+        let stranger = founder();
+        let mut roster = roster_of(&[&first, &promoted]);
+        assert!(roster.authorize(successor.credential()).is_err());
+
+        for node in [&promoted, &successor, &stranger] {
+            roster.vouch_for(node.credential());
+        }
+
+        assert_eq!(roster.authorize(successor.credential()), Ok(()));
+        assert!(roster.authorize(stranger.credential()).is_err());
+        assert!(!roster.is_full(promoted.node()));
     }
 
     #[test]

@@ -265,6 +265,8 @@ pub struct Membership {
     table: MemberTable,
     neighbors: Neighbors,
     workers: Workers,
+    /// The member whose address an operator has given. See [`Membership::contact_seed`].
+    seed_member: Option<NodeId>,
     /// The nodes that an operator has removed. They can never become members again.
     removed: BTreeSet<NodeId>,
     checks: Checks,
@@ -310,6 +312,7 @@ impl Membership {
             table: MemberTable::default(),
             neighbors: Neighbors::default(),
             workers: Workers::default(),
+            seed_member: None,
             removed: BTreeSet::new(),
             checks: Checks::default(),
             suspicions: Suspicions::default(),

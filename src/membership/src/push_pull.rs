@@ -292,6 +292,7 @@ impl Membership {
         // A worker is the authority only on its own entry.
         if self.is_worker(from) {
             self.take_hints(members.iter().cloned());
+            self.follow_seed_hints(from, members);
             self.merge_trusted_entries(from, sender_entry.cloned().as_slice());
         } else {
             self.merge_trusted_entries(from, members);

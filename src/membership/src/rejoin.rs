@@ -24,7 +24,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
 use peer_model::node::Liveness;
 use peer_model::time::MonoTime;
-use peer_model::wire::message::MemberState;
+use peer_model::wire::message::{MemberEntry, MemberState};
 use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
@@ -359,6 +359,50 @@ impl Membership {
             vec![newer_entry, self.own_entry()],
             Reply::NotRequested,
         );
+    }
+
+    /// Announces this node to a *seed*: a member at an address that an operator has given. Its
+    /// response corrects the table, whose addresses may all be outdated.
+    pub fn contact_seed(&mut self, node: NodeId, addr: SocketAddr, now: MonoTime) {
+        if !self.begin_input(now) || !self.is_valid_peer(node) {
+            return;
+        }
+
+        self.seed_member = Some(node);
+        self.announce_at_address(node, addr);
+
+        // A worker sends its table only on request.
+        if self.is_worker(node) {
+            self.send_entries(node, vec![self.own_entry()], Reply::Requested);
+        }
+    }
+
+    /// Announces this node to the missing full nodes that a worker lists as alive, if that worker
+    /// is the seed. The entries are not stored, because only the members' responses are trusted.
+    pub(super) fn follow_seed_hints(&mut self, from: NodeId, entries: &[MemberEntry]) {
+        if self.seed_member != Some(from) {
+            return;
+        }
+
+        let hints: Vec<&MemberEntry> = entries
+            .iter()
+            .filter(|entry| entry.state == MemberState::Alive && !self.is_worker(entry.node))
+            .filter(|entry| self.is_valid_peer(entry.node) && !self.table.is_live(entry.node))
+            .take(ANNOUNCES_IN_LARGE_CLUSTER)
+            .collect();
+        for entry in hints {
+            self.announce_at_address(entry.node, entry.addr);
+        }
+    }
+
+    /// Announces this node to `node` at `addr`, unless that member is live.
+    fn announce_at_address(&mut self, node: NodeId, addr: SocketAddr) {
+        if self.table.is_live(node) {
+            return;
+        }
+
+        let generation = self.table.get(node).map_or(0, |info| info.generation);
+        self.announce_to(Identity::new(node, addr, generation));
     }
 
     /// Announces this node's new address. A generation has only one address, so the node rejoins at

@@ -14,7 +14,7 @@ use super::duplicates::{self, Instance};
 use super::links::Link;
 use super::port_probe;
 use super::state::NetState;
-use super::tls;
+use super::{FindError, tls};
 use peer_identity::Credential;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
@@ -72,19 +72,59 @@ struct DialResponse {
     hello: Hello,
 }
 
+/// The node that a dial must reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// Exactly this member.
+    Node(NodeId),
+    /// Any other member.
+    AnyMember,
+    /// Any other member, or an unlisted node for which the operator vouches.
+    Vouched,
+}
+
 /// Connects to `node` at `addr`, and registers the link or records the failure.
 pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
+    match dial(&state, Target::Node(node), addr, || Hello::member(&state)).await {
+        Ok(response) => handle_response(&state, addr, response).await,
+        Err(failure) => state.dial_failed(node, addr, failure),
+    }
+}
+
+/// Opens a link to whichever member listens at `addr`, and returns its id.
+pub async fn find_member(
+    state: Arc<NetState>,
+    target: Target,
+    addr: SocketAddr,
+) -> Result<NodeId, FindError> {
+    for link in state.all_links() {
+        if link.is_live() && link.remote_addr() == addr {
+            return Ok(link.node);
+        }
+    }
+
+    let response = match dial(&state, target, addr, || Hello::member(&state)).await {
+        Ok(response) => response,
+        Err(ConnectFailure::OtherCluster) => return Err(FindError::OtherCluster),
+        Err(failure) => return Err(FindError::Failed(failure.to_string())),
+    };
+
+    let node = response.credential.node();
+    handle_response(&state, addr, response).await;
+    if state.link(node).is_none() {
+        return Err(FindError::Failed(format!("node {node} refused the link")));
+    }
+    Ok(node)
+}
+
+/// Registers the link, or records why the server's hello does not permit one.
+async fn handle_response(state: &Arc<NetState>, addr: SocketAddr, response: DialResponse) {
     let DialResponse {
         conn,
         credential,
         hello,
-    } = match dial(&state, node, addr, || Hello::member(&state)).await {
-        Ok(response) => response,
-        Err(failure) => {
-            state.dial_failed(node, addr, failure);
-            return;
-        }
-    };
+    } = response;
+    let node = credential.node();
 
     match hello {
         Hello::Member {
@@ -99,7 +139,7 @@ pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
             }
 
             let instance = Instance::new(instance, uptime_ms);
-            let older = duplicates::find_older_instance(&state, node, instance, addr).await;
+            let older = duplicates::find_older_instance(state, node, instance, addr).await;
             if let Some(active) = older {
                 close_reason::close(&conn, close_reason::DUPLICATE_NODE);
                 let reason = format!("the node is already running at {active}");
@@ -110,7 +150,7 @@ pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
             state.register(conn, credential, state.local_id, instance);
         }
         Hello::Removed { record } => state.removal_received(node, addr, record),
-        Hello::Refused { active } => handle_refusal(&state, node, addr, active),
+        Hello::Refused { active } => handle_refusal(state, node, addr, active),
         Hello::Duplicate => state.dial_failed(node, addr, protocol_violation("unexpected hello")),
     }
 }
@@ -132,19 +172,19 @@ fn handle_refusal(state: &NetState, node: NodeId, addr: SocketAddr, active: Sock
 /// Reports to `node` that this agent is a refused duplicate.
 pub async fn report_duplicate(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
     // The server closes the connection without a response. A lost report is repeated.
-    let _ = dial(&state, node, addr, || Hello::Duplicate).await;
+    let _ = dial(&state, Target::Node(node), addr, || Hello::Duplicate).await;
 }
 
 /// Calls [`connect`], but fails after the handshake timeout or as soon as the port is found closed.
 async fn dial(
     state: &NetState,
-    node: NodeId,
+    target: Target,
     addr: SocketAddr,
     hello: impl FnOnce() -> Hello,
 ) -> Result<DialResponse, ConnectFailure> {
     let attempt = async {
         tokio::select! {
-            result = connect(state, node, addr, hello) => result,
+            result = connect(state, target, addr, hello) => result,
             () = port_probe::complete_if_closed(addr) => Err(ConnectFailure::PortClosed),
         }
     };
@@ -159,7 +199,7 @@ async fn dial(
 /// Connects and exchanges hellos. `hello` is called after the handshake, so its uptime is current.
 async fn connect(
     state: &NetState,
-    node: NodeId,
+    target: Target,
     addr: SocketAddr,
     hello: impl FnOnce() -> Hello,
 ) -> Result<DialResponse, ConnectFailure> {
@@ -171,12 +211,21 @@ async fn connect(
 
     let credential =
         tls::peer_credential(&conn).ok_or_else(|| protocol_violation("no credential"))?;
-    if credential.node() != node {
-        let other = credential.node();
-        return Err(ConnectFailure::Rejected(format!(
-            "a different node responded at that address: {other}"
-        )));
+    let responder = credential.node();
+    match target {
+        Target::Node(node) if node != responder => {
+            return Err(ConnectFailure::Rejected(format!(
+                "a different node responded at that address: {responder}"
+            )));
+        }
+        Target::AnyMember | Target::Vouched if responder == state.local_id => {
+            let reason = "that is the address of this node".to_owned();
+            return Err(ConnectFailure::Rejected(reason));
+        }
+        Target::Vouched => state.vouch_for(&credential),
+        Target::Node(_) | Target::AnyMember => {}
     }
+
     state
         .authorize(&credential)
         .await

@@ -327,6 +327,17 @@ pub enum NetError {
     Random(#[from] RandomError),
 }
 
+/// An error from [`Net::find_member`]. It is not authenticated.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FindError {
+    /// A node of another cluster listens at the address.
+    #[error("the node at that address belongs to another cluster")]
+    OtherCluster,
+    /// No link was established, for this reason.
+    #[error("{0}")]
+    Failed(String),
+}
+
 /// An error from [`Net::open_tunnel`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no tunnel to node {node} at {addr}: {reason}")]
@@ -448,6 +459,29 @@ impl Net {
             {
                 return;
             }
+        }
+    }
+
+    /// Opens a link to whichever member listens at `addr`, and returns its id. With `is_vouched`,
+    /// that may be a node which this node does not list yet: see [`Roster::vouch_for`].
+    ///
+    /// # Errors
+    /// Fails if no other member of this cluster accepts a link within the handshake timeout.
+    pub async fn find_member(
+        &self,
+        addr: SocketAddr,
+        is_vouched: bool,
+    ) -> Result<NodeId, FindError> {
+        let target = if is_vouched {
+            dial::Target::Vouched
+        } else {
+            dial::Target::AnyMember
+        };
+
+        let finding = dial::find_member(self.state.clone(), target, addr);
+        match self.state.runtime.spawn(finding).await {
+            Ok(result) => result,
+            Err(error) => Err(FindError::Failed(error.to_string())),
         }
     }
 

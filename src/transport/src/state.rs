@@ -229,6 +229,12 @@ impl NetState {
         self.review_links();
     }
 
+    /// See [`Roster::vouch_for`].
+    pub fn vouch_for(&self, credential: &Credential) {
+        self.roster
+            .send_modify(|roster| roster.vouch_for(credential));
+    }
+
     /// Ends the links whose credentials are no longer accepted.
     fn review_links(&self) {
         for link in self.all_links() {

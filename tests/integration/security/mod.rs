@@ -23,4 +23,5 @@ mod removed;
 mod replay;
 mod request_limits;
 mod sealing;
+mod seed;
 mod workers;

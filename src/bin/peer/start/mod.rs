@@ -51,7 +51,7 @@ Examples:
 #[derive(Debug, Default, Args)]
 #[command(after_help = START_EXAMPLES)]
 pub struct StartArgs {
-    /// Join the cluster through the node at this address
+    /// Join the cluster through the node at this address; a member finds its cluster there
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
     /// Join token, issued by `peer token` on any full node [env: PEER_TOKEN]
@@ -151,9 +151,6 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
     let autolock = args.autolock_options()?;
 
     log_to_stderr(&args.log, "info");
-    if let Some(warning) = args.ignored_join_warning(&options) {
-        tracing::warn!("{warning}");
-    }
 
     let restore = args.read_backup(&options)?;
     let baseline = DataDirBaseline::record(&options.data_dir);
@@ -285,10 +282,14 @@ impl StartArgs {
             standby => standby,
         };
 
+        let join = self.join(defaults, &data_dir)?;
+        let seed = self.join.clone().filter(|_| join.is_none());
+
         Ok(StartOptions {
             listen: parse_if_given(&self.listen_addr, parse_listen_addr)?,
             advertise: parse_if_given(&self.advertise_addr, parse_advertise_addr)?,
-            join: self.join(defaults, &data_dir)?,
+            join,
+            seed,
             standby,
             engine: parse_if_given(&self.engine, parse_engine)?,
             socket,
@@ -379,24 +380,6 @@ impl StartArgs {
             ),
         };
         Err(error.hint(TOKEN_HINT))
-    }
-
-    /// Returns a warning if `--join` is ignored because the node is already a member and has no
-    /// token.
-    ///
-    /// A systemd unit passes `--join` on every start. Without the token, the agent cannot check
-    /// that it refers to the node's current cluster.
-    fn ignored_join_warning(&self, options: &StartOptions) -> Option<String> {
-        let host = self.join.as_ref()?;
-        if options.join.is_some() {
-            return None;
-        }
-
-        Some(format!(
-            "--join {host} is ignored because {} already belongs to a cluster member; to join \
-             another cluster, use an empty --data-dir",
-            options.data_dir.display()
-        ))
     }
 
     /// Returns the validated join token, or `None` if none was given or the token file does not

@@ -184,7 +184,7 @@ fn token_is_read_from_file_or_environment() {
 
 /// A systemd unit passes `--join` on every start. A malformed token is still an error.
 #[test]
-fn member_restarts_without_token_and_warns_about_join() {
+fn member_without_token_uses_join_as_seed() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let missing_file = dir.path().join("none");
@@ -201,18 +201,10 @@ fn member_restarts_without_token_and_warns_about_join() {
 
     std::fs::write(data.join("identity.json"), "{}").unwrap();
     for line in [line(""), with_file(&missing_file)] {
-        let args = args(&line);
-        let warning = args
-            .ignored_join_warning(&args.options(&test_defaults()).unwrap())
-            .unwrap();
-        assert!(warning.contains("--join host is ignored"), "{warning}");
+        let options = options(&line).unwrap();
+        assert!(options.join.is_none());
+        assert_eq!(options.seed.as_deref(), Some("host"));
     }
-    let args = args(&with_token(&line("--token TOKEN")));
-    assert_eq!(
-        args.ignored_join_warning(&args.options(&test_defaults()).unwrap()),
-        None,
-        "with a token, the agent checks the cluster itself"
-    );
     for bad in [
         line("--token hunter2"),
         line("--token SWMTKN-1-a-b"),

@@ -28,6 +28,7 @@ mod records;
 pub mod references;
 mod roster;
 pub mod sealing;
+mod seed;
 mod specs;
 
 pub use discarded::DiscardedChanges;
@@ -78,6 +79,8 @@ pub struct ClusterState {
     pub log: Log,
     /// The changes that this node dropped when it rejoined a recovered cluster.
     pub discarded: DiscardedChanges,
+    /// The member that an operator has named as a full node. See [`seed`].
+    pub vouched_node: Option<NodeId>,
 }
 
 impl ClusterState {
@@ -221,7 +224,7 @@ impl ClusterState {
     /// Passes a message to the log. Whether it stores an entry depends on the lease's promise.
     pub fn handle_log_message(&mut self, from: NodeId, message: LogMessage, now: MonoTime) {
         self.synchronize_consensus(now);
-        if from != self.me() && self.is_worker(from) {
+        if from != self.me() && self.is_worker(from) && !self.is_vouched(from) {
             self.log.handle_from_worker(from, message, now);
         } else {
             self.log.handle(from, message, now);

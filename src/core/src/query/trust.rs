@@ -88,6 +88,20 @@ impl Query<'_> {
         self.cluster.members.address(leader)
     }
 
+    /// Returns true if this node is a worker, and no full node is alive or suspect.
+    pub fn is_worker_without_full_node(&self) -> bool {
+        self.cluster.is_worker_without_full_node()
+    }
+
+    /// Returns true if another member is neither alive nor suspect.
+    pub fn has_unreachable_member(&self) -> bool {
+        let members = &self.cluster.members;
+
+        // The member table is saved only periodically, so the records complete it.
+        let mut nodes = members.ids().chain(self.cluster.store.nodes());
+        nodes.any(|node| !members.is_removed(node) && !members.is_reachable(node))
+    }
+
     /// Returns how often operators have requested new signing keys.
     pub fn node_key_generation(&self) -> u64 {
         self.cluster

@@ -158,3 +158,57 @@ fn node_without_quorum_can_only_abandon_the_cluster() {
     assert!(cluster.cores[2].query().is_removed(id(2)));
     assert!(!cluster.cores[0].query().is_removed(id(2)));
 }
+
+#[test]
+fn concurrent_demotions_keep_one_full_node() {
+    let demote = |node| Request::UpdateNode {
+        id: id(node),
+        version: None,
+        availability: None,
+        labels: None,
+        name: None,
+        role: Some(Worker),
+    };
+
+    for requests in [[(0, 0), (1, 1)], [(0, 1), (1, 0)]] {
+        let mut cluster = Cluster::new(&[Full, Full]);
+
+        let replies = cluster.race(requests.map(|(through, node)| (through, demote(node))));
+
+        assert_eq!(replies.iter().flatten().count(), 1, "{replies:?}");
+        let full = Vec::from_iter((0..2).filter(|i| !cluster.cores[*i].cluster.is_worker(id(*i))));
+        assert_works_with(&mut cluster, &full);
+    }
+}
+
+#[test]
+fn stranded_worker_reports_it_and_follows_only_a_vouched_seed() {
+    let is_reported = |cluster: &Cluster, i: usize| {
+        let conditions = cluster.cores[i].query().conditions();
+        let kind = peer_model::problem::ConditionKind::NoFullNode;
+        conditions.iter().any(|condition| condition.kind == kind)
+    };
+    let seed = |is_vouched| Event::SeedFound {
+        node: id(1),
+        addr: "10.0.0.2:7373".parse().unwrap(),
+        is_vouched,
+    };
+
+    let mut cluster = Cluster::new(&[Full, Worker, Worker]);
+    cluster.stopped.insert(2);
+    cluster.set_role(0, 1, Full).unwrap();
+    cluster.run(5 * SEC);
+    cluster.request(1, remove(0, true)).unwrap();
+    cluster.stopped.insert(0);
+    cluster.restart(2);
+    cluster.run_until(|cluster| is_reported(cluster, 2));
+
+    cluster.handle(2, seed(false));
+    cluster.run(10 * SEC);
+    assert!(cluster.cores[2].cluster.is_worker(id(1)));
+
+    cluster.handle(2, seed(true));
+    cluster.run_until(|cluster| !is_reported(cluster, 2) && cluster.has_converged());
+    assert!(!cluster.cores[2].cluster.is_worker(id(1)));
+    assert_eq!(cluster.cores[2].cluster.vouched_node, None);
+}
