@@ -47,7 +47,7 @@ exemptions! {
     LostMachinesAfterRestore = "lost-machines-after-restore",
     /// Operators power off a removed node that has no member left to contact.
     StrandedNode = "stranded-node",
-    /// Operators join a worker again if it has missed the promotion of every remaining full node.
+    /// Operators use `--join` on a worker that has missed the promotion of every full node.
     StrandedWorker = "stranded-worker",
     /// A fault and a planned stop together may exceed the disruption budget.
     BudgetDuringFault = "budget-during-fault",

@@ -871,11 +871,11 @@ fn is_stranded(nodes: &Nodes, node: &Node, core: &Core) -> bool {
     })
 }
 
-/// Replaces a worker that trusts no remaining full node, as its operator would.
+/// Repairs a worker that trusts no remaining full node, as its operator would with `--join`.
 ///
 /// A worker accepts a promotion only from a full node. If the full nodes that it knew are gone, it
 /// cannot distinguish a promoted node from a worker that lies.
-pub fn replace_stranded_worker(ctx: &mut Context, cluster: &mut Cluster) {
+pub fn repair_stranded_worker(ctx: &mut Context, cluster: &mut Cluster) {
     // Records that are still in transit may contain the promotion.
     let nodes = &cluster.nodes;
     if !ctx.is_calm_for(STRANDED_AFTER_US) || nodes.leader(ctx.now).is_none() {
@@ -889,11 +889,33 @@ pub fn replace_stranded_worker(ctx: &mut Context, cluster: &mut Cluster) {
         return;
     };
 
-    if ctx.is_exempt(Exemption::StrandedWorker) {
-        ctx.mark_disturbed(SECOND);
-        cluster.replace_machine(ctx, n);
-        ctx.schedule_in(SECOND, SimEvent::Start { node: n });
+    if !ctx.is_exempt(Exemption::StrandedWorker) {
+        return;
     }
+    ctx.mark_disturbed(SECOND);
+
+    if let Some(event) = find_seed(nodes, &nodes[n]) {
+        cluster.dispatch(ctx, n, event);
+        return;
+    }
+
+    // The simulated transport cannot vouch for a node that the worker does not list.
+    cluster.replace_machine(ctx, n);
+    ctx.schedule_in(SECOND, SimEvent::Start { node: n });
+}
+
+/// Returns the event with which an operator names a running full node that `worker` accepts.
+fn find_seed(nodes: &Nodes, worker: &Node) -> Option<peer_core::io::Event> {
+    let (seed, core) = nodes
+        .running_cores()
+        .map(|(n, core)| (&nodes[n], core))
+        .find(|(seed, _)| !seed.gone && !seed.is_worker() && worker.accepts(seed))?;
+
+    Some(peer_core::io::Event::SeedFound {
+        node: seed.id,
+        addr: core.query().member_address(seed.id)?,
+        is_vouched: true,
+    })
 }
 
 /// Returns whether a member is a worker that treats no running full node as one.

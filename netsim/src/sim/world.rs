@@ -310,7 +310,7 @@ fn make_operator_repairs(ctx: &mut Context, cluster: &mut Cluster) {
     faults::remove_replaced(ctx, cluster);
     joins::remove_abandoned(ctx, cluster);
     faults::power_off_stranded_node(ctx, cluster);
-    faults::replace_stranded_worker(ctx, cluster);
+    faults::repair_stranded_worker(ctx, cluster);
     workload::end_waiting_releases(ctx, cluster);
     volumes::release_lost(ctx, cluster);
 }
