@@ -9,7 +9,8 @@
 //! - **Local verdicts.** A worker still probes its neighbors, and requests confirmations from full
 //!   nodes, so failures are detected as fast in a large cluster as in a small one. No node refutes
 //!   a worker's suspicion or rejoins because of it. The worker instead withdraws its verdict when
-//!   the member responds.
+//!   the member responds, even in a lower generation: a restored disk may have lost a generation
+//!   that only this worker has seen.
 //!
 //! In a cluster without workers, this module has no effect.
 //!
@@ -24,6 +25,7 @@ use super::push_pull::mix_wide;
 use super::{Output, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
+use peer_model::probes;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::{MemberEntry, MemberState, Message};
 use rand::seq::IteratorRandom;
@@ -258,11 +260,12 @@ impl Membership {
             return;
         }
 
-        let is_same_generation = self
-            .swim
-            .find(node)
-            .is_some_and(|member| member.id() == sender);
-        if !is_same_generation {
+        let listed = self.swim.find(node).map(|member| member.id().clone());
+        if self.table.has_newer_generation(node, sender.generation) {
+            // The member would rejoin above that generation only on the report of a full node.
+            probes::hit("a worker accepted a lower generation of a member");
+            self.table.lower_generation(node, sender.generation);
+        } else if listed.as_ref() != Some(sender) {
             return;
         }
 
@@ -271,7 +274,7 @@ impl Membership {
         // foca accepts a lower state only for a member that it has forgotten. The effects of these
         // intermediate steps must not be applied.
         self.swim
-            .apply_without_gossip(vec![FocaMember::down(sender.clone())]);
+            .apply_without_gossip(Vec::from_iter(listed.map(FocaMember::down)));
         self.swim.forget_down(node);
 
         let alive = FocaMember::new(sender.clone(), incarnation, foca::State::Alive);
