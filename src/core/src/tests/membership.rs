@@ -212,3 +212,16 @@ fn stranded_worker_reports_it_and_follows_only_a_vouched_seed() {
     assert!(!cluster.cores[2].cluster.is_worker(id(1)));
     assert_eq!(cluster.cores[2].cluster.vouched_node, None);
 }
+
+#[test]
+fn removed_voter_is_out_of_the_voter_set_before_the_leader_crashes() {
+    let mut cluster = Cluster::new(&[Full; 4]);
+    let removed = cluster.voters()[1];
+
+    cluster.request(0, remove(removed, true)).unwrap();
+    cluster.stopped.extend([0, removed]);
+
+    cluster.run_until(|cluster| cluster.leader().is_some());
+    let leader = cluster.leader().unwrap();
+    cluster.request(leader, create_service("web")).unwrap();
+}

@@ -445,6 +445,38 @@ fn object_rotation_updates_all_services_atomically() {
 }
 
 #[test]
+fn refused_update_keeps_the_credentials() {
+    let mut node = SingleNode::new_leader();
+    let create = Request::CreateService {
+        spec_json: SPEC.into(),
+        auth: Some("first".into()),
+    };
+    let created = node.request(create).unwrap();
+    let id: ServiceId = created.id.parse().unwrap();
+    let update = |spec_json: String, auth: &str| Request::UpdateService {
+        id,
+        version: Some(created.index),
+        spec_json,
+        auth: Some(auth.into()),
+    };
+
+    let changed = SPEC.replace("nginx", "nginx:2");
+    node.request(update(SPEC.replace("web", "other"), "invalid"))
+        .unwrap_err();
+    node.request(update(changed.clone(), "winner")).unwrap();
+    node.request(update(changed, "loser")).unwrap_err();
+
+    let keyring = node.core.query().keyring();
+    let context = crate::cluster::sealing::auth_context(id);
+    let mut stored = BTreeSet::new();
+    for view in node.core.query().revisions(id) {
+        let sealed = view.revision.registry_auth.as_ref().unwrap();
+        stored.insert(keyring.open(&context, sealed).unwrap());
+    }
+    assert_eq!(stored, [b"first".to_vec(), b"winner".to_vec()].into());
+}
+
+#[test]
 fn new_credentials_alone_create_no_revision() {
     let mut node = SingleNode::new_leader();
     let spec = SPEC.replace("web", "private");
