@@ -131,6 +131,17 @@ impl AdvertisedAddress {
         }
 
         address.check(dir, interfaces);
+
+        if explicit.is_none()
+            && saved.ip == Some(address.current.ip())
+            && let Some(best) = interfaces.best()
+            && best != preferred
+        {
+            tracing::info!(
+                "advertising {preferred} as at the previous start, although this machine's main \
+                 address is {best}; to change that, start with --advertise-addr ADDR, or auto"
+            );
+        }
         Ok(address)
     }
 

@@ -55,7 +55,8 @@ pub mod trace;
 pub use autolock::{AutolockOptions, KeySource};
 pub use doctor::check_machine;
 pub use options::{
-    AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice, StartOptions,
+    AUTO, AgentConfig, DashboardChoice, EngineChoice, InterfaceNames, JoinTarget, MeshChoice,
+    StartOptions,
 };
 pub use preflight::{DataDirBaseline, ping_engine};
 pub use restore::Restore;

@@ -1,7 +1,8 @@
 //! Agent startup options and their persistence.
 //!
 //! Options are saved in the data directory and apply until they are overridden, so a restart needs
-//! only the data directory.
+//! only the data directory. A value that was detected is never saved as an option, and every saved
+//! option that applies is logged.
 
 use anyhow::Context;
 use peer_api::ApiConfig;
@@ -11,6 +12,7 @@ use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
 use peer_model::wire::version::VersionRange;
 use peer_transport::DEFAULT_PORT;
+use peer_transport::interface::parse_ip_and_port;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,6 +23,8 @@ const SETTINGS_VERSION: u32 = 1;
 const ALL_INTERFACES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 pub(super) const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(ALL_INTERFACES, DEFAULT_PORT);
 pub(super) const DEFAULT_ENGINE: &str = "/var/run/docker.sock";
+/// The value of `--hostname` and `--advertise-addr` that discards the saved one.
+pub const AUTO: &str = "auto";
 
 /// The fully resolved configuration of an agent.
 #[derive(Debug, Clone)]
@@ -138,6 +142,10 @@ pub struct StartOptions {
     pub listen: Option<SocketAddr>,
     /// The address that other nodes connect to. The port defaults to the listen port.
     pub advertise: Option<(IpAddr, Option<u16>)>,
+    /// The interfaces that the flags have named in place of an IP address.
+    pub interfaces: InterfaceNames,
+    /// True if the saved address is discarded, and the agent detects one.
+    pub detects_advertise: bool,
     /// The cluster to join.
     pub join: Option<JoinTarget>,
     /// The address in a member's `--join` that has no token.
@@ -150,7 +158,7 @@ pub struct StartOptions {
     pub socket: Option<PathBuf>,
     /// The socket path to use if none is given or saved.
     pub default_socket: PathBuf,
-    /// The node's name. Defaults to the machine's hostname.
+    /// The node's name, or [`AUTO`]. Defaults to the machine's current hostname.
     pub hostname: Option<String>,
     /// Initial node labels.
     pub labels: BTreeMap<String, String>,
@@ -168,6 +176,15 @@ pub struct StartOptions {
     pub api: Option<Option<SocketAddr>>,
 }
 
+/// The interfaces whose addresses the agent uses. Each start looks them up again.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InterfaceNames {
+    /// The interface in `--listen-addr`.
+    pub listen: Option<String>,
+    /// The interface in `--advertise-addr`.
+    pub advertise: Option<String>,
+}
+
 /// Contents of `settings.json` in the data directory.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Settings {
@@ -177,7 +194,10 @@ pub(super) struct Settings {
     /// Docker's socket, or `None` for the demo engine.
     pub engine: Option<PathBuf>,
     socket: PathBuf,
-    hostname: String,
+    /// `None` if the node has the machine's hostname.
+    hostname: Option<String>,
+    #[serde(default)]
+    interfaces: InterfaceNames,
     dashboard: DashboardChoice,
     standby: bool,
     pub mesh: MeshChoice,
@@ -194,7 +214,8 @@ impl Settings {
             advertise: None,
             engine: Some(DEFAULT_ENGINE.into()),
             socket,
-            hostname: system_hostname(),
+            hostname: None,
+            interfaces: InterfaceNames::default(),
             dashboard: DashboardChoice::Default,
             standby: false,
             mesh: MeshChoice::default(),
@@ -203,21 +224,104 @@ impl Settings {
         }
     }
 
-    /// Returns the part of `config` that is saved.
-    fn from_config(config: &AgentConfig) -> Self {
-        Self {
-            version: SETTINGS_VERSION,
-            listen: config.listen,
-            advertise: config.advertise,
-            engine: config.engine.docker_socket(),
-            socket: config.socket.clone(),
-            hostname: config.hostname.clone(),
-            dashboard: config.dashboard,
-            standby: config.standby,
-            mesh: config.mesh,
-            publish_on: config.publish_on,
-            api: config.api,
+    /// Returns these settings with the current addresses of their interfaces, and with the options
+    /// that `flags` sets.
+    fn with_flags(mut self, flags: &StartOptions) -> Self {
+        let old_port = self.listen.port();
+        if let Some(listen) = flags.listen {
+            self.listen = listen;
+            self.interfaces.listen.clone_from(&flags.interfaces.listen);
+        } else if let Some(name) = &self.interfaces.listen {
+            follow_interface(name, &mut self.listen);
         }
+
+        let port = self.listen.port();
+        if flags.advertise.is_some() || flags.detects_advertise {
+            self.advertise = flags
+                .advertise
+                .map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port)));
+            self.interfaces
+                .advertise
+                .clone_from(&flags.interfaces.advertise);
+        } else if let Some(advertise) = &mut self.advertise {
+            follow_port(advertise, old_port, port);
+            if let Some(name) = &self.interfaces.advertise {
+                follow_interface(name, advertise);
+            }
+        }
+
+        if let Some(engine) = &flags.engine {
+            self.engine = engine.docker_socket();
+        }
+        if let Some(hostname) = &flags.hostname {
+            self.hostname = (hostname != AUTO).then(|| hostname.clone());
+        }
+
+        Self {
+            socket: flags.socket.clone().unwrap_or(self.socket),
+            dashboard: flags.dashboard.unwrap_or(self.dashboard),
+            standby: flags.standby.unwrap_or(self.standby),
+            mesh: flags.mesh.unwrap_or(self.mesh),
+            publish_on: flags.publish_on.unwrap_or(self.publish_on),
+            api: flags.api.unwrap_or(self.api),
+            ..self
+        }
+    }
+
+    /// Returns each setting as the flag that would set it.
+    fn as_flags(&self) -> Vec<String> {
+        let hostname = self.hostname.as_deref().unwrap_or(AUTO);
+        let advertise = self
+            .advertise
+            .map_or(AUTO.to_owned(), |addr| addr.to_string());
+        let engine = match &self.engine {
+            Some(socket) => format!("unix://{}", socket.display()),
+            None => "demo".to_owned(),
+        };
+        let dashboard = match self.dashboard {
+            DashboardChoice::None => "none".to_owned(),
+            DashboardChoice::Default => "default".to_owned(),
+            DashboardChoice::On(addr) => addr.to_string(),
+        };
+        let mesh = match self.mesh {
+            MeshChoice::Auto => "auto",
+            MeshChoice::Kernel => "kernel",
+            MeshChoice::Userspace => "userspace",
+        };
+        let api = self
+            .api
+            .map_or("none".to_owned(), |addr| format!("tcp://{addr}"));
+
+        vec![
+            format!("--hostname {hostname}"),
+            format!("--listen-addr {}", self.listen),
+            format!("--advertise-addr {advertise}"),
+            format!("--publish-addr {}", self.publish_on),
+            format!("--engine {engine}"),
+            format!("--socket {}", self.socket.display()),
+            format!("--dashboard {dashboard}"),
+            format!("--mesh {mesh}"),
+            format!("--api {api}"),
+            format!("--standby={}", self.standby),
+        ]
+    }
+}
+
+/// Gives `addr` the current address of the interface `name`, if that has one.
+fn follow_interface(name: &str, addr: &mut SocketAddr) {
+    match parse_ip_and_port(name) {
+        Ok((ip, _)) => addr.set_ip(ip),
+        Err(error) => tracing::warn!(
+            "cannot look up the interface {name}, so its previous address {} is kept: {error}",
+            addr.ip()
+        ),
+    }
+}
+
+/// Moves an advertised address to the new listen port, unless a NAT gave it another port.
+pub(super) fn follow_port(advertise: &mut SocketAddr, old_port: u16, new_port: u16) {
+    if advertise.port() == old_port {
+        advertise.set_port(new_port);
     }
 }
 
@@ -234,41 +338,82 @@ impl StartOptions {
             None => Settings::defaults(self.default_socket.clone()),
         };
 
-        let config = self.fill_from(saved);
+        let settings = saved.clone().with_flags(&self);
+        let config = self.to_config(&settings);
         check_address_family(&config)?;
 
-        let settings = Settings::from_config(&config);
+        // A systemd unit repeats its flags at every start, so only a changed value replaces what
+        // `docker swarm init` or `join` has set.
+        let new_listen = self.listen.filter(|listen| *listen != saved.listen);
+        let has_new_advertise = self.advertise.is_some() && settings.advertise != saved.advertise;
+        crate::run::replace_overrides(
+            &dir,
+            saved.listen,
+            new_listen,
+            has_new_advertise || self.detects_advertise,
+        )?;
+        if self.detects_advertise {
+            dir.remove_private(peer_identity::data_dir::ADDR)?;
+        }
         dir.write_private(SETTINGS_FILE, &serde_json::to_vec_pretty(&settings)?)?;
+
+        for message in self.describe_kept(&settings) {
+            tracing::info!("{message}");
+        }
         Ok(config)
     }
 
-    /// Takes each option that is not set from `saved`.
-    fn fill_from(self, saved: Settings) -> AgentConfig {
-        let listen = self.listen.unwrap_or(saved.listen);
-        let advertise = self
-            .advertise
-            .map(|(ip, port)| SocketAddr::new(ip, port.unwrap_or(listen.port())));
-        let saved_engine = saved
-            .engine
-            .map_or(EngineChoice::Demo, EngineChoice::Docker);
+    /// Returns the log lines about the settings that come from an earlier start.
+    fn describe_kept(&self, settings: &Settings) -> Vec<String> {
+        let without_saved = Settings::defaults(self.default_socket.clone()).with_flags(self);
+        let current_flags = without_saved.as_flags();
+        let mut kept = settings.as_flags();
+        kept.retain(|flag| !current_flags.contains(flag));
+
+        let mut messages = Vec::new();
+        if !kept.is_empty() {
+            messages.push(format!(
+                "keeping these options of an earlier start: {}; to change one, pass its flag",
+                kept.join(" ")
+            ));
+        }
+
+        let machine = system_hostname();
+        if self.hostname.is_none()
+            && let Some(name) = &settings.hostname
+            && *name != machine
+        {
+            messages.push(format!(
+                "the node keeps the name {name}, although this machine is named {machine}; to use \
+                 the machine's name, start with --hostname {AUTO}"
+            ));
+        }
+        messages
+    }
+
+    /// Combines `settings` with the options that are never saved.
+    fn to_config(&self, settings: &Settings) -> AgentConfig {
+        let settings = settings.clone();
 
         AgentConfig {
-            data_dir: self.data_dir,
-            listen,
-            advertise: advertise.or(saved.advertise),
-            join: self.join,
-            seed: self.seed,
-            standby: self.standby.unwrap_or(saved.standby),
-            engine: self.engine.unwrap_or(saved_engine),
-            socket: self.socket.unwrap_or(saved.socket),
-            hostname: self.hostname.unwrap_or(saved.hostname),
-            labels: self.labels,
+            data_dir: self.data_dir.clone(),
+            listen: settings.listen,
+            advertise: settings.advertise,
+            join: self.join.clone(),
+            seed: self.seed.clone(),
+            standby: settings.standby,
+            engine: settings
+                .engine
+                .map_or(EngineChoice::Demo, EngineChoice::Docker),
+            socket: settings.socket,
+            hostname: settings.hostname.unwrap_or_else(system_hostname),
+            labels: self.labels.clone(),
             availability: self.availability,
-            network: self.network,
-            publish_on: self.publish_on.unwrap_or(saved.publish_on),
-            mesh: self.mesh.unwrap_or(saved.mesh),
-            dashboard: self.dashboard.unwrap_or(saved.dashboard),
-            api: self.api.unwrap_or(saved.api),
+            network: self.network.clone(),
+            publish_on: settings.publish_on,
+            mesh: settings.mesh,
+            dashboard: settings.dashboard,
+            api: settings.api,
             autolock: crate::AutolockOptions::default(),
             restore: None,
             timing: Timing::default(),
@@ -352,6 +497,8 @@ pub(super) mod tests {
             data_dir: dir.to_owned(),
             listen: None,
             advertise: None,
+            interfaces: InterfaceNames::default(),
+            detects_advertise: false,
             join: None,
             seed: None,
             standby: None,
@@ -416,6 +563,92 @@ pub(super) mod tests {
             addresses,
             ["0.0.0.0", "127.0.0.7", "127.0.0.7", "0.0.0.0", "0.0.0.0"]
         );
+    }
+
+    fn saved(dir: &std::path::Path) -> Settings {
+        read_settings(dir).unwrap().unwrap()
+    }
+
+    #[test]
+    fn hostname_is_saved_only_if_it_was_given() {
+        let dir = tempfile::tempdir().unwrap();
+        let resolve = |flag: Option<&str>| {
+            let flags = StartOptions {
+                hostname: flag.map(str::to_owned),
+                ..options(dir.path())
+            };
+            flags.resolve().unwrap().hostname
+        };
+
+        assert_eq!(resolve(None), system_hostname());
+        assert_eq!(saved(dir.path()).hostname, None);
+
+        resolve(Some("given"));
+        assert_eq!(resolve(None), "given");
+        let messages = options(dir.path()).describe_kept(&saved(dir.path()));
+        assert!(messages[0].contains(": --hostname given;"), "{messages:?}");
+        assert!(messages[1].ends_with("--hostname auto"), "{messages:?}");
+
+        resolve(Some(AUTO));
+        assert_eq!(resolve(None), system_hostname());
+    }
+
+    #[test]
+    fn saved_address_follows_its_interface_and_the_listen_port() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = StartOptions {
+            advertise: Some(("192.0.2.1".parse().unwrap(), None)),
+            interfaces: InterfaceNames {
+                listen: None,
+                advertise: Some("lo".to_owned()),
+            },
+            ..options(dir.path())
+        };
+        first.resolve().unwrap();
+
+        let moved = StartOptions {
+            listen: Some("0.0.0.0:8000".parse().unwrap()),
+            ..options(dir.path())
+        };
+        let advertise = moved.resolve().unwrap().advertise;
+        assert_eq!(advertise, Some("127.0.0.1:8000".parse().unwrap()));
+
+        let detected = StartOptions {
+            detects_advertise: true,
+            ..options(dir.path())
+        };
+        detected.resolve().unwrap();
+        assert_eq!(options(dir.path()).resolve().unwrap().advertise, None);
+    }
+
+    #[test]
+    fn only_a_changed_flag_replaces_the_address_of_swarm_init() {
+        let dir = tempfile::tempdir().unwrap();
+        let resolve = |ip: &str| {
+            let flags = StartOptions {
+                advertise: Some((ip.parse().unwrap(), None)),
+                ..options(dir.path())
+            };
+            flags.resolve().unwrap();
+        };
+        let file = dir.path().join(peer_identity::data_dir::MEMBER);
+        let has_override = || {
+            std::fs::read_to_string(&file)
+                .unwrap()
+                .contains("192.0.2.9")
+        };
+
+        resolve("192.0.2.1");
+        let overrides = br#"{"version": 1, "advertise": "192.0.2.9:7373"}"#;
+        DataDir::open(dir.path())
+            .unwrap()
+            .write_private(peer_identity::data_dir::MEMBER, overrides)
+            .unwrap();
+
+        resolve("192.0.2.1");
+        assert!(has_override());
+        resolve("192.0.2.2");
+        assert!(!has_override());
     }
 
     #[test]

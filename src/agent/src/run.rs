@@ -7,7 +7,7 @@
 //! A locked node serves its socket in the same way as a node on standby, until it is unlocked.
 
 use super::autolock::{self, Unlocked};
-use super::options::check_address_family;
+use super::options::{check_address_family, follow_port};
 use super::{Agent, AgentConfig, EngineChoice, ExitReason, JoinTarget};
 use anyhow::Context;
 use futures_util::future::BoxFuture;
@@ -499,6 +499,37 @@ impl MemberOverrides {
     }
 }
 
+/// Drops the saved overrides that new flags replace. `old_listen` is the previous `--listen-addr`.
+pub(super) fn replace_overrides(
+    dir: &DataDir,
+    old_listen: SocketAddr,
+    new_listen: Option<SocketAddr>,
+    has_new_advertise: bool,
+) -> anyhow::Result<()> {
+    if new_listen.is_none() && !has_new_advertise {
+        return Ok(());
+    }
+
+    // `with_saved_overrides` reports a file that cannot be used.
+    let bytes = dir.read_private(MEMBER)?.unwrap_or_default();
+    let parsed = serde_json::from_slice::<MemberOverrides>(&bytes).ok();
+    let Some(mut overrides) = parsed.filter(|saved| saved.version == MEMBER_VERSION) else {
+        return Ok(());
+    };
+
+    if has_new_advertise {
+        overrides.advertise = None;
+    }
+    if let Some(listen) = new_listen {
+        let old_port = overrides.listen.take().unwrap_or(old_listen).port();
+        if let Some(advertise) = &mut overrides.advertise {
+            follow_port(advertise, old_port, listen.port());
+        }
+    }
+
+    Ok(dir.write_private(MEMBER, &serde_json::to_vec_pretty(&overrides)?)?)
+}
+
 /// Returns `config` with the saved init or join overrides applied.
 fn with_saved_overrides(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
     let dir = DataDir::open(&config.data_dir)?;
@@ -531,5 +562,15 @@ fn with_saved_overrides(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
         .context(error_context()));
     }
 
-    Ok(overrides.apply_to(config.clone()))
+    let applied = overrides.apply_to(config.clone());
+    if applied.listen != config.listen || applied.advertise != config.advertise {
+        tracing::info!(
+            listen = %applied.listen,
+            advertise = applied.advertise.map(|addr| addr.to_string()),
+            "keeping the addresses of `docker swarm init` or `join`; to change them, pass a new \
+             --listen-addr or --advertise-addr, or delete {}",
+            dir.path().join(MEMBER).display()
+        );
+    }
+    Ok(applied)
 }

@@ -10,7 +10,7 @@
 //! - A new node's initial state is one atomic disk write, together with that number.
 //! - A node that has started before never starts without its lease state, which holds its promises.
 
-use crate::cluster::{ClusterKeys, ClusterState, Members, RosterPublisher, SpecCache};
+use crate::cluster::{ClusterKeys, ClusterState, Members, RosterPublisher, SpecCache, StoreExt};
 use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
 use crate::io::{Boot, Effect, FirstBoot, Timing};
@@ -33,6 +33,7 @@ use peer_model::ids::TaskId;
 use peer_model::limits;
 use peer_model::node::NodeSpec;
 use peer_model::record::{ClusterSettings, Key, Term, Value};
+use peer_model::spec::{Constraint, NodeAttribute};
 use peer_model::time::{MonoTime, Now};
 use peer_model::trust::{Admission, NodeKeys, Role};
 use peer_model::voter_set::VoterSet;
@@ -111,6 +112,11 @@ impl Core {
             reason,
         })?;
 
+        let old_hostname = store
+            .description(boot.node)
+            .map(|description| description.hostname.clone())
+            .filter(|hostname| *hostname != boot.hostname);
+
         let mut core = Self::new(&boot, &state, store, log, now);
         core.cluster.discarded = discarded.unwrap_or_default();
         core.requests.queue = queue;
@@ -123,7 +129,40 @@ impl Core {
 
         let seeds = core.persist_start(boot, &state, now);
         core.start_components(seeds.unwrap_or(state.members), state.permits, now);
+        if let Some(old_hostname) = old_hostname {
+            core.warn_about_new_hostname(&old_hostname);
+        }
         Ok(core)
+    }
+
+    /// Logs that this node has a new name, and which services have a constraint on the `old` one.
+    fn warn_about_new_hostname(&mut self, old: &str) {
+        let ClusterState { store, specs, .. } = &self.cluster;
+        let names_old = |constraint: &Constraint| {
+            constraint.attribute == NodeAttribute::Hostname
+                && constraint.value.eq_ignore_ascii_case(old)
+        };
+
+        let mut services = Vec::new();
+        for service in store.services() {
+            if let Some(spec) = specs.get(service.current)
+                && spec.task.placement.constraints.iter().any(names_old)
+            {
+                services.push(service.name.as_str());
+            }
+        }
+
+        let new = &self.description.get().hostname;
+        let mut warning = format!("this node's name has changed from {old} to {new}");
+        if !services.is_empty() {
+            warning += &format!(
+                ", but the constraints of these services still have the old name: {}",
+                services.join(", ")
+            );
+        }
+        self.outbox.warn(format!(
+            "{warning}; to keep the old name, start with --hostname {old}"
+        ));
     }
 
     /// Creates the components, none of which has seen a record yet.

@@ -11,8 +11,8 @@ pub use errors::to_cli_error;
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;
 use peer_agent::{
-    AutolockOptions, DashboardChoice, DataDirBaseline, EngineChoice, ExitReason, JoinTarget,
-    KeySource, MeshChoice, Restore, StartOptions,
+    AUTO, AutolockOptions, DashboardChoice, DataDirBaseline, EngineChoice, ExitReason,
+    InterfaceNames, JoinTarget, KeySource, MeshChoice, Restore, StartOptions,
 };
 use peer_cli::{
     AddressPoolArgs, CliError, RestoreArgs, Switch, default_agent_socket, default_data_dir,
@@ -73,7 +73,7 @@ pub struct StartArgs {
         conflicts_with = "restore"
     )]
     standby: Option<bool>,
-    /// Address advertised to other nodes (default: the address of the default route)
+    /// Address advertised to other nodes, or auto for that of the default route [default: auto]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
     advertise_addr: Option<String>,
     /// Listen address for traffic from other nodes (UDP) [default: 0.0.0.0:7373]
@@ -98,7 +98,7 @@ pub struct StartArgs {
     /// $XDG_RUNTIME_DIR/peer.sock]
     #[arg(long, value_name = "PATH")]
     socket: Option<String>,
-    /// Node name (default: the machine's hostname)
+    /// Node name, or auto for the machine's hostname at each start [default: auto]
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
     /// Add a node label (first start of a full node only)
@@ -285,9 +285,17 @@ impl StartArgs {
         let join = self.join(defaults, &data_dir)?;
         let seed = self.join.clone().filter(|_| join.is_none());
 
+        let advertise_addr = self.advertise_addr.clone().filter(|text| text != AUTO);
+        let interfaces = InterfaceNames {
+            listen: self.listen_addr.as_deref().and_then(interface_name),
+            advertise: advertise_addr.as_deref().and_then(interface_name),
+        };
+
         Ok(StartOptions {
             listen: parse_if_given(&self.listen_addr, parse_listen_addr)?,
-            advertise: parse_if_given(&self.advertise_addr, parse_advertise_addr)?,
+            advertise: parse_if_given(&advertise_addr, parse_advertise_addr)?,
+            interfaces,
+            detects_advertise: self.advertise_addr.as_deref() == Some(AUTO),
             join,
             seed,
             standby,
@@ -500,6 +508,16 @@ fn parse_flag_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), C
         (_, Some(0)) => Err(invalid_value(flag, text, "the port cannot be 0")),
         parsed => Ok(parsed),
     }
+}
+
+/// Returns the interface in `INTERFACE[:PORT]`, or `None` for the other forms of an address.
+fn interface_name(text: &str) -> Option<String> {
+    if text.starts_with([':', '[']) || text.parse::<IpAddr>().is_ok() {
+        return None;
+    }
+
+    let name = text.rsplit_once(':').map_or(text, |(name, _)| name);
+    name.parse::<IpAddr>().is_err().then(|| name.to_owned())
 }
 
 /// Parses a port from 1 to 65535.

@@ -213,3 +213,14 @@ fn member_without_token_uses_join_as_seed() {
         assert_eq!(options(&bad).unwrap_err().code(), 2, "{bad}");
     }
 }
+
+#[test]
+fn interface_names_are_kept_apart_from_addresses() {
+    for text in ["10.0.0.1", "10.0.0.1:80", ":80", "fe80::1", "[::1]:80"] {
+        assert_eq!(interface_name(text), None, "{text}");
+    }
+
+    let options = options("--listen-addr lo:7400 --advertise-addr auto").unwrap();
+    assert_eq!(options.interfaces.listen.as_deref(), Some("lo"));
+    assert!(options.detects_advertise && options.advertise.is_none());
+}

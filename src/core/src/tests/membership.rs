@@ -225,3 +225,25 @@ fn removed_voter_is_out_of_the_voter_set_before_the_leader_crashes() {
     let leader = cluster.leader().unwrap();
     cluster.request(leader, create_service("web")).unwrap();
 }
+
+#[test]
+fn renamed_node_names_the_services_that_are_pinned_to_its_old_name() {
+    let mut cluster = Cluster::new(&[Full]);
+    let pinned = r#""Placement": {"Constraints": ["node.hostname==node0"]}, "ContainerSpec""#;
+    let create = Request::CreateService {
+        spec_json: SPEC.replace(r#""ContainerSpec""#, pinned),
+        auth: None,
+    };
+    cluster.request(0, create).unwrap();
+
+    let boot = Boot {
+        hostname: "renamed".into(),
+        ..cluster.boot_config(0)
+    };
+    cluster.cores[0] = Core::boot(boot, cluster.now()).unwrap();
+    cluster.handle(0, Event::Wake);
+
+    assert_eq!(cluster.cores[0].query().hostname(id(0)), "renamed");
+    let expected = "the old name: web; to keep the old name, start with --hostname node0";
+    assert!(cluster.warnings.iter().any(|text| text.ends_with(expected)));
+}
