@@ -202,7 +202,7 @@ fn rounded_by_javascript(text: &str, version: u64, current: u64) -> bool {
 }
 
 /// Reads the whole body, up to [`MAX_API_BODY_BYTES`].
-async fn read_body(body: Body) -> Result<String, ApiError> {
+pub async fn read_body(body: Body) -> Result<String, ApiError> {
     let reading = axum::body::to_bytes(body, MAX_API_BODY_BYTES);
     let Ok(result) = tokio::time::timeout(BODY_TIMEOUT, reading).await else {
         let reason = "timed out reading the request body";

@@ -648,6 +648,8 @@ pub enum Request {
         access: ContainerAccess,
         /// The name of the task's slot, such as `web.1`.
         slot: String,
+        /// The program of an exec or the path of a copy. Empty for other accesses.
+        detail: String,
     },
     /// Makes this node the only voter, with the most up-to-date log of the reachable nodes. Used
     /// when a majority of the voters is permanently lost. Changes nothing if there is a quorum.

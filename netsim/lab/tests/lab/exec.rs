@@ -355,7 +355,7 @@ fn audit_log_has_accesses_without_secrets(cluster: &Cluster) {
     let count = |suffix: &str| {
         entries
             .lines()
-            .filter(|entry| entry.ends_with(suffix))
+            .filter(|entry| entry.split(':').next().unwrap().ends_with(suffix))
             .count()
     };
 
@@ -376,6 +376,9 @@ fn audit_log_has_accesses_without_secrets(cluster: &Cluster) {
         count("container.exec web.1") >= 10 && entries.contains("\nann node"),
         "{entries}"
     );
+
+    assert!(entries.contains("container.exec web.1:sh\n"), "{entries}");
+    assert!(entries.contains("container.copy-out web.1:/"), "{entries}");
 
     let node1 = run(cluster, 1, "peer node inspect -f '{{.ID}}' node1");
     assert_eq!(

@@ -1,14 +1,19 @@
 //! Audit entries for access to a task's container.
 //!
-//! An entry has the client, the kind of access and the task's slot. It has no command, path or
-//! environment, because those may contain secrets. Every exec and every copy gets an entry. Tools
-//! poll a container's state and logs, so a client's repeated reads get one entry per hour.
+//! An entry has the client, the kind of access and the task's slot. It also has the program of an
+//! exec and the path of a copy, but no arguments or environment, because those may contain secrets.
+//! Every exec and every copy gets an entry. Tools poll a container's state and logs, so a client's
+//! repeated reads get one entry per hour.
 
 use super::route::Operation;
 use crate::Api;
 use crate::agent_handle::current_actor;
+use crate::request;
 use crate::response::ApiError;
+use axum::body::Body;
+use axum::extract::Query;
 use peer_core::io::{ContainerAccess, Request};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,6 +22,8 @@ use tokio::time::Instant;
 const READ_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// Further reads are not remembered, so each of them gets an entry.
 const MAX_RECENT_READS: usize = 16_384;
+/// A longer program or path is cut.
+const MAX_DETAIL_CHARS: usize = 256;
 
 /// A client's name, the kind of access and the slot's name.
 type ReadKey = (String, ContainerAccess, String);
@@ -45,9 +52,60 @@ impl RecentReads {
     }
 }
 
-/// Records the current client's access to the task `task_name`. This needs no quorum, but it fails
-/// if the local disk does.
-pub async fn record(api: &Api, operation: Operation, task_name: &str) -> Result<(), ApiError> {
+/// The field of `POST /containers/{id}/exec` that is audited.
+#[derive(serde::Deserialize)]
+struct ExecConfig {
+    /// A list of words, or one word.
+    #[serde(rename = "Cmd", default)]
+    cmd: Value,
+}
+
+/// Returns the program of an exec or the path of a copy, or an empty string. The request keeps its
+/// body.
+pub async fn read_detail(
+    operation: Operation,
+    request: &mut axum::extract::Request,
+) -> Result<String, ApiError> {
+    let detail = match operation {
+        Operation::CreateExec => {
+            let body = request::read_body(std::mem::take(request.body_mut())).await?;
+            let program = program(&body);
+            *request.body_mut() = Body::from(body);
+            program
+        }
+        Operation::CopyIn | Operation::CopyOut => path(request.uri()),
+        _ => None,
+    };
+
+    let detail = detail.unwrap_or_default();
+    let shown = detail.chars().take(MAX_DETAIL_CHARS);
+    Ok(shown
+        .map(|c| if c.is_control() { '?' } else { c })
+        .collect())
+}
+
+/// Returns the first word of an exec's command. A client may send a whole command line by mistake.
+fn program(body: &str) -> Option<String> {
+    let ExecConfig { cmd } = request::json(body).ok()?;
+    let first = cmd.get(0).unwrap_or(&cmd).as_str()?;
+    first.split_whitespace().next().map(str::to_owned)
+}
+
+/// Returns the parameter `path`. The engine uses the first of several.
+fn path(uri: &axum::http::Uri) -> Option<String> {
+    let Query(pairs) = Query::<Vec<(String, String)>>::try_from_uri(uri).ok()?;
+    let (_, path) = pairs.into_iter().find(|(key, _)| key == "path")?;
+    Some(path)
+}
+
+/// Records the current client's access to the task `task_name`, with the result of [`read_detail`].
+/// This needs no quorum, but it fails if the local disk does.
+pub async fn record(
+    api: &Api,
+    operation: Operation,
+    task_name: &str,
+    detail: &str,
+) -> Result<(), ApiError> {
     let access = match operation {
         Operation::Inspect | Operation::Top | Operation::StatPath => ContainerAccess::Inspect,
         Operation::Logs => ContainerAccess::Logs,
@@ -75,7 +133,11 @@ pub async fn record(api: &Api, operation: Operation, task_name: &str) -> Result<
         return Ok(());
     }
 
-    let request = Request::RecordContainerAccess { access, slot };
+    let request = Request::RecordContainerAccess {
+        access,
+        slot,
+        detail: detail.to_owned(),
+    };
     api.backend.request(request).await.map_err(|error| {
         ApiError::unavailable(format!("cannot add this access to the audit log: {error}"))
     })?;

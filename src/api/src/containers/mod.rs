@@ -101,7 +101,7 @@ pub(crate) fn is_route(method: &str, segments: &[&str]) -> bool {
 
 /// Audits a request for a task's container, and forwards it unless the local engine has that
 /// container.
-pub(crate) async fn dispatch(api: &Api, segments: &[&str], request: Request) -> Dispatched {
+pub(crate) async fn dispatch(api: &Api, segments: &[&str], mut request: Request) -> Dispatched {
     let caller = request.extensions().get::<ConnectInfo<Caller>>();
     let is_admin = caller.is_some_and(|caller| caller.role == ClientRole::Admin);
     if !is_admin || api.backend.is_worker() {
@@ -111,9 +111,15 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], request: Request) -> 
         return Dispatched::Local(request);
     };
 
-    let error = match locate(api, route).await {
+    let detail = match audit::read_detail(route.operation, &mut request).await {
+        Ok(detail) => detail,
+        Err(error) => return Dispatched::Response(Err(error)),
+    };
+
+    let error = match locate(api, route, &detail).await {
         Ok(Some(destination)) => {
-            return Dispatched::Response(forward(api, route, destination, request).await);
+            let response = forward(api, route, destination, &detail, request).await;
+            return Dispatched::Response(response);
         }
         Ok(None) if caller::relaying_worker().is_none() => return Dispatched::Local(request),
         // A relayed client has no access to this node's engine.
@@ -126,7 +132,11 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], request: Request) -> 
 }
 
 /// Returns the destination of a request, or `None` if it is for the local engine.
-async fn locate(api: &Api, route: Route<'_>) -> Result<Option<Destination>, ApiError> {
+async fn locate(
+    api: &Api,
+    route: Route<'_>,
+    detail: &str,
+) -> Result<Option<Destination>, ApiError> {
     if route.is_exec_instance() {
         return Ok(locate_exec_instance(route.reference));
     }
@@ -134,7 +144,7 @@ async fn locate(api: &Api, route: Route<'_>) -> Result<Option<Destination>, ApiE
     if let Some(engine) = &api.engine {
         match inspect::<InspectedContainer>(engine, "containers", route.reference).await {
             Ok(container) => {
-                audit_local_access(api, route, &container).await;
+                audit_local_access(api, route, &container, detail).await;
                 return Ok(None);
             }
             Err(error @ FetchError::Timeout(_)) => {
@@ -159,7 +169,12 @@ fn locate_exec_instance(reference: &str) -> Option<Destination> {
 }
 
 /// Records the access to a container of the local engine, if it belongs to a task.
-async fn audit_local_access(api: &Api, route: Route<'_>, container: &InspectedContainer) {
+async fn audit_local_access(
+    api: &Api,
+    route: Route<'_>,
+    container: &InspectedContainer,
+    detail: &str,
+) {
     if container.label(LABEL_TASK).is_none() {
         return;
     }
@@ -168,7 +183,7 @@ async fn audit_local_access(api: &Api, route: Route<'_>, container: &InspectedCo
     };
 
     // A failing disk must not prevent the repair of this machine.
-    if let Err(error) = audit::record(api, route.operation, name).await {
+    if let Err(error) = audit::record(api, route.operation, name, detail).await {
         tracing::warn!(task = name, "{}", error.body.message);
     }
 }
@@ -191,9 +206,10 @@ async fn forward(
     api: &Api,
     route: Route<'_>,
     destination: Destination,
+    detail: &str,
     mut request: Request,
 ) -> ApiResult {
-    let (hostname, connection) = match connect(api, route, &destination).await {
+    let (hostname, connection) = match connect(api, route, &destination, detail).await {
         Ok(connected) => connected,
         Err(error) => {
             request::discard(request.into_body()).await;
@@ -264,6 +280,7 @@ async fn connect(
     api: &Api,
     route: Route<'_>,
     destination: &Destination,
+    detail: &str,
 ) -> Result<(String, EngineConnection), ApiError> {
     let node = destination.node;
 
@@ -301,7 +318,7 @@ async fn connect(
     })?;
 
     if let Some(name) = &destination.task_name {
-        audit::record(api, route.operation, name).await?;
+        audit::record(api, route.operation, name, detail).await?;
     }
 
     Ok((hostname, connection))

@@ -205,6 +205,30 @@ async fn local_container_takes_precedence_over_a_task() {
 }
 
 #[tokio::test]
+async fn audit_has_program_and_path_but_no_arguments() {
+    let server = start(None).await;
+
+    for body in [
+        r#"{"Cmd": ["psql", "hunter2"]}"#,
+        r#"{"cmd": "mysql -phunter2"}"#,
+    ] {
+        server.call("POST", "/containers/web.2/exec", body).await;
+    }
+    server
+        .get("/containers/web.2/archive?path=/etc/a%0Ab&path=/other")
+        .await;
+
+    let mut details = Vec::new();
+    for request in server.agent.requests.lock().unwrap().iter() {
+        if let CoreRequest::RecordContainerAccess { detail, .. } = request {
+            details.push(detail.clone());
+        }
+    }
+    assert_eq!(details, ["psql", "mysql", "/etc/a?b"]);
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn every_exec_is_audited_and_repeated_reads_once() {
     let server = start(None).await;
     for _ in 0..2 {
@@ -236,6 +260,7 @@ async fn every_exec_is_audited_and_repeated_reads_once() {
     let expected = expected.map(|access| CoreRequest::RecordContainerAccess {
         access,
         slot: "web.2".to_owned(),
+        detail: String::new(),
     });
     assert_eq!(*server.agent.requests.lock().unwrap(), expected);
 

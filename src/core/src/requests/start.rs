@@ -55,8 +55,12 @@ fn route(request: &Request) -> Route {
         Request::RecordBackup => Route::Local(LocalWrite::Access {
             object: String::new(),
         }),
-        Request::RecordContainerAccess { slot, .. } => Route::Local(LocalWrite::Access {
-            object: slot.clone(),
+        Request::RecordContainerAccess { slot, detail, .. } => Route::Local(LocalWrite::Access {
+            object: if detail.is_empty() {
+                slot.clone()
+            } else {
+                format!("{slot}:{detail}")
+            },
         }),
         Request::WriteUnknown { key, value } if !key.is_ordered() => {
             Route::Local(LocalWrite::Unknown {

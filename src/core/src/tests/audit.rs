@@ -122,6 +122,7 @@ fn container_accesses_do_not_displace_changes() {
     let access = |access| Request::RecordContainerAccess {
         access,
         slot: "web.1".to_owned(),
+        detail: String::new(),
     };
     audited(&mut node, Request::RecordBackup);
     (0..600).for_each(|_| audited(&mut node, access(ContainerAccess::Exec)));
