@@ -18,7 +18,7 @@ use crate::leader::Leader;
 use crate::local::{LocalDescription, LocalTasks, PermitClient};
 use crate::outbox::{Outbox, Writes};
 use crate::planning::ProvisionalReplicas;
-use crate::replication::{AntiEntropy, Pusher, Resync};
+use crate::replication::{AntiEntropy, DiskAge, Pusher, Resync};
 use crate::requests::OpenRequests;
 use crate::requests::queue::RequestQueue;
 use crate::routing::{Deregistrations, Routes};
@@ -34,7 +34,7 @@ use peer_model::limits;
 use peer_model::node::NodeSpec;
 use peer_model::record::{ClusterSettings, Key, Term, Value};
 use peer_model::spec::{Constraint, NodeAttribute};
-use peer_model::time::{MonoTime, Now};
+use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::trust::{Admission, NodeKeys, Role};
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
@@ -80,6 +80,8 @@ struct StartState {
     members: Vec<MemberEntry>,
     /// The promises and the voter set.
     lease: DurableState,
+    /// When this node last ran.
+    active_at: Option<WallTime>,
     /// When the run permit of each local task expires, as the value of a [`MonoTime`].
     permits: BTreeMap<TaskId, u64>,
 }
@@ -102,6 +104,7 @@ impl Core {
             generation: last_generation.unwrap_or(0) + 1,
             members: members.unwrap_or_default(),
             lease,
+            active_at: read_value(&boot, disk::ACTIVE_AT, "time of the last run")?,
             permits: permits.unwrap_or_default(),
         };
 
@@ -216,6 +219,7 @@ impl Core {
             pusher: Pusher::default(),
             anti_entropy: AntiEntropy::new(now.mono),
             resync: Resync::default(),
+            disk_age: DiskAge::new(state.active_at, now),
             requests: OpenRequests::default(),
             leader: Leader::new(timing.rebalance_delay, timing.tombstone_retention),
             provisional: ProvisionalReplicas::default(),

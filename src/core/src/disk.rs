@@ -10,6 +10,8 @@
 use peer_model::wire::codec;
 use serde::Serialize;
 
+/// The wall time at which this node last ran, to within an hour.
+pub const ACTIVE_AT: &[u8] = b"active-at";
 /// The changes that this node dropped when it rejoined a recovered cluster.
 pub const DISCARDED: &[u8] = b"discarded";
 /// The number of the latest generation.
@@ -83,6 +85,7 @@ mod tests {
             state: MemberState::Suspect,
         };
         let keys = [
+            ACTIVE_AT,
             DISCARDED,
             GENERATION,
             LEASE,
@@ -101,6 +104,7 @@ mod tests {
         );
         // The name of each line is the disk key.
         let [
+            active_at,
             discarded,
             generation,
             lease_key,
@@ -109,6 +113,7 @@ mod tests {
             permits,
         ] = keys.map(|key| str::from_utf8(key).unwrap());
         peer_golden::check("disk.txt", |golden| {
+            golden.value(active_at, &peer_model::time::WallTime(4_000_000_000));
             golden.value(discarded, &DiscardedChanges::default());
             golden.value(generation, &5_000_000_000u64);
             golden.value(lease_key, &lease);

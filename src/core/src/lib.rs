@@ -133,6 +133,8 @@ pub struct Core {
     anti_entropy: replication::AntiEntropy,
     /// On a worker, reverts the records that no full node has.
     resync: replication::Resync,
+    /// Keeps the records of a disk that is older than the tombstones from spreading.
+    disk_age: replication::DiskAge,
 
     /// The accepted requests that have no reply yet.
     requests: requests::OpenRequests,
@@ -428,6 +430,8 @@ impl Core {
     /// Runs steps 6 to 9 of [`Core::run_to_fixpoint`]. Returns true if any of them made progress.
     fn make_decisions(&mut self, now: Now) -> bool {
         let mut progressed = self.send_to_leader(now);
+        self.disk_age
+            .step(&mut self.cluster, &mut self.rng, &mut self.outbox, now.mono);
 
         let step = self
             .leader
@@ -622,6 +626,7 @@ impl Core {
     fn run_housekeeping(&mut self, now: Now) {
         self.housekeeping
             .run(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
+        self.disk_age.save_time(&mut self.outbox, now.wall);
 
         // An orphan is a container without a task record. The record may only be late, so the
         // container is stopped only if this node still lacks it when it is in sync after a grace

@@ -102,6 +102,11 @@ impl Core {
         let Self {
             cluster, outbox, ..
         } = self;
+        let is_blocked = self.disk_age.blocks(from, &message, cluster, outbox);
+        if is_blocked {
+            return;
+        }
+
         let store = &mut cluster.store;
         let detector = &mut cluster.members.detector;
 
@@ -136,7 +141,9 @@ impl Core {
                 if log_hash != cluster.log.applied_hash() {
                     cluster.log.synchronize_with(from, now.mono);
                 }
-                store.handle_compare_hash(from, hash, now.mono);
+                if !self.disk_age.is_outdated() {
+                    store.handle_compare_hash(from, hash, now.mono);
+                }
             }
             Message::HashMatch { hash } => self.on_hash_match(from, hash, now),
             Message::HashMismatch { buckets } => {
@@ -280,6 +287,13 @@ impl Core {
             return;
         }
 
+        // The requester of a snapshot reverts what it lacks, so a new leader must catch up first.
+        let is_snapshot = nonce != 0 && is_reverse;
+        let holds_lease = self.cluster.lease.held_term(now.mono).is_some();
+        if is_snapshot && holds_lease && !self.leader.is_ready() {
+            return;
+        }
+
         self.cluster.store.handle_delta_request(
             from,
             nonce,
@@ -317,6 +331,17 @@ impl Core {
             cluster,
             outbox,
         );
+
+        // An outdated node accepts only the snapshot that it has requested.
+        if self.disk_age.is_outdated() {
+            let me = cluster.me();
+            if let Some(snapshot) = cluster.store.handle_snapshot_page(from, page, now) {
+                self.disk_age
+                    .resynchronize(&snapshot, me, &mut cluster.store, outbox, now);
+                self.is_synchronized = true;
+            }
+            return;
+        }
 
         // A snapshot is not merged. A worker uses it to revert the records that only it has.
         if cluster.store.is_snapshot(from, nonce) {

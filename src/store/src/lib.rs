@@ -9,7 +9,7 @@
 //! Invariants:
 //!
 //! - The version of a merged key never moves backward, until its tombstone is collected. The
-//!   `snapshot` module describes one exception on workers.
+//!   `snapshot` module describes the exceptions.
 //! - The version vector only covers records that are stored, or that a stored record has
 //!   superseded.
 //!

@@ -4,7 +4,8 @@
 //! before a full node has that record, the worker's replica would differ forever. The worker then
 //! fetches all records of the leader, and replaces its own version with the leader's.
 //!
-//! This is the only case in which the version of a key, or of a log, moves backward.
+//! A node whose disk is older than the tombstones does the same with all of its records. These are
+//! the only cases in which the version of a key, or of a log, moves backward.
 //!
 //! The [crate's documentation](crate#terms) defines *worker*, *full node*, *log*, *version vector*
 //! and *delta*.

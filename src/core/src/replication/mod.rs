@@ -19,10 +19,12 @@
 //! - No other node can add to the log of this node's current generation.
 
 mod anti_entropy;
+mod outdated;
 mod push;
 mod resync;
 
 pub use anti_entropy::AntiEntropy;
+pub use outdated::DiskAge;
 pub use push::Pusher;
 pub use resync::Resync;
 

@@ -188,3 +188,68 @@ fn recoveries_on_both_sides_of_a_partition_have_one_winner() {
     );
     create_audited(&mut cluster, 1, "later");
 }
+
+const TWO_DAYS: Duration = Duration::from_secs(2 * 24 * 60 * 60);
+
+fn has_task_record(cluster: &Cluster, i: usize) -> bool {
+    let mut records = cluster.store(i).records();
+    records.any(|record| matches!(record.key, Key::Task(_)))
+}
+
+#[test]
+fn disk_older_than_the_tombstones_brings_back_no_task() {
+    let mut cluster = Cluster::new(&[Full; 3]);
+    let created = cluster.request(0, create_service("web")).unwrap();
+    cluster.run_until(|cluster| has_task_record(cluster, 2));
+    let old_disk = cluster.boot_config(2).durable;
+
+    // The task is deleted, and then its tombstone is collected.
+    let removal = Request::RemoveService {
+        id: created.id.parse().unwrap(),
+        created: None,
+    };
+    cluster.request(0, removal).unwrap();
+
+    // The engines of this cluster never respond, so the leader would not reap the task by itself.
+    let now = cluster.now();
+    let leader = &mut cluster.cores[0].cluster;
+    let term = leader.lease.held_term(now.mono).unwrap();
+    let tasks = leader.store.tasks_of(created.id.parse().unwrap());
+    let tombstones = Vec::from_iter(tasks.map(|task| (Key::Task(task.id), None)));
+    leader.store.write(tombstones, term, now);
+
+    for _ in 0..2 {
+        cluster.run(90 * SEC);
+        cluster.mono = cluster.mono + TWO_DAYS;
+    }
+    cluster.run(180 * SEC);
+    assert!(!(0..3).any(|i| has_task_record(&cluster, i)));
+
+    let boot = Boot {
+        durable: old_disk,
+        ..cluster.boot_config(2)
+    };
+    cluster.cores[2] = Core::boot(boot, cluster.now()).unwrap();
+    assert!(has_task_record(&cluster, 2));
+    cluster.run_until(Cluster::has_converged);
+
+    assert!(!(0..3).any(|i| has_task_record(&cluster, i)));
+}
+
+#[test]
+fn cluster_that_was_down_for_days_keeps_its_tasks() {
+    let mut cluster = Cluster::new(&[Full, Full, Full, Full, Worker]);
+    let created = cluster.request(0, create_service("web")).unwrap();
+    let service: ServiceId = created.id.parse().unwrap();
+    cluster.run(5 * SEC);
+    let task = cluster.store(0).tasks_of(service).next().unwrap().id;
+
+    cluster.stopped.extend(0..5);
+    cluster.mono = cluster.mono + TWO_DAYS;
+    for i in 0..5 {
+        cluster.restart(i);
+    }
+    cluster.run_until(|cluster| cluster.leader().is_some() && cluster.has_converged());
+
+    assert!((0..5).all(|i| cluster.store(i).task(task).is_some()));
+}
