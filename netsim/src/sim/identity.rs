@@ -80,6 +80,7 @@ impl Identity {
     pub fn secrets(&self, entropy: [u8; 32]) -> NodeSecrets {
         NodeSecrets {
             encryption_key: key_bytes(self.chain[0].node, u64::MAX),
+            earlier_keys: Vec::new(),
             entropy,
         }
     }

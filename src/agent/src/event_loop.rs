@@ -438,8 +438,8 @@ impl EventLoop {
             .collect()
     }
 
-    /// Replaces the signing key if an operator has requested that. The key is saved before any node
-    /// sees it, because other nodes then refuse the old one.
+    /// Replaces this node's keys if an operator has requested that. They are saved before any node
+    /// sees them, because other nodes then refuse the old signing key.
     fn rotate_key_if_due(&mut self) -> anyhow::Result<()> {
         let generation = self.core.query().node_key_generation();
         if generation <= self.identity.key_generation() || self.removed {
@@ -447,12 +447,14 @@ impl EventLoop {
         }
 
         let rotated = Arc::new(self.identity.rotated(generation)?);
+        let secrets = rotated.secrets()?;
         self.drivers.dir.save(&rotated)?;
         self.drivers.net.replace_identity(rotated.clone())?;
         self.identity = rotated;
 
+        self.handle_event(Event::EncryptionKeyChanged(secrets));
         self.handle_event(Event::SigningKeyChanged(self.identity.roster_entry().key));
-        tracing::info!("replaced this node's signing key");
+        tracing::info!("replaced this node's signing key and encryption key");
         Ok(())
     }
 

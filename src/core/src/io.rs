@@ -237,6 +237,8 @@ pub enum Event {
     AddressChanged(SocketAddr),
     /// This node has saved a new signing key, and uses it for new connections.
     SigningKeyChanged(PublicKey),
+    /// This node has saved a new encryption key. The entropy is not used.
+    EncryptionKeyChanged(NodeSecrets),
     /// An operator's request. The core responds with one [`Effect::Reply`].
     Request {
         /// The id that the reply will carry.

@@ -306,6 +306,12 @@ impl Core {
                 self.routes
                     .node_changed(self.cluster.me(), &self.cluster.store);
             }
+            Event::EncryptionKeyChanged(secrets) => {
+                self.cluster.keys.set_encryption_keys(&secrets);
+                let key = secrets.rotated_public_key();
+                self.description
+                    .set_encryption_key(key, &mut self.cluster.store, now);
+            }
             Event::SigningKeyChanged(key) => {
                 self.description
                     .set_signing_key(key, &mut self.cluster.store, now)

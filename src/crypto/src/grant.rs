@@ -24,9 +24,19 @@ const ENCAPSULATED_KEY_BYTES: usize = 32;
 pub struct NodeSecrets {
     /// The node's private X25519 key, which opens its grants.
     pub encryption_key: [u8; 32],
+    /// The keys that rotations have replaced, oldest first. They open the earlier grants.
+    pub earlier_keys: Vec<[u8; 32]>,
     /// Seeds the generator of new keys. It must be secret, and different for every run of the
     /// agent.
     pub entropy: [u8; 32],
+}
+
+impl NodeSecrets {
+    /// Returns the public encryption key, unless it is still the one with which the node joined.
+    pub fn rotated_public_key(&self) -> Option<PublicKey> {
+        let has_rotated = !self.earlier_keys.is_empty();
+        has_rotated.then(|| encryption_public_key(&self.encryption_key))
+    }
 }
 
 impl fmt::Debug for NodeSecrets {

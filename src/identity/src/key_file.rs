@@ -85,6 +85,7 @@ mod tests {
             PrivateKeys {
                 signing,
                 encryption: [3; 32],
+                earlier_encryption: vec![[7; 32]],
             },
             enrollment,
             WallTime(400),

@@ -44,6 +44,9 @@ use std::fmt;
 pub struct PrivateKeys {
     signing: SigningKey,
     encryption: [u8; 32],
+    /// The replaced encryption keys, oldest first. The cluster key is granted to a new key only
+    /// some time after a rotation, and the node must be able to restart in between.
+    earlier_encryption: Vec<[u8; 32]>,
 }
 
 impl PrivateKeys {
@@ -52,6 +55,7 @@ impl PrivateKeys {
         Ok(Self {
             signing: SigningKey::from_seed(random::seed()?),
             encryption: random::seed()?,
+            earlier_encryption: Vec::new(),
         })
     }
 
@@ -135,13 +139,16 @@ impl Identity {
             .endorse(&self.keys.signing, node, key, role)
     }
 
-    /// Returns this identity with a new signing key, which the current key endorses.
+    /// Returns this identity with a new encryption key, and a new signing key that the current one
+    /// endorses.
     pub fn rotated(&self, key_generation: u64) -> Result<Self, RandomError> {
         let signing = SigningKey::from_seed(random::seed()?);
         let credential = self.endorse(self.node(), signing.public_key(), self.initial_role());
 
         let mut next = self.clone();
         next.keys.signing = signing;
+        next.keys.encryption = random::seed()?;
+        next.keys.earlier_encryption.push(self.keys.encryption);
         next.enrollment.credential = credential;
         next.enrollment.key_generation = key_generation;
         Ok(next)
@@ -194,13 +201,16 @@ impl Identity {
     pub fn secrets(&self) -> Result<NodeSecrets, RandomError> {
         Ok(NodeSecrets {
             encryption_key: self.keys.encryption,
+            earlier_keys: self.keys.earlier_encryption.clone(),
             entropy: random::seed()?,
         })
     }
 
     /// Derives a secret for `purpose`. It is the same for the node's whole life.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
-        let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &self.keys.encryption);
+        let first_key = self.keys.earlier_encryption.first();
+        let first_key = first_key.unwrap_or(&self.keys.encryption);
+        let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, first_key);
 
         let mut secret = [0; 32];
         secret.copy_from_slice(ring::hmac::sign(&key, purpose.as_bytes()).as_ref());

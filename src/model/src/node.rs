@@ -54,6 +54,8 @@ pub struct NodeDescription {
     pub network: NetworkSupport,
     /// The node's current signing key. It replaces the key in the node's admission.
     pub signing_key: PublicKey,
+    /// The node's current encryption key, or `None` if it still has its first one.
+    pub encryption_key: Option<PublicKey>,
 }
 
 impl NodeDescription {

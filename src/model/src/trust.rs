@@ -71,7 +71,8 @@ pub struct NodeKeys {
     /// The Ed25519 key that authenticates the node. After a rotation, the node's description has
     /// the current key.
     pub signing: PublicKey,
-    /// The X25519 key to which the cluster key is wrapped. It never changes.
+    /// The X25519 key to which the cluster key is wrapped. After a rotation, the leader copies the
+    /// new key of a full node from its description.
     pub encryption: PublicKey,
 }
 
@@ -80,7 +81,7 @@ pub struct NodeKeys {
 pub struct Admission {
     /// The admitted node.
     pub node: NodeId,
-    /// The node's current role. It is the only field that changes.
+    /// The node's current role. Only this and the encryption key change.
     pub role: Role,
     /// The node's keys when it joined.
     pub keys: NodeKeys,

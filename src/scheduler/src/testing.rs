@@ -24,6 +24,7 @@ pub fn node(n: u128) -> NodeInfo {
         has_disk_pressure: false,
         description: NodeDescription {
             signing_key: peer_model::trust::PublicKey([7; 32]),
+            encryption_key: None,
             id: id(n),
             hostname: format!("n{n}"),
             addr: "10.0.0.1:7000".parse().unwrap(),

@@ -83,6 +83,7 @@ pub fn boot(number: u64, disk: Disk, first: Option<FirstBoot>) -> Boot {
         signing_key: PublicKey([number as u8; 32]),
         secrets: NodeSecrets {
             encryption_key: [number as u8; 32],
+            earlier_keys: Vec::new(),
             entropy: [number as u8; 32],
         },
         boot_id: 42 + number,

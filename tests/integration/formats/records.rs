@@ -148,6 +148,7 @@ fn cluster_samples() -> Vec<(Key, Value)> {
 fn node_samples() -> Vec<(Key, Value)> {
     let description = NodeDescription {
         signing_key: PublicKey([7; 32]),
+        encryption_key: Some(PublicKey([8; 32])),
         id: NODE,
         hostname: "node1".into(),
         addr: "192.0.2.1:7001".parse().unwrap(),

@@ -62,6 +62,15 @@ async fn stolen_key_is_useless_after_rotation() {
     wait_for_keys(&[&node1, &node2], 1).await;
     node2.commit(create_config("after-rotation")).await;
 
+    let node = node2.id();
+    let stolen_key = peer_crypto::encryption_public_key(&stolen.secrets().unwrap().encryption_key);
+    node1
+        .wait_until("the cluster key is granted to a new key", move |core| {
+            let admission = core.query().admission(node);
+            admission.is_some_and(|admission| admission.keys.encryption != stolen_key)
+        })
+        .await;
+
     // The old key can neither connect, nor endorse a successor or another node.
     let forged = [
         stolen.rotated(2).unwrap(),

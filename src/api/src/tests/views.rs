@@ -34,6 +34,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
     let id = node_id(n);
     let description = NodeDescription {
         signing_key: peer_model::trust::PublicKey([7; 32]),
+        encryption_key: None,
         id,
         hostname: hostname.to_owned(),
         addr: format!("10.0.0.{n}:7717").parse().unwrap(),

@@ -14,9 +14,11 @@
 //! - Every full member has a grant of the current key, and no other node has one. The entry that
 //!   changes a node's membership or role also changes the keys.
 //! - The record of a new key contains all older keys, sealed under the new one.
+//! - A node keeps the encryption keys that it has replaced, so it can open its grant whenever it
+//!   crashes. The leader replaces the cluster key once a full node has a new encryption key.
 //! - A worker has no cluster key in memory.
 
-use super::ClusterState;
+use super::{ClusterState, StoreExt};
 use crate::entries::Changes;
 use crate::io::RequestError;
 use peer_crypto::{
@@ -26,7 +28,7 @@ use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::{Key, Value};
 use peer_model::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken, Sealed};
-use peer_model::trust::{Admission, PublicKey, Role};
+use peer_model::trust::{Admission, NodeKeys, PublicKey, Role};
 use peer_store::Store;
 use rand::rngs::ChaCha20Rng;
 use rand::{RngExt, SeedableRng};
@@ -37,6 +39,8 @@ pub struct ClusterKeys {
     me: NodeId,
     /// The private key that opens this node's grants.
     encryption_key: [u8; 32],
+    /// The private keys that open its grants from before a rotation of that key.
+    earlier_keys: Vec<[u8; 32]>,
     /// Generates secrets. The seed of the core's shared generator is not secret.
     rng: ChaCha20Rng,
     keyring: Keyring,
@@ -49,9 +53,16 @@ impl ClusterKeys {
         Self {
             me,
             encryption_key: secrets.encryption_key,
+            earlier_keys: secrets.earlier_keys.clone(),
             rng,
             keyring: Keyring::default(),
         }
+    }
+
+    /// Replaces this node's encryption keys after a rotation.
+    pub fn set_encryption_keys(&mut self, secrets: &NodeSecrets) {
+        self.encryption_key = secrets.encryption_key;
+        self.earlier_keys.clone_from(&secrets.earlier_keys);
     }
 
     /// Returns the keys that this node has.
@@ -179,9 +190,14 @@ impl ClusterKeys {
             return;
         }
 
-        if let Some(grant) = find_grant(key, self.me, store)
-            && let Ok(secret) = ClusterSecret::from_grant(key.id, grant, &self.encryption_key)
-        {
+        let Some(grant) = find_grant(key, self.me, store) else {
+            return;
+        };
+
+        let opened = std::iter::once(&self.encryption_key)
+            .chain(self.earlier_keys.iter().rev())
+            .find_map(|private_key| ClusterSecret::from_grant(key.id, grant, private_key).ok());
+        if let Some(secret) = opened {
             self.keyring.insert(secret);
         }
     }
@@ -227,6 +243,40 @@ impl ClusterState {
         self.role(node) == Role::Full && !self.members.is_removed(node)
     }
 
+    /// Returns the keys in `admission`, with the encryption key that the node has now.
+    pub fn current_keys(&self, admission: &Admission) -> NodeKeys {
+        let description = self.store.description(admission.node);
+        let rotated = description.and_then(|description| description.encryption_key);
+
+        NodeKeys {
+            encryption: rotated.unwrap_or(admission.keys.encryption),
+            ..admission.keys
+        }
+    }
+
+    /// Returns the changes that replace the cluster key if a full node has replaced its encryption
+    /// key. That node's old key then opens no new value. Its admission records the new key.
+    pub fn follow_encryption_keys(&mut self) -> Changes {
+        let mut changes = Changes::new();
+        for admission in self.store.admissions() {
+            let keys = self.current_keys(admission);
+            if keys == admission.keys || !self.is_full_member(admission.node) {
+                continue;
+            }
+
+            let updated = Value::Admission(Admission {
+                keys,
+                ..admission.clone()
+            });
+            changes.push((Key::Admission(admission.node), Some(updated)));
+        }
+
+        if !changes.is_empty() {
+            changes.extend(self.rotate_key(None));
+        }
+        changes
+    }
+
     /// Returns the changes that replace the cluster key. All full members except `departing` get
     /// the new key. This node gets it like the others, when it applies the changes.
     pub fn rotate_key(&mut self, departing: Option<NodeId>) -> Changes {
@@ -235,7 +285,7 @@ impl ClusterState {
             .admissions()
             .filter(|admission| self.is_full_member(admission.node))
             .filter(|admission| Some(admission.node) != departing)
-            .map(|admission| (admission.node, admission.keys.encryption))
+            .map(|admission| (admission.node, self.current_keys(admission).encryption))
             .collect();
         let generation = current_key(&self.store).map_or(0, |key| key.generation);
         let secret = ClusterSecret::new(self.keys.rng.random());

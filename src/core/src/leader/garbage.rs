@@ -90,6 +90,9 @@ struct Garbage {
     nodes: BTreeSet<NodeId>,
     /// Admitted nodes that never started, and must be removed.
     unstarted: Vec<NodeId>,
+    /// True if a cluster key that was granted to a replaced encryption key must be replaced. A sweep
+    /// does this, so that the rotations of many nodes share one new key.
+    checks_keys: bool,
 }
 
 /// The two classes of audit entries about containers, in the order in which a full log drops them.
@@ -173,6 +176,7 @@ impl GarbageCollector {
         garbage.find_former_nodes(store, now);
         garbage.find_expired_tokens(store, now);
         garbage.unstarted = self.find_unstarted(cluster, now.mono);
+        garbage.checks_keys = true;
     }
 
     /// Returns the admitted nodes that have sent neither a record nor gossip for [`START_TIMEOUT`].
@@ -356,6 +360,8 @@ impl Garbage {
         // Each removal of a full node replaces the cluster key, so an entry has only one.
         if let Some(node) = self.unstarted.first() {
             ordered.extend(removal_changes(*node, cluster));
+        } else if self.checks_keys {
+            ordered.extend(cluster.follow_encryption_keys());
         }
         if !self.nodes.is_empty() {
             ordered.push(self.merge_removed_node_lists(cluster, now));

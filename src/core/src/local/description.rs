@@ -59,6 +59,7 @@ impl LocalDescription {
             problems: Vec::new(),
             network: boot.network.clone(),
             signing_key: boot.signing_key,
+            encryption_key: boot.secrets.rotated_public_key(),
         };
 
         Self {
@@ -176,6 +177,12 @@ impl LocalDescription {
     /// Records the node's new signing key.
     pub fn set_signing_key(&mut self, key: PublicKey, store: &mut Store, now: Now) {
         self.description.signing_key = key;
+        self.write(store, now);
+    }
+
+    /// Records the node's new encryption key.
+    pub fn set_encryption_key(&mut self, key: Option<PublicKey>, store: &mut Store, now: Now) {
+        self.description.encryption_key = key;
         self.write(store, now);
     }
 

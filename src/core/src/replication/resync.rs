@@ -252,7 +252,7 @@ fn is_doubtful(record: &Record, cluster: &ClusterState) -> bool {
         return false;
     }
 
-    // An admission changes only with the role, so the author may have been promoted since.
+    // An admission changes with the role, so the author may have been promoted since.
     let admission = cluster.store.record(&Key::Admission(author));
     let predates_role = admission.is_some_and(|admission| record.stamp.hlc < admission.stamp.hlc);
     if !cluster.is_worker(author) && !predates_role {

@@ -77,6 +77,7 @@ pub fn with_role(
     };
     let admission = Admission {
         role,
+        keys: cluster.current_keys(old),
         ..old.clone()
     };
 

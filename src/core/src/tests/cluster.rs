@@ -35,6 +35,7 @@ fn addr(index: usize) -> SocketAddr {
 pub fn secrets(index: usize) -> peer_crypto::NodeSecrets {
     peer_crypto::NodeSecrets {
         encryption_key: [index as u8 + 1; 32],
+        earlier_keys: Vec::new(),
         entropy: [index as u8 + 101; 32],
     }
 }

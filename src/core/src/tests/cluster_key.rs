@@ -100,3 +100,37 @@ fn node_that_missed_several_rotations_gets_all_keys() {
 
     assert!(values.iter().all(|value| opens(&cluster, 2, value)));
 }
+
+#[test]
+fn replaced_encryption_key_opens_no_new_value_and_a_crash_loses_none() {
+    let rotated = peer_crypto::NodeSecrets {
+        encryption_key: [77; 32],
+        earlier_keys: vec![secrets(2).encryption_key],
+        entropy: [78; 32],
+    };
+
+    for crashes in [false, true] {
+        let mut cluster = Cluster::new(&[Full; 3]);
+        let old = seal(&mut cluster, 0);
+
+        if crashes {
+            let boot = Boot {
+                secrets: rotated.clone(),
+                ..cluster.boot_config(2)
+            };
+            cluster.cores[2] = Core::boot(boot, cluster.now()).unwrap();
+            assert!(opens(&cluster, 2, &old));
+        } else {
+            cluster.handle(2, Event::EncryptionKeyChanged(rotated.clone()));
+        }
+        cluster.run(Duration::from_secs(30));
+
+        let new = seal(&mut cluster, 0);
+        assert_eq!(cluster.cores[0].query().key_generation(), 2);
+        assert!((0..3).all(|i| opens(&cluster, i, &old) && opens(&cluster, i, &new)));
+        assert_eq!(
+            open_with_grants(2, cluster.store(0), &new),
+            Err(SealError::NoKey)
+        );
+    }
+}

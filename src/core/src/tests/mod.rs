@@ -133,6 +133,7 @@ impl SingleNode {
             signing_key: peer_model::trust::PublicKey([1; 32]),
             secrets: peer_crypto::NodeSecrets {
                 encryption_key: [2; 32],
+                earlier_keys: Vec::new(),
                 entropy: [3; 32],
             },
             boot_id: 42,
