@@ -2,7 +2,9 @@
 
 use super::AgentConfig;
 use peer_api::Api;
+use peer_api::agent_handle::AgentHandle;
 use peer_api::relay::Relay;
+use peer_api::server_tls::ServerNames;
 use peer_api::tls_listener::{self, TlsServer};
 use peer_core::io::FirstBoot;
 use peer_identity::certs;
@@ -38,6 +40,7 @@ pub(super) async fn start(
     addr: SocketAddr,
     api: Arc<Api>,
     relay: Relay,
+    agent: AgentHandle,
 ) -> anyhow::Result<Arc<TlsServer>> {
     let server = TlsServer::new(api);
 
@@ -48,7 +51,10 @@ pub(super) async fn start(
             "the API is listening on TCP; clients need a certificate (peer cert issue)"
         );
 
-        let names = server_names(config, addr, listen_addr);
+        let names = ServerNames {
+            initial: server_names(config, addr, listen_addr),
+            agent,
+        };
         tokio::spawn(server.clone().listen(listener, names, relay));
     }
 

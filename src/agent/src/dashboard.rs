@@ -5,6 +5,8 @@
 //! bind the port and capture the token from an open tab.
 
 use crate::{AgentConfig, DashboardChoice, api_tls};
+use peer_api::DashboardLink;
+use peer_api::agent_handle::AgentHandle;
 use peer_api::relay::Relay;
 use peer_api::server_tls::DashboardTls;
 use peer_dashboard::{DashboardServer, DashboardSources};
@@ -64,6 +66,18 @@ pub(super) async fn serve(
         );
     }
     Ok(Some(dashboard))
+}
+
+/// Returns the function that gives the dashboard's link for the node's current address.
+pub(super) fn link(
+    server: DashboardServer,
+    initial: SocketAddr,
+    agent: AgentHandle,
+) -> DashboardLink {
+    Arc::new(move || {
+        let changed = agent.condition().changed_address();
+        server.link(changed.unwrap_or(initial.ip()))
+    })
 }
 
 /// Returns `None` if the file is missing or holds no address.

@@ -402,6 +402,7 @@ impl EventLoop {
             if let Some(router) = &self.drivers.router {
                 router.set_address(addr);
             }
+            self.observers.condition.set_changed_address(addr.ip());
             self.handle_event(Event::AddressChanged(addr));
         }
 

@@ -452,13 +452,15 @@ impl Startup {
             stop.clone(),
         )
         .await?;
-        let dashboard_url = dashboard.map(|dashboard| dashboard.link(self.addr.ip()));
+        let dashboard_link =
+            dashboard.map(|server| dashboard::link(server, self.addr, handle.clone()));
+        let dashboard_url = dashboard_link.as_ref().map(|link| link());
 
         // The API, on TCP, on the read-only sockets of tasks and on the agent's socket.
         let dependencies = ApiDependencies {
             logs: Arc::new(services.logs.clone()),
             events: observers.events.clone(),
-            dashboard_link: dashboard_url.clone(),
+            dashboard_link,
             containers: Arc::new(services.containers.clone()),
             mesh: mesh.clone(),
             routers: Arc::new(probes.clone()),
@@ -475,7 +477,8 @@ impl Startup {
             dependencies,
             stop.clone(),
         );
-        let tls_server = api_tls::start(config, self.addr, api.clone(), relay).await?;
+        let tls_server =
+            api_tls::start(config, self.addr, api.clone(), relay, handle.clone()).await?;
         if let Some(connections) = read_only_connections {
             tokio::spawn(peer_api::read_only_socket::serve(api.clone(), connections));
         }

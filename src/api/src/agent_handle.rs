@@ -6,8 +6,9 @@ use peer_identity::random;
 use peer_io_util::problems::ProblemReporter;
 use peer_model::audit::Actor;
 use std::cell::Cell;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
@@ -88,12 +89,26 @@ pub struct AgentCondition {
     failure: OnceLock<RequestError>,
     is_worker: AtomicBool,
     applied_index: AtomicU64,
+    /// `None` until the advertised address differs from that at the agent's start.
+    changed_address: Mutex<Option<IpAddr>>,
 }
 
 impl AgentCondition {
     /// Returns the handle with which I/O components report this node's problems.
     pub fn problems(&self) -> &ProblemReporter {
         &self.problems
+    }
+
+    /// Publishes the node's new advertised address.
+    pub fn set_changed_address(&self, ip: IpAddr) {
+        let address = &self.changed_address;
+        *address.lock().unwrap_or_else(PoisonError::into_inner) = Some(ip);
+    }
+
+    /// Returns the advertised address, if it has changed since the agent started.
+    pub fn changed_address(&self) -> Option<IpAddr> {
+        let address = &self.changed_address;
+        *address.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Publishes whether this node is a worker.

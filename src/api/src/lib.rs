@@ -114,6 +114,9 @@ pub struct ApiConfig {
     pub agent_version: String,
 }
 
+/// Returns the dashboard's current link. It changes with the node's address.
+pub type DashboardLink = Arc<dyn Fn() -> String + Send + Sync>;
+
 /// The parts of the agent, other than the core, that the handlers use.
 #[derive(Clone)]
 pub struct ApiDependencies {
@@ -122,7 +125,7 @@ pub struct ApiDependencies {
     /// Recent cluster events.
     pub events: EventLog,
     /// The dashboard link, including its token. `None` if the dashboard is not served.
-    pub dashboard_link: Option<String>,
+    pub dashboard_link: Option<DashboardLink>,
     /// The data plane that serves published ports on this node.
     pub mesh: Arc<dyn DataPlane>,
     /// Reads the state of this node's router and runs probes on any node's router.

@@ -24,6 +24,28 @@ const RENEWAL_AGE: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 /// The delay before a dashboard tries again to get a certificate from the CA.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// The names and addresses in the certificate of one of this node's servers.
+#[derive(Clone)]
+pub struct ServerNames {
+    /// Those that were known at the agent's start.
+    pub initial: Vec<String>,
+    /// The agent, whose address may change.
+    pub agent: AgentHandle,
+}
+
+impl ServerNames {
+    /// Returns the initial names and the current address.
+    pub(crate) fn current(&self) -> Vec<String> {
+        let mut names = self.initial.clone();
+        if let Some(ip) = self.agent.condition().changed_address()
+            && !names.contains(&ip.to_string())
+        {
+            names.push(ip.to_string());
+        }
+        names
+    }
+}
+
 /// Builds the API's configuration, which requires a client certificate.
 pub(crate) fn api_config(certified: &CertifiedKey) -> anyhow::Result<Arc<ServerConfig>> {
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
@@ -100,7 +122,7 @@ impl ClientCertVerifier for KeyPossession {
 pub struct DashboardTls {
     agent: AgentHandle,
     relay: Relay,
-    names: Vec<String>,
+    names: ServerNames,
     current: Mutex<Option<Current>>,
 }
 
@@ -109,6 +131,8 @@ struct Current {
     config: Arc<ServerConfig>,
     /// The cluster's CA when a certificate was last requested.
     trust_root: String,
+    /// The names at that time.
+    names: Vec<String>,
     renew_at: Instant,
 }
 
@@ -117,9 +141,12 @@ impl DashboardTls {
     pub fn new(agent: AgentHandle, relay: Relay, mut names: Vec<String>) -> Self {
         names.push(DASHBOARD_NAME.to_owned());
         Self {
+            names: ServerNames {
+                initial: names,
+                agent: agent.clone(),
+            },
             agent,
             relay,
-            names,
             current: Mutex::default(),
         }
     }
@@ -132,9 +159,12 @@ impl DashboardTls {
             .query(|core| core.query().cluster().trust_root)
             .await?;
 
+        let names = self.names.current();
+
         let mut current = self.current.lock().await;
         if let Some(current) = current.as_ref()
             && current.trust_root == trust_root
+            && current.names == names
             && Instant::now() < current.renew_at
         {
             return Ok(current.config.clone());
@@ -146,7 +176,7 @@ impl DashboardTls {
             (Err(_), Some(previous)) => (previous.config, RETRY_DELAY),
             (Err(error), None) => {
                 tracing::warn!("the dashboard uses a self-signed certificate for now: {error:#}");
-                let self_signed = certs::issue_server(None, self.names.clone(), wall_time())?;
+                let self_signed = certs::issue_server(None, names.clone(), wall_time())?;
                 (dashboard_config(self_signed)?, RETRY_DELAY)
             }
         };
@@ -154,6 +184,7 @@ impl DashboardTls {
         *current = Some(Current {
             config: config.clone(),
             trust_root,
+            names,
             renew_at: Instant::now() + valid_for,
         });
         Ok(config)
@@ -167,7 +198,7 @@ impl DashboardTls {
         {
             return Ok(certs::issue_server(
                 Some(&ca),
-                self.names.clone(),
+                self.names.current(),
                 wall_time(),
             )?);
         }

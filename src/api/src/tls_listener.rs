@@ -12,7 +12,7 @@ use super::http_server::{self, WriteTimeout};
 use super::passthrough::UpgradeTracker;
 use super::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};
 use super::response::ApiError;
-use super::server_tls::{self, DASHBOARD_NAME};
+use super::server_tls::{self, DASHBOARD_NAME, ServerNames};
 use super::{Api, consistency, request, router, wall_time};
 use anyhow::{Context, anyhow};
 use axum::body::Body;
@@ -111,7 +111,7 @@ impl TlsServer {
     }
 
     /// Accepts connections until the API stops. `names` are this node's names and addresses.
-    pub async fn listen(self: Arc<Self>, listener: TcpListener, names: Vec<String>, relay: Relay) {
+    pub async fn listen(self: Arc<Self>, listener: TcpListener, names: ServerNames, relay: Relay) {
         while let Some((stream, addr)) =
             accept_loop::accept(&listener, "the API over TCP", &self.api.stop).await
         {
@@ -124,7 +124,7 @@ impl TlsServer {
             peer_mesh::limit_unsent_bytes(&stream);
             let serving =
                 self.clone()
-                    .serve_or_forward(stream, addr, names.clone(), relay.clone(), slot);
+                    .serve_or_forward(stream, addr, names.current(), relay.clone(), slot);
             tokio::spawn(self.api.stop.clone().run_until_cancelled_owned(serving));
         }
     }

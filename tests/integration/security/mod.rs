@@ -24,4 +24,5 @@ mod replay;
 mod request_limits;
 mod sealing;
 mod seed;
+mod server_certificates;
 mod workers;

@@ -125,7 +125,7 @@ fn find_revision(
 /// Handles `GET /peer/dashboard`: returns the dashboard link, including its token.
 pub fn dashboard(api: &Api) -> ApiResult {
     match &api.deps.dashboard_link {
-        Some(link) => response::ok(&DashboardResponse { link: link.clone() }),
+        Some(link) => response::ok(&DashboardResponse { link: link() }),
         None => Err(ApiError::not_found(
             "the dashboard is not running on this node: start the agent with --dashboard IP:PORT; \
              if that flag is already set, check the agent's log",

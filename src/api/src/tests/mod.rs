@@ -173,7 +173,9 @@ impl Server {
         let deps = ApiDependencies {
             logs: Arc::new(FakeLogs),
             events: events.clone(),
-            dashboard_link: Some("http://127.0.0.1:7373/#token=t".to_owned()),
+            dashboard_link: Some(std::sync::Arc::new(|| {
+                "http://127.0.0.1:7373/#token=t".to_owned()
+            })),
             mesh: Arc::new(FakeDataPlane),
             routers: Arc::new(FakeRouters),
             doctor: Arc::new(HealthyNodes),
