@@ -35,7 +35,19 @@ pub(super) async fn serve(
 
     let token = random::secret()?;
     let names = api_tls::server_names(config, advertised, addr);
-    let tls = Arc::new(DashboardTls::new(sources.agent.clone(), relay, names));
+    let files = config.dashboard_certificate.clone();
+    let tls = Arc::new(DashboardTls::new(
+        sources.agent.clone(),
+        relay,
+        names,
+        files,
+    ));
+    tls.load_files().await;
+    tokio::spawn(
+        stop.clone()
+            .run_until_cancelled_owned(tls.clone().follow_files()),
+    );
+
     let serve_on = |addr| {
         peer_dashboard::serve(
             addr,

@@ -58,6 +58,7 @@ pub use options::{
     AUTO, AgentConfig, DashboardChoice, EngineChoice, InterfaceNames, JoinTarget, MeshChoice,
     StartOptions,
 };
+pub use peer_api::server_tls::CertificateFiles;
 pub use preflight::{DataDirBaseline, ping_engine};
 pub use restore::Restore;
 pub use run::run;

@@ -6,6 +6,7 @@
 
 use anyhow::Context;
 use peer_api::ApiConfig;
+use peer_api::server_tls::CertificateFiles;
 use peer_core::io::Timing;
 use peer_identity::DataDir;
 use peer_model::network::NetworkSettingsChange;
@@ -60,6 +61,8 @@ pub struct AgentConfig {
     pub mesh: MeshChoice,
     /// Where to serve the dashboard.
     pub dashboard: DashboardChoice,
+    /// The operator's certificate for the dashboard and the metrics, if any.
+    pub dashboard_certificate: Option<CertificateFiles>,
     /// The TCP address of the API, if enabled. Clients need a certificate.
     pub api: Option<SocketAddr>,
     /// The autolock options.
@@ -168,6 +171,8 @@ pub struct StartOptions {
     pub network: NetworkSettingsChange,
     /// Where to serve the dashboard.
     pub dashboard: Option<DashboardChoice>,
+    /// The operator's certificate for the dashboard. `Some(None)` discards the saved one.
+    pub dashboard_certificate: Option<Option<CertificateFiles>>,
     /// The address on which published ports listen.
     pub publish_on: Option<IpAddr>,
     /// The data plane of the routing mesh.
@@ -199,6 +204,7 @@ pub(super) struct Settings {
     #[serde(default)]
     interfaces: InterfaceNames,
     dashboard: DashboardChoice,
+    dashboard_certificate: Option<CertificateFiles>,
     standby: bool,
     pub mesh: MeshChoice,
     publish_on: IpAddr,
@@ -217,6 +223,7 @@ impl Settings {
             hostname: None,
             interfaces: InterfaceNames::default(),
             dashboard: DashboardChoice::Default,
+            dashboard_certificate: None,
             standby: false,
             mesh: MeshChoice::default(),
             publish_on: ALL_INTERFACES,
@@ -260,6 +267,10 @@ impl Settings {
         Self {
             socket: flags.socket.clone().unwrap_or(self.socket),
             dashboard: flags.dashboard.unwrap_or(self.dashboard),
+            dashboard_certificate: flags
+                .dashboard_certificate
+                .clone()
+                .unwrap_or(self.dashboard_certificate),
             standby: flags.standby.unwrap_or(self.standby),
             mesh: flags.mesh.unwrap_or(self.mesh),
             publish_on: flags.publish_on.unwrap_or(self.publish_on),
@@ -283,6 +294,10 @@ impl Settings {
             DashboardChoice::Default => "default".to_owned(),
             DashboardChoice::On(addr) => addr.to_string(),
         };
+        let certificate = match &self.dashboard_certificate {
+            Some(files) => files.cert.display().to_string(),
+            None => "none".to_owned(),
+        };
         let mesh = match self.mesh {
             MeshChoice::Auto => "auto",
             MeshChoice::Kernel => "kernel",
@@ -300,6 +315,7 @@ impl Settings {
             format!("--engine {engine}"),
             format!("--socket {}", self.socket.display()),
             format!("--dashboard {dashboard}"),
+            format!("--dashboard-cert {certificate}"),
             format!("--mesh {mesh}"),
             format!("--api {api}"),
             format!("--standby={}", self.standby),
@@ -341,6 +357,9 @@ impl StartOptions {
         let settings = saved.clone().with_flags(&self);
         let config = self.to_config(&settings);
         check_address_family(&config)?;
+        if let Some(Some(files)) = &self.dashboard_certificate {
+            files.load()?;
+        }
 
         // A systemd unit repeats its flags at every start, so only a changed value replaces what
         // `docker swarm init` or `join` has set.
@@ -413,6 +432,7 @@ impl StartOptions {
             publish_on: settings.publish_on,
             mesh: settings.mesh,
             dashboard: settings.dashboard,
+            dashboard_certificate: settings.dashboard_certificate,
             api: settings.api,
             autolock: crate::AutolockOptions::default(),
             restore: None,
@@ -510,6 +530,7 @@ pub(super) mod tests {
             network: NetworkSettingsChange::default(),
             availability: None,
             dashboard: None,
+            dashboard_certificate: None,
             publish_on: None,
             mesh: None,
             api: None,

@@ -35,6 +35,7 @@ fn config(dir: &Path) -> AgentConfig {
         publish_on: LOCALHOST,
         mesh: MeshChoice::Userspace,
         dashboard: DashboardChoice::None,
+        dashboard_certificate: None,
         api: None,
         autolock: crate::AutolockOptions::default(),
         timing: peer_core::io::Timing::default(),

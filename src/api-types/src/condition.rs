@@ -174,6 +174,8 @@ string_enum! {
         AddressLost = "address-lost",
         /// An agent cannot save a new key.
         KeyNotSaved = "key-not-saved",
+        /// The files with a dashboard's own certificate cannot be used.
+        CertificateInvalid = "certificate-invalid",
         /// An engine has containers from an earlier membership of its machine.
         LeftoverContainers = "leftover-containers",
 

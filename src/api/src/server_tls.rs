@@ -3,7 +3,9 @@
 use crate::agent_handle::AgentHandle;
 use crate::relay::Relay;
 use crate::wall_time;
+use anyhow::Context;
 use peer_identity::certs::{self, CertifiedKey};
+use peer_model::problem::{ConditionKind, NodeProblem};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
@@ -11,7 +13,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoClientAuth, NoServerSessionStorage};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
-use std::sync::Arc;
+use serde::{Deserialize, Serialize};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -23,6 +28,10 @@ pub const DASHBOARD_NAME: &str = "dashboard.peer.internal";
 const RENEWAL_AGE: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 /// The delay before a dashboard tries again to get a certificate from the CA.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// How often an operator's certificate is read again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum size of an operator's certificate chain or key.
+const MAX_PEM_BYTES: u64 = 256 * 1024;
 
 /// The names and addresses in the certificate of one of this node's servers.
 #[derive(Clone)]
@@ -117,6 +126,45 @@ impl ClientCertVerifier for KeyPossession {
     }
 }
 
+/// An operator's certificate for the dashboard (`--dashboard-cert` and `--dashboard-key`).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateFiles {
+    /// The PEM file with the certificate and then its intermediate certificates.
+    pub cert: PathBuf,
+    /// The PEM file with the private key.
+    pub key: PathBuf,
+}
+
+impl CertificateFiles {
+    /// Reads the files, and builds a configuration from them.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, or if the key does not belong to the certificate.
+    pub fn load(&self) -> anyhow::Result<Arc<ServerConfig>> {
+        let certified = CertifiedKey {
+            chain_pem: read_pem("--dashboard-cert", &self.cert)?,
+            key_pem: read_pem("--dashboard-key", &self.key)?,
+        };
+
+        dashboard_config(certified).with_context(|| {
+            format!(
+                "--dashboard-cert {} and --dashboard-key {}: expected a certificate and its \
+                 unencrypted key, both as PEM",
+                self.cert.display(),
+                self.key.display()
+            )
+        })
+    }
+}
+
+fn read_pem(flag: &str, path: &Path) -> anyhow::Result<String> {
+    let mut text = String::new();
+    std::fs::File::open(path)
+        .and_then(|file| file.take(MAX_PEM_BYTES).read_to_string(&mut text))
+        .with_context(|| format!("{flag} {}", path.display()))?;
+    Ok(text)
+}
+
 /// The certificate of this node's dashboard. It is kept between connections, because a browser
 /// remembers an exception for one certificate.
 pub struct DashboardTls {
@@ -124,6 +172,9 @@ pub struct DashboardTls {
     relay: Relay,
     names: ServerNames,
     current: Mutex<Option<Current>>,
+    /// The operator's certificate, as it was last valid.
+    own: std::sync::Mutex<Option<Arc<ServerConfig>>>,
+    files: Option<CertificateFiles>,
 }
 
 /// The certificate that the dashboard currently uses.
@@ -137,8 +188,14 @@ struct Current {
 }
 
 impl DashboardTls {
-    /// Creates the source for a dashboard that clients reach under `names`.
-    pub fn new(agent: AgentHandle, relay: Relay, mut names: Vec<String>) -> Self {
+    /// Creates the source for a dashboard that clients reach under `names`. The certificate in
+    /// `files` takes precedence over one from the cluster's CA.
+    pub fn new(
+        agent: AgentHandle,
+        relay: Relay,
+        mut names: Vec<String>,
+        files: Option<CertificateFiles>,
+    ) -> Self {
         names.push(DASHBOARD_NAME.to_owned());
         Self {
             names: ServerNames {
@@ -148,12 +205,62 @@ impl DashboardTls {
             agent,
             relay,
             current: Mutex::default(),
+            own: std::sync::Mutex::default(),
+            files,
         }
+    }
+
+    /// Returns true if the operator has given a certificate.
+    pub fn has_own_certificate(&self) -> bool {
+        self.files.is_some()
+    }
+
+    /// Reads the operator's certificate again and again, until the future is dropped. Files that
+    /// are invalid, for example in the middle of a renewal, do not replace the last valid ones.
+    pub async fn follow_files(self: Arc<Self>) {
+        while self.has_own_certificate() {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            self.load_files().await;
+        }
+    }
+
+    /// Reads the operator's certificate, if there is one, and reports whether it is valid.
+    pub async fn load_files(&self) {
+        let Some(files) = self.files.clone() else {
+            return;
+        };
+        let Ok(loaded) = tokio::task::spawn_blocking(move || files.load()).await else {
+            return;
+        };
+
+        let mut problem = None;
+        match loaded {
+            Ok(config) => *self.own.lock().unwrap_or_else(PoisonError::into_inner) = Some(config),
+            Err(error) => {
+                problem = Some(NodeProblem::warning(
+                    ConditionKind::CertificateInvalid,
+                    format!("the dashboard cannot use its certificate files: {error:#}"),
+                    "repair the files, or restart the agent with `--dashboard-cert none`",
+                ));
+            }
+        }
+
+        let problems = self.agent.condition().problems();
+        problems.set(ConditionKind::CertificateInvalid, problem);
     }
 
     /// Returns the configuration for a new connection. The certificate is self-signed until one
     /// from the CA is available.
     pub async fn config(&self) -> anyhow::Result<Arc<ServerConfig>> {
+        let own = self
+            .own
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        if let Some(config) = own {
+            return Ok(config);
+        }
+
         let trust_root = self
             .agent
             .query(|core| core.query().cluster().trust_root)

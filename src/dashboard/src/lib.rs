@@ -6,7 +6,8 @@
 //! root on every node. Reads without a token never include a spec's environment, so they reveal no
 //! secrets. `/metrics` also accepts the cluster's metrics token, which grants nothing else.
 //!
-//! On an address that is not loopback, the server uses TLS. A worker serves only `/metrics`.
+//! On an address that is not loopback, or with an operator's certificate, the server uses TLS. A
+//! worker serves only `/metrics`.
 //!
 //! - `auth` enforces these rules.
 //! - `snapshot` and `stream` send the cluster state to the web UI in `assets`. `details`, `logs`
@@ -82,6 +83,7 @@ pub struct DashboardServer {
     /// The bound address.
     pub addr: SocketAddr,
     token: String,
+    uses_tls: bool,
 }
 
 impl DashboardServer {
@@ -94,11 +96,7 @@ impl DashboardServer {
         } else {
             self.addr.ip()
         };
-        let scheme = if self.addr.ip().is_loopback() {
-            "http"
-        } else {
-            "https"
-        };
+        let scheme = if self.uses_tls { "https" } else { "http" };
 
         format!(
             "{scheme}://{}/#token={}",
@@ -192,9 +190,14 @@ pub async fn serve(
         usage_fetches: Semaphore::new(usage::MAX_FETCHES),
     });
 
-    let tls = Some(tls).filter(|_| !addr.ip().is_loopback());
+    let uses_tls = !addr.ip().is_loopback() || tls.has_own_certificate();
+    let tls = uses_tls.then_some(tls);
     tokio::spawn(accept_connections(listener, routes(state), tls, stop));
-    Ok(DashboardServer { addr, token })
+    Ok(DashboardServer {
+        addr,
+        token,
+        uses_tls,
+    })
 }
 
 /// Returns the table of routes. Each handler checks the token itself.

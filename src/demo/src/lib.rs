@@ -232,6 +232,7 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
         publish_on: ip,
         mesh: MeshChoice::Userspace,
         dashboard: DashboardChoice::None,
+        dashboard_certificate: None,
         api: None,
         autolock: peer_agent::AutolockOptions::default(),
         timing: Timing::default(),

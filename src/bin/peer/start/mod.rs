@@ -11,8 +11,8 @@ pub use errors::to_cli_error;
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;
 use peer_agent::{
-    AUTO, AutolockOptions, DashboardChoice, DataDirBaseline, EngineChoice, ExitReason,
-    InterfaceNames, JoinTarget, KeySource, MeshChoice, Restore, StartOptions,
+    AUTO, AutolockOptions, CertificateFiles, DashboardChoice, DataDirBaseline, EngineChoice,
+    ExitReason, InterfaceNames, JoinTarget, KeySource, MeshChoice, Restore, StartOptions,
 };
 use peer_cli::{
     AddressPoolArgs, CliError, RestoreArgs, Switch, default_agent_socket, default_data_dir,
@@ -127,6 +127,12 @@ pub struct StartArgs {
     /// 127.0.0.1:7373, or a free port]
     #[arg(long, value_name = "IP[:PORT]|none")]
     dashboard: Option<String>,
+    /// PEM certificate for the dashboard and metrics, or none to use the cluster's CA
+    #[arg(long, value_name = "FILE|none")]
+    dashboard_cert: Option<PathBuf>,
+    /// PEM key of that certificate; both files are reloaded when they change
+    #[arg(long, value_name = "FILE", requires = "dashboard_cert")]
+    dashboard_key: Option<PathBuf>,
     #[command(flatten)]
     log: LogArgs,
     /// Serve the API over TCP to clients with a certificate from `peer cert issue` [default: none;
@@ -309,11 +315,29 @@ impl StartArgs {
                 .address_pools
                 .for_new_cluster(self.network_encryption)?,
             dashboard: parse_if_given(&self.dashboard, parse_dashboard)?,
+            dashboard_certificate: self.dashboard_certificate()?,
             publish_on: parse_if_given(&self.publish_addr, parse_publish_addr)?,
             mesh: parse_if_given(&self.mesh, parse_mesh)?,
             api: parse_if_given(&self.api, parse_api)?,
             data_dir,
         })
+    }
+
+    fn dashboard_certificate(&self) -> Result<Option<Option<CertificateFiles>>, CliError> {
+        let Some(cert) = &self.dashboard_cert else {
+            return Ok(None);
+        };
+        if cert == Path::new("none") {
+            return Ok(Some(None));
+        }
+        let Some(key) = &self.dashboard_key else {
+            return Err(CliError::usage("--dashboard-cert requires --dashboard-key"));
+        };
+
+        Ok(Some(Some(CertificateFiles {
+            cert: absolute("--dashboard-cert", cert)?,
+            key: absolute("--dashboard-key", key)?,
+        })))
     }
 
     fn autolock_options(&self) -> Result<AutolockOptions, CliError> {
