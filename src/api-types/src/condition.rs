@@ -192,6 +192,8 @@ string_enum! {
         DirectPortBlocked = "direct-port-blocked",
         /// A network has no subnet.
         SubnetMissing = "subnet-missing",
+        /// A container has resolved a name that several stacks use.
+        NameAmbiguous = "name-ambiguous",
 
         // Volumes.
         /// A volume that a task needs is on a node that cannot run the task.

@@ -698,6 +698,13 @@ impl Core {
                 self.description
                     .set_problems(kind, problems, store, &mut self.outbox, now);
             }
+            NetworkEvent::AmbiguousNames(names) => {
+                let kind = peer_model::problem::ConditionKind::NameAmbiguous;
+                let problems = names.iter().map(routing::ambiguous_name_problem).collect();
+                let store = &mut self.cluster.store;
+                self.description
+                    .set_problems(kind, problems, store, &mut self.outbox, now);
+            }
             NetworkEvent::Failure(failure) => {
                 self.routes.set_network_failure(failure, &mut self.outbox)
             }

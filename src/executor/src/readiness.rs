@@ -262,15 +262,16 @@ impl TaskMachine {
 
     /// Returns whether the status lists an open port, or lets DNS list the task while it starts.
     pub(super) fn is_routed_while_starting(&self) -> bool {
-        let Some(open_ports) = &self.status.open_ports else {
+        let open_ports = self.status.open_ports.as_ref();
+        if open_ports.is_none() && !self.status.awaits_health() {
             return false;
-        };
+        }
 
         // Without an assignment the addresses are unknown, so assume that the task has one.
         let has_address = self
             .assignment
             .as_ref()
             .is_none_or(|assignment| !assignment.task.addresses.is_empty());
-        has_address || !open_ports.is_empty()
+        has_address || open_ports.is_some_and(|ports| !ports.is_empty())
     }
 }

@@ -336,6 +336,12 @@ impl TaskStatus {
         self.has_ended() && !self.is_stopping()
     }
 
+    /// Returns true if the container is running, and its health check has not passed yet.
+    pub fn awaits_health(&self) -> bool {
+        let is_started = self.phase == TaskPhase::Starting && self.container_id.is_some();
+        is_started && self.open_ports.is_none()
+    }
+
     /// Returns true if the attempt has failed, but its container is still running. A failed health
     /// check, for example, is reported before the container's grace period begins.
     pub fn is_stopping(&self) -> bool {

@@ -20,7 +20,7 @@ use ipnet::Ipv4Net;
 use peer_io_util::clock::aligned_interval;
 use peer_model::ids::ObjectId;
 use peer_model::problem::NodeProblem;
-use peer_network::table::Target;
+use peer_network::table::{AmbiguousName, Target};
 use peer_network::{Change, NetworkEvent, NetworkTable};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::BTreeSet;
@@ -265,6 +265,7 @@ async fn run(
                     return router::uninstall().await;
                 }
                 daemon.router.request_host_repair().await;
+                daemon.report_ambiguous_names();
             }
             // An agent with another data directory is trying to take the lock.
             Ok((contender, _)) = lock.accept() => {
@@ -320,6 +321,8 @@ struct Daemon {
     connects: Vec<PendingConnect>,
     /// The node's routes that were last reported to the agent.
     routes: Option<Vec<Ipv4Net>>,
+    /// The ambiguous names that were last reported to the agent.
+    ambiguous_names: Option<Vec<AmbiguousName>>,
     /// The error of the last [`Daemon::sync`], if it failed.
     failure: Option<String>,
     retry_delay: Duration,
@@ -358,6 +361,7 @@ impl Daemon {
             answers_expire_at: Instant::now(),
             connects: Vec::new(),
             routes: None,
+            ambiguous_names: None,
             failure: None,
             retry_delay: RETRY_DELAY,
         })
@@ -386,6 +390,7 @@ impl Daemon {
         self.agent = agent;
         self.unapplied_version = None;
         self.routes = None;
+        self.ambiguous_names = None;
         self.connects.clear();
 
         self.report_routes();
@@ -399,6 +404,19 @@ impl Daemon {
     fn report_forwarding(&self) {
         let problem = self.forwarding.borrow().clone();
         self.agent.event(NetworkEvent::Forwarding(problem));
+    }
+
+    /// Reports the ambiguous names that containers have resolved lately, if they have changed.
+    fn report_ambiguous_names(&mut self) {
+        let Some(dns) = &self.dns else {
+            return;
+        };
+
+        let names = dns.ambiguous_names();
+        if self.ambiguous_names.as_ref() != Some(&names) {
+            self.ambiguous_names = Some(names.clone());
+            self.agent.event(NetworkEvent::AmbiguousNames(names));
+        }
     }
 
     /// Makes `table` the whole table. If there is one already, applies only the differences.
@@ -439,7 +457,9 @@ impl Daemon {
 
         for change in changes {
             match change {
-                Change::Backend { virtual_ip, .. } | Change::Split(virtual_ip, _) => {
+                Change::Backend { virtual_ip, .. }
+                | Change::Split(virtual_ip, _)
+                | Change::Waiting(virtual_ip, _) => {
                     self.router.before_backend_change(virtual_ip, &table);
                 }
                 Change::NameAddress {

@@ -1,20 +1,24 @@
 //! Answers to the DNS queries of containers.
 //!
 //! The engine's resolver forwards a container's query from the container's own address. That
-//! address determines which networks' names the container can resolve.
+//! address determines which networks' names the container can resolve, and in which [`Scope`]s.
 //!
 //! The [crate's documentation](crate#terms) defines *standalone container*.
 
-use crate::table::{DnsClient, Name, NetworkTable, Target};
+use crate::table::{AmbiguousName, DnsClient, Name, NetworkTable, Scope, Target};
 use peer_model::ids::ObjectId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 /// The time to live of every answer. It is short because a task is stopped only after the answers
 /// that contain its address have expired.
 pub const TTL: Duration = Duration::from_secs(1);
+
+/// The maximum number of stacks in an [`AmbiguousName`].
+const MAX_NAMED_STACKS: usize = 4;
 
 /// The type of record that a query requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,10 +32,10 @@ pub enum QueryType {
 }
 
 /// What the DNS server does with a query.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer<'a> {
     /// Respond with these A records. The slice is not empty.
-    Addresses(&'a [Ipv4Addr]),
+    Addresses(Cow<'a, [Ipv4Addr]>),
     /// Respond with a PTR record for this name.
     Name(&'a str),
     /// Respond with NOERROR and no records. The name exists, so the query must not be forwarded.
@@ -47,7 +51,8 @@ pub enum Answer<'a> {
 /// Decides the response to a query for `name` from the container at `source`.
 ///
 /// `name` may be in any case and may end with a dot. It resolves on the first of the container's
-/// networks that has it. `NAME.NETWORK` selects one of those networks.
+/// networks that has it, and the names of the container's own stack come first. `NAME.NETWORK`
+/// selects one of those networks.
 pub fn answer<'a>(
     table: &'a NetworkTable,
     source: Ipv4Addr,
@@ -58,10 +63,10 @@ pub fn answer<'a>(
         return Answer::Refuse;
     };
 
-    let text = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+    let text = normalize(name);
     let found = match reverse_address(&text) {
         Some(address) => reverse_lookup(table, &client.networks, address, query_type),
-        None => lookup(table, &client.networks, &text).map(|addresses| match query_type {
+        None => lookup(table, &client, &text).map(|addresses| match query_type {
             QueryType::A if !addresses.is_empty() => Answer::Addresses(addresses),
             _ => Answer::Empty,
         }),
@@ -70,8 +75,64 @@ pub fn answer<'a>(
     match found {
         Some(answer) => answer,
         None if client.forwards => Answer::Forward,
-        None => Answer::Refuse,
+        None if client.has_own_servers => Answer::Refuse,
+        // After a refusal, musl waits for its timeout, and does not try the next search domain.
+        None => Answer::NotFound,
     }
+}
+
+/// Returns a report if `name` has different meanings in several stacks, or inside and outside of a
+/// stack, and the stack of the container at `source` does not decide between them.
+pub fn ambiguity(table: &NetworkTable, source: Ipv4Addr, name: &str) -> Option<AmbiguousName> {
+    let client = client_at(table, source)?;
+    let text = normalize(name);
+    if find_in_own_stack(table, &client, &text).is_some() {
+        return None;
+    }
+
+    let answered = find(table, &client.networks, &text, &Scope::Everyone)?;
+    let mut stacks = BTreeSet::new();
+    let mut has_other_meaning = false;
+    for network in &client.networks {
+        let Some(shared) = find_on(table, *network, &text, &Scope::Everyone) else {
+            continue;
+        };
+
+        for (stack, addresses) in stack_entries(table, shared.name).take(MAX_NAMED_STACKS) {
+            stacks.insert(stack);
+            if shared.name == answered.name && addresses != answered.addresses {
+                has_other_meaning = true;
+            }
+        }
+    }
+
+    if stacks.len() < 2 && !has_other_meaning {
+        return None;
+    }
+    let stacks = stacks.into_iter().take(MAX_NAMED_STACKS);
+    Some(AmbiguousName {
+        text,
+        stacks: stacks.map(str::to_owned).collect(),
+    })
+}
+
+/// Iterates over the stacks that have `name`, each with its addresses.
+fn stack_entries<'a>(
+    table: &'a NetworkTable,
+    name: &'a Name,
+) -> impl Iterator<Item = (&'a str, &'a [Ipv4Addr])> {
+    let first = name.in_scope(Scope::Stack(String::new()));
+    table.names.range(first..).map_while(move |(other, all)| {
+        let is_same_name = other.network == name.network && other.text == name.text;
+        match &other.scope {
+            Scope::Stack(stack) if is_same_name => Some((stack.as_str(), all.as_slice())),
+            _ => None,
+        }
+    })
+}
+
+fn normalize(name: &str) -> String {
+    name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
 }
 
 /// Returns the container at `source`. A standalone container that has just started is not in the
@@ -81,6 +142,7 @@ fn client_at(table: &NetworkTable, source: Ipv4Addr) -> Option<Cow<'_, DnsClient
         return Some(Cow::Owned(DnsClient {
             networks: table.networks.keys().copied().collect(),
             forwards: true,
+            ..DnsClient::default()
         }));
     }
 
@@ -95,35 +157,110 @@ fn client_at(table: &NetworkTable, source: Ipv4Addr) -> Option<Cow<'_, DnsClient
             Some(Cow::Owned(DnsClient {
                 networks: vec![subnet.network],
                 forwards: !subnet.internal,
+                has_own_servers: true,
+                ..DnsClient::default()
             }))
         }
     }
 }
 
-/// Returns the addresses of the name `text` on the first of `networks` where it has any. The slice
-/// is empty if the name exists but has no address.
+/// An entry of the table's names.
+struct Entry<'a> {
+    name: &'a Name,
+    addresses: &'a [Ipv4Addr],
+}
+
+/// Returns the addresses of the name `text` for `client`. They are empty if the name exists but has
+/// no address.
 fn lookup<'a>(
+    table: &'a NetworkTable,
+    client: &DnsClient,
+    text: &str,
+) -> Option<Cow<'a, [Ipv4Addr]>> {
+    let entry = find_in_own_stack(table, client, text)
+        .or_else(|| find(table, &client.networks, text, &Scope::Everyone))?;
+
+    // The members of a cluster may need each other to become ready.
+    if let Some(service) = client.service
+        && let Some(starting) = table
+            .names
+            .get(&entry.name.in_scope(Scope::Members(service)))
+    {
+        let all: BTreeSet<Ipv4Addr> = entry.addresses.iter().chain(starting).copied().collect();
+        return Some(Cow::Owned(all.into_iter().collect()));
+    }
+
+    // The same holds for a cluster in which each member is a service of its own.
+    if let Some(group) = &client.peer_group
+        && entry.addresses.iter().all(|ip| lacks_backends(table, *ip))
+        && let Some(starting) = table
+            .names
+            .get(&entry.name.in_scope(Scope::Peers(group.clone())))
+    {
+        return Some(Cow::Borrowed(starting.as_slice()));
+    }
+
+    Some(Cow::Borrowed(entry.addresses))
+}
+
+/// Returns true if `ip` is a virtual IP that has no backend.
+fn lacks_backends(table: &NetworkTable, ip: Ipv4Addr) -> bool {
+    let target = table.address(ip).map(|address| &address.target);
+    matches!(target, Some(Target::Virtual(backends)) if backends.is_empty())
+}
+
+fn find_in_own_stack<'a>(
+    table: &'a NetworkTable,
+    client: &DnsClient,
+    text: &str,
+) -> Option<Entry<'a>> {
+    let scope = Scope::Stack(client.stack.clone()?);
+    find(table, &client.networks, text, &scope)
+}
+
+/// Returns the entry for `text` on the first of `networks` where it has addresses, or else on the
+/// first where it exists.
+fn find<'a>(
     table: &'a NetworkTable,
     networks: &[ObjectId],
     text: &str,
-) -> Option<&'a [Ipv4Addr]> {
+    scope: &Scope,
+) -> Option<Entry<'a>> {
     // During an update that changes a service's networks, only some of them have ready tasks.
     networks
         .iter()
-        .filter_map(|network| lookup_on(table, *network, text))
-        .min_by_key(|addresses| addresses.is_empty())
+        .filter_map(|network| find_on(table, *network, text, scope))
+        .min_by_key(|entry| entry.addresses.is_empty())
 }
 
 /// Looks up `text` on one network, first as it is, and then without the suffix `.NETWORK`.
-fn lookup_on<'a>(table: &'a NetworkTable, network: ObjectId, text: &str) -> Option<&'a [Ipv4Addr]> {
-    if let Some(addresses) = table.names.get(&Name::new(network, text)) {
-        return Some(addresses);
+fn find_on<'a>(
+    table: &'a NetworkTable,
+    network: ObjectId,
+    text: &str,
+    scope: &Scope,
+) -> Option<Entry<'a>> {
+    if let Some(entry) = find_exact(table, network, text, scope) {
+        return Some(entry);
     }
 
     let network_name = table.networks.get(&network)?.name.to_ascii_lowercase();
     let unqualified = text.strip_suffix(&network_name)?.strip_suffix('.')?;
-    let addresses = table.names.get(&Name::new(network, unqualified))?;
-    Some(addresses)
+    find_exact(table, network, unqualified, scope)
+}
+
+fn find_exact<'a>(
+    table: &'a NetworkTable,
+    network: ObjectId,
+    text: &str,
+    scope: &Scope,
+) -> Option<Entry<'a>> {
+    let key = Name {
+        scope: scope.clone(),
+        ..Name::new(network, text)
+    };
+    let (name, addresses) = table.names.get_key_value(&key)?;
+    Some(Entry { name, addresses })
 }
 
 /// Returns `None` if `address` is on none of `networks`.

@@ -9,7 +9,7 @@
 //! IP*, *backend*, *block* and *split*.
 
 use ipnet::Ipv4Net;
-use peer_model::ids::{NodeId, ObjectId, TaskId};
+use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{PublicKey, Subnet};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +31,9 @@ pub struct NetworkTable {
     pub addresses: BTreeMap<Ipv4Net, Address>,
     /// The virtual IPs whose backends do not have equal weights, because of a canary release.
     pub splits: BTreeMap<Ipv4Addr, Split>,
+    /// The virtual IPs whose backends still wait for their ports, because no task is ready. A
+    /// connection to a closed port of such a backend waits instead of being refused.
+    pub waiting: BTreeSet<Ipv4Addr>,
     /// The DNS names on those networks, each with its sorted addresses. A name with no address
     /// exists, but has no ready task.
     pub names: BTreeMap<Name, Vec<Ipv4Addr>>,
@@ -118,13 +121,37 @@ pub struct Split {
 }
 
 /// What a local container may resolve.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsClient {
     /// The container's networks, in the order in which they are searched.
     pub networks: Vec<ObjectId>,
     /// True if queries for outside names are forwarded. False if the container has its own DNS
     /// servers, or only internal networks.
     pub forwards: bool,
+    /// True if the container may have DNS servers of its own, which the engine tries next.
+    pub has_own_servers: bool,
+    /// The task's stack. See [`Scope::Stack`].
+    pub stack: Option<String>,
+    /// The task's service. See [`Scope::Members`].
+    pub service: Option<ServiceId>,
+    /// The peer group of a task that has a health check. See [`Scope::Peers`].
+    pub peer_group: Option<String>,
+}
+
+/// The clients for which an entry of [`NetworkTable::names`] applies.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Scope {
+    /// All containers on the network.
+    Everyone,
+    /// The tasks of this stack. The entry has only the stack's own addresses, and replaces the
+    /// entry for everyone.
+    Stack(String),
+    /// The tasks of this service. The entry has the service's starting tasks, which are added to a
+    /// name that lists its tasks.
+    Members(ServiceId),
+    /// The tasks of this *peer group*: the services of one stack that run the same image. The entry
+    /// has a service's starting tasks, which replace its virtual IP while that has no backend.
+    Peers(String),
 }
 
 /// A DNS name on one network.
@@ -134,14 +161,26 @@ pub struct Name {
     pub network: ObjectId,
     /// The name in lowercase, without a final dot.
     pub text: String,
+    /// The clients that see the name.
+    pub scope: Scope,
 }
 
 impl Name {
-    /// Creates a name from text in any case, with or without a final dot.
+    /// Creates a name for everyone from text in any case, with or without a final dot.
     pub fn new(network: ObjectId, text: &str) -> Self {
         Self {
             network,
             text: text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase(),
+            scope: Scope::Everyone,
+        }
+    }
+
+    /// Returns the same name in another scope.
+    pub fn in_scope(&self, scope: Scope) -> Self {
+        Self {
+            network: self.network,
+            text: self.text.clone(),
+            scope,
         }
     }
 }
@@ -161,6 +200,8 @@ pub enum Change {
     Address(Ipv4Net, Option<Address>),
     /// Changes [`NetworkTable::splits`].
     Split(Ipv4Addr, Option<Split>),
+    /// Adds a virtual IP to [`NetworkTable::waiting`] (true), or removes it.
+    Waiting(Ipv4Addr, bool),
     /// Changes [`NetworkTable::names`].
     Name(Name, Option<Vec<Ipv4Addr>>),
     /// Adds or removes one backend of an existing virtual IP.
@@ -202,6 +243,14 @@ impl NetworkTable {
             }
             Change::Split(virtual_ip, split) => {
                 Change::Split(virtual_ip, set(&mut self.splits, &virtual_ip, split))
+            }
+            Change::Waiting(virtual_ip, is_waiting) => {
+                let was_waiting = if is_waiting {
+                    !self.waiting.insert(virtual_ip)
+                } else {
+                    self.waiting.remove(&virtual_ip)
+                };
+                Change::Waiting(virtual_ip, was_waiting)
             }
             Change::Name(name, addresses) => {
                 let previous = set(&mut self.names, &name, addresses);
@@ -261,6 +310,10 @@ impl NetworkTable {
         }
         for (virtual_ip, split) in differences(&self.splits, &target.splits) {
             changes.push(Change::Split(virtual_ip, split));
+        }
+        for virtual_ip in self.waiting.symmetric_difference(&target.waiting) {
+            let is_waiting = target.waiting.contains(virtual_ip);
+            changes.push(Change::Waiting(*virtual_ip, is_waiting));
         }
         for (name, addresses) in differences(&self.names, &target.names) {
             changes.push(Change::Name(name, addresses));
@@ -322,6 +375,15 @@ pub(crate) fn differences<'a, K: Ord + Clone, V: PartialEq + Clone>(
     removed.chain(changed)
 }
 
+/// A name that has several meanings for a client that has resolved it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AmbiguousName {
+    /// The name in lowercase.
+    pub text: String,
+    /// The first few stacks that have the name. The client belongs to none of them.
+    pub stacks: BTreeSet<String>,
+}
+
 /// A report from the node's router.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NetworkEvent {
@@ -340,6 +402,8 @@ pub enum NetworkEvent {
     Unreachable(BTreeSet<NodeId>),
     /// The node's own routes, as in [`peer_model::network::NodeNetwork::routes`].
     Routes(Vec<Ipv4Net>),
+    /// The ambiguous names that containers have resolved lately. Replaces the previous report.
+    AmbiguousNames(Vec<AmbiguousName>),
     /// Why the router cannot apply the table, or `None` once it has recovered.
     Failure(Option<String>),
     /// Why the node does not forward its containers' packets, or `None` if it does.

@@ -1,7 +1,7 @@
 //! Tests of the table that the builder derives, and of the DNS answers from that table.
 
 use crate::builder::{ServiceInput, TableBuilder, TaskInput};
-use crate::dns::{Answer, QueryType, answer};
+use crate::dns::{Answer, QueryType, ambiguity, answer};
 use crate::table::{Change, DnsClient, Name, NetworkTable, Split, Target};
 use crate::testing::{node_id, task};
 use ipnet::Ipv4Net;
@@ -20,6 +20,12 @@ const BACK: u8 = 2;
 /// The last byte of a container on the local node, which is attached to the front network only.
 const CLIENT: u8 = 9;
 const VIRTUAL_IP: u8 = 100;
+/// The peer group of all services.
+const PEER_GROUP: &str = "/image";
+
+fn stack_of(service_name: &str) -> Option<&str> {
+    service_name.split_once('_').map(|(stack, _)| stack)
+}
 
 fn id(network: u8) -> ObjectId {
     ObjectId::from_u128(network.into())
@@ -53,6 +59,7 @@ struct Replica {
     desired: DesiredState,
     is_routable: bool,
     awaits_ports: bool,
+    awaits_health: bool,
     created: u64,
     canary_percent: Option<u8>,
     liveness: Liveness,
@@ -64,6 +71,7 @@ fn ready(host: u8) -> Replica {
         desired: DesiredState::Running,
         is_routable: true,
         awaits_ports: false,
+        awaits_health: false,
         created: 1,
         canary_percent: None,
         liveness: Liveness::Alive,
@@ -99,10 +107,13 @@ fn set_service(
         );
     }
     let virtual_ips = Addresses::from([(id(network), ip(network, VIRTUAL_IP))]);
+    let stack = stack_of(names[0]);
     let names = BTreeMap::from([(id(network), names.to_vec())]);
     let input = ServiceInput {
         names,
         virtual_ips: has_vip.then_some(&virtual_ips),
+        stack,
+        peer_group: Some(PEER_GROUP.to_owned()),
     };
     builder.update_service(ServiceId::from_u128(service), &input);
     builder.merge_claims();
@@ -131,14 +142,20 @@ fn set_task(
         task: &task,
         node: node_id(if host == CLIENT { 1 } else { 2 }),
         name: format!("{name}.{host}.x"),
-        hostname: Some(format!("{name}-host")),
+        hostname: Some(format!("{}-host", name.rsplit('_').next().unwrap())),
+        stack: stack_of(name).map(str::to_owned),
         is_routable: replica.is_routable,
         awaits_ports: replica.awaits_ports,
+        awaits_health: replica.awaits_health,
         canary_percent: replica.canary_percent,
         liveness: replica.liveness,
         dns: DnsClient {
             networks: vec![id(network)],
             forwards: true,
+            has_own_servers: false,
+            stack: stack_of(name).map(str::to_owned),
+            service: Some(service),
+            peer_group: (name == "peer").then(|| PEER_GROUP.to_owned()),
         },
     };
     builder.update_task(service, task_id, Some(&input));
@@ -183,12 +200,7 @@ fn every_form_of_name_resolves() {
     for name in ["shop_web", "WEB.", "web.front"] {
         assert_eq!(resolve(&builder, name), [VIRTUAL_IP], "{name}");
     }
-    for name in [
-        "tasks.shop_web",
-        "tasks.web",
-        "tasks.web.front",
-        "shop_web-host",
-    ] {
+    for name in ["tasks.shop_web", "tasks.web", "tasks.web.front", "web-host"] {
         assert_eq!(resolve(&builder, name), [10, 11], "{name}");
     }
     assert_eq!(resolve(&builder, "shop_web.11.x"), [11]);
@@ -244,13 +256,16 @@ fn address_of_two_local_containers_resolves_only_their_common_networks() {
         node: node_id(1),
         name: "other.1.x".to_owned(),
         hostname: None,
+        stack: None,
         is_routable: true,
         awaits_ports: false,
+        awaits_health: false,
         canary_percent: None,
         liveness: Liveness::Alive,
         dns: DnsClient {
             networks: vec![id(FRONT), id(BACK)],
             forwards: true,
+            ..DnsClient::default()
         },
     };
     builder.update_task(ServiceId::from_u128(2), older.id, Some(&input));
@@ -316,8 +331,9 @@ fn dns_lists_first_replicas_before_their_ports_open_but_not_later_ones() {
     );
     assert_eq!(
         (backends(&builder), resolve(&builder, "tasks.web")),
-        (vec![], vec![10, 11])
+        (vec![10, 11], vec![10, 11])
     );
+    assert_eq!(builder.table().waiting, [ip(FRONT, VIRTUAL_IP)].into());
     set_service(
         &mut builder,
         1,
@@ -330,6 +346,130 @@ fn dns_lists_first_replicas_before_their_ports_open_but_not_later_ones() {
         (backends(&builder), resolve(&builder, "tasks.web")),
         (vec![10], vec![10, 11])
     );
+    assert_eq!(builder.table().waiting, BTreeSet::new());
+}
+
+fn unhealthy(host: u8) -> Replica {
+    Replica {
+        is_routable: false,
+        awaits_health: true,
+        ..ready(host)
+    }
+}
+
+/// Makes the client a task of the service `name`.
+fn set_client(builder: &mut TableBuilder, name: &str) {
+    set_service(builder, 0, FRONT, &[name], false, &[ready(CLIENT)]);
+}
+
+#[test]
+fn replicas_that_await_health_check_are_listed_only_while_none_is_ready() {
+    let mut builder = builder();
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["es"],
+        true,
+        &[unhealthy(10), unhealthy(11)],
+    );
+    assert_eq!(resolve(&builder, "tasks.es"), [10, 11]);
+    assert!(backends(&builder).is_empty());
+
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["es"],
+        true,
+        &[ready(10), unhealthy(11)],
+    );
+    assert_eq!(resolve(&builder, "tasks.es"), [10]);
+}
+
+#[test]
+fn member_finds_starting_members_beside_ready_ones() {
+    let mut builder = builder();
+    let added = Replica {
+        is_routable: false,
+        awaits_ports: true,
+        created: 2,
+        ..ready(12)
+    };
+    let members = [ready(CLIENT), ready(10), unhealthy(11), added];
+    set_service(
+        &mut builder,
+        0,
+        FRONT,
+        &["db_node", "node"],
+        false,
+        &members,
+    );
+
+    for name in ["db_node", "node", "tasks.node", "TASKS.node.front."] {
+        assert_eq!(resolve(&builder, name), [CLIENT, 10, 11, 12], "{name}");
+    }
+}
+
+#[test]
+fn peer_bypasses_virtual_ip_only_while_it_has_no_backend() {
+    let mut builder = builder();
+    set_service(&mut builder, 1, FRONT, &["zoo"], true, &[unhealthy(10)]);
+    assert_eq!(resolve(&builder, "zoo"), [VIRTUAL_IP]);
+
+    set_client(&mut builder, "peer");
+    assert_eq!(resolve(&builder, "zoo"), [10]);
+
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["zoo"],
+        true,
+        &[unhealthy(10), ready(11)],
+    );
+    assert_eq!(resolve(&builder, "zoo"), [VIRTUAL_IP]);
+}
+
+#[test]
+fn short_name_prefers_own_stack_and_is_otherwise_reported() {
+    let mut builder = builder();
+    let report = |builder: &TableBuilder, name: &str| {
+        ambiguity(builder.table(), ip(FRONT, CLIENT), name).map(|found| found.stacks)
+    };
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["prod_db", "db"],
+        false,
+        &[ready(10)],
+    );
+    assert_eq!(report(&builder, "db"), None);
+
+    set_service(
+        &mut builder,
+        2,
+        FRONT,
+        &["test_db", "db"],
+        false,
+        &[ready(11)],
+    );
+    assert_eq!(resolve(&builder, "db"), [10, 11]);
+    let both = BTreeSet::from(["prod".to_owned(), "test".to_owned()]);
+    assert_eq!(report(&builder, "DB."), Some(both));
+    assert_eq!(report(&builder, "prod_db"), None);
+
+    set_client(&mut builder, "prod_app");
+    for name in ["db", "DB.front", "tasks.db", "db-host"] {
+        assert_eq!(resolve(&builder, name), [10], "{name}");
+        assert_eq!(report(&builder, name), None, "{name}");
+    }
+    assert_eq!(resolve(&builder, "test_db"), [11]);
+
+    // The other stack is no fallback for a service without tasks.
+    set_service(&mut builder, 1, FRONT, &["prod_db", "db"], false, &[]);
+    assert_eq!(query(&builder, "db", QueryType::A), Answer::Empty);
 }
 
 #[test]
@@ -549,9 +689,10 @@ fn stopping_one_task_changes_no_whole_list() {
 
 fn any_replica() -> impl Strategy<Value = Replica> {
     let liveness = prop::sample::select(vec![Liveness::Alive, Liveness::Suspect, Liveness::Away]);
-    (10..15u8, 0..3u8, 1..4u64, liveness).prop_map(|(host, state, created, liveness)| Replica {
+    (10..15u8, 0..4u8, 1..4u64, liveness).prop_map(|(host, state, created, liveness)| Replica {
         is_routable: state == 0,
         awaits_ports: state == 1,
+        awaits_health: state == 2,
         created,
         liveness,
         ..ready(host)
@@ -561,15 +702,19 @@ fn any_replica() -> impl Strategy<Value = Replica> {
 /// Computes the backends of the virtual IP and the addresses of `tasks.NAME` from scratch.
 fn expected_lists(replicas: &[Replica]) -> (Vec<u8>, Vec<u8>) {
     let ready = || replicas.iter().filter(|replica| replica.is_routable);
-    let best = ready().map(|r| r.liveness).min();
+    let candidates = || replicas.iter().filter(|r| r.is_routable || r.awaits_ports);
+    let rank = |r: &Replica| (r.awaits_ports, r.liveness);
+    let best = candidates().map(rank).min();
+    let has_no_candidate = best.is_none();
     let oldest = ready().map(|r| r.created).min();
     let are_all_suspect = ready().all(|r| r.liveness == Liveness::Suspect);
     let is_listed = |r: &&Replica| match r.is_routable {
         true => r.liveness != Liveness::Suspect || are_all_suspect,
+        false if r.awaits_health => has_no_candidate,
         false => r.awaits_ports && oldest.is_none_or(|oldest| r.created <= oldest),
     };
-    let backends = ready()
-        .filter(|r| Some(r.liveness) == best)
+    let backends = candidates()
+        .filter(|r| Some(rank(r)) == best)
         .map(|r| r.host)
         .collect();
     (

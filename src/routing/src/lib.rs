@@ -220,6 +220,11 @@ pub fn open_ports(
     status.open_ports.clone()
 }
 
+/// Returns true if the task should run, and its container waits for its health check.
+pub fn awaits_health(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> bool {
+    status_if_eligible(task, status, node).is_some_and(TaskStatus::awaits_health)
+}
+
 /// Returns `status` if the task should run, its node is not down, and that node wrote the status.
 fn status_if_eligible<'s>(
     task: &Task,

@@ -8,11 +8,13 @@ use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
 use peer_core::view::ServiceView;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
+use peer_model::image::ImageRef;
 use peer_model::network::{Ipv4Net, StandaloneContainer};
 use peer_model::record::{Key, Value};
+use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, Task, TaskPhase};
 use peer_network::NetworkTable;
-use peer_network::table::{Address, DnsClient, Ingress, Name, Peer, Target, Transport};
+use peer_network::table::{Address, DnsClient, Ingress, Name, Peer, Scope, Target, Transport};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -40,6 +42,7 @@ pub fn expected_table(nodes: &Nodes, node: &Node, core: &Core) -> NetworkTable {
         core,
         cluster,
         tasks,
+        fallbacks: BTreeMap::new(),
         table: NetworkTable::default(),
     };
 
@@ -48,6 +51,7 @@ pub fn expected_table(nodes: &Nodes, node: &Node, core: &Core) -> NetworkTable {
     for service in core.query().services() {
         expected.add_service(&service);
     }
+    expected.add_fallbacks();
     for task in expected.tasks.clone() {
         expected.add_task(task);
     }
@@ -60,6 +64,12 @@ pub fn expected_table(nodes: &Nodes, node: &Node, core: &Core) -> NetworkTable {
     expected.table
 }
 
+/// Returns the peer group of a service. Simulated services belong to no stack.
+fn peer_group(spec: &ServiceSpec) -> String {
+    let image = ImageRef::parse(&spec.task.container.image);
+    format!("/{}", image.repository())
+}
+
 /// A table under construction. The first entry for an address wins, so the order of the steps
 /// matters.
 struct ExpectedTable<'a> {
@@ -69,6 +79,8 @@ struct ExpectedTable<'a> {
     cluster: ClusterId,
     /// The tasks that have addresses and may still run.
     tasks: Vec<&'a Task>,
+    /// The starting tasks of each name that lists tasks.
+    fallbacks: BTreeMap<Name, Vec<Ipv4Addr>>,
     table: NetworkTable,
 }
 
@@ -149,12 +161,31 @@ impl<'a> ExpectedTable<'a> {
             && task.node.is_some_and(|node| self.is_up(node))
     }
 
+    /// Returns true if the task's container runs, but the task is not ready.
+    fn is_starting(&self, task: &Task) -> bool {
+        let Some(status) = self.core.inspect().store().status_of(task) else {
+            return false;
+        };
+
+        let has_started = status.container_id.is_some() || status.open_ports.is_some();
+        status.phase == TaskPhase::Starting
+            && has_started
+            && task.node.is_some_and(|node| self.is_up(node))
+    }
+
+    /// Returns true if the task's ports are probed, which shows that it has no health check.
+    fn is_probed(&self, task: &Task) -> bool {
+        let status = self.core.inspect().store().status_of(task);
+        status.is_some_and(|status| status.open_ports.is_some())
+    }
+
+    fn awaits_ports(&self, task: &Task) -> bool {
+        self.is_starting(task) && self.is_probed(task)
+    }
+
     /// Returns true if the task waits for its ports, and was not added beside a ready task.
     fn is_first_replica(&self, task: &Task, all: &[&Task]) -> bool {
-        let status = self.core.inspect().store().status_of(task);
-        let waits_for_ports =
-            status.is_some_and(|status| !status.has_ended() && status.open_ports.is_some());
-        if !waits_for_ports || !task.node.is_some_and(|node| self.is_up(node)) {
+        if !self.awaits_ports(task) {
             return false;
         }
 
@@ -206,12 +237,19 @@ impl<'a> ExpectedTable<'a> {
                 .filter_map(address)
                 .collect();
 
+            let starting: Vec<Ipv4Addr> = tasks
+                .iter()
+                .filter(|task| self.is_starting(task))
+                .filter_map(address)
+                .collect();
+
             // Without a virtual IP, the service's names resolve to its tasks.
             let virtual_ip = service.virtual_ips.get(&network);
             let answer = virtual_ip.map_or(listed.as_slice(), std::slice::from_ref);
             for name in names {
                 self.add_name(network, &name, answer);
                 self.add_name(network, &format!("tasks.{name}"), &listed);
+                self.add_starting(service, Name::new(network, &name), &starting);
             }
 
             if let Some(ip) = virtual_ip {
@@ -220,9 +258,46 @@ impl<'a> ExpectedTable<'a> {
                     .filter(|task| self.is_ready(task))
                     .filter_map(address)
                     .collect();
+                if backends.is_empty() && self.table.networks.contains_key(&network) {
+                    let waiting = tasks.iter().filter(|task| self.awaits_ports(task));
+                    backends.extend(waiting.filter_map(address));
+                    if !backends.is_empty() {
+                        self.table.waiting.insert(*ip);
+                    }
+                }
+
                 backends.sort_unstable();
                 let target = Target::Virtual(backends);
                 self.add_address(network, (*ip).into(), Some(&service.service.name), target);
+            }
+        }
+    }
+
+    /// Adds the entries that lead to the `starting` tasks of a service with this name or alias.
+    fn add_starting(&mut self, service: &ServiceView, name: Name, starting: &[Ipv4Addr]) {
+        if starting.is_empty() {
+            return;
+        }
+
+        let mut lists = vec![Name::new(name.network, &format!("tasks.{}", name.text))];
+        if service.virtual_ips.contains_key(&name.network) {
+            let scope = Scope::Peers(peer_group(&service.spec));
+            self.add_entry(name.in_scope(scope), starting);
+        } else {
+            lists.push(name);
+        }
+
+        for list in lists {
+            self.add_entry(list.in_scope(Scope::Members(service.service.id)), starting);
+            self.fallbacks.entry(list).or_default().extend(starting);
+        }
+    }
+
+    /// Gives each name that lists no task its starting tasks.
+    fn add_fallbacks(&mut self) {
+        for (name, starting) in std::mem::take(&mut self.fallbacks) {
+            if self.table.names.get(&name).is_some_and(Vec::is_empty) {
+                self.add_entry(name, &starting);
             }
         }
     }
@@ -287,6 +362,12 @@ impl<'a> ExpectedTable<'a> {
                 Target::Container(DnsClient {
                     networks: networks.clone(),
                     forwards,
+                    has_own_servers: false,
+                    stack: None,
+                    service: Some(task.service),
+                    peer_group: spec
+                        .filter(|_| !self.is_probed(task))
+                        .map(|spec| peer_group(spec)),
                 })
             };
             self.add_address(*network, (*ip).into(), Some(&name), target);
@@ -326,6 +407,8 @@ impl<'a> ExpectedTable<'a> {
                 Target::Container(DnsClient {
                     networks: vec![*network],
                     forwards: container.forwards_dns,
+                    has_own_servers: !container.forwards_dns,
+                    ..DnsClient::default()
                 })
             } else {
                 Target::Node(node)
@@ -366,14 +449,14 @@ impl<'a> ExpectedTable<'a> {
 
     /// Adds addresses to a name if it is on a network of this node.
     fn add_name(&mut self, network: ObjectId, text: &str, addresses: &[Ipv4Addr]) {
-        if !self.table.networks.contains_key(&network) {
+        self.add_entry(Name::new(network, text), addresses);
+    }
+
+    fn add_entry(&mut self, name: Name, addresses: &[Ipv4Addr]) {
+        if !self.table.networks.contains_key(&name.network) {
             return;
         }
 
-        let name = Name {
-            network,
-            text: text.to_lowercase(),
-        };
         let all = self.table.names.entry(name).or_default();
         all.extend(addresses);
         all.sort_unstable();

@@ -12,7 +12,7 @@ use peer_model::ids::ObjectId;
 use peer_model::network::{Ipv4Net, Subnet};
 use peer_network::NetworkTable;
 use peer_network::dns::{self, Answer, QueryType};
-use peer_network::table::{Address, Name, Target};
+use peer_network::table::{Address, DnsClient, Name, Scope, Target};
 use std::net::Ipv4Addr;
 
 /// A running container as its engine sees it: its address on each of its networks, in order.
@@ -259,10 +259,12 @@ fn wrong_answer(table: &NetworkTable, client: &Client) -> Option<String> {
     }
 
     // A container that is only on internal networks cannot resolve outside names.
-    let outside = if subnets.iter().all(|subnet| subnet.internal) {
-        Answer::Refuse
-    } else {
+    let outside = if subnets.iter().any(|subnet| !subnet.internal) {
         Answer::Forward
+    } else if resolver.client().is_some_and(|dns| !dns.has_own_servers) {
+        Answer::NotFound
+    } else {
+        Answer::Refuse
     };
     if let Some(wrong) = resolver.check("example.com", QueryType::A, outside) {
         return Some(wrong);
@@ -294,24 +296,63 @@ impl Resolver<'_> {
             .then(|| format!("{source} resolves {text} to {actual:?} instead of {expected:?}"))
     }
 
+    fn client(&self) -> Option<&DnsClient> {
+        match &self.table.address(self.source)?.target {
+            Target::Container(client) => Some(client),
+            _ => None,
+        }
+    }
+
+    /// Returns the addresses that the client must get for `name`. A member of a service, or of its
+    /// peer group, also gets starting tasks.
+    fn visible_addresses(&self, name: &Name) -> Vec<Ipv4Addr> {
+        let in_scope = |scope: Option<Scope>| self.table.names.get(&name.in_scope(scope?));
+        let service = self.client().and_then(|client| client.service);
+        let group = self.client().and_then(|client| client.peer_group.clone());
+        let mut all = self.table.names.get(name).cloned().unwrap_or_default();
+
+        if let Some(starting) = in_scope(service.map(Scope::Members)) {
+            all.extend(starting);
+            all.sort_unstable();
+            all.dedup();
+            return all;
+        }
+
+        let leads_nowhere = all.iter().all(|ip| {
+            let entry = self.table.address(*ip);
+            entry.is_some_and(|entry| entry.target == Target::Virtual(Vec::new()))
+        });
+        match in_scope(group.map(Scope::Peers)) {
+            Some(starting) if leads_nowhere => starting.clone(),
+            _ => all,
+        }
+    }
+
     /// Queries every name on one of the client's networks, in its short and its qualified form.
     fn check_names(&self, client: &Client, subnet: &Subnet) -> Option<String> {
-        for (name, addresses) in &self.table.names {
-            if name.network != subnet.network {
+        for name in self.table.names.keys() {
+            if name.network != subnet.network || name.scope != Scope::Everyone {
                 continue;
             }
 
             // A short name resolves on the first of the client's networks where it has addresses.
             let first = client
                 .iter()
-                .filter_map(|(network, _)| self.table.names.get(&Name::new(*network, &name.text)))
-                .find(|all| !all.is_empty());
+                .map(|(network, _)| Name::new(*network, &name.text))
+                .find(|name| {
+                    self.table
+                        .names
+                        .get(name)
+                        .is_some_and(|all| !all.is_empty())
+                });
+            let first = first.map_or_else(Vec::new, |name| self.visible_addresses(&name));
+            let addresses = self.visible_addresses(name);
             // Upper case checks that names are case-insensitive.
             let qualified = format!("{}.{}.", name.text, subnet.name).to_uppercase();
 
             let wrong = self
                 .check(&name.text, QueryType::A, answer_with(first))
-                .or_else(|| self.check(&qualified, QueryType::A, answer_with(Some(addresses))))
+                .or_else(|| self.check(&qualified, QueryType::A, answer_with(addresses)))
                 .or_else(|| self.check(&name.text, QueryType::Other, Answer::Empty));
             if wrong.is_some() {
                 return wrong;
@@ -323,9 +364,10 @@ impl Resolver<'_> {
 }
 
 /// Returns the answer for a known name with these addresses.
-fn answer_with(addresses: Option<&Vec<Ipv4Addr>>) -> Answer<'_> {
-    match addresses {
-        Some(all) if !all.is_empty() => Answer::Addresses(all),
-        _ => Answer::Empty,
+fn answer_with(addresses: Vec<Ipv4Addr>) -> Answer<'static> {
+    if addresses.is_empty() {
+        Answer::Empty
+    } else {
+        Answer::Addresses(addresses.into())
     }
 }

@@ -22,6 +22,7 @@ mod deregister;
 mod network;
 
 pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
+pub use network::ambiguous_name_problem;
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Effect;
@@ -601,13 +602,17 @@ impl Routes {
             .is_some_and(|backends| backends.is_empty())
     }
 
-    /// Returns true if `ip` is a virtual IP in the network table that has no backend.
+    /// Returns true if `ip` is a virtual IP in the network table that has no ready backend.
     fn lacks_backends(&self, ip: Ipv4Addr) -> bool {
-        let Some(address) = self.network_table().and_then(|table| table.address(ip)) else {
+        let Some(table) = self.network_table() else {
             return false;
         };
+        if table.waiting.contains(&ip) {
+            return true;
+        }
 
-        matches!(&address.target, Target::Virtual(backends) if backends.is_empty())
+        let target = table.address(ip).map(|address| &address.target);
+        matches!(target, Some(Target::Virtual(backends)) if backends.is_empty())
     }
 }
 

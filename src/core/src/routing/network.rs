@@ -27,14 +27,16 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::multiset::Multiset;
 use peer_model::canary::Canary;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::image::ImageRef;
 use peer_model::network::{Attachments, Ipv4Net, NetworkSpec, NodeBlocks, Subnet, overlaps};
 use peer_model::probes;
+use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::{Hlc, Key, RevisionId};
 use peer_model::spec::ServiceSpec;
 use peer_model::spec::template::{self, TemplateContext};
 use peer_model::task::{DesiredState, Task, TaskStatus};
 use peer_network::builder::{ServiceInput, TableBuilder, TaskInput};
-use peer_network::table::{DnsClient, Peer, Transport};
+use peer_network::table::{AmbiguousName, DnsClient, Peer, Transport};
 use peer_network::{Change, NetworkTable};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,6 +44,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 /// The length of the id prefix that the engine uses as a container's default hostname.
 const SHORT_ID_LEN: usize = 12;
+/// The service label that holds the name of the stack.
+const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// The network table of a node that takes part in the cluster network, and its inputs.
 pub struct NetworkRoutes {
@@ -567,14 +571,13 @@ impl NetworkRoutes {
             node,
             name: String::new(),
             hostname: None,
+            stack: None,
             is_routable,
             awaits_ports,
+            awaits_health: peer_routing::awaits_health(task, status, liveness),
             canary_percent: self.canary_percent(task),
             liveness,
-            dns: DnsClient {
-                networks: Vec::new(),
-                forwards: false,
-            },
+            dns: DnsClient::default(),
         };
 
         // Names are needed only on the networks that this node uses.
@@ -591,12 +594,13 @@ impl NetworkRoutes {
         input.hostname = spec
             .and_then(|spec| hostname(task, node, spec, store))
             .or_else(|| default_hostname(status?));
+        input.stack = spec.and_then(|spec| stack_of(spec)).map(str::to_owned);
 
         // Only local tasks send their queries to this node's DNS server.
         if node == self.me
             && let Some(spec) = spec
         {
-            input.dns = self.dns_client(spec, cluster);
+            input.dns = self.dns_client(task, spec, cluster);
         }
         Some(input)
     }
@@ -607,9 +611,9 @@ impl NetworkRoutes {
         split.canary.has_slot(task.slot).then_some(split.percent)
     }
 
-    /// Returns on which networks a local task may resolve names, and whether its other queries are
-    /// forwarded to the machine's DNS servers.
-    fn dns_client(&self, spec: &ServiceSpec, cluster: &ClusterState) -> DnsClient {
+    /// Returns on which networks and in which scopes a local task resolves names, and whether its
+    /// other queries are forwarded to the machine's DNS servers.
+    fn dns_client(&self, task: &Task, spec: &ServiceSpec, cluster: &ClusterState) -> DnsClient {
         let resolver = Resolver::new(cluster.id, &cluster.store);
         let container = &spec.task.container;
         let networks = resolver.overlay_ids(spec);
@@ -622,10 +626,18 @@ impl NetworkRoutes {
         let reaches_outside =
             has_external_overlay || has_external_node_local_network(spec, resolver);
 
+        // Only the ports of a container without a health check are probed.
+        let status = cluster.store.status_of(task);
+        let has_health_check = status.is_none_or(|status| status.open_ports.is_none());
+
         let has_own_servers = !container.dns.servers.is_empty();
         DnsClient {
             networks,
             forwards: reaches_outside && !has_own_servers,
+            has_own_servers,
+            stack: stack_of(spec).map(str::to_owned),
+            service: Some(task.service),
+            peer_group: has_health_check.then(|| peer_group(spec)),
         }
     }
 
@@ -645,8 +657,19 @@ impl NetworkRoutes {
             .store
             .virtual_ips(id)
             .map(|record| &record.addresses);
-        self.builder
-            .update_service(id, &ServiceInput { names, virtual_ips });
+        let revision = cluster
+            .store
+            .service(id)
+            .map(|service| cluster.store.effective_revision(service));
+        let spec = revision.and_then(|revision| cluster.specs.get(revision));
+
+        let input = ServiceInput {
+            names,
+            virtual_ips,
+            stack: spec.and_then(|spec| stack_of(spec)),
+            peer_group: spec.map(|spec| peer_group(spec)),
+        };
+        self.builder.update_service(id, &input);
     }
 
     /// Returns a service's name and aliases on each of its networks.
@@ -691,6 +714,30 @@ impl NetworkRoutes {
             .map(|(_, revision)| revision)
             .collect()
     }
+}
+
+fn stack_of(spec: &ServiceSpec) -> Option<&str> {
+    spec.labels.get(STACK_LABEL).map(String::as_str)
+}
+
+/// Returns a key that is equal for the services of one stack that run any version of one image.
+fn peer_group(spec: &ServiceSpec) -> String {
+    let stack = stack_of(spec).unwrap_or_default();
+    let image = ImageRef::parse(&spec.task.container.image);
+    format!("{stack}/{}", image.repository())
+}
+
+/// Describes a name that a container on this node has resolved although it is ambiguous.
+pub fn ambiguous_name_problem(name: &AmbiguousName) -> NodeProblem {
+    let stacks: Vec<&str> = name.stacks.iter().map(String::as_str).collect();
+    let cause = format!(
+        "a container resolved the name {}, which has several meanings on its networks; it is used \
+         in these stacks: {}",
+        name.text,
+        stacks.join(", ")
+    );
+    let fix = "use the service's full name, as `peer service ls` shows it";
+    NodeProblem::warning(ConditionKind::NameAmbiguous, cause, fix)
 }
 
 /// Returns the service's canary release, if it currently splits the traffic.

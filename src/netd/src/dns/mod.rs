@@ -22,8 +22,10 @@ use message::{Protocol, Request, read_frame, write_frame};
 use peer_io_util::accept_loop::accept;
 use peer_io_util::conn_limit::ConnectionLimiter;
 use peer_linux::namespace::Namespace;
+use peer_model::problem::MAX_PROBLEMS_PER_KIND;
 use peer_network::NetworkTable;
-use peer_network::dns::{Answer, TTL, answer};
+use peer_network::dns::{Answer, QueryType, TTL, ambiguity, answer};
+use peer_network::table::AmbiguousName;
 use rand::seq::IndexedRandom;
 use std::collections::BTreeMap;
 use std::io;
@@ -48,6 +50,9 @@ const MAX_QUERY_BYTES: usize = 1_500;
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 /// How long a client may use an answer. Caches count whole seconds, so they can exceed the TTL.
 const ANSWER_LIFETIME: Duration = TTL.saturating_add(Duration::from_secs(1));
+
+/// How long an ambiguous name is reported after its last query.
+const AMBIGUITY_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The server's sockets. They can outlive a [`Server`], so that queries wait during a restart.
 #[derive(Debug)]
@@ -122,6 +127,13 @@ impl Server {
     /// `None` if no such answer is valid.
     pub fn answers_expire_at(&self, address: Ipv4Addr) -> Option<Instant> {
         self.resolver.recent().expiry(address, Instant::now())
+    }
+
+    /// Returns the ambiguous names that containers have resolved lately.
+    pub fn ambiguous_names(&self) -> Vec<AmbiguousName> {
+        let mut names = self.resolver.ambiguous_names();
+        names.retain(|_, queried_at| queried_at.elapsed() < AMBIGUITY_LIFETIME);
+        names.keys().cloned().collect()
     }
 
     /// Returns the number of queries by outcome, as in [`crate::RouterStats::dns_queries`].
@@ -244,6 +256,8 @@ struct Resolver {
     table: Arc<RwLock<NetworkTable>>,
     upstream: Upstream,
     recent: Mutex<RecentAnswers>,
+    /// The time of the last query for each ambiguous name.
+    ambiguous_names: Mutex<BTreeMap<AmbiguousName, Instant>>,
     counters: Counters,
 }
 
@@ -253,12 +267,27 @@ impl Resolver {
             table,
             upstream,
             recent: Mutex::default(),
+            ambiguous_names: Mutex::default(),
             counters: Counters::default(),
         }
     }
 
     fn recent(&self) -> MutexGuard<'_, RecentAnswers> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn ambiguous_names(&self) -> MutexGuard<'_, BTreeMap<AmbiguousName, Instant>> {
+        self.ambiguous_names
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a query for an ambiguous name, unless too many others are recorded.
+    fn record_ambiguity(&self, name: AmbiguousName) {
+        let mut names = self.ambiguous_names();
+        if names.len() < MAX_PROBLEMS_PER_KIND || names.contains_key(&name) {
+            names.insert(name, Instant::now());
+        }
     }
 
     /// Decides the response to `query` without waiting for anything.
@@ -274,8 +303,15 @@ impl Resolver {
         // The lock is held until the answer is recorded. An address that has been removed from the
         // table therefore has its final expiry time.
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
-        let answer = answer(&table, client, &request.name(), request.query_type());
-        let response = match answer {
+        let name = request.name();
+        if request.query_type() == QueryType::A
+            && let Some(ambiguous) = ambiguity(&table, client, &name)
+        {
+            self.record_ambiguity(ambiguous);
+        }
+
+        let answer = answer(&table, client, &name, request.query_type());
+        let response = match &answer {
             Answer::Addresses(all) => {
                 // The sample is in random order, which spreads the clients that use the first
                 // record.

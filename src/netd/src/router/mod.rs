@@ -236,12 +236,13 @@ impl Router {
             }
             Change::Transport(_) | Change::Name(..) | Change::NameAddress { .. } => {}
             // See `before_backend_change`.
-            Change::Backend { .. } | Change::Split(..) => {}
+            Change::Backend { .. } | Change::Split(..) | Change::Waiting(..) => {}
         }
     }
 
     /// Saves the backends of a virtual IP. Call it before a [`Change::Backend`] adds or removes
-    /// one, or a [`Change::Split`] sets the share of the connections for a canary release.
+    /// one, or a [`Change::Split`] sets the share of the connections for a canary release. A
+    /// [`Change::Waiting`] needs it too.
     ///
     /// The inverse of such a change lacks the old list, which [`Router::sync`] needs. Only the
     /// first change before each sync copies that list.
@@ -575,6 +576,7 @@ fn virtual_ip_changes<'a>(
             old: backends_of(old.as_ref()),
             new: backends_of(target(table, prefix)),
             split: table.splits.get(&prefix.addr()),
+            is_waiting: table.waiting.contains(&prefix.addr()),
         })
         .filter(|change| change.old.is_some() || change.new.is_some())
         .collect()

@@ -133,6 +133,8 @@ pub struct VirtualIpChange<'a> {
     pub new: Option<&'a [Ipv4Addr]>,
     /// The new split.
     pub split: Option<&'a Split>,
+    /// True if the new backends still wait for their ports.
+    pub is_waiting: bool,
 }
 
 impl VirtualIpChange<'_> {
@@ -171,13 +173,16 @@ pub struct Balancer {
     chains: BTreeSet<usize>,
     /// The installed splits.
     splits: BTreeMap<Ipv4Addr, Split>,
+    /// The elements of set `waiting`.
+    waiting: BTreeSet<Ipv4Addr>,
 }
 
 impl Balancer {
     /// Returns the script that replaces the table, and the state after it has run.
     pub fn replace(table: &NetworkTable) -> (Self, String) {
         // Chain `refused` drops a new backend's reset in response to a SYN. The kernel has already
-        // deleted the connection's entry, so the client's retransmission is balanced again.
+        // deleted the connection's entry, so the client's retransmission is balanced again. It does
+        // the same for a virtual IP whose backends all wait for their ports.
         //
         // A backend on the client's own bridge would reply to the client directly, which bypasses
         // the translation. Chain `postrouting` makes it reply to the router.
@@ -188,6 +193,7 @@ delete table ip balance
 table ip balance {{
     map services {{ type ipv4_addr : verdict; }}
     set starting {{ type ipv4_addr; timeout {STARTUP_GRACE_S}s; }}
+    set waiting {{ type ipv4_addr; }}
     chain prerouting {{
         type nat hook prerouting priority dstnat;
         ip daddr vmap @services
@@ -195,6 +201,7 @@ table ip balance {{
     chain refused {{
         type filter hook prerouting priority mangle;
         {refusal} ct status dnat ip saddr @starting drop
+        {refusal} ct status dnat ct original ip daddr @waiting drop
     }}
     chain postrouting {{
         type nat hook postrouting priority srcnat;
@@ -212,6 +219,7 @@ table ip balance {{
                 old: None,
                 new: Some(backends),
                 split: table.splits.get(&address),
+                is_waiting: table.waiting.contains(&address),
             });
         let script = base + &balancer.update(&all.collect::<Vec<_>>());
         (balancer, script)
@@ -258,6 +266,15 @@ table ip balance {{
         if count > 0 && !self.chains.contains(&count) {
             self.chains.insert(count);
             script.pick_chains += &pick_chain(count);
+        }
+
+        let was_waiting = self.waiting.contains(&address);
+        if change.is_waiting && !was_waiting {
+            self.waiting.insert(address);
+            script.waiting.added.push(address.to_string());
+        } else if was_waiting && !change.is_waiting {
+            self.waiting.remove(&address);
+            script.waiting.deleted.push(address.to_string());
         }
 
         // Hiding a new backend's refusals helps only if a retry can reach another backend.
@@ -307,6 +324,7 @@ struct Script {
     backends: ElementChanges,
     services: ElementChanges,
     starting: ElementChanges,
+    waiting: ElementChanges,
     after_elements: String,
 }
 
@@ -364,6 +382,7 @@ impl Script {
             self.backends.render("backends"),
             self.services.render("services"),
             self.starting.render("starting"),
+            self.waiting.render("waiting"),
             self.after_elements,
         ]
         .concat();
@@ -463,6 +482,7 @@ pub fn sample() -> String {
         old: None,
         new: Some(&backends),
         split: Some(&split),
+        is_waiting: true,
     }]);
 
     router_guard(std::iter::empty(), Some(ingress))

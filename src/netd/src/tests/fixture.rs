@@ -327,7 +327,8 @@ impl Node {
             ip,
             Target::Container(DnsClient {
                 networks: vec![network_id(network)],
-                forwards: false,
+                has_own_servers: true,
+                ..DnsClient::default()
             }),
         )]);
         Container { namespace, ip }

@@ -351,6 +351,32 @@ fn new_backend_that_is_not_listening_refuses_no_connection() {
 }
 
 #[test]
+fn waiting_backend_serves_open_port_and_refuses_no_connection() {
+    require_router_support();
+    let mut node = Node::new(1);
+    let service = ip(1, 100);
+    node.add_network(1);
+    let client = node.add_container(ip(1, 10));
+    let starting = node.add_container(ip(1, 20));
+    let error = || client.connect(service, SILENCE).unwrap_err().kind();
+
+    node.apply([
+        address(service, Target::Virtual(vec![starting.ip])),
+        Change::Waiting(service, true),
+    ]);
+    assert_eq!(error(), ErrorKind::TimedOut);
+
+    node.apply([Change::Waiting(service, false)]);
+    wait_until("the port refuses", || {
+        error() == ErrorKind::ConnectionRefused
+    });
+
+    node.apply([Change::Waiting(service, true)]);
+    let _serving = starting.serve();
+    assert_eq!(client.get(service), "10.1.0.20 from 10.1.0.2");
+}
+
+#[test]
 fn networks_are_isolated_even_from_forged_sources() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::Vxlan);

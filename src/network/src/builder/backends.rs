@@ -1,7 +1,8 @@
 //! The backends of one virtual IP.
 //!
 //! They are the ready replicas on the nodes with the best liveness. Doubt about a node therefore
-//! never leaves a virtual IP without backends.
+//! never leaves a virtual IP without backends. While no replica is ready, the stable replicas that
+//! wait for their ports are the backends, so that a closed port does not block the open ones.
 //!
 //! During a canary release, that rule applies within the stable and the canary group. The canary
 //! group is not used while its nodes are less healthy than the stable group's. The reverse does not
@@ -16,7 +17,16 @@ use peer_model::node::Liveness;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-type Group = RankedSet<Liveness, Ipv4Addr>;
+type Group = RankedSet<BackendRank, Ipv4Addr>;
+
+/// Orders the replicas of a group. Those of the lowest rank receive the connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackendRank {
+    /// True if the replica still waits for its ports.
+    pub is_waiting: bool,
+    /// The liveness of its node.
+    pub liveness: Liveness,
+}
 
 /// Which groups receive connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,7 +35,7 @@ struct GroupUse {
     canary: bool,
 }
 
-/// The ready replicas of one service on one network.
+/// The possible backends of one service on one network.
 #[derive(Debug, Default)]
 pub struct Backends {
     stable: Group,
@@ -40,11 +50,11 @@ pub struct Backends {
 }
 
 impl Backends {
-    /// Adds or removes a ready replica. `canary_percent` is `None` for a stable replica.
+    /// Adds or removes a replica. `canary_percent` is `None` for a stable replica.
     pub fn update(
         &mut self,
         address: Ipv4Addr,
-        liveness: Liveness,
+        rank: BackendRank,
         canary_percent: Option<u8>,
         is_added: bool,
     ) {
@@ -56,7 +66,7 @@ impl Backends {
             None => &mut self.stable,
         };
 
-        for (changed, _) in group.update(liveness, address, is_added) {
+        for (changed, _) in group.update(rank, address, is_added) {
             self.changed.insert(changed);
         }
     }
@@ -65,6 +75,15 @@ impl Backends {
     pub fn addresses(&self) -> Vec<Ipv4Addr> {
         let sorted: BTreeSet<Ipv4Addr> = self.used_groups().flat_map(Group::winners).collect();
         sorted.into_iter().collect()
+    }
+
+    /// Returns true if the addresses that receive connections still wait for their ports.
+    pub fn are_waiting(&self) -> bool {
+        self.group_use().stable && self.is_stable_waiting()
+    }
+
+    fn is_stable_waiting(&self) -> bool {
+        self.stable.best().is_some_and(|rank| rank.is_waiting)
     }
 
     /// Returns the split, if both groups receive connections.
@@ -107,13 +126,14 @@ impl Backends {
     }
 
     fn group_use(&self) -> GroupUse {
-        // A lower liveness is a healthier one.
+        // A lower rank is a healthier one.
         let uses_canary = match (self.canary.best(), self.stable.best()) {
             (Some(canary), Some(stable)) => canary <= stable,
             (Some(_), None) => true,
             (None, _) => false,
         };
-        let canary_gets_all = uses_canary && self.percents.best() >= Some(100);
+        let has_full_share = self.percents.best() >= Some(100);
+        let canary_gets_all = uses_canary && (has_full_share || self.is_stable_waiting());
 
         GroupUse {
             stable: self.stable.best().is_some() && !canary_gets_all,

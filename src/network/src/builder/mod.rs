@@ -18,7 +18,8 @@ mod ranked_set;
 mod replicas;
 
 use crate::table::{
-    Address, Change, DnsClient, Ingress, Name, NetworkTable, Peer, Target, Transport, differences,
+    Address, Change, DnsClient, Ingress, Name, NetworkTable, Peer, Scope, Target, Transport,
+    differences,
 };
 use ipnet::Ipv4Net;
 use names::{NameClaims, NameRank};
@@ -27,7 +28,7 @@ use peer_model::network::{Addresses, Attachments, NodeBlocks, Subnet};
 use peer_model::node::Liveness;
 use peer_model::task::{DesiredState, Task};
 use peer_model::time::WallTime;
-use replicas::{Replica, Replicas, Seniority};
+use replicas::{Readiness, Replica, Replicas, Seniority};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -38,6 +39,24 @@ pub struct ServiceInput<'a> {
     pub names: BTreeMap<ObjectId, Vec<&'a str>>,
     /// The virtual IPs. On a network without one, the names resolve to the tasks.
     pub virtual_ips: Option<&'a Addresses>,
+    /// The service's stack.
+    pub stack: Option<&'a str>,
+    /// The service's peer group. See [`Scope::Peers`].
+    pub peer_group: Option<String>,
+}
+
+impl ServiceInput<'_> {
+    /// Returns the service's names on `network` in the scope of its peer group.
+    fn names_for_peers(&self, network: ObjectId) -> Vec<Name> {
+        let Some(group) = &self.peer_group else {
+            return Vec::new();
+        };
+
+        let texts = self.names.get(&network).into_iter().flatten();
+        texts
+            .map(|text| Name::new(network, text).in_scope(Scope::Peers(group.clone())))
+            .collect()
+    }
 }
 
 /// A task that has addresses and has not finished, as the table needs it.
@@ -51,13 +70,18 @@ pub struct TaskInput<'a> {
     pub name: String,
     /// The container's hostname, if it is known.
     pub hostname: Option<String>,
+    /// The task's stack.
+    pub stack: Option<String>,
     /// True if the task is running, is not stopping, and its node is not down.
     pub is_routable: bool,
     /// True if the task would be routable, but is still waiting for its published ports to open.
     pub awaits_ports: bool,
+    /// True if the task would be routable, but is still waiting for its health check.
+    pub awaits_health: bool,
     /// The canary group's percentage of the traffic, if the task belongs to that group.
     pub canary_percent: Option<u8>,
-    /// The local view of `node`. A node that the tunnel cannot reach counts as suspect.
+    /// The local view of `node`. It is at best suspect if the tunnel cannot reach the node, or if
+    /// the task is paused.
     pub liveness: Liveness,
     /// What the task may resolve. Used only for a local task.
     pub dns: DnsClient,
@@ -67,6 +91,19 @@ impl TaskInput<'_> {
     /// Returns true for a canary task that must receive no traffic.
     fn is_withheld(&self) -> bool {
         self.canary_percent == Some(0)
+    }
+
+    /// Returns `None` if the task is neither ready nor starting.
+    fn readiness(&self) -> Option<Readiness> {
+        if self.is_routable {
+            Some(Readiness::Ready)
+        } else if self.awaits_ports {
+            Some(Readiness::AwaitsPorts)
+        } else if self.awaits_health {
+            Some(Readiness::AwaitsHealth)
+        } else {
+            None
+        }
     }
 
     /// Returns the rank of the task's claims for its addresses.
@@ -233,6 +270,7 @@ impl TableBuilder {
         let mut entries = Entries::default();
         for (network, replicas) in networks {
             let mut list_names = BTreeSet::new();
+            let mut starting_names = BTreeSet::new();
             replicas.virtual_ip = None;
 
             if let Some(subnet) = self.table.networks.get(network)
@@ -240,9 +278,19 @@ impl TableBuilder {
             {
                 let virtual_ip = service.virtual_ips.and_then(|all| all.get(network));
                 replicas.virtual_ip = virtual_ip.copied().filter(|ip| subnet.prefix.contains(ip));
-                list_names = entries.add_service(subnet, names, replicas.virtual_ip);
+                list_names = entries.add_service(subnet, names, service.stack, replicas.virtual_ip);
+
+                let for_members = list_names
+                    .iter()
+                    .map(|name| name.in_scope(Scope::Members(id)));
+                starting_names.extend(for_members);
+                starting_names.extend(list_names.iter().cloned());
+                if replicas.virtual_ip.is_some() {
+                    starting_names.extend(service.names_for_peers(*network));
+                }
             }
             replicas.set_list_names(list_names, &mut self.names);
+            replicas.set_starting_names(starting_names, &mut self.names);
         }
 
         self.dirty_services.insert(id);
@@ -265,8 +313,8 @@ impl TableBuilder {
 
     /// Returns the task as a replica of its service, or `None` if it must not be one.
     fn replica_of(&self, input: &TaskInput<'_>) -> Option<Replica> {
-        let is_ready_or_waiting = input.is_routable || input.awaits_ports;
-        if !is_ready_or_waiting || input.is_withheld() {
+        let readiness = input.readiness()?;
+        if input.is_withheld() {
             return None;
         }
 
@@ -279,7 +327,8 @@ impl TableBuilder {
             .collect();
 
         Some(Replica {
-            ready_on: input.is_routable.then_some(input.liveness),
+            readiness,
+            liveness: input.liveness,
             canary_percent: input.canary_percent,
             seniority: Seniority {
                 is_replacement: task.replaces.is_some(),
@@ -340,6 +389,8 @@ impl TableBuilder {
             let dns = DnsClient {
                 networks: container.networks.keys().copied().collect(),
                 forwards: container.forwards_dns,
+                has_own_servers: !container.forwards_dns,
+                ..DnsClient::default()
             };
 
             for (network, (ip, aliases)) in &container.networks {
@@ -351,7 +402,7 @@ impl TableBuilder {
                 let address = self.container_address(subnet, node, &container.name, &dns);
                 entries.add_address((*ip).into(), AddressRank::StandaloneContainer, address);
                 for name in aliases.iter().chain([&container.name]) {
-                    entries.add_name(*network, name, NameRank::ReadyContainer, *ip);
+                    entries.add_name(Name::new(*network, name), NameRank::ReadyContainer, *ip);
                 }
             }
         }
@@ -370,8 +421,11 @@ impl TableBuilder {
             let address = self.container_address(subnet, input.node, &input.name, &input.dns);
             entries.add_address(ip.into(), input.address_rank(), address);
             if let Some(rank) = input.name_rank() {
-                for name in input.hostname.iter().chain([&input.name]) {
-                    entries.add_name(network, name, rank, ip);
+                entries.add_name(Name::new(network, &input.name), rank, ip);
+                if let Some(hostname) = &input.hostname {
+                    for name in in_stack_too(network, hostname, input.stack.as_deref()) {
+                        entries.add_name(name, rank, ip);
+                    }
                 }
             }
         }
@@ -497,6 +551,7 @@ impl TableBuilder {
 
         // A service's claim is a virtual IP, whose backends are kept separately.
         let mut split = None;
+        let mut is_waiting = false;
         if let Some(address) = &mut address
             && let Some(Contributor::Service(service)) = owner
             && let Some(replicas) = self.services.get_mut(&service)
@@ -504,12 +559,14 @@ impl TableBuilder {
         {
             address.target = Target::Virtual(on_network.backends.addresses());
             split = on_network.backends.split();
+            is_waiting = on_network.backends.are_waiting();
         }
 
         self.change(Change::Address(prefix, address));
         let is_single_address = prefix.prefix_len() == prefix.max_prefix_len();
         if is_single_address {
             self.change(Change::Split(prefix.addr(), split));
+            self.change(Change::Waiting(prefix.addr(), is_waiting));
         }
     }
 
@@ -539,6 +596,10 @@ impl TableBuilder {
                 });
             }
             self.change(Change::Split(virtual_ip, on_network.backends.split()));
+            self.change(Change::Waiting(
+                virtual_ip,
+                on_network.backends.are_waiting(),
+            ));
         }
 
         replicas.prune();
@@ -566,6 +627,15 @@ impl TableBuilder {
         if inverse != change {
             self.changes.push(change);
         }
+    }
+}
+
+/// Returns the name `text` for everyone, and also for `stack` if there is one.
+fn in_stack_too(network: ObjectId, text: &str, stack: Option<&str>) -> Vec<Name> {
+    let name = Name::new(network, text);
+    match stack {
+        Some(stack) => vec![name.in_scope(Scope::Stack(stack.to_owned())), name],
+        None => vec![name],
     }
 }
 
@@ -597,9 +667,9 @@ impl Entries {
             .insert(prefix, AddressClaim { rank, address });
     }
 
-    fn add_name(&mut self, network: ObjectId, text: &str, rank: NameRank, address: Ipv4Addr) {
+    fn add_name(&mut self, name: Name, rank: NameRank, address: Ipv4Addr) {
         self.names.push(NameClaim {
-            name: Name::new(network, text),
+            name,
             rank,
             address: Some(address),
         });
@@ -610,13 +680,17 @@ impl Entries {
         &mut self,
         subnet: &Subnet,
         names: &[&str],
+        stack: Option<&str>,
         virtual_ip: Option<Ipv4Addr>,
     ) -> BTreeSet<Name> {
         let network = subnet.network;
         let mut list_names: BTreeSet<Name> = names
             .iter()
-            .map(|name| Name::new(network, &format!("tasks.{name}")))
+            .flat_map(|name| in_stack_too(network, &format!("tasks.{name}"), stack))
             .collect();
+        let own_names = names
+            .iter()
+            .flat_map(|name| in_stack_too(network, name, stack));
 
         if let Some(ip) = virtual_ip {
             let address = Address {
@@ -625,11 +699,11 @@ impl Entries {
                 target: Target::Virtual(Vec::new()),
             };
             self.add_address(ip.into(), AddressRank::VirtualIp, address);
-            for name in names {
-                self.add_name(network, name, NameRank::Service, ip);
+            for name in own_names {
+                self.add_name(name, NameRank::Service, ip);
             }
         } else {
-            list_names.extend(names.iter().map(|name| Name::new(network, name)));
+            list_names.extend(own_names);
         }
 
         // These names exist even while they list no task.

@@ -13,7 +13,8 @@ use std::net::Ipv4Addr;
 pub enum NameRank {
     Service,
     ReadyContainer,
-    /// A task's own names resolve before it is ready, so that its replicas can form a cluster.
+    /// A task's own names resolve before it is ready, so that its replicas can form a cluster. So
+    /// do the names that list the tasks of a service that has no ready one.
     StartingTask,
     /// A service that is not attached to the network yet, or has no ready task on it. Such a claim
     /// has no address.

@@ -7,13 +7,17 @@
 //! lists the service's *first replicas* while their ports are closed. A task that an update or a
 //! scale-up adds beside ready tasks is not listed, because it would fail their clients' requests.
 //!
+//! Every *starting* task, which waits for its ports or its health check, has a weak claim on the
+//! list names. It takes effect if they list no other task. The task is also listed in the scopes in
+//! which only the members of its cluster look.
+//!
 //! A *list name* is a DNS name that resolves to the replicas and not to a virtual IP, such as
 //! `tasks.web`. The *winners* of a [`RankedSet`] are its values with the lowest rank.
 //!
 //! The [crate's documentation](crate#terms) defines *virtual IP*, *backend*, *liveness* and
 //! *canary*.
 
-use super::backends::Backends;
+use super::backends::{BackendRank, Backends};
 use super::names::{NameClaims, NameRank};
 use super::ranked_set::RankedSet;
 use crate::table::Name;
@@ -24,11 +28,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::ops::Bound::{Excluded, Included};
 
-/// A task that is ready, or is waiting for its ports.
+/// What a running task still waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    /// The task receives traffic.
+    Ready,
+    /// The task has no health check, and its published ports are not open yet.
+    AwaitsPorts,
+    /// The task's health check has not passed yet.
+    AwaitsHealth,
+}
+
+/// A task that is ready or starting.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Replica {
-    /// The liveness of the task's node if the task is ready, and `None` if it is waiting.
-    pub ready_on: Option<Liveness>,
+    /// Whether the task is ready.
+    pub readiness: Readiness,
+    /// The liveness of the task's node.
+    pub liveness: Liveness,
     /// The share of the canary group, from 1 to 100, if the task belongs to it.
     pub canary_percent: Option<u8>,
     /// Decides whether the task is one of the first replicas.
@@ -52,7 +69,7 @@ pub struct Replicas {
     tasks: BTreeMap<TaskId, Replica>,
     /// The creation times of the ready tasks.
     ready_created: RankedSet<WallTime, ()>,
-    /// The tasks that are not ready. Those up to [`Self::first_replica_limit`] are listed in DNS.
+    /// The tasks that wait for their ports. DNS lists those up to [`Self::first_replica_limit`].
     waiting: BTreeSet<(Seniority, TaskId)>,
     networks: BTreeMap<ObjectId, NetworkReplicas>,
 }
@@ -70,6 +87,10 @@ pub struct NetworkReplicas {
     ready: RankedSet<bool, Ipv4Addr>,
     /// The first replicas that are not ready.
     first: RankedSet<(), Ipv4Addr>,
+    /// The names on which `starting` has a claim.
+    starting_names: BTreeSet<Name>,
+    /// All replicas that are not ready.
+    starting: RankedSet<(), Ipv4Addr>,
 }
 
 impl NetworkReplicas {
@@ -84,6 +105,26 @@ impl NetworkReplicas {
         self.list_names = new;
     }
 
+    /// Replaces the names on which the starting replicas have a claim.
+    pub fn set_starting_names(&mut self, new: BTreeSet<Name>, names: &mut NameClaims) {
+        for name in self.starting_names.symmetric_difference(&new) {
+            let is_added = new.contains(name);
+            for address in self.starting.winners() {
+                names.update(name, NameRank::StartingTask, Some(address), is_added);
+            }
+        }
+        self.starting_names = new;
+    }
+
+    /// Adds or removes the claims of a starting replica.
+    fn update_starting(&mut self, address: Ipv4Addr, is_added: bool, names: &mut NameClaims) {
+        for (address, is_added) in self.starting.update((), address, is_added) {
+            for name in &self.starting_names {
+                names.update(name, NameRank::StartingTask, Some(address), is_added);
+            }
+        }
+    }
+
     /// Adds addresses to the names that list the replicas, or removes them.
     fn update_list(&self, changes: Vec<(Ipv4Addr, bool)>, names: &mut NameClaims) {
         for (address, is_added) in changes {
@@ -94,7 +135,7 @@ impl NetworkReplicas {
     }
 
     fn is_empty(&self) -> bool {
-        self.list_names.is_empty() && self.ready.best().is_none() && self.first.best().is_none()
+        self.list_names.is_empty() && self.ready.best().is_none() && self.starting.best().is_none()
     }
 }
 
@@ -132,10 +173,10 @@ impl Replicas {
 
         // Adding first keeps an unchanged best rank from disappearing in between.
         if let Some(new) = &new {
-            self.count_ready(new, true, names);
+            self.count(new, true, names);
         }
         if let Some(old) = &old {
-            self.count_ready(old, false, names);
+            self.count(old, false, names);
         }
 
         // The ready tasks determine the limit, so it may have moved.
@@ -143,7 +184,7 @@ impl Replicas {
         self.move_limit(old_limit, limit, names);
 
         let Some(new) = new else { return };
-        if new.ready_on.is_none() {
+        if new.readiness == Readiness::AwaitsPorts {
             self.waiting.insert((new.seniority, task));
             if new.seniority <= limit {
                 count_first(&mut self.networks, &new, true, names);
@@ -186,25 +227,47 @@ impl Replicas {
         }
     }
 
-    /// Adds `replica` to the backends and the DNS lists, or removes it. Does nothing unless it is
-    /// ready.
-    fn count_ready(&mut self, replica: &Replica, is_added: bool, names: &mut NameClaims) {
-        let Some(liveness) = replica.ready_on else {
-            return;
-        };
-        self.ready_created
-            .update(replica.seniority.created, (), is_added);
+    /// Adds `replica` to the backends and the DNS lists, or removes it.
+    fn count(&mut self, replica: &Replica, is_added: bool, names: &mut NameClaims) {
+        let is_ready = replica.readiness == Readiness::Ready;
+        if is_ready {
+            self.ready_created
+                .update(replica.seniority.created, (), is_added);
+        }
 
-        let is_suspect = liveness == Liveness::Suspect;
+        let is_suspect = replica.liveness == Liveness::Suspect;
         for (network, address) in &replica.addresses {
             let on_network = self.networks.entry(*network).or_default();
-            on_network
-                .backends
-                .update(*address, liveness, replica.canary_percent, is_added);
+            if let Some(rank) = replica.backend_rank() {
+                on_network
+                    .backends
+                    .update(*address, rank, replica.canary_percent, is_added);
+            }
 
-            let changes = on_network.ready.update(is_suspect, *address, is_added);
-            on_network.update_list(changes, names);
+            if is_ready {
+                let changes = on_network.ready.update(is_suspect, *address, is_added);
+                on_network.update_list(changes, names);
+            } else {
+                on_network.update_starting(*address, is_added, names);
+            }
         }
+    }
+}
+
+impl Replica {
+    /// Returns the replica's rank as a backend, or `None` if it must not be one.
+    fn backend_rank(&self) -> Option<BackendRank> {
+        let is_waiting = match self.readiness {
+            Readiness::Ready => false,
+            Readiness::AwaitsPorts if self.canary_percent.is_none() => true,
+            // With a health check, an open port does not show that the task can serve.
+            Readiness::AwaitsPorts | Readiness::AwaitsHealth => return None,
+        };
+
+        Some(BackendRank {
+            is_waiting,
+            liveness: self.liveness,
+        })
     }
 }
 

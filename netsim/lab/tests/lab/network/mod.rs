@@ -219,6 +219,8 @@ const TRAFFIC_AND_NAMES: &[Check] = checks![
     traffic::payload_is_visible_only_without_encryption,
 ];
 
+const DISCOVERY: &[Check] = checks![names::members_find_each_other_before_they_are_ready,];
+
 const FAULTS: &[Check] = checks![
     nodes::killed_network_daemon_is_replaced,
     nodes::crashed_container_keeps_address_without_leader,
@@ -250,6 +252,11 @@ const PLANNED_CHANGES: &[Check] = checks![changes::no_request_between_services_f
 #[test]
 fn tasks_reach_and_resolve_only_their_own_networks() {
     run(Cluster::shared(), TRAFFIC_AND_NAMES);
+}
+
+#[test]
+fn names_resolve_in_every_setting() {
+    run(Cluster::up(3), DISCOVERY);
 }
 
 #[test]

@@ -209,3 +209,54 @@ fn start_dns_server(record: Ipv4Addr) -> String {
     });
     local
 }
+
+/// Deploys a stack of `services`, which may refer to the anchor `task`, on the network `front`.
+fn deploy(fixture: &Fixture, stack: &str, services: &str) {
+    let image = busybox_image();
+    let text = format!(
+        "x-task: &task\n  image: '{image}'\n  networks: [front]\n  stop_grace_period: 1s\n  \
+         deploy: {{placement: {{constraints: [node.hostname == node1]}}}}\n\
+         networks: {{front: {{external: true}}}}\nservices:\n{services}"
+    );
+
+    let file = fixture.lab.config.dir.join(format!("{stack}.yml"));
+    std::fs::write(&file, text).unwrap();
+    let file = file.to_str().unwrap();
+    fixture.peer(1, &["stack", "deploy", "-d", "-c", file, stack]);
+}
+
+/// Waits until the status on another node than the tasks' contains `text`.
+pub fn wait_status_contains(fixture: &Fixture, text: &str) {
+    fixture.wait_until(3, &format!("the status contains {text}"), || {
+        let output = fixture.try_peer(3, &["status"]);
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains(text)
+    });
+}
+
+pub fn members_find_each_other_before_they_are_ready(fixture: &Fixture) {
+    let check = "interval: 1s, start_period: 60s";
+    let reach = "timeout 1 wget -qO- http://$$OTHER:5000/";
+    let open_late = format!("/greeter 1 & until {reach}; do sleep 1; done; httpd -f -p 80");
+    let count = "[ $$(nslookup -type=a tasks.es | grep -c \"^Address: \") = 2 ]";
+    let services = format!(
+        "  es: {{<<: *task, deploy: {{replicas: 2}}, healthcheck: {{test: '{count}', {check}}}}}
+  z1: {{<<: *task, environment: [OTHER=z2], healthcheck: {{test: '{reach}', {check}}}}}
+  z2: {{<<: *task, environment: [OTHER=z1], healthcheck: {{test: '{reach}', {check}}}}}
+  p1: {{<<: *task, environment: [OTHER=p2], ports: ['7101:80'], command: [sh, -c, '{open_late}']}}
+  p2: {{<<: *task, environment: [OTHER=p1], ports: ['7102:80'], command: [sh, -c, '{open_late}']}}
+"
+    );
+    deploy(fixture, "cl", &services);
+
+    // A task whose port stays closed also counts as running, but only after a minute.
+    let started_at = std::time::Instant::now();
+    for (service, replicas) in [("es", 2), ("z1", 1), ("z2", 1), ("p1", 1), ("p2", 1)] {
+        fixture.wait_until(1, &format!("{service} is running"), || {
+            let tasks = fixture.tasks(1, &format!("cl_{service}"));
+            tasks.iter().filter(|task| task.state == "Running").count() == replicas
+        });
+    }
+    assert!(started_at.elapsed() < Duration::from_secs(60));
+
+    fixture.peer(1, &["stack", "rm", "cl"]);
+}
