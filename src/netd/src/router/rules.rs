@@ -24,6 +24,10 @@ use std::net::Ipv4Addr;
 /// How long a new backend may refuse connections without failing them, in seconds.
 const STARTUP_GRACE_S: u32 = 30;
 
+/// The DNS datagrams that one address may send. The burst fits in the server's receive buffer, so a
+/// flood leaves room for the queries of other containers.
+const DNS_RATE_LIMIT: &str = "5000/second burst 200 packets";
+
 /// The family and name of the table with the [`host_guard`] rules.
 pub const HOST_TABLE: &str = "ip peer-isolation";
 
@@ -104,8 +108,10 @@ table ip guard {{{chains}
         {dispatch}
         iifname "lo" accept
     }}
+    set dns_clients {{ type ipv4_addr; size 65536; flags dynamic, timeout; timeout 10s; }}
     chain input {{
         type filter hook input priority filter; policy drop;
+        udp dport 53 update @dns_clients {{ ip saddr limit rate over {DNS_RATE_LIMIT} }} drop
         iifname "{BRIDGE_PREFIX}*" meta l4proto {{ tcp, udp }} th dport 53 accept
         meta l4proto icmp accept
         iifname "{INGRESS_LINK}" tcp dport {PROBE_PORT} accept

@@ -377,6 +377,42 @@ fn waiting_backend_serves_open_port_and_refuses_no_connection() {
 }
 
 #[test]
+fn dns_flood_is_dropped_and_other_clients_are_answered() {
+    const FLOOD: u32 = 20_000;
+    require_router_support();
+    let mut node = Node::new(1);
+    node.add_network(1);
+    let attacker = node.add_container(ip(1, 10));
+    let client = node.add_container(ip(1, 11));
+    node.apply([name("web", &[client.ip])]);
+
+    // The server responds to each of these headers, which announce no question.
+    let socket = attacker.udp(attacker.ip, 0, SILENCE);
+    socket.connect((ip(1, 2), 53)).unwrap();
+    let started_at = Instant::now();
+    let responses = std::thread::scope(|scope| {
+        let receiver = scope.spawn(|| {
+            let mut count = 0_u32;
+            while socket.recv(&mut [0; 64]).is_ok() {
+                count += 1;
+            }
+            count
+        });
+
+        for sent in 0..FLOOD {
+            socket.send(&[0; 12]).unwrap();
+            if sent == FLOOD / 2 {
+                assert_eq!(client.resolve("web"), ["10.1.0.11"]);
+            }
+        }
+        let allowed = 5_000.0 * started_at.elapsed().as_secs_f64() + 200.0;
+        f64::from(receiver.join().unwrap()) / allowed
+    });
+
+    assert!(responses <= 1.0, "{responses} times the limit");
+}
+
+#[test]
 fn networks_are_isolated_even_from_forged_sources() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::Vxlan);
