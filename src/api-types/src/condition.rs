@@ -206,6 +206,8 @@ string_enum! {
         CrashLoop = "crash-loop",
         /// A service has fewer ready tasks than it should have.
         ReplicasMissing = "replicas-missing",
+        /// The container of a task is paused.
+        TaskPaused = "task-paused",
         /// A job cannot complete.
         JobFailed = "job-failed",
         /// Provisional replicas stand in for unreachable ones.

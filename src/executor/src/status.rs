@@ -9,7 +9,7 @@
 
 use super::state_machine::{Step, TaskMachine};
 use super::{Output, TaskContext, is_running};
-use peer_model::engine::{BoundPort, ContainerState};
+use peer_model::engine::{BoundPort, ContainerState, Health};
 use peer_model::invariants;
 use peer_model::limits::MAX_ERROR_CHARS;
 use peer_model::spec::PublishedPort;
@@ -86,9 +86,23 @@ impl TaskMachine {
         }
     }
 
+    /// Records whether the container of a running task is paused.
+    fn record_pause(&mut self, ctx: &TaskContext<'_>) {
+        if self.step == Step::AwaitListing {
+            return;
+        }
+
+        let paused = ContainerState::Running {
+            health: Health::Paused,
+        };
+        let is_paused = self.container_state(ctx.containers) == Some(&paused);
+        self.status.is_paused = is_paused && self.status.phase == TaskPhase::Running;
+    }
+
     /// Publishes the status if it has changed.
     pub(super) fn publish_status(&mut self, ctx: &mut TaskContext<'_>) {
         self.forget_exited_process(ctx);
+        self.record_pause(ctx);
 
         // The task is no longer assigned to this node, so no node needs its status.
         if self.marked_for_removal {

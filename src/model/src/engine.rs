@@ -302,7 +302,7 @@ pub enum ContainerState {
 pub enum Health {
     /// The container has no health check.
     None,
-    /// The health check has not succeeded yet.
+    /// The health check has not succeeded since the container was started or resumed.
     Starting,
     /// The health check succeeds.
     Healthy,
@@ -310,4 +310,6 @@ pub enum Health {
     Unhealthy,
     /// The container has lost one of its networks, whatever its health check reports.
     Disconnected,
+    /// The container is paused, so no health check runs. It need not have one.
+    Paused,
 }

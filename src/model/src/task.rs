@@ -212,6 +212,8 @@ pub struct TaskStatus {
     /// The numbers that the engine chose for the host-mode ports without a published port, in the
     /// order of the spec. Empty until they are known.
     pub chosen_ports: Vec<u16>,
+    /// True if the task is running, but its container is paused.
+    pub is_paused: bool,
 }
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
@@ -267,6 +269,7 @@ impl TaskStatus {
             open_ports: None,
             closed_ports: BTreeSet::new(),
             chosen_ports: Vec::new(),
+            is_paused: false,
         }
     }
 

@@ -379,6 +379,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         closed_ports: [8_443].into(),
         chosen_ports: vec![30_001, 30_000],
         outage_restarts: 1,
+        is_paused: true,
     };
 
     vec![

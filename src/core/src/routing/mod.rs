@@ -38,7 +38,7 @@ use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::Key;
 use peer_model::service::Service;
 use peer_model::spec::{PortOptions, Protocol, PublishedPort};
-use peer_model::task::Task;
+use peer_model::task::{Task, TaskStatus};
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{CanaryTraffic, Endpoint, Port, PortConflicts, Router, ServicePorts, Subnets};
@@ -502,6 +502,7 @@ impl Routes {
         let node_addr = cluster.members.address(node)?;
         let status = cluster.store.status_of(task);
         let liveness = liveness_of(node, cluster, &self.unreachable);
+        let liveness = task_liveness(liveness, status);
         let canary = canary_of(task.service, &cluster.store);
         let is_in_canary_slot = canary.is_some_and(|canary| canary.has_slot(task.slot));
 
@@ -718,5 +719,15 @@ fn liveness_of(node: NodeId, cluster: &ClusterState, unreachable: &BTreeSet<Node
         liveness.max(Liveness::Suspect)
     } else {
         liveness
+    }
+}
+
+/// Returns the liveness by which a task is routed. A paused task counts as suspect, so it receives
+/// connections only if no other replica can serve them.
+fn task_liveness(node: Liveness, status: Option<&TaskStatus>) -> Liveness {
+    if status.is_some_and(|status| status.is_paused) {
+        node.max(Liveness::Suspect)
+    } else {
+        node
     }
 }

@@ -21,7 +21,7 @@
 //!   addresses in its own blocks, and it is no peer while it claims another node's key or address.
 //! - The three multisets count exactly the entries of `tasks` and `named_networks`.
 
-use super::liveness_of;
+use super::{liveness_of, task_liveness};
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::multiset::Multiset;
@@ -562,6 +562,7 @@ impl NetworkRoutes {
         let node = task.node?;
         let status = store.status_of(task);
         let liveness = liveness_of(node, cluster, unreachable);
+        let liveness = task_liveness(liveness, status);
         let is_routable = peer_routing::is_routable(task, status, liveness);
         let awaits_ports =
             !is_routable && peer_routing::open_ports(task, status, liveness).is_some();

@@ -5,7 +5,6 @@
 //!
 //! - A renamed container gets its name back, because its files and its API socket are stored by
 //!   name.
-//! - A paused container is resumed after [`MAX_PAUSE`], because it still receives traffic.
 //! - A container that has lost a network or its address is reported as disconnected, and is
 //!   replaced. So is one whose [link](super::links) is broken.
 //! - The secrets and the API socket of a removed container are deleted.
@@ -26,8 +25,6 @@ pub const LABEL_NAME: &str = "peer.name";
 /// Container label that holds the result of [`networks_label`].
 pub const LABEL_NETWORKS: &str = "peer.networks";
 
-/// How long a container may stay paused. `docker commit` and backup tools pause containers briefly.
-const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// How long a list waits for renames.
 const RENAME_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -56,7 +53,6 @@ pub(super) struct DriftTracker {
 struct ContainerHistory {
     /// The name with which the container was created.
     name: String,
-    paused_since: Option<Instant>,
     /// Whether a list has shown the running container with any network.
     had_network: bool,
     /// These flags limit the log to one line for each change.
@@ -69,8 +65,6 @@ struct ContainerHistory {
 struct Drift {
     /// The ids of renamed containers, each with its original name.
     renamed: BTreeMap<String, String>,
-    /// The ids of containers that have been paused for too long.
-    paused: Vec<String>,
     /// The ids of containers that have lost a network.
     disconnected: BTreeSet<String>,
     /// The names of containers that have disappeared.
@@ -89,7 +83,7 @@ impl DriftTracker {
 
     /// Compares a list of the agent's containers with their labels and history, and logs new
     /// changes.
-    fn detect(&self, listed: &[ContainerSummary], now: Instant) -> Drift {
+    fn detect(&self, listed: &[ContainerSummary]) -> Drift {
         let mut histories = self.histories();
         let mut unlisted = std::mem::take(&mut *histories);
         let mut drift = Drift::default();
@@ -105,9 +99,6 @@ impl DriftTracker {
 
             if history.track_name(listed_name) {
                 drift.renamed.insert(id.clone(), history.name.clone());
-            }
-            if history.track_pause(summary, now) {
-                drift.paused.push(id.clone());
             }
             if history.track_networks(summary) {
                 drift.disconnected.insert(id.clone());
@@ -139,28 +130,6 @@ impl ContainerHistory {
             );
         }
         self.is_renamed
-    }
-
-    /// Records whether the container is paused. Returns true once for each [`MAX_PAUSE`] that it
-    /// stays paused.
-    fn track_pause(&mut self, summary: &ContainerSummary, now: Instant) -> bool {
-        if summary.state != Some(ListState::PAUSED) {
-            self.paused_since = None;
-            return false;
-        }
-
-        let since = *self.paused_since.get_or_insert(now);
-        if now - since < MAX_PAUSE {
-            return false;
-        }
-
-        tracing::warn!(
-            container = self.name,
-            "a task's container was paused for over {} s; resuming it",
-            MAX_PAUSE.as_secs()
-        );
-        self.paused_since = None;
-        true
     }
 
     /// Records the container's networks. Returns true if it is running and has lost one.
@@ -235,7 +204,7 @@ impl DockerEngine {
         owner: ContainerOwner,
         listed: &mut [ContainerSummary],
     ) -> BTreeSet<String> {
-        let mut drift = self.inner.drift.detect(listed, Instant::now());
+        let mut drift = self.inner.drift.detect(listed);
 
         // Only a node with a router is known to share its network namespace with the engine.
         if self.router().is_some() {
@@ -246,15 +215,6 @@ impl DockerEngine {
         for name in &drift.removed {
             self.inner.api_sockets.close(name);
             self.inner.files.remove(owner, name);
-        }
-
-        for id in drift.paused {
-            let engine = self.clone();
-            tokio::spawn(async move {
-                if let Err(error) = engine.unpause(&id).await {
-                    tracing::warn!(%error, "cannot resume a paused container; retrying");
-                }
-            });
         }
 
         let deadline = Instant::now() + RENAME_TIMEOUT;
@@ -275,13 +235,6 @@ impl DockerEngine {
         }
 
         drift.disconnected
-    }
-
-    async fn unpause(&self, id: &str) -> Result<(), OpError> {
-        self.client(CALL_TIMEOUT)?
-            .unpause_container(id)
-            .await
-            .map_err(|error| to_op_error(&error))
     }
 
     async fn rename(&self, id: &str, name: &str) -> Result<(), OpError> {
@@ -320,52 +273,19 @@ mod tests {
     #[test]
     fn renamed_container_is_tracked_by_its_original_name() {
         let tracker = DriftTracker::default();
-        let now = Instant::now();
-        assert_eq!(tracker.detect(&list(json!({})), now), Drift::default());
-        let renamed = tracker
-            .detect(&list(json!({"Names": ["/mine"]})), now)
-            .renamed;
+        assert_eq!(tracker.detect(&list(json!({}))), Drift::default());
+        let renamed = tracker.detect(&list(json!({"Names": ["/mine"]}))).renamed;
         assert_eq!(renamed, [("1".to_owned(), "web.1".to_owned())].into());
-        assert_eq!(tracker.detect(&[], now).removed, ["web.1"]);
+        assert_eq!(tracker.detect(&[]).removed, ["web.1"]);
     }
 
     #[test]
     fn files_are_kept_when_the_name_is_reused() {
         let tracker = DriftTracker::default();
-        let now = Instant::now();
-        tracker.detect(&list(json!({})), now);
-        assert_eq!(
-            tracker.detect(&list(json!({"Id": "2"})), now),
-            Drift::default()
-        );
+        tracker.detect(&list(json!({})));
+        assert_eq!(tracker.detect(&list(json!({"Id": "2"}))), Drift::default());
         tracker.forget("web.1");
-        assert_eq!(tracker.detect(&[], now), Drift::default());
-    }
-
-    #[test]
-    fn only_a_long_pause_is_ended() {
-        let tracker = DriftTracker::default();
-        let start = Instant::now();
-        let resumes = |state: &str, seconds| {
-            !tracker
-                .detect(
-                    &list(json!({"State": state})),
-                    start + Duration::from_secs(seconds),
-                )
-                .paused
-                .is_empty()
-        };
-        let steps = [
-            ("paused", 0),
-            ("running", 5),
-            ("paused", 11),
-            ("paused", 20),
-            ("paused", 21),
-        ];
-        assert_eq!(
-            steps.map(|(state, seconds)| resumes(state, seconds)),
-            [false, false, false, false, true]
-        );
+        assert_eq!(tracker.detect(&[]), Drift::default());
     }
 
     #[test]
@@ -373,7 +293,7 @@ mod tests {
         let is_disconnected = |state: &str, networks: Value| {
             let listed = list(json!({"State": state, "NetworkSettings": {"Networks": networks}}));
             !DriftTracker::default()
-                .detect(&listed, Instant::now())
+                .detect(&listed)
                 .disconnected
                 .is_empty()
         };
@@ -397,10 +317,7 @@ mod tests {
         let tracker = DriftTracker::default();
         let is_disconnected = |networks: Value| {
             let listed = list(json!({"Labels": {}, "NetworkSettings": {"Networks": networks}}));
-            !tracker
-                .detect(&listed, Instant::now())
-                .disconnected
-                .is_empty()
+            !tracker.detect(&listed).disconnected.is_empty()
         };
         assert_eq!(
             [json!({}), json!({"bridge": {}}), json!({})].map(is_disconnected),

@@ -39,6 +39,9 @@ const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 /// How long a list waits for inspections of running containers.
 const INSPECTION_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// The number of failed checks after which a container is unhealthy, unless it sets another.
+const DEFAULT_HEALTH_RETRIES: i64 = 3;
+
 /// Cache of inspection results, by container id.
 #[derive(Default)]
 pub(super) struct InspectionCache {
@@ -135,6 +138,12 @@ impl InspectionCache {
     /// Caches an inspection, unless the container was invalidated after `requested_at`. In that
     /// case the result may be stale.
     fn insert(&self, requested_at: u64, list_status: ListStatus, observed: ObservedContainer) {
+        // After a pause, no event and no change of the list shows that the checks keep failing.
+        let unchecked = ContainerState::Running {
+            health: Health::Starting,
+        };
+        let fresh = list_status.health != Health::Unhealthy || observed.state != unchecked;
+
         self.with_state(|state| {
             let invalidated_at = state.invalidated_at.get(&observed.id);
             if invalidated_at.is_some_and(|at| *at > requested_at) {
@@ -142,7 +151,7 @@ impl InspectionCache {
             }
 
             let entry = Entry {
-                fresh: true,
+                fresh,
                 list_status,
                 observed,
             };
@@ -344,9 +353,16 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
 
     let state = match list_status.state {
         ListState::CREATED => ContainerState::Created,
-        ListState::RUNNING | ListState::PAUSED | ListState::STOPPING => ContainerState::Running {
-            health: list_status.health,
+        ListState::PAUSED => ContainerState::Running {
+            health: Health::Paused,
         },
+        // Only an inspection can distinguish a failed check from the remains of a pause.
+        ListState::RUNNING | ListState::STOPPING if health == Health::Unhealthy => {
+            ContainerState::Running {
+                health: Health::Starting,
+            }
+        }
+        ListState::RUNNING | ListState::STOPPING => ContainerState::Running { health },
         _ => ContainerState::Exited {
             code: 0,
             error: String::new(),
@@ -399,7 +415,13 @@ fn from_inspection(
     let labels = inspect.config.as_ref().and_then(|c| c.labels.as_ref());
     let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))?;
     let docker = inspect.state.as_ref()?;
-    let state = state(docker);
+    let state = if awaits_check_after_pause(inspect) {
+        ContainerState::Running {
+            health: Health::Starting,
+        }
+    } else {
+        state(docker)
+    };
     let is_running = running(&state);
 
     Some(ObservedContainer {
@@ -413,6 +435,30 @@ fn from_inspection(
         named_resources: named_resources(labels),
         bound_ports: bound_ports(inspect),
     })
+}
+
+/// Returns true if a container counts as unhealthy although too few of its checks have failed. The
+/// engine sets that status when it pauses a container, and keeps it until a check succeeds.
+fn awaits_check_after_pause(inspect: &ContainerInspectResponse) -> bool {
+    let Some(docker) = &inspect.state else {
+        return false;
+    };
+    if docker.status != Some(Status::RUNNING) || health(docker) != Health::Unhealthy {
+        return false;
+    }
+
+    let failures = docker
+        .health
+        .as_ref()
+        .and_then(|health| health.failing_streak);
+    let check = inspect
+        .config
+        .as_ref()
+        .and_then(|config| config.healthcheck.as_ref());
+    let retries = check
+        .and_then(|check| check.retries)
+        .filter(|retries| *retries > 0);
+    failures.is_some_and(|failures| failures < retries.unwrap_or(DEFAULT_HEALTH_RETRIES))
 }
 
 /// Returns the ports that are bound on the node's IPv4 addresses. Some engines choose another
@@ -455,7 +501,10 @@ fn parse_binding(key: &str, binding: &PortBinding) -> Option<BoundPort> {
 /// resources and will be resumed. Restarting, dead and partly removed containers count as exited.
 fn state(docker: &DockerState) -> ContainerState {
     match docker.status {
-        Some(Status::RUNNING | Status::PAUSED | Status::STOPPING) => ContainerState::Running {
+        Some(Status::PAUSED) => ContainerState::Running {
+            health: Health::Paused,
+        },
+        Some(Status::RUNNING | Status::STOPPING) => ContainerState::Running {
             health: health(docker),
         },
         Some(Status::CREATED) => ContainerState::Created,
@@ -638,7 +687,7 @@ mod tests {
         assert_eq!(
             state(&docker(Status::PAUSED, 0)),
             ContainerState::Running {
-                health: Health::None
+                health: Health::Paused
             }
         );
         let at = WallTime(1_714_557_600_500);
@@ -670,6 +719,23 @@ mod tests {
                 at
             }
         );
+    }
+
+    #[test]
+    fn unhealthy_status_counts_only_after_enough_failed_checks() {
+        let awaits_check = |failures: u32, retries: u32| {
+            let inspect = serde_json::json!({
+                "State": {
+                    "Status": "running",
+                    "Health": {"Status": "unhealthy", "FailingStreak": failures},
+                },
+                "Config": {"Healthcheck": {"Retries": retries}},
+            });
+            awaits_check_after_pause(&serde_json::from_value(inspect).unwrap())
+        };
+
+        assert!(awaits_check(0, 1) && awaits_check(2, 0) && awaits_check(4, 5));
+        assert!(!awaits_check(1, 1) && !awaits_check(3, 0));
     }
 
     #[test]

@@ -229,3 +229,18 @@ fn run_of_ports_is_probed_only_at_its_lowest_ports_and_only_during_the_start() {
         ((Running, vec![], vec![]), ops)
     );
 }
+
+#[test]
+fn paused_container_is_reported_and_keeps_its_attempt() {
+    let mut harness = Harness::running(spec());
+    let name = harness.container_name(1, 0);
+
+    for (health, is_paused) in [(Health::Paused, true), (Health::Starting, false)] {
+        harness.engine.set_health(&name, health, harness.mono);
+        harness.run(secs(600));
+
+        let status = harness.status(1);
+        assert_eq!((status.attempt, status.phase), (0, Running));
+        assert_eq!(status.is_paused, is_paused);
+    }
+}

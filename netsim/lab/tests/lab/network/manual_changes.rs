@@ -18,16 +18,14 @@ fn warnings(fixture: &Fixture, node: usize) -> String {
     String::from_utf8_lossy(&fixture.try_peer(node, &["status"]).stderr).into_owned()
 }
 
-pub fn renamed_paused_and_disconnected_containers_are_repaired(fixture: &Fixture) {
-    let [renamed, paused, disconnected] =
-        super::NODES.map(|node| fixture.wait_container(node, "web"));
+pub fn renamed_and_disconnected_containers_are_repaired(fixture: &Fixture) {
+    let [renamed, disconnected] = [1, 3].map(|node| fixture.wait_container(node, "web"));
     let inspect = |node, id: &str, field: &str| {
         fixture.run(node, &format!("docker inspect -f '{{{{{field}}}}}' {id}"))
     };
     let name = inspect(1, &renamed, ".Name");
 
     fixture.run(1, &format!("docker rename {renamed} mine"));
-    fixture.run(2, &format!("docker pause {paused}"));
     fixture.run(
         3,
         &format!("docker network disconnect front {disconnected}"),
@@ -36,18 +34,47 @@ pub fn renamed_paused_and_disconnected_containers_are_repaired(fixture: &Fixture
     fixture.wait_until(1, "the name is restored", || {
         inspect(1, &renamed, ".Name") == name
     });
-    fixture.wait_until(1, "the container is resumed", || {
-        inspect(2, &paused, ".State.Status").trim() == "running"
-    });
     fixture.wait_until(1, "the container is replaced", || {
         !fixture.containers(3, "web").contains(&disconnected)
     });
 
     wait_recovered(fixture);
-    assert_eq!(
-        [1, 2].map(|node| fixture.wait_container(node, "web")),
-        [renamed, paused]
-    );
+    assert_eq!(fixture.wait_container(1, "web"), renamed);
+}
+
+pub fn paused_task_leaves_routes_and_survives(fixture: &Fixture) {
+    let check = "--health-cmd '[ ! -e /sick ]' --health-interval 2s --health-retries 1";
+    let flags = format!("--mode global --network front -p 9010:5000 {check}");
+    fixture.create_service("checked", &flags);
+    let client = fixture.container(1, "web");
+
+    for (service, port) in [("web", 9000), ("checked", 9010)] {
+        let paused = fixture.container(2, service);
+        let all = fixture.addresses(service, super::FRONT);
+        let mut others = all.clone();
+        others.remove(&paused.address(super::FRONT));
+
+        fixture.run(2, &format!("docker pause {}", paused.id));
+        client.wait_resolves(&format!("tasks.{service}"), &others);
+        super::names::wait_status_contains(fixture, "is paused");
+        for node in super::NODES {
+            assert!((0..6).all(|_| get(node, port).is_ok()), "node {node}");
+        }
+
+        fixture.run(2, &format!("docker unpause {}", paused.id));
+        client.wait_resolves(&format!("tasks.{service}"), &all);
+        assert_eq!(fixture.wait_container(2, service), paused.id);
+    }
+
+    // A check that fails right after a pause still counts.
+    let sick = fixture.container(2, "checked").id;
+    let script =
+        format!("docker pause {sick}; docker unpause {sick}; docker exec {sick} touch /sick");
+    fixture.run(2, &script);
+    fixture.wait_until(2, "the container is replaced", || {
+        !fixture.containers(2, "checked").contains(&sick)
+    });
+    fixture.peer(1, &["service", "rm", "checked"]);
 }
 
 pub fn pruned_container_image_and_network_are_restored(fixture: &Fixture) {

@@ -219,7 +219,10 @@ const TRAFFIC_AND_NAMES: &[Check] = checks![
     traffic::payload_is_visible_only_without_encryption,
 ];
 
-const DISCOVERY: &[Check] = checks![names::members_find_each_other_before_they_are_ready,];
+const DISCOVERY: &[Check] = checks![
+    manual_changes::paused_task_leaves_routes_and_survives,
+    names::members_find_each_other_before_they_are_ready,
+];
 
 const FAULTS: &[Check] = checks![
     nodes::killed_network_daemon_is_replaced,
@@ -232,7 +235,7 @@ const FAULTS: &[Check] = checks![
 ];
 
 const MANUAL_CHANGES: &[Check] = checks![
-    manual_changes::renamed_paused_and_disconnected_containers_are_repaired,
+    manual_changes::renamed_and_disconnected_containers_are_repaired,
     manual_changes::pruned_container_image_and_network_are_restored,
     manual_changes::engine_swarm_mode_does_not_disturb_tasks,
     manual_changes::new_address_is_announced_or_reported,

@@ -37,6 +37,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         conditions.extend(survey.missing_replicas());
         conditions.extend(survey.provisional_replicas());
         conditions.extend(survey.closed_ports());
+        conditions.extend(paused_task(query, service));
         conditions.extend(survey.port_conflict());
         conditions.extend(survey.paused_rollout());
         conditions.extend(survey.stuck_rollout(&drained));
@@ -47,6 +48,26 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             conditions.extend(survey.stuck_drain(*node));
         }
     }
+}
+
+/// Reports the first of a service's tasks whose container is paused.
+fn paused_task(query: &Query<'_>, service: &Service) -> Option<Condition> {
+    let store = &query.cluster.store;
+    let task = store.tasks_of(service.id).find(|task| {
+        task.desired.is_live() && store.status_of(task).is_some_and(|status| status.is_paused)
+    })?;
+
+    let container = store.status_of(task)?.container_id.as_deref()?;
+    let hostname = &store.description(task.node?)?.hostname;
+    Some(Condition::warning(
+        ConditionKind::TaskPaused,
+        Subject::service(&service.name),
+        format!(
+            "the container of task {} is paused",
+            task.name(&service.name)
+        ),
+        format!("unless a backup is running, run `docker unpause {container:.12}` on {hostname}"),
+    ))
 }
 
 /// Returns the nodes whose drain did not begin just now.
