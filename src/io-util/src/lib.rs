@@ -3,6 +3,7 @@
 //! [`clock`] reads the time. [`accept_loop`], [`conn_limit`] and [`log_throttle`] protect listeners
 //! from transient errors and from floods of unauthenticated clients. [`log_names`] adds names to
 //! the ids in log lines. [`problems`] collects what is wrong with this node.
+//! [`engine_config`] reads the settings of the Docker Engine that its API does not show.
 
 #![allow(
     clippy::disallowed_methods,
@@ -13,6 +14,7 @@
 pub mod accept_loop;
 pub mod clock;
 pub mod conn_limit;
+pub mod engine_config;
 pub mod log_names;
 pub mod log_throttle;
 pub mod problems;

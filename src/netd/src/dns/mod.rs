@@ -21,6 +21,7 @@ use hickory_proto::op::ResponseCode;
 use message::{Protocol, Request, read_frame, write_frame};
 use peer_io_util::accept_loop::accept;
 use peer_io_util::conn_limit::ConnectionLimiter;
+use peer_io_util::engine_config::EngineDns;
 use peer_linux::namespace::Namespace;
 use peer_model::problem::MAX_PROBLEMS_PER_KIND;
 use peer_network::NetworkTable;
@@ -95,7 +96,7 @@ impl Server {
         Self::with_upstream(
             sockets,
             table,
-            Upstream::new("/etc/resolv.conf".into(), PORT),
+            Upstream::new(EngineDns::read, "/etc/resolv.conf".into(), PORT),
         )
     }
 

@@ -84,6 +84,7 @@ impl Fixture {
         let silent = UdpSocket::bind("127.8.0.1:0").await.unwrap();
         let resolv_conf = tempfile::NamedTempFile::new().unwrap();
         let upstream = Upstream::new(
+            EngineDns::default,
             resolv_conf.path().into(),
             silent.local_addr().unwrap().port(),
         );
@@ -424,7 +425,8 @@ proptest! {
         }
         bytes.truncate(cut.unwrap_or(usize::MAX));
         bytes.extend(&noise);
-        let resolver = Resolver::new(table(), Upstream::new("/dev/null".into(), PORT));
+        let upstream = Upstream::new(EngineDns::default, "/dev/null".into(), PORT);
+        let resolver = Resolver::new(table(), upstream);
         match resolver.resolve(&bytes, CLIENT, Protocol::Udp) {
             Action::Ignore => prop_assert!(bytes.len() < 12 || bytes[2] & 0x80 != 0),
             Action::Respond(response) => {
@@ -434,4 +436,30 @@ proptest! {
             Action::Forward(request) => prop_assert!(request.relay(7, &request.with_id(7)).is_none()),
         }
     }
+}
+
+#[tokio::test]
+async fn engine_dns_setting_replaces_resolv_conf() {
+    let fixture = Fixture::new(&[2]).await;
+    fixture
+        .start_upstream(2, |query| vec![outside_response(query, 2)])
+        .await;
+    fixture
+        .start_upstream(3, |query| vec![outside_response(query, 3)])
+        .await;
+
+    let engine_dns = || EngineDns {
+        servers: vec!["127.8.0.3".to_owned()],
+        ..EngineDns::default()
+    };
+    let port = fixture.upstream_address(3).port();
+    let upstream = Upstream::new(engine_dns, fixture.resolv_conf.path().into(), port);
+
+    let bytes = query("example.org.", RecordType::A).to_vec().unwrap();
+    let request = Request::parse(&bytes, Protocol::Udp).unwrap();
+    let response = upstream.forward(&request).await.unwrap();
+    assert_eq!(
+        records(&Message::from_vec(&response).unwrap()),
+        ["192.0.2.3"]
+    );
 }

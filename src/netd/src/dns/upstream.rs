@@ -1,6 +1,8 @@
 //! Forwarding of queries to the node's own DNS servers.
 //!
-//! Every query tries the servers in the order of `resolv.conf`, even after a failure, because the
+//! They are those of the engine's `dns` setting, or else those in `resolv.conf`.
+//!
+//! Every query tries the servers in their configured order, even after a failure, because the
 //! first server may have private names that the others lack. Every exchange uses a random id and a
 //! new socket, which makes responses hard to forge (RFC 5452).
 
@@ -8,6 +10,7 @@ use super::message::{Protocol, Request, read_frame, write_frame};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hickory_proto::op::ResponseCode;
+use peer_io_util::engine_config::EngineDns;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
@@ -27,8 +30,11 @@ const MAX_SERVERS: usize = 3;
 /// The servers that Docker uses on a node that has none.
 const FALLBACK_SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(8, 8, 8, 8), Ipv4Addr::new(8, 8, 4, 4)];
 
-/// The DNS servers in a `resolv.conf` file.
+/// The node's DNS servers.
 pub(super) struct Upstream {
+    /// Reads the engine's settings.
+    engine_dns: fn() -> EngineDns,
+    /// The path of `resolv.conf`.
     path: PathBuf,
     port: u16,
     cache: Mutex<Option<CachedServers>>,
@@ -41,8 +47,9 @@ struct CachedServers {
 }
 
 impl Upstream {
-    pub(super) fn new(path: PathBuf, port: u16) -> Self {
+    pub(super) fn new(engine_dns: fn() -> EngineDns, path: PathBuf, port: u16) -> Self {
         Self {
+            engine_dns,
             path,
             port,
             cache: Mutex::default(),
@@ -90,8 +97,8 @@ impl Upstream {
             return cached.servers.clone();
         }
 
-        let servers = match (std::fs::read(&self.path), cache.take()) {
-            (Ok(bytes), _) => parse_servers(&String::from_utf8_lossy(&bytes), self.port),
+        let servers = match (self.read_config(), cache.take()) {
+            (Ok(text), _) => parse_servers(&text, self.port),
             // A transient error must not send private names to the fallback servers.
             (Err(_), Some(previous)) => previous.servers,
             (Err(_), None) => fallback_servers(self.port),
@@ -102,6 +109,20 @@ impl Upstream {
             read_at: now,
         });
         servers
+    }
+
+    /// Returns the configured servers in the syntax of `resolv.conf`.
+    fn read_config(&self) -> io::Result<String> {
+        let engine = (self.engine_dns)();
+        if engine.servers.is_empty() {
+            let bytes = std::fs::read(&self.path)?;
+            return Ok(String::from_utf8_lossy(&bytes).into_owned());
+        }
+
+        Ok(format!(
+            "nameserver {}",
+            engine.servers.join("\nnameserver ")
+        ))
     }
 }
 
