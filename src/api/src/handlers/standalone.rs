@@ -469,6 +469,7 @@ fn use_cluster_dns(
     let mount = bridges
         .resolv_conf_mount(networks, &own)
         .map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let hides_options = mount.is_some();
     let has_own_file = mounts_resolv_conf(&host.binds.unwrap_or_default(), &mounts);
     let mount = mount
         .filter(|_| !has_own_file)
@@ -477,6 +478,9 @@ fn use_cluster_dns(
     container.set_default("HostConfig", &RawObject::default());
     container.edit_object("HostConfig", |host| {
         host.set("Dns", &dns::servers(networks, &own.servers));
+        if hides_options {
+            host.set("DnsOptions", &dns::engine_options());
+        }
         if let Some(mount) = mount {
             mounts.push(mount);
             host.set("Mounts", &mounts);

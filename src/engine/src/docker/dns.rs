@@ -2,13 +2,16 @@
 //!
 //! The engine's resolver forwards the names that it does not know to the container's DNS servers,
 //! of which the router is the first. In two cases it does not forward, and the container gets a
-//! `resolv.conf` that names the router directly:
+//! `resolv.conf` of its own:
 //!
-//! - Any `ndots` option stops the forwarding of names without a dot.
-//! - Some engine versions forward nothing for a container that has only internal networks.
+//! - Any `ndots` option stops the forwarding of names without a dot. The option is therefore hidden
+//!   from the engine, and appears only in that file.
+//! - Some engine versions forward nothing for a container that has only internal networks. The file
+//!   then names the router directly.
 
 use super::{DockerEngine, lock, refused};
 use bollard::models::{Mount, MountType};
+use peer_io_util::engine_config::EngineDns;
 use peer_model::engine::OpError;
 use peer_model::network::NetworkSpec;
 use peer_model::object::ResolvedNetwork;
@@ -22,6 +25,17 @@ use std::sync::Mutex;
 
 /// The path of the resolver's configuration, on the node and in a container.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
+
+/// The address of the engine's resolver in a container.
+pub(super) const EMBEDDED_RESOLVER: &str = "127.0.0.11";
+/// An option that restates a default. With no options, the engine would use those of the node.
+const NEUTRAL_OPTION: &str = "attempts:2";
+
+/// Returns the options for the engine in place of those of a container on the cluster network that
+/// has its own `resolv.conf`.
+pub fn engine_options() -> Vec<String> {
+    vec![NEUTRAL_OPTION.to_owned()]
+}
 
 /// Returns a container's DNS servers: the router on one of `networks`, followed by `own`.
 pub fn servers(networks: &[ResolvedNetwork], own: &[String]) -> Vec<String> {
@@ -51,7 +65,8 @@ impl DockerEngine {
         // Without this file, the engine has no settings to pass on either.
         let host = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
         let version = lock(&self.inner.version).clone();
-        let Some(text) = resolv_conf(networks, own, &host, &version) else {
+        let own = with_defaults(own, EngineDns::read());
+        let Some(text) = resolv_conf(networks, &own, &host, &version) else {
             return Ok(None);
         };
 
@@ -73,6 +88,18 @@ impl DockerEngine {
     }
 }
 
+/// Completes a container's search domains and options with the engine's.
+fn with_defaults(own: &DnsConfig, engine: EngineDns) -> DnsConfig {
+    let mut config = own.clone();
+    if config.search.is_empty() {
+        config.search = engine.search;
+    }
+    if config.options.is_empty() {
+        config.options = engine.options;
+    }
+    config
+}
+
 /// Returns the container's `resolv.conf`, or `None` if the engine's file works. As in the engine,
 /// search domains and options default to those in `host`, the node's own file.
 fn resolv_conf(
@@ -92,7 +119,13 @@ fn resolv_conf(
         return None;
     }
 
-    let mut lines: Vec<String> = servers(networks, &own.servers)
+    // musl queries all listed servers at once, so only the engine can try them in order.
+    let listed = if is_isolated {
+        servers(networks, &own.servers)
+    } else {
+        vec![EMBEDDED_RESOLVER.to_owned()]
+    };
+    let mut lines: Vec<String> = listed
         .iter()
         .map(|server| format!("nameserver {server}\n"))
         .collect();
@@ -182,7 +215,7 @@ mod tests {
             options: vec!["ndots:0".into()],
             ..Default::default()
         };
-        let expected = "nameserver 10.0.1.254\nnameserver 9.9.9.9\nsearch lan\noptions ndots:0\n";
+        let expected = "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n";
         assert_eq!(
             file(&own, "nameserver 127.0.0.53\nsearch lan\noptions edns0\n").unwrap(),
             expected
@@ -190,7 +223,7 @@ mod tests {
         let inherited = file(&DnsConfig::default(), "search .\noptions edns0 ndots:2\n");
         assert_eq!(
             inherited.unwrap(),
-            "nameserver 10.0.1.254\noptions edns0 ndots:2\n"
+            "nameserver 127.0.0.11\noptions edns0 ndots:2\n"
         );
         assert_eq!(
             file(&DnsConfig::default(), "# options ndots:2\noptions edns0\n"),

@@ -214,6 +214,7 @@ impl DockerEngine {
 
         let resolv_conf = self.resolv_conf_mount(&plan.networks, &plan.spec.container.dns)?;
         let mut files = self.inner.files.write_files(owner, plan)?;
+        let hides_dns_options = resolv_conf.is_some();
         if let Some(resolv_conf) = resolv_conf
             && !create::has_mount_at(plan, dns::RESOLV_CONF)
         {
@@ -221,7 +222,10 @@ impl DockerEngine {
         }
 
         // The files are otherwise removed only with their container.
-        if let Err(error) = self.create_container(owner, plan, files).await {
+        if let Err(error) = self
+            .create_container(owner, plan, files, hides_dns_options)
+            .await
+        {
             self.inner.api_sockets.close(&plan.name);
             self.inner.files.remove(owner, &plan.name);
             return Err(error);
@@ -237,8 +241,13 @@ impl DockerEngine {
         owner: ContainerOwner,
         plan: &ContainerPlan,
         files: Vec<bollard::models::Mount>,
+        hides_dns_options: bool,
     ) -> Result<(), OpError> {
         let mut body = create::body(owner, plan, files)?;
+        if hides_dns_options {
+            body.host_config.get_or_insert_default().dns_options = Some(dns::engine_options());
+        }
+
         self.redirect_socket_mounts(owner, plan, &mut body).await?;
         let client = self.client(CREATE_TIMEOUT)?;
         let options = CreateContainerOptionsBuilder::default()

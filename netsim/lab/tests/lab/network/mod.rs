@@ -220,6 +220,7 @@ const TRAFFIC_AND_NAMES: &[Check] = checks![
 ];
 
 const DISCOVERY: &[Check] = checks![
+    names::names_resolve_with_any_dns_option,
     manual_changes::paused_task_leaves_routes_and_survives,
     names::members_find_each_other_before_they_are_ready,
 ];

@@ -260,3 +260,29 @@ pub fn members_find_each_other_before_they_are_ready(fixture: &Fixture) {
 
     fixture.peer(1, &["stack", "rm", "cl"]);
 }
+
+pub fn names_resolve_with_any_dns_option(fixture: &Fixture) {
+    let node = "--constraint node.hostname==node1";
+    let options = "--dns 192.0.2.53 --dns-option ndots:2";
+    fixture.create_service("ndots", &format!("--network front {node} {options}"));
+    let client = fixture.container(1, "ndots");
+
+    let file = client.run("cat /etc/resolv.conf");
+    assert_eq!(file.matches("nameserver").count(), 1, "{file}");
+    assert!(
+        file.contains("127.0.0.11") && file.contains("ndots:2"),
+        "{file}"
+    );
+    let virtual_ip = fixture.container(1, "web").resolve("web");
+    assert_eq!(client.resolve("WEB 127.0.0.11"), virtual_ip);
+
+    // An unreachable search domain must not end the lookup.
+    let options = "--dns-search corp.test --dns-option ndots:5";
+    fixture.create_service("searches", &format!("--network back {node} {options}"));
+    let client = fixture.container(1, "searches");
+    client.run("timeout 3 wget -qO- http://db:5000/");
+    let response = client.run("nslookup -type=a db.corp.test. || true");
+    assert!(response.contains("NXDOMAIN"), "{response}");
+
+    fixture.peer(1, &["service", "rm", "ndots", "searches"]);
+}
