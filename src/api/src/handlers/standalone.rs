@@ -2,8 +2,8 @@
 //!
 //! The engine runs these containers. Before it receives a request that attaches one, the agent gets
 //! the node's address block from the leader and creates the bridge. A container that is created on
-//! a cluster network also gets the router as its first DNS server. The engine cannot change the DNS
-//! servers of a container that is connected later.
+//! a cluster network also gets the router as its first DNS server. The engine driver redirects the
+//! queries of a container that is connected later.
 
 use crate::Api;
 use crate::backend::SnapshotScope;

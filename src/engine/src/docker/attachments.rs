@@ -309,7 +309,12 @@ impl Watcher {
     }
 
     async fn inspect(&self, id: &str) -> Result<Option<Inspection>, OpError> {
-        Ok(self.engine.inspect(id).await?.map(Inspection::from))
+        let Some(inspect) = self.engine.inspect(id).await? else {
+            return Ok(None);
+        };
+
+        self.engine.spawn_rule_update(self.owner, &inspect);
+        Ok(Some(Inspection::from(inspect)))
     }
 
     /// Returns the inspection of a container that had no event. A container needs none if it is
@@ -378,7 +383,7 @@ impl Watcher {
 }
 
 /// Returns the cluster network that `network` is a part of, if the router connects to it.
-fn routed_id(network: &EngineNetwork, owner: ContainerOwner) -> Option<ObjectId> {
+pub(super) fn routed_id(network: &EngineNetwork, owner: ContainerOwner) -> Option<ObjectId> {
     if !network.belongs_to(owner) || !network.labels.contains_key(LABEL_BLOCK) {
         return None;
     }

@@ -222,9 +222,12 @@ fn standalone_range(overlay: &OverlayAttachment) -> Ipv4Net {
         .unwrap_or(Ipv4Net::from(overlay.subnet.gateway))
 }
 
+/// The name of the router's address among a bridge's auxiliary addresses.
+pub const ROUTER_ADDRESS: &str = "router";
+
 /// Describes a cluster subnet to the engine, which never assigns its auxiliary addresses.
 fn ipv4_config(subnet: &Subnet) -> IpamConfig {
-    let mut auxiliary = HashMap::from([("router".to_owned(), subnet.router.to_string())]);
+    let mut auxiliary = HashMap::from([(ROUTER_ADDRESS.to_owned(), subnet.router.to_string())]);
     for address in &subnet.reserved {
         if *address != subnet.gateway && *address != subnet.router {
             auxiliary.insert(format!("reserved-{address}"), address.to_string());

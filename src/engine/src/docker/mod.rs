@@ -11,6 +11,7 @@ mod api_socket;
 mod attachments;
 mod bridge_spec;
 mod cleanup;
+mod container_rules;
 mod create;
 pub mod dns;
 mod drift;
@@ -76,6 +77,7 @@ struct Inner {
     client: OnceLock<Docker>,
     api_sockets: api_socket::ApiSockets,
     cache: observe::InspectionCache,
+    container_rules: container_rules::InstalledRules,
     exits: events::ExitTracker,
     drift: drift::DriftTracker,
     pulls: pull::PullCache,
@@ -101,6 +103,7 @@ impl DockerEngine {
             client: OnceLock::new(),
             api_sockets: api_socket::ApiSockets::default(),
             cache: observe::InspectionCache::default(),
+            container_rules: tokio::sync::Mutex::default(),
             exits: events::ExitTracker::default(),
             drift: drift::DriftTracker::default(),
             pulls: pull::PullCache::default(),

@@ -31,6 +31,7 @@ use peer_model::network::{Attachments, Ipv4Net, bridge_name, is_node_local, over
 use peer_model::object::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
 use std::collections::{HashMap, VecDeque};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex as StdMutex};
 use tokio::sync::{Mutex, mpsc};
@@ -223,7 +224,10 @@ impl Bridges {
         let mut result = Ok(());
         for network in self.engine.list_networks().await? {
             if network.belongs_to(self.owner) {
-                let removed = self.engine.disconnect_and_remove(&network).await;
+                let removed = self
+                    .engine
+                    .disconnect_and_remove(self.owner, &network)
+                    .await;
                 result = result.and(removed);
             }
         }
@@ -244,6 +248,8 @@ pub(super) struct EngineNetwork {
     pub labels: HashMap<String, String>,
     /// The network's IPv4 subnets.
     pub subnets: Vec<Ipv4Net>,
+    /// The router's address, if this is the bridge of a cluster network.
+    pub router: Option<Ipv4Addr>,
 }
 
 impl EngineNetwork {
@@ -274,7 +280,13 @@ impl From<Network> for EngineNetwork {
             .ipam
             .and_then(|ipam| ipam.config)
             .unwrap_or_default();
+        let router = configs.iter().find_map(|config| {
+            let auxiliary = config.auxiliary_addresses.as_ref()?;
+            auxiliary.get(bridge_spec::ROUTER_ADDRESS)?.parse().ok()
+        });
+
         Self {
+            router,
             id: network.id.unwrap_or_default(),
             name: network.name.unwrap_or_default(),
             internal: network.internal.unwrap_or_default(),
@@ -679,7 +691,11 @@ impl DockerEngine {
         }
     }
 
-    async fn disconnect_and_remove(&self, network: &EngineNetwork) -> Result<(), OpError> {
+    async fn disconnect_and_remove(
+        &self,
+        owner: ContainerOwner,
+        network: &EngineNetwork,
+    ) -> Result<(), OpError> {
         let client = self.client(CALL_TIMEOUT)?;
 
         let containers = self.containers_on(network).await?;
@@ -688,11 +704,15 @@ impl DockerEngine {
             .filter(|container| keeps_bridge(container, Removal::Optional));
         for container in connected.filter_map(|container| container.id) {
             let request = NetworkDisconnectRequest {
-                container,
+                container: container.clone(),
                 force: Some(true),
             };
             // The removal below fails if the container is still connected.
             let _ = client.disconnect_network(&network.name, request).await;
+
+            if let Ok(Some(inspect)) = self.inspect(&container).await {
+                self.update_rules(owner, &inspect).await;
+            }
         }
 
         client

@@ -74,6 +74,8 @@ struct ListStatus {
     health: Health,
     /// Changes without a container event if the container is reconnected to its network.
     address: Option<IpAddr>,
+    /// Changes without a container event if the container is connected to a further network.
+    network_count: usize,
 }
 
 /// A container as a list shows it.
@@ -305,10 +307,12 @@ async fn inspect_one(
 ) {
     // Cannot fail, because the semaphore is never closed.
     let _permit = semaphore.acquire().await;
-    let result = engine
-        .inspect(&id)
-        .await
-        .map(|found| found.and_then(|inspect| from_inspection(owner, &inspect)));
+    let inspected = engine.inspect(&id).await;
+    if let Ok(Some(inspect)) = &inspected {
+        engine.spawn_rule_update(owner, inspect);
+    }
+
+    let result = inspected.map(|found| found.and_then(|inspect| from_inspection(owner, &inspect)));
     if let Ok(Some(observed)) = &result {
         engine
             .inner
@@ -349,6 +353,7 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
         state: summary.state?,
         health,
         address: address(networks, primary),
+        network_count: networks.map_or(0, HashMap::len),
     };
 
     let state = match list_status.state {
@@ -751,6 +756,7 @@ mod tests {
             state: ListState::RUNNING,
             health: Health::None,
             address: None,
+            network_count: 0,
         };
         let container = ObservedContainer {
             name: "a".into(),

@@ -220,6 +220,9 @@ const TRAFFIC_AND_NAMES: &[Check] = checks![
 ];
 
 const DISCOVERY: &[Check] = checks![
+    names::task_cannot_send_from_foreign_address,
+    names::container_that_joins_later_resolves_names,
+    names::own_stack_and_service_name_win_over_local_hostname,
     names::names_resolve_with_any_dns_option,
     manual_changes::paused_task_leaves_routes_and_survives,
     names::members_find_each_other_before_they_are_ready,

@@ -286,3 +286,61 @@ pub fn names_resolve_with_any_dns_option(fixture: &Fixture) {
 
     fixture.peer(1, &["service", "rm", "ndots", "searches"]);
 }
+
+pub fn own_stack_and_service_name_win_over_local_hostname(fixture: &Fixture) {
+    // All tasks are on one node, whose engine knows both hostnames.
+    for stack in ["prod", "test"] {
+        deploy(
+            fixture,
+            stack,
+            "  sql: {<<: *task, hostname: sql}\n  app: {<<: *task}\n",
+        );
+    }
+    let outsider = fixture.container(2, "web");
+
+    for stack in ["prod", "test"] {
+        let service = format!("{stack}_sql");
+        let task = fixture.container(1, &service).address(FRONT);
+        let app = fixture.container(1, &format!("{stack}_app"));
+        app.wait_resolves("tasks.sql", &[task].into());
+        outsider.wait_resolves(&format!("tasks.{service}"), &[task].into());
+        app.wait_resolves("sql", &outsider.resolve(&service));
+    }
+
+    assert_eq!(outsider.resolve("sql").len(), 2);
+    wait_status_contains(fixture, "resolved the name sql");
+    fixture.peer(1, &["stack", "rm", "prod", "test"]);
+}
+
+pub fn container_that_joins_later_resolves_names(fixture: &Fixture) {
+    let image = busybox_image();
+    fixture.run(1, "peer network create --attachable tools");
+    fixture.create_service("tool", "--network tools --constraint node.hostname==node1");
+    fixture.run(
+        1,
+        &format!("docker run -d --name late {image} && docker network connect tools late"),
+    );
+
+    let late = super::Container {
+        cluster: fixture,
+        node: 1,
+        id: "late".to_owned(),
+    };
+    late.wait_resolves("tool", &fixture.container(1, "tool").resolve("tool"));
+
+    fixture.run(1, "docker rm -f late && peer service rm tool");
+}
+
+pub fn task_cannot_send_from_foreign_address(fixture: &Fixture) {
+    let attacker = fixture.container(1, "web");
+    let own = attacker.address(FRONT);
+
+    let output = attacker.run(&format!("arping -s {own} -c1 -w2 -I eth0 {FRONT}.254"));
+    assert!(output.contains("reply from"), "{output}");
+
+    // Duplicate address detection sends the same request with the foreign sender 0.0.0.0.
+    let output = attacker.run(&format!(
+        "arping -D -c1 -w1 -I eth0 {FRONT}.254 2>&1 || true"
+    ));
+    assert!(!output.contains("reply from"), "{output}");
+}

@@ -1,0 +1,269 @@
+//! The nftables rules inside the network namespace of a container on the cluster network.
+//!
+//! - Table `peer-dns` redirects the queries for 127.0.0.11 to the router. The engine's resolver
+//!   would answer with any local container that has the name as its hostname, whatever its stack
+//!   and its readiness. It also forwards nothing to the router for a container that joined later.
+//! - Table `peer-sources` drops the frames whose source address is not the container's. The router
+//!   identifies a DNS client by that address. The table needs Linux 5.16.
+//!
+//! The engine has no hook before a container's process starts, so the rules follow shortly after.
+//! Without them, the engine's resolver forwards to the router.
+
+use super::attachments::routed_id;
+use super::dns::EMBEDDED_RESOLVER;
+use super::networks::EngineNetwork;
+use super::{DockerEngine, observe};
+use bollard::models::{ContainerInspectResponse, HostConfig};
+use peer_io_util::engine_config::engine_path;
+use peer_model::engine::ContainerOwner;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+/// The engine's default network, on which it resolves no names.
+const DEFAULT_NETWORK: &str = "bridge";
+/// Parts of the names of the sysctls that show that a container uses foreign addresses.
+const ROUTING_SYSCTLS: [&str; 3] = ["forward", "nonlocal_bind", "route_localnet"];
+
+/// The rules that were last installed, by the path of the namespace.
+pub(super) type InstalledRules = tokio::sync::Mutex<BTreeMap<PathBuf, Rules>>;
+
+/// The rules of one container. The default value is no rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Rules {
+    /// The container's addresses.
+    sources: Vec<Ipv4Addr>,
+    /// `None` if only the engine can answer some of the container's queries.
+    redirect: Option<Redirect>,
+}
+
+/// The two ends of a redirected DNS query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Redirect {
+    source: Ipv4Addr,
+    router: Ipv4Addr,
+}
+
+impl DockerEngine {
+    /// Updates the rules of an inspected container in the background.
+    pub(super) fn spawn_rule_update(
+        &self,
+        owner: ContainerOwner,
+        inspect: &ContainerInspectResponse,
+    ) {
+        if self.router().is_none() || !observe::is_running(inspect) {
+            return;
+        }
+
+        let engine = self.clone();
+        let inspect = inspect.clone();
+        tokio::spawn(async move { engine.update_rules(owner, &inspect).await });
+    }
+
+    /// Updates the rules of an inspected container. Failures are only logged.
+    pub(super) async fn update_rules(
+        &self,
+        owner: ContainerOwner,
+        inspect: &ContainerInspectResponse,
+    ) {
+        let settings = inspect.network_settings.as_ref();
+        let key = settings.and_then(|settings| settings.sandbox_key.as_deref());
+        let Some(key) = key.filter(|key| !key.is_empty()) else {
+            return;
+        };
+
+        let mut installed = self.inner.container_rules.lock().await;
+        let Ok(networks) = self.list_networks().await else {
+            return;
+        };
+        let rules = Rules::new(owner, inspect, &networks).unwrap_or_default();
+        let path = engine_path(key);
+        if installed.get(&path).cloned().unwrap_or_default() == rules {
+            return;
+        }
+
+        // The container may have exited already.
+        if let Err(error) = install(&path, &rules).await
+            && path.exists()
+        {
+            let container = inspect.name.as_deref().unwrap_or_default();
+            tracing::warn!(container, %error, "cannot redirect a container's DNS queries");
+        }
+
+        installed.retain(|path, _| path.exists());
+        installed.insert(path, rules);
+    }
+}
+
+impl Rules {
+    /// Returns `None` if the container must have no rules.
+    fn new(
+        owner: ContainerOwner,
+        inspect: &ContainerInspectResponse,
+        networks: &[EngineNetwork],
+    ) -> Option<Self> {
+        let host = inspect.host_config.as_ref()?;
+        if manages_own_network(host) {
+            return None;
+        }
+
+        let mut sources = Vec::new();
+        let mut redirects = Vec::new();
+        let mut has_links = false;
+        for (name, endpoint) in inspect.network_settings.as_ref()?.networks.as_ref()? {
+            let source: Ipv4Addr = endpoint.ip_address.as_ref()?.parse().ok()?;
+            sources.push(source);
+            has_links |= endpoint
+                .links
+                .as_ref()
+                .is_some_and(|links| !links.is_empty());
+            if name == DEFAULT_NETWORK {
+                continue;
+            }
+
+            // Only the engine has the names of a local network.
+            let network = networks.iter().find(|network| network.name == *name)?;
+            routed_id(network, owner)?;
+            let router = network.router?;
+            redirects.push((network.internal, Redirect { source, router }));
+        }
+        sources.sort_unstable();
+
+        let is_router = |server: &String| {
+            let mut routers = redirects.iter().map(|(_, redirect)| redirect.router);
+            routers.any(|router| router.to_string() == *server)
+        };
+        let has_own_servers = !host.dns.iter().flatten().all(is_router);
+
+        // Until the router has the container's record, only a query from a network that is not
+        // internal is forwarded to the outside.
+        let (_, redirect) = redirects
+            .iter()
+            .min_by_key(|(is_internal, redirect)| (*is_internal, redirect.router))?;
+        let needs_engine = has_own_servers || has_links;
+        Some(Self {
+            sources,
+            redirect: (!needs_engine).then_some(*redirect),
+        })
+    }
+
+    /// Returns the script that replaces table `peer-dns`.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "needs Linux"))]
+    fn dns_script(&self) -> String {
+        let delete = "add table ip peer-dns\ndelete table ip peer-dns\n";
+        let Some(Redirect { source, router }) = self.redirect else {
+            return delete.to_owned();
+        };
+
+        // Chain `output` precedes the engine's. The redirect needs `route_localnet`, so chain
+        // `prerouting` must keep other containers away from the loopback addresses.
+        format!(
+            r#"{delete}table ip peer-dns {{
+    chain output {{
+        type nat hook output priority -110;
+        ip daddr {EMBEDDED_RESOLVER} meta l4proto {{ tcp, udp }} th dport 53 dnat to {router}
+    }}
+    chain postrouting {{
+        type nat hook postrouting priority 90;
+        ip saddr 127.0.0.0/8 ip daddr {router} snat to {source}
+    }}
+    chain prerouting {{
+        type filter hook prerouting priority raw;
+        iifname != "lo" ip daddr 127.0.0.0/8 drop
+        iifname != "lo" ip saddr 127.0.0.0/8 drop
+    }}
+}}
+"#
+        )
+    }
+
+    /// Returns the script that replaces table `peer-sources`.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "needs Linux"))]
+    fn sources_script(&self, devices: &[&str]) -> String {
+        let mut script =
+            "add table netdev peer-sources\ndelete table netdev peer-sources\n".to_owned();
+        if self.sources.is_empty() {
+            return script;
+        }
+
+        // The rules read the frame itself, because a packet socket chooses its own metadata. They
+        // match the source of IPv4, the sender of ARP, and all of IPv6.
+        let sources: Vec<String> = self
+            .sources
+            .iter()
+            .map(|source| format!("{:#x}", source.to_bits()))
+            .collect();
+        let sources = sources.join(", ");
+        for device in devices {
+            script += &format!(
+                r#"table netdev peer-sources {{
+    chain {device} {{
+        type filter hook egress device "{device}" priority 0; policy drop;
+        @ll,96,16 0x0800 @ll,208,32 {{ {sources} }} accept
+        @ll,96,16 0x0806 @ll,224,32 {{ {sources} }} accept
+        @ll,96,16 0x86dd accept
+    }}
+}}
+"#
+            );
+        }
+        script
+    }
+}
+
+/// Returns true if the container may be a router, a VPN client or a transparent proxy.
+fn manages_own_network(host: &HostConfig) -> bool {
+    let has_capability = host.cap_add.iter().flatten().any(|name| {
+        let name = name.to_ascii_uppercase();
+        name == "ALL" || name.ends_with("NET_ADMIN")
+    });
+    let mut sysctls = host.sysctls.iter().flat_map(|sysctls| sysctls.keys());
+    let has_sysctl = sysctls.any(|key| ROUTING_SYSCTLS.iter().any(|part| key.contains(part)));
+
+    host.privileged == Some(true) || has_capability || has_sysctl
+}
+
+/// Replaces the rules in the network namespace at `path`.
+#[cfg(target_os = "linux")]
+async fn install(path: &Path, rules: &Rules) -> io::Result<()> {
+    use peer_linux::namespace::Namespace;
+    use peer_linux::tool::run_in;
+    use std::fs;
+
+    const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
+    let namespace = Namespace::from(std::os::fd::OwnedFd::from(fs::File::open(path)?));
+
+    // The setting comes first, because a redirect without it drops all queries.
+    let is_redirected = rules.redirect.is_some();
+    if is_redirected {
+        namespace.run(|| fs::write(ROUTE_LOCALNET, "1"))?;
+    }
+    let result = run_in(Some(&namespace), "nft", &["-f", "-"], &rules.dns_script()).await;
+    if !is_redirected || result.is_err() {
+        namespace.run(|| fs::write(ROUTE_LOCALNET, "0"))?;
+    }
+    result.map_err(io::Error::other)?;
+
+    let statistics = namespace.run(|| fs::read_to_string("/proc/thread-self/net/dev"))?;
+    let devices: Vec<&str> = statistics
+        .lines()
+        .filter_map(|line| Some(line.split_once(':')?.0.trim()))
+        .filter(|name| {
+            name.strip_prefix("eth")
+                .is_some_and(|n| n.parse::<u32>().is_ok())
+        })
+        .collect();
+
+    let script = rules.sources_script(&devices);
+    if let Err(error) = run_in(Some(&namespace), "nft", &["-f", "-"], &script).await {
+        tracing::debug!(%error, "cannot filter a container's source addresses");
+    }
+    Ok(())
+}
+
+/// Fails, because other systems have no network namespaces.
+#[cfg(not(target_os = "linux"))]
+async fn install(_: &Path, _: &Rules) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
