@@ -388,6 +388,7 @@ impl Startup {
         );
         let disk_space = disk_space::start(&engine, parts.dir.path(), handle.clone(), stop).await;
         if let AnyEngine::Docker(docker) = &engine {
+            docker.report_problems_to(handle.condition().problems().clone());
             let watching = crate::leftovers::watch(docker.clone(), owner.node, handle.clone());
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
         }

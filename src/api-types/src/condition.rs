@@ -194,6 +194,8 @@ string_enum! {
         SubnetMissing = "subnet-missing",
         /// A container has resolved a name that several stacks use.
         NameAmbiguous = "name-ambiguous",
+        /// Tasks use a DNS server that their node no longer uses.
+        DnsServerOutdated = "dns-server-outdated",
 
         // Volumes.
         /// A volume that a task needs is on a node that cannot run the task.

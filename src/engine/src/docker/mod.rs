@@ -19,6 +19,7 @@ mod events;
 mod files;
 mod image_ledger;
 mod images;
+mod inherited_dns;
 mod leftovers;
 mod links;
 mod logs;
@@ -45,6 +46,7 @@ use bollard::query_parameters::{
     WaitContainerOptions,
 };
 use futures_util::StreamExt;
+use peer_io_util::problems::ProblemReporter;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
 };
@@ -86,6 +88,8 @@ struct Inner {
     files: files::MountedFiles,
     networks: networks::NetworkState,
     requests: attachments::Requests,
+    /// Receives the problems that container lists show.
+    problems: OnceLock<ProblemReporter>,
     /// The networks on which a standalone container is starting.
     claims: attachments::Requests,
     /// The engine's version, as of its last connection.
@@ -113,12 +117,18 @@ impl DockerEngine {
             networks: networks::NetworkState::default(),
             requests: attachments::Requests::default(),
             claims: attachments::Requests::default(),
+            problems: OnceLock::new(),
             version: Mutex::default(),
             unstarted: Mutex::default(),
         };
         Self {
             inner: Arc::new(inner),
         }
+    }
+
+    /// Reports the problems that container lists show to `reporter`. Only the first call counts.
+    pub fn report_problems_to(&self, reporter: ProblemReporter) {
+        let _ = self.inner.problems.set(reporter);
     }
 
     /// Returns a client with the given timeout for response headers.
@@ -247,6 +257,10 @@ impl DockerEngine {
         hides_dns_options: bool,
     ) -> Result<(), OpError> {
         let mut body = create::body(owner, plan, files)?;
+        if let Some(servers) = inherited_dns::label(plan) {
+            let labels = body.labels.get_or_insert_default();
+            labels.insert(inherited_dns::LABEL_SERVERS.to_owned(), servers);
+        }
         if hides_dns_options {
             body.host_config.get_or_insert_default().dns_options = Some(dns::engine_options());
         }

@@ -8,7 +8,7 @@
 //! only briefly for inspections of running containers. A late result triggers a change
 //! notification.
 
-use super::{DockerEngine, lock, owned_task, to_op_error};
+use super::{DockerEngine, inherited_dns, lock, owned_task, to_op_error};
 use crate::readiness::ProbeTarget;
 use crate::truncate_message;
 use bollard::models::{
@@ -22,6 +22,7 @@ use peer_model::engine::{
     ObservedContainer, OpError,
 };
 use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
+use peer_model::problem::ConditionKind;
 use peer_model::spec::{HOST_NETWORK, Protocol};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -192,6 +193,11 @@ impl DockerEngine {
 
         // Only the owner's containers may be repaired, and a repair can change a list entry.
         listed.retain(|summary| from_list_entry(owner, summary).is_some());
+        if let Some(reporter) = self.inner.problems.get() {
+            let problems = inherited_dns::problems(&listed);
+            reporter.set(ConditionKind::DnsServerOutdated, problems);
+        }
+
         let disconnected = self.repair_drift(owner, &mut listed).await;
         let owned: Vec<ListedContainer> = listed
             .iter()
