@@ -121,6 +121,7 @@ fn observed(name: String) -> ObservedContainer {
         address: None,
         named_resources: String::new(),
         bound_ports: Vec::new(),
+        written_volumes: Vec::new(),
     }
 }
 

@@ -28,11 +28,34 @@ pub(super) struct IndexKeys {
     /// See [`TaskMachine::may_need_permit`].
     may_need_permit: bool,
     disconnect_timeout: Option<Duration>,
-    volumes: Vec<String>,
+    /// The volumes that the task or one of its containers may write to.
+    volumes: BTreeSet<String>,
+}
+
+impl IndexKeys {
+    /// Returns the keys of a task that has no state machine.
+    pub fn of_orphan(containers: &TaskContainers) -> Self {
+        Self {
+            volumes: written_volumes(containers),
+            ..Self::default()
+        }
+    }
+}
+
+fn written_volumes(containers: &TaskContainers) -> BTreeSet<String> {
+    containers
+        .values()
+        .flat_map(|container| container.written_volumes.iter().cloned())
+        .collect()
 }
 
 impl TaskMachine {
     pub(super) fn index_keys(&self, containers: &TaskContainers) -> IndexKeys {
+        let mut volumes = written_volumes(containers);
+        if let Some(assignment) = &self.assignment {
+            volumes.extend(assignment.volumes.iter().cloned());
+        }
+
         IndexKeys {
             address: self
                 .current_container(containers)
@@ -43,11 +66,7 @@ impl TaskMachine {
             watches_listings: self.watches_listings(containers),
             may_need_permit: self.may_need_permit(),
             disconnect_timeout: self.disconnect_timeout(),
-            volumes: self
-                .assignment
-                .as_ref()
-                .map(|assignment| assignment.volumes.clone())
-                .unwrap_or_default(),
+            volumes,
         }
     }
 }
@@ -131,7 +150,7 @@ impl TaskIndex {
         tasks_with(&self.ops, op).next()
     }
 
-    /// Iterates over the tasks whose assignment lists the volume.
+    /// Iterates over the tasks that may write to the volume.
     pub fn users_of(&self, volume: &str) -> impl Iterator<Item = TaskId> {
         tasks_with(&self.volumes, volume.to_owned())
     }

@@ -13,7 +13,8 @@
 //! - A container is stopped only on an explicit instruction, and only after it was deregistered and
 //!   drained or those steps timed out.
 //! - A missing record is not an instruction. Containers of unknown tasks are left alone.
-//! - Every wait has a deadline.
+//! - Every wait has a deadline, except the wait for an earlier writer of a task's volume. The
+//!   task's status names that writer's container.
 //!
 //! The executor is level-triggered. It receives authoritative container listings, so a lost
 //! response costs only one extra listing. It must stay independent of the engine driver, status
@@ -29,8 +30,7 @@
 //! # Terms
 //!
 //! - An **assignment** is a task together with its spec, files and networks. A **slot** is one
-//!   replica's position in a service. A task's **predecessor** is the task that it replaces there,
-//!   or an earlier user of its volumes.
+//!   replica's position in a service. A task's **predecessor** is the task that it replaces there.
 //! - An **attempt** is one run of a task, with its own container. Each restart is a new attempt. A
 //!   **try** is one sending of an engine operation within an attempt.
 //! - A **listing** is the engine's report of all containers of this agent. It is **stale** if it
@@ -62,6 +62,7 @@ mod status;
 mod stop;
 #[cfg(test)]
 mod tests;
+mod writers;
 
 pub use readiness::{ReadinessPorts, ServedPorts};
 
@@ -71,7 +72,6 @@ use named_resources::NamedResources;
 use peer_model::engine::*;
 use peer_model::generic_resources;
 use peer_model::ids::{PublicId, TaskId};
-use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::EngineState;
 use peer_model::object::{ResolvedFile, ResolvedNetwork};
 use peer_model::spec::ServiceSpec;
@@ -114,7 +114,7 @@ pub struct Assignment {
     pub files: Vec<ResolvedFile>,
     /// The networks to attach the container to.
     pub networks: Vec<ResolvedNetwork>,
-    /// The names of the node-local volumes that belong to the task's slot alone.
+    /// The node-local volumes that belong to the task's slot alone, and that it writes to.
     pub volumes: Vec<String>,
     /// If set, the spec, `auth` and `files` are still sealed. No image is pulled and no container
     /// is created, and the task's status shows this reason. An existing container is not affected.
@@ -228,6 +228,9 @@ struct TaskContext<'a> {
     /// True if a container that must end before this task starts may still be running. See
     /// [`Executor::has_running_predecessor`].
     predecessor_stopping: bool,
+    /// Set if another container may still write to one of the task's volumes. It is the message
+    /// for the task's status. See [`Executor::wait_for_writer`].
+    writer_wait: Option<String>,
     containers: &'a TaskContainers,
     node: &'a LocalNode,
     named_resources: &'a mut NamedResources,
@@ -631,9 +634,8 @@ impl Executor {
         self.tasks.keys().copied().collect()
     }
 
-    /// Returns whether a container that must end before `task` starts may still be running. It
-    /// belongs to the replaced task, or to an earlier user of the task's volumes. The leader may
-    /// already consider it ended, because a failed task restarts by itself.
+    /// Returns whether the container of the task that `task` replaces may still be running. The
+    /// leader may already consider it ended, because a failed task restarts by itself.
     fn has_running_predecessor(&self, task: TaskId) -> bool {
         let Some(machine) = self.tasks.get(&task) else {
             return false;
@@ -642,38 +644,8 @@ impl Executor {
             return false;
         };
 
-        if let Some(replaced) = assignment.task.replaces.and_then(|id| self.tasks.get(&id))
-            && replaced.is_being_stopped(self.containers_of(replaced.id))
-        {
-            return true;
-        }
-
-        if is_injected(Bug::SharesVolumeWithStoppingTask) {
-            return false;
-        }
-
-        assignment
-            .volumes
-            .iter()
-            .flat_map(|name| self.index.users_of(name))
-            .any(|user| user != task && self.blocks_volume(user, &assignment.task))
-    }
-
-    /// Returns whether `user`, which has one of the volumes of `task`, must end before that starts.
-    fn blocks_volume(&self, user: TaskId, task: &Task) -> bool {
-        let Some(machine) = self.tasks.get(&user) else {
-            return false;
-        };
-        let Some(assignment) = &machine.assignment else {
-            return false;
-        };
-
-        // Two services may share a volume on purpose, for example for backups.
-        if assignment.task.service != task.service && !machine.should_stop() {
-            return false;
-        }
-
-        machine.may_be_running_in(self.containers_of(user))
+        let replaced = assignment.task.replaces.and_then(|id| self.tasks.get(&id));
+        replaced.is_some_and(|replaced| replaced.is_being_stopped(self.containers_of(replaced.id)))
     }
 
     fn advance_without_input(&mut self, task: TaskId, now: Now) {
@@ -689,6 +661,7 @@ impl Executor {
         input: impl FnOnce(&mut TaskMachine, &mut TaskContext<'_>),
     ) {
         let predecessor_stopping = self.has_running_predecessor(task);
+        let writer_wait = self.wait_for_writer(task);
         let Some(machine) = self.tasks.get_mut(&task) else {
             // The task is unknown, but its containers may have changed.
             self.reindex(task);
@@ -700,6 +673,7 @@ impl Executor {
             engine_ready: self.engine == EngineState::Ready && self.containers_listed,
             listing_count: self.listing_count,
             predecessor_stopping,
+            writer_wait,
             containers: self.containers.get(&task).unwrap_or(&NO_CONTAINERS),
             node: &self.node,
             named_resources: &mut self.named_resources,
@@ -746,7 +720,7 @@ impl Executor {
 
         let keys = match machine {
             Some(machine) => machine.index_keys(self.containers_of(task)),
-            None => IndexKeys::default(),
+            None => IndexKeys::of_orphan(self.containers_of(task)),
         };
         let address = keys.address;
         let old_keys = self.index.replace(task, keys);

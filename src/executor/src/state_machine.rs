@@ -165,6 +165,8 @@ pub(super) struct TaskMachine {
     pub(super) next_poll_at: MonoTime,
     /// The deadline for waiting until the replaced task has stopped.
     pub(super) predecessor_deadline: Option<MonoTime>,
+    /// When a task that waits for an earlier writer of its volumes checks again.
+    pub(super) writer_check_at: Option<MonoTime>,
     /// The expiry time of the permit, for an at-most-once task.
     pub(super) permit_expiry: Option<MonoTime>,
     next_timer: Option<MonoTime>,
@@ -219,6 +221,7 @@ impl TaskMachine {
             removed_containers: BTreeSet::new(),
             next_poll_at: now.mono,
             predecessor_deadline: None,
+            writer_check_at: None,
             permit_expiry: None,
             next_timer: None,
         }
@@ -277,7 +280,8 @@ impl TaskMachine {
     /// Returns whether a listing can advance the task even if its own containers are unchanged.
     pub fn watches_listings(&self, containers: &TaskContainers) -> bool {
         // The listing may show that another task's container has ended.
-        let waits_for_predecessor = self.step == Step::Start && self.predecessor_deadline.is_some();
+        let is_waiting = self.predecessor_deadline.is_some() || self.writer_check_at.is_some();
+        let waits_for_predecessor = self.step == Step::Start && is_waiting;
         if self.needs_listing() || waits_for_predecessor {
             return true;
         }
@@ -500,6 +504,7 @@ impl TaskMachine {
             next_poll_at,
             self.permit_expiry,
             self.predecessor_deadline,
+            self.writer_check_at,
             self.attempt.next_probe_at,
         ];
 
@@ -666,6 +671,9 @@ impl TaskMachine {
         }
 
         if self.show_blocker(|assignment| &assignment.start_blocked) {
+            return false;
+        }
+        if self.waits_for_writer(ctx) {
             return false;
         }
         if self.waits_for_predecessor(ctx) {

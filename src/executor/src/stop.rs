@@ -218,7 +218,7 @@ impl TaskMachine {
     /// Returns whether the start must wait because a predecessor's container may still be running.
     ///
     /// A failure is reported before the container is stopped, so the old container may still hold
-    /// its port, volume or GPU. The wait has a timeout, like the leader's (`has_stopped` in
+    /// its port or GPU. The wait has a timeout, like the leader's (`has_stopped` in
     /// `peer-orchestrator`).
     pub(super) fn waits_for_predecessor(&mut self, ctx: &TaskContext<'_>) -> bool {
         if !ctx.predecessor_stopping {

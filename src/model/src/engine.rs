@@ -8,7 +8,7 @@
 use crate::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use crate::object::{ResolvedFile, ResolvedNetwork};
 use crate::spec::template::TemplateContext;
-use crate::spec::{Protocol, PublishedPort, TaskSpec};
+use crate::spec::{MountKind, Protocol, PublishedPort, TaskSpec};
 use crate::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -119,6 +119,18 @@ pub struct ContainerPlan {
     pub networks: Vec<ResolvedNetwork>,
     /// Values for expanding the templates in `files`.
     pub context: TemplateContext,
+}
+
+impl ContainerPlan {
+    /// Returns the named volumes that the container may write to, sorted.
+    pub fn written_volumes(&self) -> Vec<String> {
+        let mounts = self.spec.container.mounts.iter();
+        let names: BTreeSet<String> = mounts
+            .filter(|mount| mount.kind == MountKind::Volume && !mount.read_only)
+            .filter_map(|mount| mount.source.clone())
+            .collect();
+        names.into_iter().collect()
+    }
 }
 
 /// Failure of an engine operation, with the engine's message shortened for storage.
@@ -263,6 +275,8 @@ pub struct ObservedContainer {
     pub named_resources: String,
     /// The container's ports that are bound on the node. Empty if they are not known.
     pub bound_ports: Vec<BoundPort>,
+    /// The names of the volumes that the container may write to, sorted.
+    pub written_volumes: Vec<String>,
 }
 
 /// A port of a container that the engine has bound on the node.

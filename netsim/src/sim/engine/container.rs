@@ -170,6 +170,7 @@ impl Container {
             address: self.address.filter(|_| self.is_running()),
             named_resources: String::new(),
             bound_ports: Vec::new(),
+            written_volumes: self.plan.written_volumes(),
         }
     }
 

@@ -247,6 +247,7 @@ impl Node {
             address: Some(IpAddr::from((plan.task.as_u128() as u32).to_be_bytes())),
             named_resources: String::new(),
             bound_ports: Vec::new(),
+            written_volumes: Vec::new(),
         };
 
         let image = plan.spec.container.image.clone();

@@ -230,6 +230,10 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
         {
             &status.message
         }
+        // A prepared task may wait too, for example for the earlier writer of its volume.
+        None if status.phase == TaskPhase::Ready && status.message.starts_with("waiting") => {
+            &status.message
+        }
         None => &status.error,
     };
 

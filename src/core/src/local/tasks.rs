@@ -137,6 +137,7 @@ impl LocalTasks {
             Key::Task(id) => {
                 self.served_ports.task_changed(id, store);
                 self.changed.push(id);
+                self.mark_dependents(key);
             }
             Key::TaskStatus(id) => {
                 self.served_ports.task_changed(id, store);
@@ -238,8 +239,19 @@ impl LocalTasks {
         }
 
         let claims = specs.claims(task, store);
-        let volumes: Vec<String> = claims.into_iter().map(|claim| claim.name).collect();
-        let inputs = self.inputs_of(task, spec, &config, &volumes, store);
+        let volumes: Vec<String> = claims.iter().map(|claim| claim.name.clone()).collect();
+        let written: Vec<String> = claims
+            .into_iter()
+            .filter(|claim| claim.is_writable)
+            .map(|claim| claim.name)
+            .collect();
+
+        let mut inputs = self.inputs_of(task, spec, &config, &volumes, store);
+        let mut start_blocked = self.start_blocker(&volumes, store);
+        if let Some(writer) = self.writer_of_removed_service(task, &written, store, specs) {
+            inputs.extend([Key::Task(writer.id), Key::Service(writer.service)]);
+            start_blocked = Some("waiting for the task of a removed service to stop".to_owned());
+        }
         self.set_inputs(task.id, inputs);
 
         let stored_status = store
@@ -256,8 +268,8 @@ impl LocalTasks {
             files: config.files,
             networks: config.networks,
             create_blocked: config.create_blocked,
-            start_blocked: self.start_blocker(&volumes, store),
-            volumes,
+            start_blocked,
+            volumes: written,
             stored_status: stored_status.cloned(),
         };
         self.executor.assign(assignment, now);
@@ -347,6 +359,40 @@ impl LocalTasks {
         if !keys.is_empty() {
             self.inputs.insert(id, keys);
         }
+    }
+
+    /// Returns a live task of a removed service that writes to one of the `written` volumes of
+    /// `task`. The record that stops it can arrive after that of `task`, and until then the executor
+    /// would let the two share the volume.
+    fn writer_of_removed_service<'a>(
+        &self,
+        task: &Task,
+        written: &[String],
+        store: &'a Store,
+        specs: &SpecCache,
+    ) -> Option<&'a Task> {
+        if written.is_empty() || !task.desired.is_live() {
+            return None;
+        }
+
+        for other in store.tasks_on(self.me) {
+            if other.service == task.service || !other.desired.is_live() {
+                continue;
+            }
+            if store.service(other.service).is_some() {
+                continue;
+            }
+
+            let claims = specs.claims(other, store);
+            if claims
+                .iter()
+                .any(|claim| claim.is_writable && written.contains(&claim.name))
+            {
+                return Some(other);
+            }
+        }
+
+        None
     }
 
     /// Returns why a task that uses `volumes` must not start a container now.

@@ -111,6 +111,7 @@ impl Release {
                             address: None,
                             named_resources: String::new(),
                             bound_ports: Vec::new(),
+                            written_volumes: Vec::new(),
                         };
                         self.containers.insert(plan.name, container);
                     }

@@ -203,6 +203,7 @@ impl SingleNode {
             address: None,
             named_resources: String::new(),
             bound_ports: Vec::new(),
+            written_volumes: Vec::new(),
         };
         self.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
         self.handle(Event::Engine(EngineEvent::Observed(vec![container])));

@@ -31,6 +31,7 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
                     address: None,
                     named_resources: String::new(),
                     bound_ports: Vec::new(),
+                    written_volumes: Vec::new(),
                 }),
                 EngineOp::Start { .. } => {
                     containers[0].state = ContainerState::Running {

@@ -480,6 +480,7 @@ impl Container {
             address: None,
             named_resources: named_resources.cloned().unwrap_or_default(),
             bound_ports: Vec::new(),
+            written_volumes: plan.written_volumes(),
         };
 
         Self {

@@ -14,7 +14,7 @@ use crate::truncate_message;
 use bollard::models::{
     ContainerInspectResponse, ContainerState as DockerState, ContainerStateStatusEnum as Status,
     ContainerSummary, ContainerSummaryStateEnum as ListState, EndpointSettings, HealthStatusEnum,
-    PortBinding,
+    MountPoint, PortBinding,
 };
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use peer_model::engine::{
@@ -391,11 +391,24 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
         state,
         named_resources: named_resources(labels),
         bound_ports: Vec::new(),
+        written_volumes: written_volumes(summary.mounts.as_deref()),
     };
     Some(ListedContainer {
         list_status,
         partial,
     })
+}
+
+/// Returns the sorted names of the writable volumes among `mounts`. Only volumes have a name.
+fn written_volumes(mounts: Option<&[MountPoint]>) -> Vec<String> {
+    let names: BTreeSet<String> = mounts
+        .unwrap_or_default()
+        .iter()
+        .filter(|mount| mount.rw == Some(true))
+        .filter_map(|mount| mount.name.clone())
+        .filter(|name| !name.is_empty())
+        .collect();
+    names.into_iter().collect()
 }
 
 fn named_resources(labels: Option<&HashMap<String, String>>) -> String {
@@ -445,6 +458,7 @@ fn from_inspection(
         state,
         named_resources: named_resources(labels),
         bound_ports: bound_ports(inspect),
+        written_volumes: written_volumes(inspect.mounts.as_deref()),
     })
 }
 
@@ -776,6 +790,7 @@ mod tests {
             address: None,
             named_resources: String::new(),
             bound_ports: Vec::new(),
+            written_volumes: Vec::new(),
         };
         let requested_at = cache.clock();
         cache.invalidate("1");

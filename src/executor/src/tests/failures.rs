@@ -605,6 +605,67 @@ fn task_waits_for_stopping_task_of_other_service_on_its_volume() {
     assert_eq!(harness.phase(2), Running);
 }
 
+/// Returns a running task of the service `service` that writes to the volume `data`.
+fn writer(id: u128, service: u128) -> Assignment {
+    let mut spec = spec();
+    spec.task.container.mounts.push(peer_model::spec::Mount {
+        kind: peer_model::spec::MountKind::Volume,
+        source: Some("data".to_owned()),
+        target: "/data".to_owned(),
+        read_only: false,
+        options: Default::default(),
+    });
+
+    let mut writer = assignment(id, DesiredState::Running, spec);
+    writer.task.service = peer_model::ids::ServiceId::from_u128(service);
+    writer.volumes = vec!["data".to_owned()];
+    writer
+}
+
+#[test]
+fn writer_waits_without_timeout_for_container_of_other_service() {
+    let mut harness = Harness::new();
+
+    // A service with several replicas has no volume of its own, but writes to this one.
+    harness.assign(Assignment {
+        volumes: Vec::new(),
+        ..writer(1, 5)
+    });
+    harness.run(secs(1));
+    harness.engine.behaviour.stop = Err(OpError::Refused("permission denied".into()));
+    harness.set_desired(1, DesiredState::Remove);
+
+    harness.assign(writer(2, 99));
+    harness.run(secs(600));
+    let old = harness.container_name(1, 0);
+    assert_eq!(harness.phase(2), Ready);
+    assert_eq!(
+        harness.status(2).message,
+        format!("waiting for container {old} to stop writing to volume data")
+    );
+
+    harness.engine.behaviour.stop = Ok(());
+    harness.run(secs(60));
+    assert_eq!(harness.phase(2), Running);
+}
+
+#[test]
+fn writer_starts_beside_service_that_keeps_using_the_volume() {
+    let mut harness = Harness::new();
+    harness.assign(writer(1, 5));
+    harness.assign(writer(2, 6));
+    harness.run(secs(2));
+    assert_eq!((harness.phase(1), harness.phase(2)), (Running, Running));
+
+    // The first service is being updated, and its old task stops slowly.
+    harness.engine.behaviour.stop = Err(OpError::Refused("permission denied".into()));
+    harness.set_desired(1, DesiredState::Shutdown);
+    harness.assign(writer(3, 5));
+    harness.assign(writer(4, 7));
+    harness.run(secs(5));
+    assert_eq!((harness.phase(3), harness.phase(4)), (Ready, Running));
+}
+
 #[test]
 fn successor_starts_after_timeout_when_predecessor_cannot_stop() {
     let mut harness = Harness::running(spec());

@@ -269,6 +269,7 @@ impl FakeEngine {
                 .cloned()
                 .unwrap_or_default(),
             bound_ports: Vec::new(),
+            written_volumes: plan.written_volumes(),
         };
         self.containers.insert(plan.name.clone(), container);
     }

@@ -1,0 +1,94 @@
+//! The rule of one writer for a volume, across all services on this node.
+//!
+//! A task does not start while an *earlier writer* of one of its volumes may be running. Every
+//! other writer is an earlier one, unless its service *shares* the volume: it is another service,
+//! and it has a task on that volume that should run.
+//!
+//! The containers show which volumes they write to, so the rule also covers a task whose records
+//! are gone. The wait has no timeout, because a second writer can destroy the data.
+
+use super::state_machine::TaskMachine;
+use super::{Executor, TaskContext, is_running};
+use peer_model::ids::{ServiceId, TaskId};
+use peer_model::injected_bugs::{Bug, is_injected};
+use std::time::Duration;
+
+/// How often a waiting task checks the other writers. Their assignments can change at any time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Executor {
+    /// Returns the message for the status of `task`, if it must wait for an earlier writer.
+    pub(super) fn wait_for_writer(&self, task: TaskId) -> Option<String> {
+        if is_injected(Bug::SharesVolumeWithStoppingTask) {
+            return None;
+        }
+        let assignment = self.tasks.get(&task)?.assignment.as_ref()?;
+
+        for volume in &assignment.volumes {
+            for writer in self.index.users_of(volume) {
+                if writer == task || !self.may_be_writing(writer) {
+                    continue;
+                }
+                if self.is_sharing(writer, volume, assignment.task.service) {
+                    continue;
+                }
+
+                let name = match self.containers_of(writer).values().next_back() {
+                    Some(container) => container.name.clone(),
+                    None => format!("of task {writer}"),
+                };
+                return Some(format!(
+                    "waiting for container {name} to stop writing to volume {volume}"
+                ));
+            }
+        }
+
+        None
+    }
+
+    /// Returns whether a container of `task` may be running.
+    fn may_be_writing(&self, task: TaskId) -> bool {
+        let containers = self.containers_of(task);
+        match self.tasks.get(&task) {
+            Some(machine) => machine.may_be_running_in(containers),
+            None => containers.values().any(is_running),
+        }
+    }
+
+    /// Returns whether the service of `writer` shares `volume` with the service `other`.
+    fn is_sharing(&self, writer: TaskId, volume: &str, other: ServiceId) -> bool {
+        let Some(service) = self.service_of(writer) else {
+            return false;
+        };
+        if service == other {
+            return false;
+        }
+
+        self.index.users_of(volume).any(|user| {
+            let should_run = self
+                .tasks
+                .get(&user)
+                .is_some_and(|machine| !machine.should_stop());
+            should_run && self.service_of(user) == Some(service)
+        })
+    }
+
+    fn service_of(&self, task: TaskId) -> Option<ServiceId> {
+        let assignment = self.tasks.get(&task)?.assignment.as_ref()?;
+        Some(assignment.task.service)
+    }
+}
+
+impl TaskMachine {
+    /// Returns whether the start must wait for an earlier writer, and shows that in the status.
+    pub(super) fn waits_for_writer(&mut self, ctx: &TaskContext<'_>) -> bool {
+        let Some(message) = &ctx.writer_wait else {
+            self.writer_check_at = None;
+            return false;
+        };
+
+        self.status.message.clone_from(message);
+        self.writer_check_at = Some(ctx.now.mono + CHECK_INTERVAL);
+        true
+    }
+}
