@@ -28,6 +28,7 @@ mod services;
 mod start;
 mod versions;
 mod write;
+mod writers;
 
 pub use describe::Description;
 pub use nodes::{quorum_at_risk, removal_changes};

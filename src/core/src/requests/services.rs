@@ -21,6 +21,7 @@
 use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
 use super::write::ValidatedWrite;
+use super::writers::check_writers;
 use crate::cluster::references::Resolver;
 use crate::cluster::sealing::{RevisionSealer, open_spec};
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt, dynamic_ports, reserved_ports};
@@ -101,6 +102,7 @@ impl<'a> ServiceValidator<'a> {
             ));
         }
         self.check_references(&spec, None, None)?;
+        warnings.extend(check_writers(&spec, None, self.store, self.specs)?);
         let ports = self.assign_ports(id, &spec, &[])?;
         let new = self.seal(id, spec, spec_json, auth)?;
 
@@ -187,6 +189,7 @@ impl<'a> ServiceValidator<'a> {
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         check_immutable_fields(&service, old_spec, &spec)?;
         self.check_references(&spec, old_spec, new_object)?;
+        warnings.extend(check_writers(&spec, old_spec, self.store, self.specs)?);
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
         let binding_warning =
             old_spec.and_then(|old| self.ignored_binding_warning(service.public_id(), old, &spec));
@@ -413,6 +416,7 @@ impl<'a> ServiceValidator<'a> {
             return Err(no_previous_spec(&service.name));
         };
         self.check_references(spec, old_spec, None)?;
+        check_writers(spec, old_spec, self.store, self.specs)?;
 
         let ports = self.assign_ports(id, spec, &self.own_ports(&service, effective))?;
         service.retired_ports = self.retired_ports(&service, effective, spec, &ports);

@@ -23,6 +23,7 @@ mod restored_ports;
 mod sealing;
 mod services;
 mod versions;
+mod volumes;
 mod workers;
 mod writes;
 

@@ -52,7 +52,7 @@ pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol
 pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
-pub use storage::{DISPOSABLE_LABEL, STATELESS_LABEL, VolumeClaim};
+pub use storage::{DISPOSABLE_LABEL, SHARED_LABEL, STATELESS_LABEL, SecondWriter, VolumeClaim};
 
 use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};

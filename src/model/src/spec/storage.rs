@@ -10,16 +10,20 @@
 
 use super::json_cursor::quoted;
 use super::template::{self, TemplateContext};
-use super::{Mode, Mount, MountKind, Order, ServiceSpec, SpecError};
+use super::{Mode, Mount, MountKind, Order, RestartCondition, ServiceSpec, SpecError};
 use crate::ids::{NodeId, PublicId, TaskId};
+use crate::image::ImageRef;
 use crate::task::Slot;
 use crate::volume::is_valid_volume_name;
 use peer_api_types::{Warning, WarningCode};
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// Volume label or service label. With `true`, the volume, or every volume of the service, may be
 /// replaced by an empty one at any time.
 pub const DISPOSABLE_LABEL: &str = "peer.volume.disposable";
+/// Service label. With `true`, the service writes to its volumes together with other services.
+pub const SHARED_LABEL: &str = "peer.volume.shared";
 /// Service label, `true` or `false`, that overrides [`ServiceSpec::is_stateless`].
 pub const STATELESS_LABEL: &str = "peer.stateless";
 
@@ -42,6 +46,16 @@ pub struct VolumeClaim {
     pub name: String,
     /// True if the task may write. A read-only claim follows a binding, but does not create one.
     pub is_writable: bool,
+}
+
+/// A bound volume to which two services write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SecondWriter {
+    /// The volume's name.
+    pub volume: String,
+    /// True if both run the same program on it: the same image in any version, with the same
+    /// command, and with the volume at the same path. That is usually a mistake.
+    pub is_same_program: bool,
 }
 
 /// Where the content of a mount is kept.
@@ -207,6 +221,71 @@ impl ServiceSpec {
             .any(|claim| claim.is_writable)
     }
 
+    /// Returns a bound volume that this service and `other` keep writing to at the same time,
+    /// unless one of them has [`SHARED_LABEL`].
+    pub fn second_writer(&self, other: &ServiceSpec) -> Option<SecondWriter> {
+        let is_declared = |spec: &ServiceSpec| spec.flag_label(SHARED_LABEL) == Some(true);
+        if is_declared(self) || is_declared(other) {
+            return None;
+        }
+
+        let other_targets = other.lasting_writes();
+        let mut found = None;
+        for (volume, target) in self.lasting_writes() {
+            let Some(other_target) = other_targets.get(&volume) else {
+                continue;
+            };
+
+            let is_same_program = target == *other_target && self.runs_same_command(other);
+            found = Some(SecondWriter {
+                volume,
+                is_same_program,
+            });
+            if is_same_program {
+                break;
+            }
+        }
+
+        found
+    }
+
+    /// Returns the bound volumes that the first replica writes to, each with its path in the
+    /// container. It is empty for a service that has no replicas or that ends by itself.
+    fn lasting_writes(&self) -> BTreeMap<String, &str> {
+        let mut targets = BTreeMap::new();
+        let Mode::Replicated(replicas @ 1..) = self.mode else {
+            return targets;
+        };
+        if self.task.restart.condition == RestartCondition::None {
+            return targets;
+        }
+
+        for mount in &self.task.container.mounts {
+            let Some(source) = mount.claimed_source(self, replicas == 1) else {
+                continue;
+            };
+            if mount.read_only || source.contains(".Service.ID") {
+                continue;
+            }
+
+            let name = self.expand_for_slot(source, PublicId::from_u128(0), Slot::Replica(1));
+            if let Some(name) = name {
+                targets.insert(name, mount.target.as_str());
+            }
+        }
+
+        targets
+    }
+
+    fn runs_same_command(&self, other: &ServiceSpec) -> bool {
+        let first = &self.task.container;
+        let second = &other.task.container;
+
+        ImageRef::parse(&first.image).name == ImageRef::parse(&second.image).name
+            && first.command == second.command
+            && first.args == second.args
+    }
+
     fn writes_to(&self, storage: Storage) -> bool {
         self.task
             .container
@@ -255,7 +334,7 @@ pub(super) fn check_storage(
     spec: &ServiceSpec,
     warnings: &mut Vec<Warning>,
 ) -> Result<(), SpecError> {
-    for key in [DISPOSABLE_LABEL, STATELESS_LABEL] {
+    for key in [DISPOSABLE_LABEL, SHARED_LABEL, STATELESS_LABEL] {
         check_flag(
             format!("Labels.{key}"),
             spec.labels.get(key).map(String::as_str),

@@ -1,0 +1,71 @@
+//! Tests of the rules for bound volumes that the core enforces.
+
+use super::*;
+use serde_json::json;
+
+/// Returns the spec of a service that runs PostgreSQL on the volume `data`.
+fn database(name: &str, stack: &str) -> serde_json::Value {
+    json!({
+        "Name": name,
+        "Labels": { "com.docker.stack.namespace": stack },
+        "TaskTemplate": { "ContainerSpec": {
+            "Image": "postgres:17",
+            "Mounts": [{ "Type": "volume", "Source": "data", "Target": "/d" }],
+        } },
+    })
+}
+
+/// Creates a service, and returns the number of warnings.
+fn create(node: &mut SingleNode, spec: &serde_json::Value) -> Result<usize, RequestError> {
+    let receipt = node.request(Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+    })?;
+    Ok(receipt.warnings.len())
+}
+
+#[test]
+fn same_program_on_volume_of_other_stack_is_refused() {
+    let mut node = SingleNode::new_leader();
+    assert_eq!(create(&mut node, &database("a_db", "a")).unwrap(), 0);
+
+    let mut second = database("b_db", "b");
+    second["TaskTemplate"]["ContainerSpec"]["Image"] = json!("postgres:18");
+    let error = create(&mut node, &second).unwrap_err().to_string();
+    assert!(error.contains("service a_db already runs"), "{error}");
+
+    // Scaling up is checked in the same way.
+    second["Mode"] = json!({ "Replicated": { "Replicas": 0 } });
+    assert_eq!(create(&mut node, &second).unwrap(), 0);
+    second["Mode"] = json!({ "Replicated": { "Replicas": 1 } });
+    let id = ServiceId::from_name(node.core.cluster.id, "b_db");
+    let update = |spec: &serde_json::Value| Request::UpdateService {
+        id,
+        version: None,
+        spec_json: spec.to_string(),
+        auth: None,
+    };
+    assert!(node.request(update(&second)).is_err());
+
+    second["Labels"]["peer.volume.shared"] = json!("true");
+    assert!(node.request(update(&second)).unwrap().warnings.is_empty());
+}
+
+#[test]
+fn deliberate_sharing_is_accepted_and_only_writers_are_named() {
+    let mut node = SingleNode::new_leader();
+    create(&mut node, &database("a_db", "a")).unwrap();
+    assert_eq!(create(&mut node, &database("a_twin", "a")).unwrap(), 1);
+
+    let mut backup = database("b_backup", "b");
+    backup["TaskTemplate"]["ContainerSpec"]["Args"] = json!(["backup"]);
+    assert_eq!(create(&mut node, &backup).unwrap(), 1);
+
+    let mut reader = database("b_reader", "b");
+    reader["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["ReadOnly"] = json!(true);
+    assert_eq!(create(&mut node, &reader).unwrap(), 0);
+
+    let mut job = database("b_job", "b");
+    job["Mode"] = json!({ "ReplicatedJob": {} });
+    assert_eq!(create(&mut node, &job).unwrap(), 0);
+}
