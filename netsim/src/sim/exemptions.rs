@@ -62,6 +62,7 @@ exemptions! {
     CanaryOfDeposedLeader = "canary-of-deposed-leader",
     /// A node with a restored disk may report an earlier status of a task again.
     StatusAfterRestore = "status-after-restore",
-    /// A node with a restored disk that reaches no other node may start a task on a moved volume.
+    /// A node with a restored disk that reaches no quorum for 30 s may start a task on a moved
+    /// volume.
     VolumeAfterRestore = "volume-after-restore",
 }

@@ -222,6 +222,7 @@ impl Core {
             self.leader.deadline(),
             self.provisional.deadline(),
             self.local.sync_deadline(),
+            self.local.binding_check.deadline(),
             self.local.keys.deadline(),
             self.local.executor.deadline(),
             self.permits.deadline(),
@@ -455,6 +456,7 @@ impl Core {
             now,
         );
 
+        progressed |= self.local.check_bindings(&mut self.cluster, now);
         if self.is_sync_wait_over(now.mono) {
             self.local
                 .end_sync_wait(&self.cluster.store, &self.cluster.specs, now);

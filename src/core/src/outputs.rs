@@ -179,6 +179,9 @@ impl Core {
             Output::BarrierPassed {
                 token: queue::TOKEN,
             } => requests.queue.handle_barrier_passed(cluster, outbox, now),
+            Output::BarrierPassed {
+                token: crate::local::BARRIER_TOKEN,
+            } => self.local.binding_check.handle_barrier_passed(),
             Output::BarrierPassed { token } => {
                 requests.handle_barrier_passed(RequestId(token), cluster, outbox, now.mono)
             }

@@ -12,9 +12,11 @@ use crate::sim::exemptions::Exemption;
 use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
 use peer_model::ids::{NodeId, TaskId};
+use peer_model::limits::BINDING_CHECK_TIMEOUT;
 use peer_model::record::{Key, Value};
 use peer_model::task::Task;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The history of the volumes' data.
 #[derive(Debug, Default)]
@@ -37,9 +39,14 @@ fn has_moved_away(nodes: &Nodes, n: usize, volume: &str) -> bool {
     matches!(newest, Some(Value::Volume(binding)) if binding.node != nodes[n].id)
 }
 
-/// Returns whether a violation on this node is exempt, because its disk was restored.
+/// Returns whether a violation on this node is exempt: its disk was restored, and it has waited in
+/// vain for a quorum to confirm its bindings.
 fn is_exempt(ctx: &mut Context, node: &Node) -> bool {
-    node.was_restored && ctx.is_exempt(Exemption::VolumeAfterRestore)
+    // The node's clock may run fast.
+    let min_wait = BINDING_CHECK_TIMEOUT - BINDING_CHECK_TIMEOUT / 20;
+    let uptime = Duration::from_micros(ctx.now.saturating_sub(node.started_at));
+
+    node.was_restored && uptime >= min_wait && ctx.is_exempt(Exemption::VolumeAfterRestore)
 }
 
 impl VolumeChecker {
@@ -61,10 +68,7 @@ impl VolumeChecker {
 
         // The old copy of a moved volume can still equal the latest data. Writing to it must not
         // make the rightful copy look outdated.
-        if nodes[n].was_restored
-            && has_moved_away(nodes, n, &volume)
-            && ctx.is_exempt(Exemption::VolumeAfterRestore)
-        {
+        if has_moved_away(nodes, n, &volume) && is_exempt(ctx, &nodes[n]) {
             return;
         }
 
@@ -74,9 +78,7 @@ impl VolumeChecker {
             .users_of(&volume)
             .map(|container| container.plan.task)
             .find(|other| *other != task);
-        if let Some(other) = other_user
-            && !is_exempt(ctx, node)
-        {
+        if let Some(other) = other_user {
             ctx.report_violation("V2", || {
                 format!("n{n} started {task:?} while {other:?} runs on volume {volume}")
             });

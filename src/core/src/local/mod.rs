@@ -1,5 +1,6 @@
 //! The local node: its tasks, their run permits, its description and its disk pressure.
 
+mod binding_check;
 mod description;
 mod disk_pressure;
 mod permits;
@@ -7,6 +8,7 @@ mod served_ports;
 mod task_keys;
 mod tasks;
 
+pub use binding_check::BARRIER_TOKEN;
 pub use description::LocalDescription;
 pub use disk_pressure::DiskMonitor;
 pub use permits::{PermitClient, PermitGrant};

@@ -14,13 +14,15 @@
 //!
 //! - After a restart, no container starts until this node has current records, or until
 //!   [`SYNC_TIMEOUT`] has passed.
-//! - No container starts while one of its volumes is held, or is bound to another node.
+//! - No container starts while one of its volumes is held, or is bound to another node. After a
+//!   restart, the [`BindingCheck`] must have ended too.
 //! - The executor is the source of a local task's status. A stored status that differs is replaced.
 
+use super::binding_check::BindingCheck;
 use super::served_ports::ServedPortsIndex;
 use super::task_keys::{TaskKeys, waiting_reason};
 use crate::cluster::references::Resolver;
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::{ClusterState, SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use peer_crypto::Keyring;
@@ -52,6 +54,8 @@ pub struct LocalTasks {
     pub executor: Executor,
     /// Opens the tasks' sealed values.
     pub keys: TaskKeys,
+    /// Delays the tasks with bound volumes after the agent's start.
+    pub binding_check: BindingCheck,
     cluster: ClusterId,
     me: NodeId,
     /// The latest status of each task, if it is not yet written to the store.
@@ -89,6 +93,7 @@ impl LocalTasks {
         Self {
             executor,
             keys: TaskKeys::default(),
+            binding_check: BindingCheck::New,
             cluster: owner.cluster,
             me: owner.node,
             unwritten_statuses: BTreeMap::new(),
@@ -110,7 +115,20 @@ impl LocalTasks {
     /// for them.
     pub fn end_sync_wait(&mut self, store: &Store, specs: &SpecCache, now: Now) {
         self.sync_deadline = None;
+        self.assign_live(store, specs, now);
+    }
 
+    /// Advances the [`BindingCheck`]. Returns true if it made progress.
+    pub fn check_bindings(&mut self, cluster: &mut ClusterState, now: Now) -> bool {
+        let has_changed = self.binding_check.step(cluster, now.mono);
+        if has_changed && self.binding_check == BindingCheck::Ended {
+            self.assign_live(&cluster.store, &cluster.specs, now);
+        }
+        has_changed
+    }
+
+    /// Updates all live tasks, after a change that no record shows.
+    fn assign_live(&mut self, store: &Store, specs: &SpecCache, now: Now) {
         for task in store.tasks_on(self.me) {
             if task.desired.is_live() {
                 self.changed.push(task.id);
@@ -420,6 +438,12 @@ impl LocalTasks {
         if binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding) {
             let hostname = store.hostname(binding.node);
             return Some(format!("volume {name} is on {hostname}"));
+        }
+
+        if self.binding_check != BindingCheck::Ended {
+            return Some(format!(
+                "waiting for a quorum to confirm that volume {name} is still on this node"
+            ));
         }
 
         None
