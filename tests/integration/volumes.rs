@@ -242,9 +242,10 @@ async fn move_with_killed_destination_can_be_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn task_does_not_start_on_incomplete_copy() {
+async fn task_does_not_start_on_incomplete_copy_even_after_prune() {
     let cli = start_with_db(3, &["data"]).await;
     let _moving = start_paused_move(&cli).await;
+    engine(&cli, 2).prune_copy_states();
     cli.run(
         0,
         "service create -d --name all --mode global --mount src=data,dst=/data demo/greeter:1",
@@ -368,7 +369,7 @@ async fn task_does_not_start_without_volume_after_killed_import() {
     cli.demo.restart(1).await.unwrap();
     assert!(!importing.wait_with_output().await.unwrap().status.success());
     cli.wait_for_output(0, "service ps --no-trunc db", |text| {
-        text.contains("data on node2 is being replaced")
+        text.contains("on node2, the volume is an incomplete copy")
     })
     .await;
 
@@ -382,9 +383,7 @@ async fn task_does_not_start_without_volume_after_killed_import() {
 
     cli.run(0, "volume import --replace data two.tar").await;
     wait_for_db(&cli, 0, "node2").await;
-    assert!(
-        has_archive(&cli, 1, "data", 2) && engine(&cli, 1).volume("peer-replace.data").is_none()
-    );
+    assert!(has_archive(&cli, 1, "data", 2));
     cli.demo.shutdown().await;
 }
 
@@ -556,5 +555,135 @@ async fn changed_volume_options_fail_deploy_and_name_node_and_volume() {
         !output.success() && output.text().contains(expected),
         "{output:?}"
     );
+    cli.demo.shutdown().await;
+}
+
+/// Scales `db` to zero, and waits until no container uses its volume on node2.
+async fn stop_db(cli: &CliHarness) {
+    cli.run(0, "service scale -d db=0").await;
+    cli.wait_for_output(0, "volume inspect data", |text| {
+        !text.contains("\"InUse\": true")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_volume_is_reported_and_task_waits_for_release() {
+    let mut cli = start_with_db(2, &["data"]).await;
+    stop_db(&cli).await;
+
+    // The node must remember the volume across a restart.
+    cli.demo.stop(1).await;
+    engine(&cli, 1).delete_volume("data");
+    cli.demo.restart(1).await.unwrap();
+    cli.wait_for_output(0, "volume ls", |text| text.contains("Missing"))
+        .await;
+    wait_until("the status names the volume", async || {
+        let status = cli.try_run(0, "status").await.text();
+        status.contains("volume data: on node2, the data is missing")
+    })
+    .await;
+
+    cli.run(0, "service scale -d db=1").await;
+    cli.wait_for_output(0, "service ps --no-trunc db", |text| {
+        text.contains("`peer volume release data`")
+    })
+    .await;
+    cli.try_run(0, "volume move data node1")
+        .await
+        .expect_error("the data is missing");
+    assert_eq!(engine(&cli, 1).volume("data"), None);
+
+    cli.run(0, "volume release data").await;
+    cli.wait_for_running("db", 1).await;
+    cli.wait_for_output(0, "volume ls", |text| text.contains("Bound"))
+        .await;
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recreated_volume_is_used_only_on_request() {
+    let cli = start_with_db(2, &["data"]).await;
+    stop_db(&cli).await;
+
+    // The task is created before a regular check can notice the change.
+    engine(&cli, 1).delete_volume("data");
+    engine(&cli, 1).set_volume("data", &archive(2));
+    cli.run(0, "service scale -d db=1").await;
+    let advice = "`peer volume move --no-copy data node2`";
+    cli.wait_for_output(0, "service ps --no-trunc db", |text| text.contains(advice))
+        .await;
+    assert!(!cli.run(0, "volume inspect data").await.contains("true"));
+    cli.try_run(0, "volume export -o out.tar data")
+        .await
+        .expect_error(advice);
+
+    cli.run(0, "volume move --no-copy data node2").await;
+    wait_for_db(&cli, 0, "node2").await;
+    assert!(has_archive(&cli, 1, "data", 2));
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transfer_without_space_stops_no_task_and_leaves_no_copy() {
+    let cli = start_with_db(3, &["data", "wal"]).await;
+    let task = cli.wait_for_running("db", 1).await[0].task.id;
+
+    // Each volume fits alone.
+    engine(&cli, 2).set_volume_disk(5 << 20);
+    cli.try_run(0, "volume move data node3")
+        .await
+        .expect_error("node3 lacks disk space for volume wal");
+
+    // A replacement needs space for a temporary copy.
+    engine(&cli, 1).set_volume_disk(8 << 20);
+    std::fs::write(cli.dir.path().join("two.tar"), archive(2)).unwrap();
+    cli.try_run(0, "volume import --replace data two.tar")
+        .await
+        .expect_error("node2 lacks disk space for volume data");
+    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
+    assert_eq!(engine(&cli, 2).volume("data"), None);
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_moves_no_volume_unless_all_of_them_can_move() {
+    let cli = start_with_db(3, &["data"]).await;
+    let task = cli.wait_for_running("db", 1).await[0].task.id;
+    cli.run(
+        0,
+        "service create -d --name pinned --constraint node.hostname==node2 \
+         --mount src=pinned,dst=/data demo/greeter:1",
+    )
+    .await;
+    cli.wait_for_running("pinned", 1).await;
+    engine(&cli, 1).set_volume("pinned", &archive(2));
+
+    let drain = "node update --availability drain --move-volumes node2";
+    cli.try_run(0, drain)
+        .await
+        .expect_error("no other node can run the tasks of volume pinned");
+
+    // node3 has space for one of the volumes, and node1 for none.
+    cli.run(
+        0,
+        "service update -d --constraint-rm node.hostname==node2 pinned",
+    )
+    .await;
+    engine(&cli, 0).set_volume_disk(1 << 20);
+    engine(&cli, 2).set_volume_disk(5 << 20);
+    cli.try_run(0, drain).await.expect_error("lacks disk space");
+    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
+
+    engine(&cli, 0).set_volume_disk(5 << 20);
+    cli.try_run(0, &format!("{drain} --label-rm none"))
+        .await
+        .expect_error("has no such label");
+    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
+
+    cli.run(0, drain).await;
+    let has_data = |node| has_archive(&cli, node, "data", 1);
+    let has_pinned = |node| has_archive(&cli, node, "pinned", 2);
+    assert!(has_data(0) && has_pinned(2) || has_data(2) && has_pinned(0));
     cli.demo.shutdown().await;
 }

@@ -44,6 +44,7 @@ use peer_netd::RouterHandle;
 use peer_transport::{Net, NetConfig, NetError, NetEvent};
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -378,7 +379,7 @@ impl Startup {
             AnyEngine::Docker(docker) => Some(docker.provide_api(&config.socket)),
             AnyEngine::Demo(_) => None,
         };
-        let services = self.engine_services(&engine, net);
+        let services = self.engine_services(&engine, net, parts.dir.path());
         let bridges = engine.bridges(owner);
         let attachments = cluster_network::start_bridges(
             config,
@@ -400,6 +401,8 @@ impl Startup {
             stop.clone(),
         );
         let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
+        tokio::spawn(services.volumes.clone().watch());
+        let engine = services.volumes.guard(engine);
         let engine = peer_engine::spawn(engine, owner, engine_sink, stop.clone());
 
         // The data plane of the published ports.
@@ -546,7 +549,7 @@ impl Startup {
         })
     }
 
-    fn engine_services(&self, engine: &AnyEngine, net: &Net) -> EngineServices {
+    fn engine_services(&self, engine: &AnyEngine, net: &Net, data_dir: &Path) -> EngineServices {
         let Self {
             config,
             handle,
@@ -563,7 +566,7 @@ impl Startup {
             logs: LogService::new(engine.clone(), owner, net.clone(), stop.clone()),
             volumes: VolumeService::new(
                 owner.node,
-                Volumes::new(engine.clone(), owner),
+                Volumes::new(engine.clone(), owner, data_dir),
                 handle.clone(),
                 net.clone(),
                 stop.clone(),

@@ -198,6 +198,8 @@ string_enum! {
         DnsServerOutdated = "dns-server-outdated",
 
         // Volumes.
+        /// A node no longer has the data of a volume that is bound to it.
+        VolumeMissing = "volume-missing",
         /// A volume that a task needs is on a node that cannot run the task.
         VolumeUnavailable = "volume-unavailable",
         /// A move, backup or restore has kept a volume's tasks stopped for a long time.

@@ -47,6 +47,8 @@ string_enum! {
         Bound = "bound",
         /// The volume's node is down or cannot reach its engine, so its tasks wait.
         Unavailable = "unavailable",
+        /// The volume's node no longer has the data, so its tasks wait for an operator.
+        Missing = "missing",
         /// The volume's tasks are stopped for a move, an export or an import.
         Held = "held",
         /// The volume's tasks can run on any node.
@@ -69,6 +71,17 @@ pub struct VolumeCopy {
     pub in_use: bool,
     /// True if a move or an import is writing it, or was interrupted.
     pub incomplete: bool,
+}
+
+/// One entry in the response of `GET /peer/nodes/ID/volume-moves`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeMove {
+    /// The name of the volume. The other volumes of its tasks move with it.
+    pub volume: String,
+    /// The ID of the destination.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
 }
 
 /// One line in the response of a move or an import. The last line has the stage `done` or `failed`.

@@ -232,6 +232,7 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["peer", "configs", reference, "renew"]) => {
             object::renew(api, ObjectKind::Config, reference, call).await
         }
+        ("GET", ["peer", "nodes", id, "volume-moves"]) => volume::plan_drain(api, id).await,
         ("GET", ["peer", "volumes"]) => volume::list(api, call).await,
         ("GET", ["peer", "volumes", name]) => volume::inspect(api, name).await,
         ("POST", ["peer", "volumes", name, "release"]) => volume::release(api, name, call).await,

@@ -12,7 +12,7 @@ use super::units::capitalize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use peer_api_types::{
-    TransferStage, UpdateResponse, Volume, VolumeList, VolumeProgress, percent_encode,
+    TransferStage, UpdateResponse, Volume, VolumeList, VolumeMove, VolumeProgress, percent_encode,
 };
 use peer_model::units::format_size;
 use std::io::IsTerminal;
@@ -24,6 +24,8 @@ use tokio::io::AsyncWriteExt;
 
 /// How long an export may take to start. The agent first waits for the volume's tasks to stop.
 const EXPORT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// How long the checks of all moves of a drain may take. They measure each volume.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Manage the volumes of services
 #[derive(Debug, Subcommand)]
@@ -101,8 +103,8 @@ Examples:
 
 /// Let a volume's task start on another node, without its data
 ///
-/// The task gets an empty volume. No data is deleted. The command fails if the volume's node is
-/// available and not drained, or if another node has a copy on which the task could start.
+/// The task gets an empty volume. No data is deleted. The command fails if the volume's node has
+/// the data and is not drained, or if another node has a copy on which the task could start.
 #[derive(Debug, Args)]
 #[command(after_help = RELEASE_EXAMPLES)]
 pub struct Release {
@@ -303,22 +305,22 @@ pub async fn bound_to(node_id: &str, client: &Client) -> Result<Vec<Volume>, Cli
     Ok(list.volumes)
 }
 
-/// Moves every volume that is bound to a node. The agent selects the destinations.
+/// Moves every volume that is bound to a node. The agent first selects and checks the destinations
+/// of all of them, so a volume that cannot move stops no task.
 pub async fn move_all(
     node_id: &str,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let mut errors = Vec::new();
-    for volume in bound_to(node_id, client).await? {
-        // It may have moved together with an earlier volume. The parameter prevents a second move.
-        let path = action_path(&volume.name, "move", &[("from", node_id)]);
-        if let Err(error) = transfer(&path, None, client, console).await {
-            errors.push(error);
-        }
-    }
+    let path = format!("/peer/nodes/{}/volume-moves", percent_encode(node_id));
+    let moves: Vec<VolumeMove> = client.get_with_timeout(&path, None, PLAN_TIMEOUT).await?;
 
-    combine_errors(errors)
+    for planned in moves {
+        let parameters = [("from", node_id), ("node", planned.node_id.as_str())];
+        let path = action_path(&planned.volume, "move", &parameters);
+        transfer(&path, None, client, console).await?;
+    }
+    Ok(())
 }
 
 async fn import(args: &Import, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -330,8 +332,8 @@ async fn import(args: &Import, client: &Client, console: &mut Console) -> Result
     let input = input
         .map_err(|error| CliError::new(format!("cannot read {}: {error}", args.file.display())))?;
 
-    let metadata = input.metadata().await;
-    if metadata.is_ok_and(|metadata| metadata.is_dir()) {
+    let metadata = input.metadata().await.ok();
+    if metadata.as_ref().is_some_and(|metadata| metadata.is_dir()) {
         return Err(CliError::usage(format!(
             "{} is a directory, not a tar archive",
             args.file.display()
@@ -342,8 +344,13 @@ async fn import(args: &Import, client: &Client, console: &mut Console) -> Result
         )));
     }
 
+    // The size of a pipe's content is unknown.
+    let file = metadata.filter(|metadata| metadata.is_file());
+    let size = file.map_or(0, |metadata| metadata.len()).to_string();
+
     let parameters = [
         ("node", args.node.as_deref().unwrap_or_default()),
+        ("size", size.as_str()),
         ("replace", flag(args.replace)),
     ];
     let path = action_path(&args.volume, "import", &parameters);

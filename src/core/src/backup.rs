@@ -293,6 +293,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
             node,
             hold: None,
             is_automatic: false,
+            since: backup.created,
         };
         values.push((Key::Volume(name), Value::Volume(binding)));
     }

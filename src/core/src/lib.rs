@@ -291,6 +291,10 @@ impl Core {
                     .record(space, &mut self.cluster, &mut self.outbox, now)
             }
             Event::Problems { kind, problems } => {
+                if kind == peer_model::problem::ConditionKind::VolumeMissing {
+                    self.local.set_missing_volumes(&problems);
+                }
+
                 let store = &mut self.cluster.store;
                 self.description
                     .set_problems(kind, problems, store, &mut self.outbox, now);

@@ -188,6 +188,7 @@ fn volume(view: &VolumeView) -> Value {
         "name": view.binding.name,
         "node": view.hostname,
         "available": view.is_available,
+        "missing": view.is_missing,
         "activity": view.binding.hold.map(|hold| hold.purpose.participle()),
         "services": view.services,
     })

@@ -116,8 +116,8 @@ pub struct Assignment {
     pub networks: Vec<ResolvedNetwork>,
     /// The node-local volumes that belong to the task's slot alone, and that it writes to.
     pub volumes: Vec<String>,
-    /// If set, the spec, `auth` and `files` are still sealed. No image is pulled and no container
-    /// is created, and the task's status shows this reason. An existing container is not affected.
+    /// If set, no image is pulled and no container is created, and the task's status shows this
+    /// reason. The spec, `auth` and `files` may be sealed. An existing container is not affected.
     pub create_blocked: Option<String>,
     /// If set, no container is started, and the task's status shows this reason. A container that
     /// is already running continues.

@@ -66,6 +66,12 @@ impl DiskSpace {
         self.pressure_threshold() * 3 / 2
     }
 
+    /// Returns how much can be written before disk pressure starts.
+    pub fn usable_bytes(self) -> u64 {
+        self.available_bytes
+            .saturating_sub(self.pressure_threshold())
+    }
+
     /// Describes the effect and the end of disk pressure, as a clause whose subject is the node.
     pub fn describe_pressure(self) -> String {
         let required = format_size(self.required_bytes());

@@ -11,6 +11,8 @@
 //! *ordered*.
 
 use crate::ids::NodeId;
+use crate::problem::{ConditionKind, NodeProblem, Subject};
+use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a volume's name in bytes. The name of a local volume is a directory name.
@@ -28,8 +30,52 @@ pub struct VolumeBinding {
     pub node: NodeId,
     /// Set while the data is being copied. The volume's tasks are stopped during that time.
     pub hold: Option<VolumeHold>,
-    /// True if the leader wrote this version without an operator's request.
+    /// True if the leader bound the volume for a task, which may not have created it yet. An
+    /// operator binds only data that exists. A hold does not change this.
     pub is_automatic: bool,
+    /// When the volume was bound. A hold does not change it. The node remembers which of its
+    /// engine's volumes it first saw under this value, and accepts no other.
+    pub since: WallTime,
+}
+
+/// The reason why a node no longer has the data of a volume that is bound to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DataLoss {
+    /// The engine has no volume of that name.
+    Missing,
+    /// The engine has another volume of that name.
+    Replaced,
+    /// An import or a move has not finished writing the volume.
+    Incomplete,
+}
+
+impl DataLoss {
+    /// Returns the problem that the node `host` reports for `volume`.
+    pub fn to_problem(self, volume: &str, host: &str) -> NodeProblem {
+        let restore = format!("`peer volume import --replace {volume} FILE`");
+        let (cause, fix) = match self {
+            Self::Missing => (
+                "the data is missing, because Docker no longer has the volume",
+                format!(
+                    "restore a backup with {restore}, or start with an empty volume with `peer \
+                     volume release {volume}`"
+                ),
+            ),
+            Self::Replaced => (
+                "the data is missing, because the volume was removed and created again",
+                format!(
+                    "restore a backup with {restore}, or accept the new volume with `peer volume \
+                     move --no-copy {volume} {host}`"
+                ),
+            ),
+            Self::Incomplete => (
+                "the volume is an incomplete copy",
+                format!("restore a backup with {restore}"),
+            ),
+        };
+
+        NodeProblem::error(ConditionKind::VolumeMissing, cause, fix).about(Subject::volume(volume))
+    }
 }
 
 /// Keeps a volume's tasks stopped while one run of an agent coordinates a copy. The leader ends the

@@ -344,7 +344,8 @@ impl Harness {
         // A plan may repeat a binding that is not committed yet.
         plan.changes.retain(|change| match change {
             Change::PutVolume(binding) => {
-                self.placement.uncommitted.get(&binding.name) != Some(binding)
+                let uncommitted = self.placement.uncommitted.get(&binding.name);
+                uncommitted.is_none_or(|old| (old.node, old.hold) != (binding.node, binding.hold))
             }
             _ => true,
         });

@@ -50,7 +50,11 @@ impl VolumeTable {
 
         for binding in bindings {
             if binding.hold.is_some_and(|hold| is_abandoned(hold, nodes)) {
-                table.bind(&binding.name, binding.node);
+                let resumed = VolumeBinding {
+                    hold: None,
+                    ..binding.clone()
+                };
+                table.changed.insert(binding.name.clone(), resumed);
             }
         }
 
@@ -58,12 +62,13 @@ impl VolumeTable {
     }
 
     /// Binds a volume to `node`, without a hold.
-    fn bind(&mut self, name: &str, node: NodeId) {
+    fn bind(&mut self, name: &str, node: NodeId, now: WallTime) {
         let binding = VolumeBinding {
             name: name.to_owned(),
             node,
             hold: None,
             is_automatic: true,
+            since: now,
         };
         self.changed.insert(name.to_owned(), binding);
     }
@@ -394,7 +399,8 @@ impl ServiceReconciler<'_> {
         candidates.sort_unstable();
         for candidate in candidates {
             if self.binding(&candidate.volume).is_none() {
-                self.volumes.bind(&candidate.volume, candidate.node);
+                self.volumes
+                    .bind(&candidate.volume, candidate.node, self.now.wall);
             }
         }
     }

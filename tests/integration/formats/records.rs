@@ -108,6 +108,7 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         node: NODE,
         hold: Some(hold),
         is_automatic: true,
+        since: wall(3_002),
     };
 
     let version = |id: &str, size| ImageVersion {

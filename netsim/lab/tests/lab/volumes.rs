@@ -2,7 +2,7 @@
 
 use crate::examples::build_images;
 use crate::support::{Cluster, KillOnDrop};
-use netsim_lab::{address, example_images};
+use netsim_lab::{address, busybox_image, example_images};
 use std::process::Stdio;
 use std::time::Instant;
 
@@ -264,6 +264,116 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
         );
     }
     drop(moving);
+    cluster.tear_down();
+}
+
+/// Runs a script on node 1 that must fail, and checks that its output contains `expected`.
+fn assert_refused(cluster: &Cluster, script: &str, expected: &str) {
+    let output = cluster.run(1, &format!("! {{ {script}; }} 2>&1"));
+    assert!(output.contains(expected), "{script}: {output}");
+}
+
+/// Waits until the output of `peer ARGS` on node 1 contains `expected`.
+fn wait_for_text(cluster: &Cluster, args: &str, expected: &str) {
+    cluster.wait_until(1, &format!("{args} shows {expected}"), || {
+        let output = cluster.run(1, &format!("peer {args} 2>&1 || true"));
+        output.contains(expected)
+    });
+}
+
+/// Checks the transfers of the volume `data` on node 1 to node 2, whose disk has 200 MiB.
+fn check_transfers_that_cannot_finish(cluster: &Cluster) {
+    let dir = volume_dir(cluster, 1, "data");
+    cluster.run(1, &format!("truncate -s 400M {dir}/big"));
+
+    // The agent may not see a disk that was mounted after its start, and the copy then fills it.
+    assert_refused(cluster, "peer volume move data node2", "space");
+    assert_eq!(cluster.run(2, "docker volume ls -q").trim(), "");
+    cluster.restart_agent(2);
+    wait_for_text(cluster, "node inspect -f {{.Status.State}} node2", "ready");
+    cluster.wait_container(1, "db");
+
+    let containers = cluster.containers(1, "db");
+    assert_refused(
+        cluster,
+        "peer volume move data node2",
+        "node2 lacks disk space for volume data",
+    );
+
+    // The size of a pipe is unknown, so this copy begins.
+    assert_refused(
+        cluster,
+        &format!("tar -C {dir} -cf - . | peer volume import --node node2 other -"),
+        "the disk is nearly full",
+    );
+    assert_eq!(cluster.run(2, "docker volume ls -q").trim(), "");
+
+    // The engine omits a file whose path is longer than the kernel allows.
+    let nest =
+        "n=$(printf %0200d 0); for i in $(seq 22); do mkdir x; mv deep x/$n; mv x deep; done";
+    cluster.run(1, &format!("cd {dir} && rm big && mkdir deep && {nest}"));
+    assert_refused(cluster, "peer volume move data node2", "cannot be read");
+    assert_refused(
+        cluster,
+        "peer volume export --live data >/dev/null",
+        "incomplete",
+    );
+    cluster.run(1, &format!("rm -r {dir}/deep"));
+    assert_eq!(cluster.containers(1, "db"), containers);
+}
+
+#[test]
+fn volume_has_one_writer_and_is_never_lost_silently() {
+    let cluster = Cluster::up(2);
+    cluster.lab.stop_engine(2).unwrap();
+    cluster.lab.shrink_engine_disk(2, 200).unwrap();
+    cluster.lab.start_engine(2).unwrap();
+
+    // The script ignores SIGTERM, so a removed service writes until it is killed.
+    let image = busybox_image();
+    let create = |name: &str| {
+        format!(
+            "peer service create -d --name {name} --stop-grace-period 3s --mount src=data,dst=/d \
+             {image} sh -c 'while true; do hostname >>/d/log; sleep 0.1; done'"
+        )
+    };
+    cluster.run(1, "peer node update --availability pause node2");
+    cluster.run(1, &create("old"));
+    cluster.wait_container(1, "old");
+    assert_refused(&cluster, &create("db"), "already runs the same program");
+
+    cluster.run(1, &format!("peer service rm old && {}", create("db")));
+    cluster.wait_container(1, "db");
+    let writers = format!("uniq {}/log | wc -l", volume_dir(&cluster, 1, "data"));
+    cluster.wait_until(1, "two containers have written in turn", || {
+        cluster.containers(1, "old").is_empty() && cluster.run(1, &writers).trim() == "2"
+    });
+
+    cluster.run(1, "peer node update --availability active node2");
+    wait_for_text(&cluster, "node inspect -f {{.Status.State}} node2", "ready");
+    check_transfers_that_cannot_finish(&cluster);
+
+    // New files and a restart of the engine do not change the volume's identity.
+    cluster.lab.stop_engine(1).unwrap();
+    cluster.lab.start_engine(1).unwrap();
+    cluster.wait_container(1, "db");
+
+    cluster.run(1, "peer service scale -d db=0");
+    cluster.wait_until(1, "the volume is removed", || {
+        let script = "docker container prune -f; docker volume rm data && echo gone || true";
+        cluster.run(1, script).contains("gone")
+    });
+    wait_for_text(&cluster, "volume ls", "Missing");
+    wait_for_text(&cluster, "doctor", "Docker no longer has the volume");
+
+    cluster.run(1, "docker volume create data && peer service scale -d db=1");
+    wait_for_text(&cluster, "service ps --no-trunc db", "created again");
+    assert!(cluster.containers(1, "db").is_empty());
+    cluster.run(1, "peer volume move --no-copy data node1");
+    cluster.wait_container(1, "db");
+
+    cluster.run(1, "peer volume move data node2");
+    cluster.wait_container(2, "db");
     cluster.tear_down();
 }
 

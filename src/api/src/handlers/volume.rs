@@ -8,7 +8,8 @@ use crate::volumes::{Endpoint, VolumeError, mounted_names};
 use crate::{Api, Snapshot, lookup};
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::HeaderMap;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use futures_util::{StreamExt, stream};
 use peer_api_types::{TransferStage, Volume, VolumeCopy, VolumeList, VolumeProgress, VolumeState};
@@ -66,8 +67,9 @@ fn render(view: &VolumeView) -> Volume {
         name: binding.name.clone(),
         state: match binding.hold {
             Some(_) => VolumeState::Held,
-            None if view.is_available => VolumeState::Bound,
-            None => VolumeState::Unavailable,
+            None if !view.is_available => VolumeState::Unavailable,
+            None if view.is_missing => VolumeState::Missing,
+            None => VolumeState::Bound,
         },
         node_id: binding.node.to_string(),
         hostname: view.hostname.clone(),
@@ -92,7 +94,7 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
     let queries: Vec<_> = snapshot
         .nodes
         .iter()
-        .map(|node| async move { (node.id, list_node(api, node, deadline).await) })
+        .map(|node| async move { (node.id, list_node(api, snapshot, node, deadline).await) })
         .collect();
     let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
 
@@ -103,8 +105,21 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
             unreachable.push(hostname);
             continue;
         };
-        for local in listed {
+        for local in listed.volumes {
             add_copy(&mut volumes, local, node, &hostname);
+        }
+
+        // The response is newer than the node's record.
+        let node_id = node.to_string();
+        for volume in volumes.values_mut() {
+            let is_usable = matches!(volume.state, VolumeState::Bound | VolumeState::Missing);
+            if is_usable && volume.node_id == node_id {
+                volume.state = if listed.lost.contains(&volume.name) {
+                    VolumeState::Missing
+                } else {
+                    VolumeState::Bound
+                };
+            }
         }
     }
     unreachable.sort();
@@ -130,11 +145,35 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
     }
 }
 
+/// The volumes on one node's engine.
+struct NodeVolumes {
+    volumes: Vec<LocalVolume>,
+    /// The names of the volumes that are bound to the node, and whose data it no longer has.
+    lost: Vec<String>,
+}
+
 /// Returns the volumes on a node's engine, or `None` if the node does not respond by `deadline`.
-async fn list_node(api: &Api, node: &NodeView, deadline: Instant) -> Option<Vec<LocalVolume>> {
+async fn list_node(
+    api: &Api,
+    snapshot: &Snapshot,
+    node: &NodeView,
+    deadline: Instant,
+) -> Option<NodeVolumes> {
     let endpoint = Endpoint::of(node)?;
     let listing = transfer::list(api, &endpoint);
-    timeout_at(deadline, listing).await.ok()?.ok()
+    let volumes = timeout_at(deadline, listing).await.ok()?.ok()?;
+
+    let has_bindings = snapshot
+        .volumes
+        .iter()
+        .any(|view| view.binding.node == node.id);
+    let mut lost = Vec::new();
+    if has_bindings {
+        let checking = transfer::losses(api, &endpoint);
+        lost.extend(timeout_at(deadline, checking).await.ok()?.ok()?.into_keys());
+    }
+
+    Some(NodeVolumes { volumes, lost })
 }
 
 /// Adds one node's copy of a volume, and the services whose containers run on it.
@@ -211,14 +250,17 @@ async fn check_release(
     let is_not_drained = snapshot
         .node(node)
         .is_some_and(|node| node.spec.availability != Availability::Drain);
-    if view.is_available && is_not_drained {
+    let listed = find_listed(api, snapshot, &volume).await;
+    let is_missing = listed
+        .as_ref()
+        .is_some_and(|listed| listed.state == VolumeState::Missing);
+    if view.is_available && is_not_drained && !is_missing {
         return Err(VolumeError::ReleaseOfAvailable {
             volume,
             host: view.hostname.clone(),
         });
     }
 
-    let listed = find_listed(api, snapshot, &volume).await;
     let other_hosts: Vec<String> = listed
         .into_iter()
         .flat_map(|listed| listed.copies)
@@ -248,6 +290,13 @@ pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
         change: VolumeChange::Release,
     };
     response::updated(api.backend.request(request).await?)
+}
+
+/// Handles `GET /peer/nodes/ID/volume-moves`.
+pub async fn plan_drain(api: &Api, node: &str) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let node = lookup::node(&snapshot, node)?.id;
+    response::ok(&transfer::plan_drain(api, &snapshot, node).await?)
 }
 
 /// Handles `POST /peer/volumes/NAME/move`.
@@ -304,8 +353,9 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
         let query = Query::from_uri(&parts.uri)?;
         let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
         let node = node_parameter(&snapshot, &query, "node")?;
-        let transfer =
-            Transfer::plan_import(api, &snapshot, name, node, query.flag("replace")).await?;
+        let replace = query.flag("replace");
+        let bytes = archive_bytes(&query, &parts.headers)?;
+        let transfer = Transfer::plan_import(api, &snapshot, name, node, replace, bytes).await?;
         transfer.check_upload(&mut upload).await?;
         Ok(transfer)
     };
@@ -320,6 +370,17 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
             Err(error)
         }
     }
+}
+
+/// Returns the size of an import's archive, or 0 if the client has not stated it.
+fn archive_bytes(query: &Query, headers: &HeaderMap) -> Result<u64, ApiError> {
+    let length = headers
+        .get(CONTENT_LENGTH)
+        .and_then(|value| value.to_str().ok());
+
+    let text = query.text("size").or(length).unwrap_or("0");
+    text.parse()
+        .map_err(|_| ApiError::invalid("size: expected a number of bytes"))
 }
 
 /// Handles `POST /peer/volumes/NAME/export`. After a failure, the response ends with an error of

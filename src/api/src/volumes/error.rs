@@ -2,6 +2,7 @@
 
 use crate::response::ApiError;
 use axum::http::StatusCode;
+use peer_api_types::Condition;
 use peer_core::io::RequestError;
 use peer_engine::volumes::ArchiveError;
 use peer_model::engine::OpError;
@@ -130,6 +131,32 @@ pub enum VolumeError {
          release {volume}`"
     )]
     SourceRemoved { volume: String, host: String },
+    #[error("{0}")]
+    Lost(Box<Condition>),
+    #[error(
+        "volume {volume} on {host} has files that cannot be read, so a copy would be incomplete: \
+         {files}; repair or delete them"
+    )]
+    Unreadable {
+        volume: String,
+        host: String,
+        files: String,
+    },
+    #[error(
+        "{host} lacks disk space for volume {volume}: it needs {needed}, but can take only \
+         {usable} more; free some space there, or choose another node"
+    )]
+    NoSpace {
+        volume: String,
+        host: String,
+        needed: String,
+        usable: String,
+    },
+    #[error(
+        "the disk is nearly full after {0}, so the copy was cancelled; free some space, or choose \
+         another node"
+    )]
+    DiskFull(String),
     #[error("the checksum of the received data differs from the sender's; repeat the command")]
     Checksum,
     #[error("cannot read the archive from the client: {0}")]
@@ -211,6 +238,9 @@ impl From<VolumeError> for ApiError {
             | SourceRemoved { .. }
             | External { .. }
             | Mounted { .. }
+            | Lost(_)
+            | Unreadable { .. }
+            | NoSpace { .. }
             | Busy(_)
             | HoldLost(_)
             | Unsuitable { .. }

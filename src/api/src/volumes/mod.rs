@@ -7,21 +7,25 @@
 //!
 //! - `transfer` is the coordinator's side, `hold` stops and resumes a volume's tasks, and
 //!   `placement` selects the volumes and the destination of a move.
-//! - `server` executes requests on this node's engine.
+//!   `space` checks that the data fits there.
+//! - `server` executes requests on this node's engine, and `guard` detects lost data on it.
 //! - `protocol` defines the messages between the two.
 //!
 //! A move never changes the source. The binding changes last, and only if the hold under which the
 //! copy was made is still in force.
 
 mod error;
+mod guard;
 mod hold;
 mod locks;
 mod placement;
 mod protocol;
 mod server;
+mod space;
 pub(crate) mod transfer;
 
 pub(crate) use error::VolumeError;
+pub use guard::GuardedEngine;
 pub(crate) use locks::NameLocks;
 pub(crate) use placement::mounted_names;
 pub use protocol::Connection;
@@ -36,7 +40,7 @@ use peer_transport::stream::{self, StreamKind};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of requests that a node executes at the same time.
@@ -59,6 +63,8 @@ pub struct VolumeService {
     net: Net,
     /// The volumes that a request is reading or writing.
     locks: NameLocks,
+    /// The result of the latest check of the bound volumes.
+    losses: Arc<Mutex<guard::Losses>>,
     running: Arc<Semaphore>,
     stop: CancellationToken,
 }
@@ -79,6 +85,7 @@ impl VolumeService {
             agent,
             net,
             locks: NameLocks::default(),
+            losses: Arc::default(),
             running,
             stop,
         }

@@ -119,9 +119,32 @@ pub struct Candidate {
     pub endpoint: Result<Endpoint, VolumeError>,
 }
 
+/// A task that an earlier move of the same request will start.
+pub struct PlannedTask<'a> {
+    pub node: NodeId,
+    pub service: &'a ServiceView,
+}
+
+/// Returns the services that use any of `volumes`, each once.
+pub fn services_of_all<'a>(
+    snapshot: &'a Snapshot,
+    volumes: &[&VolumeView],
+) -> Vec<&'a ServiceView> {
+    let is_user = |view: &&ServiceView| {
+        let name = &view.service.name;
+        volumes.iter().any(|volume| volume.services.contains(name))
+    };
+    snapshot.services.iter().filter(is_user).collect()
+}
+
 /// Checks every node for the tasks that use `volumes`, and orders the nodes by their number of
 /// tasks. Errors refer to the volume `name`.
-pub fn rank_nodes(snapshot: &Snapshot, volumes: &[&VolumeView], name: &str) -> Vec<Candidate> {
+pub fn rank_nodes(
+    snapshot: &Snapshot,
+    volumes: &[&VolumeView],
+    name: &str,
+    planned: &[PlannedTask<'_>],
+) -> Vec<Candidate> {
     let nodes = scheduler_nodes(snapshot);
 
     // Only the tasks that stay where they are use up a node's resources.
@@ -144,15 +167,17 @@ pub fn rank_nodes(snapshot: &Snapshot, volumes: &[&VolumeView], name: &str) -> V
         }
     }
 
-    let services: Vec<&ServiceView> = volumes
-        .iter()
-        .flat_map(|volume| services_of(snapshot, volume))
-        .collect();
+    for PlannedTask { node, service } in planned {
+        scheduler.reserve(*node, service.service.id, &service.spec);
+        *task_counts.entry(*node).or_default() += 1;
+    }
+
+    let services = services_of_all(snapshot, volumes);
 
     let mut candidates = Vec::new();
     for node in nodes.values() {
         let host = node.description.hostname.clone();
-        let endpoint = match unsuitable_reason(&scheduler, node, &services) {
+        let endpoint = match unsuitable_reason(&mut scheduler, node, &services) {
             Some(reason) => Err(VolumeError::Unsuitable {
                 volume: name.to_owned(),
                 host,
@@ -199,8 +224,9 @@ fn scheduler_nodes(snapshot: &Snapshot) -> BTreeMap<NodeId, NodeInfo> {
 }
 
 /// Returns why `node` cannot run a new task of each of the `services`, or `None` if it can.
+/// The tasks must fit together, so each one reserves its resources in `scheduler`.
 fn unsuitable_reason(
-    scheduler: &Scheduler,
+    scheduler: &mut Scheduler,
     node: &NodeInfo,
     services: &[&ServiceView],
 ) -> Option<String> {
@@ -215,6 +241,7 @@ fn unsuitable_reason(
         if let Err(error) = scheduler.check_new_task(node.id, &request) {
             return Some(error.to_string());
         }
+        scheduler.reserve(node.id, view.service.id, &view.spec);
     }
 
     if !node.is_ready() {
@@ -231,7 +258,7 @@ pub fn check_node(
     name: &str,
     node: NodeId,
 ) -> Result<Endpoint, VolumeError> {
-    let mut candidates = rank_nodes(snapshot, volumes, name).into_iter();
+    let mut candidates = rank_nodes(snapshot, volumes, name, &[]).into_iter();
 
     match candidates.find(|candidate| candidate.node == node) {
         Some(candidate) => candidate.endpoint,

@@ -12,8 +12,10 @@
 //! tasks stopped while the data is copied. The hold's version acts as a fencing token.
 
 use super::VolumeError;
+use super::guard::Losses;
 use axum::body::Bytes;
 use peer_engine::volumes::{LocalVolume, VolumeSettings};
+use peer_model::disk::DiskSpace;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
 use peer_transport::stream::{FrameLimits, read_message, write_message};
@@ -61,6 +63,21 @@ pub enum Request {
     /// request is lost, the server does so when the first task mounts the volume. The response is
     /// an empty [`Message::Volumes`].
     Commit(String),
+    /// Requests [`Message::Losses`], after a new check of the volumes that are bound to the server.
+    Losses,
+    /// Requests [`Message::Usage`] for the named volume, which need not exist.
+    Measure(String),
+}
+
+/// The size of a volume, and the space on its node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Usage {
+    /// A lower bound of the space that a copy needs.
+    pub volume_bytes: u64,
+    /// Some of the files that cannot be read, each with the reason.
+    pub unreadable: Vec<String>,
+    /// The file system of the node's volumes, if the agent can measure it.
+    pub space: Option<DiskSpace>,
 }
 
 /// The parameters of [`Request::Write`].
@@ -89,6 +106,8 @@ pub enum Message {
     End(Checksum),
     /// The request failed for this reason.
     Failed(String),
+    Losses(Losses),
+    Usage(Usage),
 }
 
 /// The size and the SHA-256 hash of an archive.
@@ -251,6 +270,7 @@ pub(super) fn unexpected_message() -> VolumeError {
 mod tests {
     use super::*;
     use peer_engine::volumes::{CopyState, VolumeUser};
+    use peer_model::volume::DataLoss;
     use tokio::io::AsyncWriteExt;
 
     /// Sends the data "abc" and then `rest`, and returns what follows the data.
@@ -341,6 +361,8 @@ mod tests {
             ),
             ("Write", Request::Write(write)),
             ("Commit", Request::Commit("data".into())),
+            ("Losses", Request::Losses),
+            ("Measure", Request::Measure("data".into())),
         ];
         let user = VolumeUser {
             container: "web.1".into(),
@@ -365,6 +387,21 @@ mod tests {
                 }),
             ),
             ("Failed", Message::Failed("disk full".into())),
+            (
+                "Losses",
+                Message::Losses([("data".into(), DataLoss::Replaced)].into()),
+            ),
+            (
+                "Usage",
+                Message::Usage(Usage {
+                    volume_bytes: 1_005,
+                    unreadable: vec!["file".into()],
+                    space: Some(DiskSpace {
+                        available_bytes: 1_006,
+                        total_bytes: 1_007,
+                    }),
+                }),
+            ),
         ];
 
         peer_golden::check("volume-stream.txt", |golden| {

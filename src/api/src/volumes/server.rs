@@ -6,13 +6,15 @@
 use super::locks::NameGuard;
 use super::protocol::{
     ArchiveItem, ArchiveReceiver, Checksum, Connection, Hasher, Message, MessageReader,
-    MessageWriter, Request, WriteRequest, unexpected_message,
+    MessageWriter, Request, Usage, WriteRequest, unexpected_message,
 };
+use super::space::MEASURE_TIME;
 use super::{VolumeError, VolumeService};
 use axum::body::Bytes;
 use peer_core::view::VolumeView;
-use peer_engine::volumes::{CopyState, LocalVolume};
+use peer_engine::volumes::{CopyState, LocalVolume, Volumes};
 use peer_model::record::Hlc;
+use peer_model::units::format_size;
 use peer_model::volume::is_valid_volume_name;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -33,6 +35,10 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long this node's disk may take to store that those tasks have stopped.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How much of an archive is received before the free space is measured again.
+const SPACE_CHECK_BYTES: u64 = 64 * 1024 * 1024;
+/// The start of the name of a volume that holds an upload until it replaces another volume.
+pub const STAGING_PREFIX: &str = "peer-import.";
 
 /// Executes the request on a connection, and sends progress messages in the meantime.
 pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writer }: Connection) {
@@ -131,6 +137,7 @@ impl Session<'_> {
         match request {
             Request::Find(name)
             | Request::Commit(name)
+            | Request::Measure(name)
             | Request::Read { name, .. }
             | Request::Write(WriteRequest { name, .. })
                 if !is_valid_volume_name(&name) =>
@@ -148,7 +155,17 @@ impl Session<'_> {
             Request::Find(name) => Ok(Message::Volumes(Vec::from_iter(volumes.find(&name).await?))),
             Request::Commit(name) => {
                 volumes.commit_copy(&name).await?;
+                self.service.check_bound_volumes().await?;
                 Ok(Message::Volumes(Vec::new()))
+            }
+            Request::Losses => Ok(Message::Losses(self.service.check_bound_volumes().await?)),
+            Request::Measure(name) => {
+                let survey = volumes.survey(&name, MEASURE_TIME).await?;
+                Ok(Message::Usage(Usage {
+                    volume_bytes: survey.bytes,
+                    unreadable: survey.unreadable,
+                    space: volumes.space().await,
+                }))
             }
             Request::Read { name, hold } => {
                 let _guard = self.lock(&name).await?;
@@ -260,14 +277,17 @@ impl Session<'_> {
 
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
         let (read, checksum) = tokio::join!(volumes.read(name, sender), self.send_parts(parts));
-        read?;
+        let entries = read?;
 
         if !is_live {
             // A container that is not a task may have started in the meantime.
             self.find_stopped(name, Duration::ZERO).await?;
         }
 
-        checksum
+        let checksum = checksum?;
+        let expected_entries = (!is_live).then_some(entries);
+        volumes.check_archive(name, expected_entries).await?;
+        Ok(checksum)
     }
 
     /// Sends the parts of an archive to the client, and returns their checksum.
@@ -342,9 +362,14 @@ impl Session<'_> {
         let name = request.name.as_str();
         let volumes = &self.service.volumes;
 
-        let temporary = format!("peer-import.{name}");
+        let temporary = format!("{STAGING_PREFIX}{name}");
         volumes.remove(&temporary).await?;
         let checksum = self.receive(&temporary, request, client).await?;
+
+        if let Err(error) = self.check_space_to_replace(name, &temporary).await {
+            discard(volumes, &temporary).await;
+            return Err(error);
+        }
 
         // After a failure or a crash from here on, the volume is incomplete, so no task starts on
         // it.
@@ -357,8 +382,37 @@ impl Session<'_> {
         written.and(read)?;
 
         volumes.complete_copy(name).await?;
-        self.discard(&temporary).await;
+        discard(volumes, &temporary).await;
         Ok(checksum)
+    }
+
+    /// Checks that a copy of `temporary` fits once the volume `name` is removed.
+    async fn check_space_to_replace(&self, name: &str, temporary: &str) -> Result<(), VolumeError> {
+        let volumes = &self.service.volumes;
+        let Some(space) = volumes.space().await else {
+            return Ok(());
+        };
+
+        let new = volumes.survey(temporary, MEASURE_TIME).await?;
+        let old = volumes.survey(name, MEASURE_TIME).await?;
+        if new.bytes.saturating_sub(old.bytes) > space.usable_bytes() {
+            return Err(VolumeError::DiskFull(format_size(new.bytes)));
+        }
+        Ok(())
+    }
+
+    /// Returns how much more may be received before the free space is measured again. Fails if
+    /// `part_bytes` more would put this node under disk pressure.
+    async fn allowance(&self, part_bytes: u64) -> Result<u64, VolumeError> {
+        let Some(space) = self.service.volumes.space().await else {
+            return Ok(SPACE_CHECK_BYTES);
+        };
+
+        if space.usable_bytes() < part_bytes {
+            let received = self.received.load(Ordering::Relaxed);
+            return Err(VolumeError::DiskFull(format_size(received)));
+        }
+        Ok(space.usable_bytes().min(SPACE_CHECK_BYTES))
     }
 
     /// Creates the volume `name` from the archive that `reader` receives. Removes it on failure.
@@ -370,7 +424,7 @@ impl Session<'_> {
     ) -> Result<Checksum, VolumeError> {
         let result = self.try_receive(name, request, reader).await;
         if result.is_err() {
-            self.discard(name).await;
+            discard(&self.service.volumes, name).await;
         }
         result
     }
@@ -405,6 +459,7 @@ impl Session<'_> {
         to_engine: mpsc::Sender<Bytes>,
     ) -> Result<Option<Checksum>, VolumeError> {
         let mut archive = ArchiveReceiver::new(reader);
+        let mut allowance = 0;
 
         loop {
             let item = tokio::select! {
@@ -417,27 +472,32 @@ impl Session<'_> {
                 ArchiveItem::End(checksum) => return Ok(Some(checksum)),
             };
 
-            self.received
-                .fetch_add(part.len() as u64, Ordering::Relaxed);
+            // The size of an upload may be unknown, and the node's tasks use the disk too.
+            let part_bytes = part.len() as u64;
+            if allowance < part_bytes {
+                allowance = self.allowance(part_bytes).await?;
+            }
+            allowance = allowance.saturating_sub(part_bytes);
+
+            self.received.fetch_add(part_bytes, Ordering::Relaxed);
             if to_engine.send(part).await.is_err() {
                 return Ok(None);
             }
         }
     }
+}
 
-    /// Removes a copy that no task has used. If that fails, the next transfer replaces it.
-    async fn discard(&self, name: &str) {
-        let volumes = &self.service.volumes;
-        let removing = async {
-            match volumes.find(name).await? {
-                Some(volume) if volume.copy.is_some() => volumes.remove(name).await,
-                _ => Ok(()),
-            }
-        };
-
-        if let Err(error) = removing.await {
-            tracing::warn!(volume = name, %error, "cannot remove an unused copy of a volume");
+/// Removes a copy that no task has used. If that fails, the next transfer replaces it.
+pub(super) async fn discard(volumes: &Volumes, name: &str) {
+    let removing = async {
+        match volumes.find(name).await? {
+            Some(volume) if volume.copy.is_none() => Ok(()),
+            _ => volumes.remove(name).await,
         }
+    };
+
+    if let Err(error) = removing.await {
+        tracing::warn!(volume = name, %error, "cannot remove an unused copy of a volume");
     }
 }
 

@@ -4,18 +4,20 @@
 //! it resumes the volume's tasks even if the client disconnects.
 
 use super::VolumeError;
+use super::guard::Losses;
 use super::hold::Holds;
-use super::placement::{check_node, group, rank_nodes};
+use super::placement::{PlannedTask, check_node, group, rank_nodes, services_of_all};
 use super::protocol::{
     ArchiveItem, ArchiveReceiver, Checksum, Connection, Endpoint, Hasher, IDLE_TIMEOUT, Message,
     MessageReader, MessageWriter, Request, WriteRequest, unexpected_message,
 };
 use super::server::{QUEUE_CAPACITY, check_readable, check_replaceable};
+use super::space::{NewCopy, SpacePlan};
 use crate::agent_handle::{ACTOR, current_actor};
 use crate::{Api, ApiError, Snapshot};
 use axum::body::{Body, BodyDataStream, Bytes};
 use futures_util::{StreamExt, stream};
-use peer_api_types::{TransferStage, VolumeProgress};
+use peer_api_types::{TransferStage, VolumeMove, VolumeProgress};
 use peer_core::io::VolumeChange;
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{
@@ -24,7 +26,8 @@ use peer_engine::volumes::{
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
 use peer_model::trust::Role;
-use peer_model::volume::HoldPurpose;
+use peer_model::volume::{DataLoss, HoldPurpose};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -36,7 +39,7 @@ use tracing::Instrument;
 /// Timeout for a request that copies no data.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The number of nodes that are tried if the client names no destination.
-const MAX_CANDIDATES: usize = 3;
+const MAX_CANDIDATES: usize = 16;
 /// The number of progress reports that a slow client can lag behind. Further ones are dropped.
 const PROGRESS_CAPACITY: usize = 64;
 /// How long the rest of a failed upload is read. A client that cannot send may miss the response.
@@ -45,27 +48,57 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// zeros.
 const CHECKED_UPLOAD_BYTES: usize = 128 * 1024;
 
+/// Sends a request that copies no data, and returns its response.
+pub(super) async fn exchange(
+    api: &Api,
+    node: &Endpoint,
+    request: Request,
+    max_wait: Duration,
+) -> Result<Message, VolumeError> {
+    let querying = async {
+        let mut connection = node.send(&*api.deps.volumes, request).await?;
+        loop {
+            match connection.reader.next().await? {
+                Message::Progress(_) => {}
+                response => return Ok::<_, VolumeError>(response),
+            }
+        }
+    };
+
+    let result = timeout(max_wait, querying)
+        .await
+        .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
+    result.map_err(|error| error.on_node(&node.host))
+}
+
 /// Sends a request whose response is a list of volumes.
 async fn query(
     api: &Api,
     node: &Endpoint,
     request: Request,
 ) -> Result<Vec<LocalVolume>, VolumeError> {
-    let querying = async {
-        let mut connection = node.send(&*api.deps.volumes, request).await?;
-        loop {
-            match connection.reader.next().await? {
-                Message::Volumes(volumes) => return Ok(volumes),
-                Message::Progress(_) => {}
-                _ => return Err(unexpected_message()),
-            }
-        }
+    match exchange(api, node, request, QUERY_TIMEOUT).await? {
+        Message::Volumes(volumes) => Ok(volumes),
+        _ => Err(unexpected_message().on_node(&node.host)),
+    }
+}
+
+/// Returns the volumes that are bound to a node, and whose data it no longer has.
+pub async fn losses(api: &Api, node: &Endpoint) -> Result<Losses, VolumeError> {
+    match exchange(api, node, Request::Losses, QUERY_TIMEOUT).await? {
+        Message::Losses(losses) => Ok(losses),
+        _ => Err(unexpected_message().on_node(&node.host)),
+    }
+}
+
+/// Fails if `node`, to which the volume `name` is bound, no longer has its data.
+async fn check_not_lost(api: &Api, node: &Endpoint, name: &str) -> Result<(), VolumeError> {
+    let Some(loss) = losses(api, node).await?.remove(name) else {
+        return Ok(());
     };
 
-    let result = timeout(QUERY_TIMEOUT, querying)
-        .await
-        .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
-    result.map_err(|error| error.on_node(&node.host))
+    let condition = loss.to_problem(name, &node.host).to_condition(&node.host);
+    Err(VolumeError::Lost(Box::new(condition)))
 }
 
 /// Returns the volumes on a node's engine.
@@ -80,6 +113,7 @@ async fn find(api: &Api, node: &Endpoint, name: &str) -> Result<Option<LocalVolu
 
 /// Returns a volume that can be read once its tasks have stopped.
 async fn find_source(api: &Api, source: &Endpoint, name: &str) -> Result<LocalVolume, VolumeError> {
+    check_not_lost(api, source, name).await?;
     let volume = check_readable(find(api, source, name).await?, name, &source.host)?;
 
     // A hold stops only tasks, so any other container would keep writing.
@@ -135,6 +169,151 @@ enum Source {
     Destination,
 }
 
+/// Checks the moves of one request, each in view of the earlier ones.
+struct MovePlanner<'a> {
+    api: &'a Api,
+    snapshot: &'a Snapshot,
+    space: SpacePlan,
+    tasks: Vec<PlannedTask<'a>>,
+}
+
+impl<'a> MovePlanner<'a> {
+    fn new(api: &'a Api, snapshot: &'a Snapshot) -> Self {
+        Self {
+            api,
+            snapshot,
+            space: SpacePlan::default(),
+            tasks: Vec::new(),
+        }
+    }
+
+    /// Returns the other nodes that can run the tasks of `bound` and its group, best first.
+    fn destinations(&self, bound: &VolumeView) -> Vec<Endpoint> {
+        let volumes = group(self.snapshot, bound);
+        rank_nodes(self.snapshot, &volumes, &bound.binding.name, &self.tasks)
+            .into_iter()
+            .filter(|candidate| candidate.node != bound.binding.node)
+            .filter_map(|candidate| candidate.endpoint.ok())
+            .take(MAX_CANDIDATES)
+            .collect()
+    }
+
+    /// Plans the move of `bound` and its group to the first of `destinations` that can take them.
+    async fn plan(
+        &mut self,
+        bound: &VolumeView,
+        destinations: Vec<Endpoint>,
+        replace: bool,
+    ) -> Result<Transfer, VolumeError> {
+        let name = &bound.binding.name;
+        let volumes = group(self.snapshot, bound);
+
+        let mut last_error = VolumeError::NoDestination(name.clone());
+        for destination in destinations {
+            let copies = match self.plan_copies(&volumes, &destination, replace).await {
+                Ok(copies) => copies,
+                Err(error) => {
+                    last_error = error;
+                    continue;
+                }
+            };
+
+            for service in services_of_all(self.snapshot, &volumes) {
+                self.tasks.push(PlannedTask {
+                    node: destination.node,
+                    service,
+                });
+            }
+            return Ok(Transfer {
+                name: name.clone(),
+                destination,
+                replace,
+                copies,
+            });
+        }
+
+        Err(last_error)
+    }
+
+    /// Checks the copies of `volumes` to `destination`, and reserves their space there.
+    async fn plan_copies(
+        &mut self,
+        volumes: &[&VolumeView],
+        destination: &Endpoint,
+        replace: bool,
+    ) -> Result<Vec<PlannedCopy>, VolumeError> {
+        let api = self.api;
+        let copies =
+            PlannedCopy::for_group(api, self.snapshot, volumes, destination, replace).await?;
+
+        // A worker receives the data as an upload.
+        let is_to_worker = self
+            .snapshot
+            .node(destination.node)
+            .is_some_and(|node| node.role == Role::Worker);
+
+        let mut new_copies = Vec::new();
+        for PlannedCopy { name, source, .. } in &copies {
+            let Source::Node(source) = source else {
+                continue;
+            };
+            new_copies.push(NewCopy {
+                name,
+                bytes: self.space.size_of(api, source, name).await?,
+                is_staged: is_to_worker && find(api, destination, name).await?.is_some(),
+            });
+        }
+
+        self.space.reserve(api, destination, &new_copies).await?;
+        Ok(copies)
+    }
+}
+
+/// Selects a destination for every volume that is bound to `node`. Fails unless all of them fit
+/// together. It changes nothing.
+pub async fn plan_drain(
+    api: &Api,
+    snapshot: &Snapshot,
+    node: NodeId,
+) -> Result<Vec<VolumeMove>, VolumeError> {
+    let mut planner = MovePlanner::new(api, snapshot);
+
+    // The volumes with the fewest destinations choose first, and among them the largest.
+    let mut remaining = Vec::new();
+    for view in &snapshot.volumes {
+        if view.binding.node != node {
+            continue;
+        }
+
+        let name = &view.binding.name;
+        let source = Endpoint::of_volume(snapshot, name)?;
+        let bytes = planner.space.size_of(api, &source, name).await?;
+        let order = (planner.destinations(view).len(), Reverse(bytes));
+        remaining.push((order, view));
+    }
+    remaining.sort_by_key(|(order, _)| *order);
+
+    let mut moves = Vec::new();
+    let mut planned = BTreeSet::new();
+    for (_, view) in remaining {
+        let name = &view.binding.name;
+        if planned.contains(name) {
+            continue;
+        }
+
+        let destinations = planner.destinations(view);
+        let replace = false;
+        let transfer = planner.plan(view, destinations, replace).await?;
+        moves.push(VolumeMove {
+            volume: name.clone(),
+            node_id: transfer.destination.node.to_string(),
+        });
+        planned.extend(transfer.copies.into_iter().map(|copy| copy.name));
+    }
+
+    Ok(moves)
+}
+
 impl Transfer {
     /// Checks the move of a volume and its group. Without `node`, selects a destination.
     pub async fn plan_move(
@@ -147,34 +326,13 @@ impl Transfer {
         let bound = snapshot
             .volume(name)
             .ok_or_else(|| VolumeError::NotBound(name.to_owned()))?;
-        let volumes = group(snapshot, bound);
 
+        let mut planner = MovePlanner::new(api, snapshot);
         let destinations = match node {
-            Some(node) => vec![check_node(snapshot, &volumes, name, node)?],
-            None => rank_nodes(snapshot, &volumes, name)
-                .into_iter()
-                .filter(|candidate| candidate.node != bound.binding.node)
-                .filter_map(|candidate| candidate.endpoint.ok())
-                .take(MAX_CANDIDATES)
-                .collect(),
+            Some(node) => vec![check_node(snapshot, &group(snapshot, bound), name, node)?],
+            None => planner.destinations(bound),
         };
-
-        let mut last_error = VolumeError::NoDestination(name.to_owned());
-        for destination in destinations {
-            match PlannedCopy::for_group(api, snapshot, &volumes, &destination, replace).await {
-                Ok(copies) => {
-                    return Ok(Self {
-                        name: name.to_owned(),
-                        destination,
-                        replace,
-                        copies,
-                    });
-                }
-                Err(error) => last_error = error,
-            }
-        }
-
-        Err(last_error)
+        planner.plan(bound, destinations, replace).await
     }
 
     /// Checks a move that binds a volume and its group to the copies that `node` already has.
@@ -197,12 +355,16 @@ impl Transfer {
             .chain([name])
             .collect();
 
+        // A new binding makes the node accept a volume that was created again.
+        let losses = losses(api, &destination).await?;
+        let replaced = (losses.get(name) == Some(&DataLoss::Replaced)).then_some(name);
+
         let mut copies = Vec::new();
         for name in names {
             check_copy(api, &destination, name).await?;
 
             let bound_to = snapshot.volume(name).map(|view| view.binding.node);
-            if bound_to != Some(node) {
+            if bound_to != Some(node) || replaced == Some(name) {
                 copies.push(PlannedCopy {
                     name: name.to_owned(),
                     settings: VolumeSettings::default(),
@@ -221,12 +383,14 @@ impl Transfer {
     }
 
     /// Checks an import. The default destination is the volume's node, or else this node.
+    /// `archive_bytes` is 0 if the size of the archive is unknown.
     pub async fn plan_import(
         api: &Api,
         snapshot: &Snapshot,
         name: &str,
         node: Option<NodeId>,
         replace: bool,
+        archive_bytes: u64,
     ) -> Result<Self, VolumeError> {
         let view = snapshot.volume(name);
         let bound_to = view.map(|view| view.binding.node);
@@ -254,6 +418,14 @@ impl Transfer {
         if let Some(volume) = &existing {
             check_replaceable(volume, &destination.host, replace)?;
         }
+
+        let new_copies = [NewCopy {
+            name,
+            bytes: archive_bytes,
+            is_staged: existing.is_some(),
+        }];
+        let mut space = SpacePlan::default();
+        space.reserve(api, &destination, &new_copies).await?;
 
         let settings = existing.map(|volume| volume.settings).unwrap_or_default();
         let copies = vec![PlannedCopy {
@@ -540,7 +712,9 @@ impl PlannedCopy {
     ) -> Result<Vec<Self>, VolumeError> {
         let mut copies = Vec::new();
         for VolumeView { binding, .. } in volumes {
-            if binding.node != destination.node {
+            if binding.node == destination.node {
+                check_not_lost(api, destination, &binding.name).await?;
+            } else {
                 let copy = Self::for_move(api, snapshot, &binding.name, destination, replace);
                 copies.push(copy.await?);
             }

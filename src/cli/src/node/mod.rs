@@ -195,6 +195,10 @@ async fn run_update(args: &Update, client: &Client, console: &mut Console) -> Re
     // Moving first keeps each task running until its own volume is copied.
     if args.move_volumes {
         let node: Node = client.get(&node_path(&args.node)).await?;
+
+        // A wrong flag must not fail the command after the volumes have moved.
+        args.edit(&mut node.spec.clone())?;
+
         let hint = format!(
             "{} was not drained; resolve this and repeat the command",
             args.node

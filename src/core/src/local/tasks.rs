@@ -31,6 +31,7 @@ use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::object::{ResolvedFile, ResolvedNetwork};
+use peer_model::problem::NodeProblem;
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::sealed::DataKey;
 use peer_model::service::Service;
@@ -62,6 +63,8 @@ pub struct LocalTasks {
     unwritten_statuses: BTreeMap<TaskId, TaskStatus>,
     /// The end of [`SYNC_TIMEOUT`]. `None` once the records are current or the time has passed.
     sync_deadline: Option<MonoTime>,
+    /// The bound volumes whose data this node no longer has.
+    missing_volumes: BTreeSet<String>,
 
     /// The tasks that [`LocalTasks::assign_changed`] must update, in the order of the changes.
     changed: Vec<TaskId>,
@@ -98,6 +101,7 @@ impl LocalTasks {
             me: owner.node,
             unwritten_statuses: BTreeMap::new(),
             sync_deadline: Some(now + SYNC_TIMEOUT),
+            missing_volumes: BTreeSet::new(),
             changed: Vec::new(),
             inputs: BTreeMap::new(),
             dependents: BTreeSet::new(),
@@ -135,6 +139,19 @@ impl LocalTasks {
             }
         }
         self.assign_changed(store, specs, now);
+    }
+
+    /// Records the volumes whose data is missing, and marks the tasks for which that is news.
+    pub fn set_missing_volumes(&mut self, problems: &[NodeProblem]) {
+        let subjects = problems
+            .iter()
+            .filter_map(|problem| problem.subject.as_ref());
+        let missing: BTreeSet<String> = subjects.map(|subject| subject.name.clone()).collect();
+
+        let old = std::mem::replace(&mut self.missing_volumes, missing.clone());
+        for name in old.symmetric_difference(&missing) {
+            self.mark_dependents(&Key::Volume(name.clone()));
+        }
     }
 
     /// Replaces the cluster keys, and marks the tasks that wait for a key.
@@ -272,6 +289,12 @@ impl LocalTasks {
         }
         self.set_inputs(task.id, inputs);
 
+        // The engine would create an empty volume together with the container.
+        let data_wait = volumes
+            .iter()
+            .find(|name| self.missing_volumes.contains(*name))
+            .map(|name| format!("waiting for the data of volume {name}"));
+
         let stored_status = store
             .status(task.id)
             .filter(|status| status.node == self.me);
@@ -285,8 +308,8 @@ impl LocalTasks {
             readiness: self.served_ports.readiness(task, ports, store),
             files: config.files,
             networks: config.networks,
-            create_blocked: config.create_blocked,
-            start_blocked,
+            create_blocked: config.create_blocked.or(data_wait.clone()),
+            start_blocked: data_wait.or(start_blocked),
             volumes: written,
             stored_status: stored_status.cloned(),
         };
@@ -380,8 +403,8 @@ impl LocalTasks {
     }
 
     /// Returns a live task of a removed service that writes to one of the `written` volumes of
-    /// `task`. The record that stops it can arrive after that of `task`, and until then the executor
-    /// would let the two share the volume.
+    /// `task`. The record that stops it can arrive after that of `task`, and until then the
+    /// executor would let the two share the volume.
     fn writer_of_removed_service<'a>(
         &self,
         task: &Task,

@@ -192,6 +192,8 @@ pub struct VolumeView {
     pub hostname: String,
     /// True if that node is a member that is not down, and its engine is reachable.
     pub is_available: bool,
+    /// True if that node reports that it no longer has the data.
+    pub is_missing: bool,
     /// The names of the services whose tasks claim the volume, or would claim it if scaled up.
     pub services: BTreeSet<String>,
     /// The assigned tasks that claim the volume and have not finished. A copy may begin once the

@@ -6,8 +6,9 @@
 use super::Query;
 use super::view::VolumeView;
 use crate::cluster::{ClusterState, StoreExt};
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::EngineState;
+use peer_model::problem::{ConditionKind, NodeProblem, Subject, printable};
 use peer_model::record::Key;
 use peer_model::task::{Slot, Task};
 use peer_model::volume::{VolumeBinding, waiting_reason};
@@ -31,6 +32,32 @@ impl Query<'_> {
         views.into_values().collect()
     }
 
+    /// Returns the bindings that name this node. With `task`, only those that this task claims.
+    pub fn local_bindings(&self, task: Option<TaskId>) -> Vec<VolumeBinding> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let is_local = |binding: &&VolumeBinding| binding.node == self.cluster.me();
+
+        let Some(task) = task else {
+            return store.volumes().filter(is_local).cloned().collect();
+        };
+        let Some(task) = store.task(task) else {
+            return Vec::new();
+        };
+
+        let claims = specs.claims(task, store);
+        let bindings = claims.iter().filter_map(|claim| store.volume(&claim.name));
+        bindings.filter(is_local).cloned().collect()
+    }
+
+    /// Returns the report of a volume's node that it no longer has the data.
+    fn data_loss(&self, binding: &VolumeBinding) -> Option<&NodeProblem> {
+        let description = self.cluster.store.description(binding.node)?;
+        description.problems.iter().find(|problem| {
+            problem.kind == ConditionKind::VolumeMissing
+                && problem.subject == Some(Subject::volume(&binding.name))
+        })
+    }
+
     /// Returns a volume's view without its users.
     fn volume_view(&self, binding: &VolumeBinding) -> VolumeView {
         VolumeView {
@@ -38,6 +65,7 @@ impl Query<'_> {
             index: self.index(&Key::Volume(binding.name.clone())),
             hostname: self.cluster.store.hostname(binding.node),
             is_available: self.unavailability(binding.node).is_none(),
+            is_missing: self.data_loss(binding).is_some(),
             services: BTreeSet::new(),
             tasks: Vec::new(),
         }
@@ -97,8 +125,12 @@ impl Query<'_> {
             return None;
         }
 
-        let problem = self.unavailability(binding.node)?;
         let hostname = store.hostname(binding.node);
+        let Some(problem) = self.unavailability(binding.node) else {
+            let mut bindings = claims.iter().filter_map(|claim| store.volume(&claim.name));
+            let loss = bindings.find_map(|binding| self.data_loss(binding))?;
+            return Some(printable(&loss.to_condition(&hostname).to_string()));
+        };
 
         // The data cannot be copied while the node or its engine is unavailable.
         let can_move = false;

@@ -218,7 +218,7 @@ fn to_write(
 
         // Placement and images.
         Request::UpdateVolumes { volumes, change } => {
-            placement::update_volumes(volumes, change, origin, cluster)?
+            placement::update_volumes(volumes, change, origin, cluster, now.wall)?
         }
         Request::Rebalance { id, moves } => placement::rebalance(id, moves, cluster)?,
         Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),

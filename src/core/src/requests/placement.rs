@@ -21,6 +21,7 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::{Hlc, Key, Value};
+use peer_model::time::WallTime;
 use peer_model::volume::{HoldPurpose, VolumeBinding, VolumeHold, is_valid_volume_name};
 
 /// Validates the same change of several bindings. It is applied to all of them or to none.
@@ -30,14 +31,15 @@ pub fn update_volumes(
     change: VolumeChange,
     origin: NodeId,
     cluster: &ClusterState,
+    now: WallTime,
 ) -> Result<ValidatedWrite, RequestError> {
     // The reply reports the version of the first volume.
     let mut volumes = volumes.into_iter();
     let (name, version) = volumes.next().ok_or(RequestError::InvalidVolumeName)?;
-    let mut write = update_volume(name, version, change, origin, cluster)?;
+    let mut write = update_volume(name, version, change, origin, cluster, now)?;
 
     for (name, version) in volumes {
-        let next = update_volume(name, version, change, origin, cluster)?;
+        let next = update_volume(name, version, change, origin, cluster, now)?;
         write.changes.extend(next.changes);
     }
     Ok(write)
@@ -50,6 +52,7 @@ fn update_volume(
     change: VolumeChange,
     origin: NodeId,
     cluster: &ClusterState,
+    now: WallTime,
 ) -> Result<ValidatedWrite, RequestError> {
     if !is_valid_volume_name(&name) {
         return Err(RequestError::InvalidVolumeName);
@@ -57,7 +60,14 @@ fn update_volume(
 
     if let VolumeChange::Bind(node) = change {
         check_bind(&name, version, node, cluster)?;
-        return Ok(write_binding(name, node, None));
+        let binding = VolumeBinding {
+            name,
+            node,
+            hold: None,
+            is_automatic: false,
+            since: now,
+        };
+        return Ok(write_binding(binding, None));
     }
 
     // All other changes need an existing binding.
@@ -69,7 +79,7 @@ fn update_volume(
         return Err(RequestError::OutOfSequence);
     }
     if change == VolumeChange::Resume {
-        return Ok(write_binding(name, old.node, None));
+        return Ok(write_binding(old.clone(), None));
     }
 
     // Holding and releasing also need a volume that is not held.
@@ -82,7 +92,7 @@ fn update_volume(
     }
     if let VolumeChange::Hold(purpose) = change {
         let hold = new_hold(purpose, origin, cluster);
-        return Ok(write_binding(name, old.node, Some(hold)));
+        return Ok(write_binding(old.clone(), Some(hold)));
     }
 
     Ok(ValidatedWrite::delete(name, key))
@@ -119,14 +129,11 @@ fn new_hold(purpose: HoldPurpose, node: NodeId, cluster: &ClusterState) -> Volum
     }
 }
 
-fn write_binding(name: String, node: NodeId, hold: Option<VolumeHold>) -> ValidatedWrite {
+fn write_binding(mut binding: VolumeBinding, hold: Option<VolumeHold>) -> ValidatedWrite {
+    binding.hold = hold;
+
+    let name = binding.name.clone();
     let key = Key::Volume(name.clone());
-    let binding = VolumeBinding {
-        name: name.clone(),
-        node,
-        hold,
-        is_automatic: false,
-    };
     ValidatedWrite::put(name, key, Value::Volume(binding))
 }
 

@@ -3,18 +3,23 @@
 use super::DemoEngine;
 use crate::refused;
 use crate::volumes::{
-    ArchiveStream, CopyState, LocalVolume, VolumeSettings, marked_error, marker_name, named_mounts,
+    ArchiveStream, CopyState, Identity, LocalVolume, Survey, VolumeSettings, named_mounts,
 };
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
+use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{mpsc, watch};
 
 /// Maximum size of one volume.
 const MAX_VOLUME_BYTES: usize = 64 * 1024 * 1024;
 const EMPTY_ARCHIVE: Bytes = Bytes::from_static(&[0; 1024]);
+
+/// The number of volumes that this process has created.
+static CREATED_VOLUMES: AtomicI64 = AtomicI64::new(0);
 
 /// All volumes of a demo engine, shared by its clones.
 #[derive(Default)]
@@ -22,12 +27,18 @@ pub(super) struct VolumeStore {
     /// The volumes of each host, by name.
     hosts: Mutex<BTreeMap<String, BTreeMap<String, Volume>>>,
     reads_paused: watch::Sender<bool>,
+    /// The size of the disk of each host that has a limit.
+    disk_bytes: Mutex<BTreeMap<String, u64>>,
 }
 
 struct Volume {
     settings: VolumeSettings,
     copy: Option<CopyState>,
     archive: Bytes,
+    /// The space that the volume takes on its host's disk.
+    used_bytes: u64,
+    /// Stands for the time of the creation. No two volumes have the same number.
+    number: i64,
 }
 
 impl DemoEngine {
@@ -44,12 +55,61 @@ impl DemoEngine {
                 .entry(name.to_owned())
                 .or_insert_with(|| Volume::new(VolumeSettings::default(), None));
             volume.archive = Bytes::copy_from_slice(archive);
+            volume.used_bytes = archive.len() as u64;
         });
     }
 
     /// Deletes a volume on this host, together with its state.
     pub fn delete_volume(&self, name: &str) {
         self.with_volumes(|volumes| volumes.remove(name));
+    }
+
+    /// Removes the state of every copy on this host, as `docker container prune` does.
+    pub fn prune_copy_states(&self) {
+        self.with_volumes(|volumes| {
+            for volume in volumes.values_mut() {
+                volume.copy = None;
+            }
+        });
+    }
+
+    /// Gives the volumes of this host a disk of `total_bytes`.
+    pub fn set_volume_disk(&self, total_bytes: u64) {
+        self.disk_bytes()
+            .insert(self.host.name.clone(), total_bytes);
+    }
+
+    fn disk_bytes(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        let disks = &self.volumes.disk_bytes;
+        disks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn volume_space(&self) -> Option<DiskSpace> {
+        let total_bytes = *self.disk_bytes().get(&self.host.name)?;
+        let used_bytes: u64 =
+            self.with_volumes(|volumes| volumes.values().map(|volume| volume.used_bytes).sum());
+
+        Some(DiskSpace {
+            available_bytes: total_bytes.saturating_sub(used_bytes),
+            total_bytes,
+        })
+    }
+
+    pub(crate) fn survey_volume(&self, name: &str) -> Survey {
+        let bytes = self.with_volumes(|volumes| Some(volumes.get(name)?.used_bytes));
+        Survey {
+            bytes: bytes.unwrap_or(0),
+            ..Survey::default()
+        }
+    }
+
+    pub(crate) async fn identify_volume(&self, name: &str) -> Result<Option<Identity>, OpError> {
+        self.store.check_reachable().await?;
+
+        Ok(self.with_volumes(|volumes| {
+            let volume = volumes.get(name)?;
+            Some(Identity::new(&volume.settings, Some(volume.number)))
+        }))
     }
 
     /// Makes every read of a volume wait after half of the content, or lets the reads continue.
@@ -71,10 +131,6 @@ impl DemoEngine {
         let host = &plan.context.node_hostname;
         self.with_volumes(|volumes| {
             for (name, mount) in named_mounts(plan) {
-                if volumes.contains_key(&marker_name(name)) {
-                    return Err(marked_error(name, host));
-                }
-
                 let volume = volumes.entry(name.to_owned()).or_insert_with(|| {
                     let settings = VolumeSettings::requested_by(mount).unwrap_or_default();
                     Volume::new(settings, None)
@@ -151,6 +207,12 @@ impl DemoEngine {
                 )));
             }
             archive.extend_from_slice(&part);
+
+            self.with_volumes(|volumes| {
+                if let Some(volume) = volumes.get_mut(name) {
+                    volume.used_bytes = archive.len() as u64;
+                }
+            });
         }
 
         self.set_volume(name, &archive);
@@ -194,6 +256,8 @@ impl Volume {
             settings,
             copy,
             archive: EMPTY_ARCHIVE,
+            used_bytes: 0,
+            number: CREATED_VOLUMES.fetch_add(1, Ordering::Relaxed),
         }
     }
 

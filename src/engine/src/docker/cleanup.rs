@@ -44,6 +44,12 @@ pub enum DiskSpaceError {
 }
 
 impl EngineRoot {
+    /// Returns the directory of the volumes, which may be on a file system of its own.
+    pub(super) fn volumes(mut self) -> Self {
+        self.path.push("volumes");
+        self
+    }
+
     /// Measures the directory's file system.
     pub async fn measure(&self) -> Result<DiskSpace, DiskSpaceError> {
         let root = self.clone();

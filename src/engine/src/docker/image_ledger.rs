@@ -154,7 +154,7 @@ impl ImageLedger {
 }
 
 /// Replaces the file at `path` atomically and durably.
-fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("json.new");
     let mut file = File::options()
         .write(true)

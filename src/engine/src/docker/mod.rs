@@ -34,6 +34,7 @@ mod volumes;
 pub use api_socket::TaskConnection;
 pub use attachments::{NetworkClaim, NetworkRequest};
 pub use cleanup::{DiskSpaceError, EngineRoot, measure_file_system};
+pub(crate) use image_ledger::replace_file;
 
 use super::readiness::{ProbeTarget, probe};
 use super::{ChangeStream, Engine, not_owned_error, owned_task, refused, truncate_message};

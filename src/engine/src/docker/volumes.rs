@@ -8,8 +8,8 @@
 
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::volumes::{
-    ArchiveStream, CopyState, LocalVolume, RootDirectory, SERVICE_NAME_LABEL, VolumeSettings,
-    VolumeUser, marked_error, marker_name, named_mounts,
+    ArchiveStream, CopyState, Identity, LocalVolume, RootDirectory, SERVICE_NAME_LABEL, Survey,
+    VolumeSettings, VolumeUser, named_mounts,
 };
 use crate::{owned_task, refused};
 use bollard::errors::Error;
@@ -24,8 +24,11 @@ use bollard::query_parameters::{
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
+use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
 use std::collections::HashMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -58,11 +61,6 @@ impl DockerEngine {
         plan: &ContainerPlan,
     ) -> Result<(), OpError> {
         for (name, mount) in named_mounts(plan) {
-            // A marker is in force as long as it has its helper container.
-            if !self.containers(Some(&marker_name(name))).await?.is_empty() {
-                return Err(marked_error(name, &plan.context.node_hostname));
-            }
-
             let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
                 Ok(volume) => describe(owner, volume, &self.containers(Some(name)).await?),
                 // The client cannot parse the status that some plugins add. If the volume is
@@ -113,6 +111,53 @@ impl DockerEngine {
 
         let containers = self.containers(Some(name)).await?;
         Ok(Some(describe(owner, volume, &containers)))
+    }
+
+    /// Returns the identity of a volume, or `None` if it does not exist.
+    pub(crate) async fn identify_volume(&self, name: &str) -> Result<Option<Identity>, OpError> {
+        let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
+            Ok(volume) => volume,
+            Err(error) if status(&error) == Some(404) => return Ok(None),
+            // The client cannot parse the status that some plugins add.
+            Err(Error::JsonDataError { .. }) => return Ok(Some(Identity::External)),
+            Err(error) => return Err(to_op_error(&error)),
+        };
+
+        let settings = settings_of(&volume);
+        let mut created = None;
+        if settings.is_stored_by_engine() {
+            let reading = tokio::task::spawn_blocking(move || creation_time(&volume.mountpoint));
+            created = reading.await.map_err(refused)?;
+        }
+        Ok(Some(Identity::new(&settings, created)))
+    }
+
+    pub(crate) async fn volume_space(&self) -> Option<DiskSpace> {
+        let root = self.root().await.ok()?;
+        root.volumes().measure().await.ok()
+    }
+
+    pub(crate) async fn survey_volume(
+        &self,
+        name: &str,
+        max_time: Duration,
+    ) -> Result<Survey, OpError> {
+        let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
+            Ok(volume) => volume,
+            Err(error) if status(&error) == Some(404) => return Ok(Survey::default()),
+            Err(error) => return Err(to_op_error(&error)),
+        };
+
+        // A plugin has no directory while nothing mounts its volume.
+        if volume.mountpoint.is_empty() {
+            return Ok(Survey::default());
+        }
+
+        let walk = move || Survey::of(Path::new(&volume.mountpoint), max_time);
+        timeout(max_time + CALL_TIMEOUT, tokio::task::spawn_blocking(walk))
+            .await
+            .map_err(|_| OpError::TimedOut(format!("examining the files of volume {name}")))?
+            .map_err(refused)
     }
 
     /// Lists the containers that mount `volume`, or all containers.
@@ -351,6 +396,24 @@ fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Returns when the volume at `mountpoint` was created, if the agent can access it.
+///
+/// The engine's own `CreatedAt` is unusable: in Docker 20.10 it changes with the volume's content.
+/// The modification time of the parent directory does not, and it survives a copy of the engine's
+/// data to another disk.
+fn creation_time(mountpoint: &str) -> Option<i64> {
+    let metadata = std::fs::metadata(Path::new(mountpoint).parent()?).ok()?;
+    Some(metadata.mtime())
+}
+
+fn settings_of(volume: &Volume) -> VolumeSettings {
+    VolumeSettings {
+        driver: volume.driver.clone(),
+        options: volume.options.clone().into_iter().collect(),
+        labels: volume.labels.clone().into_iter().collect(),
+    }
+}
+
 /// Flushes the file system of `directory`, because the engine does not. Flushes all file systems if
 /// the agent cannot open that directory.
 fn flush(directory: &str) -> std::io::Result<()> {
@@ -385,11 +448,7 @@ fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummar
         }
     }
 
-    let settings = VolumeSettings {
-        driver: volume.driver,
-        options: volume.options.into_iter().collect(),
-        labels: volume.labels.into_iter().collect(),
-    };
+    let settings = settings_of(&volume);
     LocalVolume {
         name: volume.name,
         settings,

@@ -98,6 +98,8 @@ pub(super) struct ArchiveScanner {
     /// The number of received blocks of the end marker.
     zero_blocks: u8,
     root: Option<RootDirectory>,
+    /// The number of entries so far, without that of the top directory.
+    pub entries: u64,
 }
 
 impl ArchiveScanner {
@@ -198,6 +200,8 @@ impl ArchiveScanner {
                         mode: header.mode().ok()?,
                         mtime: header.mtime().ok()?,
                     });
+                } else {
+                    self.entries += 1;
                 }
 
                 let size = pax_number(&self.pax, "size").or(header.entry_size().ok())?;

@@ -1,30 +1,39 @@
 //! Named volumes: listing them, and copying their content as tar archives.
 //!
-//! A volume that is written from an archive has a [`CopyState`] until a task uses it. The engine
-//! stores that state, so it survives a crash of the agent. A task never starts on an incomplete
-//! copy, and a copy that no task has used can be replaced without losing data.
+//! A volume that is written from an archive has a [`CopyState`] until a task uses it. A task never
+//! starts on an incomplete copy, and a copy that no task has used can be replaced without losing
+//! data.
 //!
-//! The state is lost when the volume is removed. A *marker* covers that time: while the empty,
-//! incomplete volume `peer-replace.NAME` exists, `NAME` counts as incomplete, even if it is
-//! missing.
+//! The engine stores that state, but a prune can remove it. The `ledger` therefore also records
+//! which copies are incomplete, and which volume has the data of each binding.
 
 mod archive;
+mod ledger;
+mod survey;
 
 pub(crate) use archive::RootDirectory;
 pub use archive::{ArchiveError, check_archive_start};
+pub(crate) use ledger::Identity;
+pub use survey::Survey;
 
 use crate::{AnyEngine, refused};
 use archive::ArchiveScanner;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use hyper::body::Bytes;
+use ledger::{Entries, IncompleteCopy, Ledger};
+use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
 use peer_model::spec::{Mount, MountKind};
+use peer_model::volume::{DataLoss, VolumeBinding};
+use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 /// The driver that stores a volume on the node.
@@ -34,8 +43,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The container label that holds the name of a task's service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
-/// The start of a marker's name. The name of the marked volume follows.
-const MARKER_PREFIX: &str = "peer-replace.";
+/// The volume label with the random id of a copy.
+const COPY_LABEL: &str = "peer.volume.copy";
+/// How long the files of a volume are compared with its archive.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The parts of a tar archive, as a driver reads them.
 pub(crate) type ArchiveStream = BoxStream<'static, Result<Bytes, OpError>>;
@@ -168,10 +179,7 @@ impl LocalVolume {
     pub(crate) fn check_mount(&self, mount: &Mount, host: &str) -> Result<(), OpError> {
         let name = &self.name;
         if self.copy == Some(CopyState::Incomplete) {
-            return Err(refused(format!(
-                "volume {name} on {host} is an incomplete copy: repeat the `peer volume move` or \
-                 `peer volume import`, or remove the volume from that node"
-            )));
+            return Err(incomplete_error(name, host));
         }
 
         if let Some(requested) = VolumeSettings::requested_by(mount)
@@ -186,33 +194,12 @@ impl LocalVolume {
     }
 }
 
-/// Returns the name of the marker for `volume`.
-pub(crate) fn marker_name(volume: &str) -> String {
-    format!("{MARKER_PREFIX}{volume}")
-}
-
-/// Returns the error for a container on `host` that mounts a volume with a marker.
-pub(crate) fn marked_error(volume: &str, host: &str) -> OpError {
+/// Returns the error for a container on `host` that mounts an incomplete copy.
+fn incomplete_error(volume: &str, host: &str) -> OpError {
     refused(format!(
-        "volume {volume} on {host} is being replaced, or that was interrupted: repeat the `peer \
-         volume import` or `peer volume move`"
+        "volume {volume} on {host} is an incomplete copy: repeat the `peer volume move` or `peer \
+         volume import`, or remove the volume from that node"
     ))
-}
-
-/// Replaces each marker in `volumes` with the incomplete volume that it stands for.
-fn apply_markers(volumes: Vec<LocalVolume>) -> Vec<LocalVolume> {
-    let (markers, mut volumes): (Vec<_>, Vec<_>) = volumes
-        .into_iter()
-        .partition(|volume| volume.name.starts_with(MARKER_PREFIX) && volume.copy.is_some());
-
-    for mut marker in markers {
-        marker.name = marker.name.split_off(MARKER_PREFIX.len());
-        match volumes.iter_mut().find(|volume| volume.name == marker.name) {
-            Some(volume) => volume.copy = Some(CopyState::Incomplete),
-            None => volumes.push(marker),
-        }
-    }
-    volumes
 }
 
 /// Returns the mounts of named volumes in `plan`, each with the volume's name.
@@ -232,12 +219,17 @@ pub(crate) fn named_mounts(plan: &ContainerPlan) -> impl Iterator<Item = (&str, 
 pub struct Volumes {
     engine: AnyEngine,
     owner: ContainerOwner,
+    ledger: Arc<Mutex<Ledger>>,
 }
 
 impl Volumes {
-    /// Creates the handle for the node in `owner`.
-    pub fn new(engine: AnyEngine, owner: ContainerOwner) -> Self {
-        Self { engine, owner }
+    /// Creates the handle for the node in `owner`, and reads the ledger in its data directory.
+    pub fn new(engine: AnyEngine, owner: ContainerOwner, data_dir: &Path) -> Self {
+        Self {
+            engine,
+            owner,
+            ledger: Arc::new(Mutex::new(Ledger::open(data_dir))),
+        }
     }
 
     /// Returns all named volumes.
@@ -246,19 +238,133 @@ impl Volumes {
             AnyEngine::Docker(engine) => engine.list_volumes(self.owner).await?,
             AnyEngine::Demo(engine) => engine.list_volumes().await?,
         };
-        Ok(apply_markers(volumes))
+        Ok(self.mark_incomplete(volumes).await)
     }
 
     /// Returns a volume, if it exists.
     pub async fn find(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
-        let volume = self.find_in_engine(name).await?;
-        let marker = self.find_in_engine(&marker_name(name)).await?;
+        let found = Vec::from_iter(self.find_in_engine(name).await?);
 
-        let volumes = apply_markers(volume.into_iter().chain(marker).collect());
+        let volumes = self.mark_incomplete(found).await;
         Ok(volumes.into_iter().find(|volume| volume.name == name))
     }
 
-    /// Returns a volume as the engine reports it, regardless of a marker.
+    /// Applies the ledger to the engine's `volumes`, and adds those that are being replaced.
+    async fn mark_incomplete(&self, mut volumes: Vec<LocalVolume>) -> Vec<LocalVolume> {
+        let ledger = self.ledger.lock().await;
+
+        for (name, copy) in &ledger.entries.incomplete {
+            if let Some(volume) = volumes.iter_mut().find(|volume| volume.name == *name) {
+                let identity = Identity::new(&volume.settings, None);
+                if ledger.entries.is_incomplete(name, Some(&identity)) {
+                    volume.copy = Some(CopyState::Incomplete);
+                }
+            } else if let Some(settings) = &copy.replaced {
+                volumes.push(LocalVolume {
+                    name: name.clone(),
+                    settings: settings.clone(),
+                    copy: Some(CopyState::Incomplete),
+                    users: Vec::new(),
+                });
+            }
+        }
+
+        volumes
+    }
+
+    /// Returns the names of the copies whose writing has begun, but was not completed.
+    pub async fn begun_copies(&self) -> Vec<String> {
+        let ledger = self.ledger.lock().await;
+        ledger.entries.incomplete.keys().cloned().collect()
+    }
+
+    /// Fails if `plan` mounts an incomplete copy.
+    pub async fn check_mounts(&self, plan: &ContainerPlan) -> Result<(), OpError> {
+        let begun = self.begun_copies().await;
+
+        for (name, _) in named_mounts(plan) {
+            if !begun.iter().any(|other| other == name) {
+                continue;
+            }
+
+            let found = self.identify(name).await?;
+            let ledger = self.ledger.lock().await;
+            if ledger.entries.is_incomplete(name, found.as_ref()) {
+                return Err(incomplete_error(name, &plan.context.node_hostname));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns why this node does not have the data of `binding`, if there is a reason. The first
+    /// volume that is found under a binding counts as its data from then on.
+    pub async fn check_data(&self, binding: &VolumeBinding) -> Result<Option<DataLoss>, OpError> {
+        let found = self.identify(&binding.name).await?;
+
+        let mut ledger = self.ledger.lock().await;
+        let loss = ledger.entries.check(binding, found);
+        ledger.try_save().await;
+        Ok(loss)
+    }
+
+    /// Returns whether [`Self::check_data`] has found the data of `binding` before.
+    pub async fn knows_data(&self, binding: &VolumeBinding) -> bool {
+        self.ledger.lock().await.entries.knows(binding)
+    }
+
+    /// Forgets the data of all volumes except those of `bindings`.
+    pub async fn forget_other_data(&self, bindings: &[VolumeBinding]) {
+        let mut ledger = self.ledger.lock().await;
+        ledger.entries.keep_only(bindings);
+        ledger.try_save().await;
+    }
+
+    /// Returns the identity of a volume, or `None` if it does not exist.
+    async fn identify(&self, name: &str) -> Result<Option<Identity>, OpError> {
+        match &self.engine {
+            AnyEngine::Docker(engine) => engine.identify_volume(name).await,
+            AnyEngine::Demo(engine) => engine.identify_volume(name).await,
+        }
+    }
+
+    /// Measures the file system of the volumes. Returns `None` if the agent cannot access it.
+    pub async fn space(&self) -> Option<DiskSpace> {
+        match &self.engine {
+            AnyEngine::Docker(engine) => engine.volume_space().await,
+            AnyEngine::Demo(engine) => engine.volume_space(),
+        }
+    }
+
+    /// Examines the files of a volume for at most `max_time`. A missing volume has none.
+    pub async fn survey(&self, name: &str, max_time: Duration) -> Result<Survey, OpError> {
+        match &self.engine {
+            AnyEngine::Docker(engine) => engine.survey_volume(name, max_time).await,
+            AnyEngine::Demo(engine) => Ok(engine.survey_volume(name)),
+        }
+    }
+
+    /// Fails if the engine has omitted files from the archive that it has just produced. `entries`
+    /// is the result of [`Self::read`], or `None` if the files may have changed since then.
+    pub async fn check_archive(&self, name: &str, entries: Option<u64>) -> Result<(), OpError> {
+        let survey = self.survey(name, COMPARE_TIMEOUT).await?;
+        if !survey.unreadable.is_empty() {
+            return Err(refused(format!(
+                "volume {name} has files that cannot be read, so its archive is incomplete: {}",
+                survey.unreadable.join(", ")
+            )));
+        }
+
+        match entries {
+            Some(entries) if entries < survey.entries => Err(refused(format!(
+                "the engine omitted {} files of volume {name}; its log names them: journalctl -u \
+                 docker",
+                survey.entries - entries
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a volume as the engine reports it, regardless of the ledger.
     async fn find_in_engine(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => engine.find_volume(self.owner, name).await,
@@ -270,8 +376,8 @@ impl Volumes {
     }
 
     /// Sends the content of an existing volume to `out` as a tar archive. Fails if `out` is closed
-    /// before the end.
-    pub async fn read(&self, name: &str, out: mpsc::Sender<Bytes>) -> Result<(), OpError> {
+    /// before the end. Returns the number of entries below the top directory.
+    pub async fn read(&self, name: &str, out: mpsc::Sender<Bytes>) -> Result<u64, OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => {
                 let sent =
@@ -279,7 +385,8 @@ impl Volumes {
 
                 // The volume is closed after a failure too.
                 let closed = engine.close_volume(name).await;
-                sent.and(closed)
+                let entries = sent?;
+                closed.map(|()| entries)
             }
             AnyEngine::Demo(engine) => forward_archive(engine.open_volume(name).await?, out).await,
         }
@@ -293,6 +400,8 @@ impl Volumes {
         settings: &VolumeSettings,
         input: mpsc::Receiver<Bytes>,
     ) -> Result<(), OpError> {
+        let settings = &self.begin_copy(name, settings).await?;
+
         let (checked, parts) = mpsc::channel(1);
         let scanning = scan_archive(input, checked);
 
@@ -314,6 +423,41 @@ impl Volumes {
         Ok(())
     }
 
+    /// Records a new copy as incomplete. Returns `settings` with the label that identifies it.
+    async fn begin_copy(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<VolumeSettings, OpError> {
+        let random = ring::rand::generate::<[u8; 16]>(&SystemRandom::new()).map_err(refused)?;
+        let id = hex::encode(random.expose());
+
+        let mut settings = settings.clone();
+        settings.labels.insert(COPY_LABEL.to_owned(), id.clone());
+
+        self.change_ledger(|entries| {
+            let copy = entries.incomplete.entry(name.to_owned()).or_default();
+            copy.id = Some(id);
+        })
+        .await?;
+        Ok(settings)
+    }
+
+    /// Applies `change` to the ledger and saves it. Changes nothing if that fails.
+    async fn change_ledger(&self, change: impl FnOnce(&mut Entries)) -> Result<(), OpError> {
+        let mut ledger = self.ledger.lock().await;
+        let before = ledger.entries.clone();
+        change(&mut ledger.entries);
+
+        if let Err(error) = ledger.save().await {
+            ledger.entries = before;
+            return Err(refused(format!(
+                "cannot write to the agent's data directory: {error}"
+            )));
+        }
+        Ok(())
+    }
+
     /// Flushes a written volume to disk and changes its state to [`CopyState::Unused`].
     pub async fn complete_copy(&self, name: &str) -> Result<(), OpError> {
         match &self.engine {
@@ -325,7 +469,10 @@ impl Volumes {
             }
         }
 
-        self.remove_marker(name).await
+        self.change_ledger(|entries| {
+            entries.incomplete.remove(name);
+        })
+        .await
     }
 
     /// Turns a [`CopyState::Unused`] copy into an ordinary volume. Has no effect on other volumes.
@@ -341,22 +488,18 @@ impl Volumes {
     }
 
     /// Removes a volume, and the stopped containers of this node's tasks that mount it. Fails if
-    /// any other container mounts it. A missing volume is not an error.
+    /// any other container mounts it. A missing volume is not an error. This creates nothing in the
+    /// engine, so it works on a full disk.
     pub async fn remove(&self, name: &str) -> Result<(), OpError> {
-        let Some(volume) = self.find_removable(name).await? else {
-            return Ok(());
-        };
+        if let Some(volume) = self.find_removable(name).await? {
+            self.remove_from_engine(&volume).await?;
+        }
 
-        // The engine removes the state before the data. Without a marker, an incomplete copy would
-        // look like an ordinary volume in between.
-        let has_new_marker = match volume.copy {
-            Some(CopyState::Incomplete) => self.create_marker(&volume).await?,
-            _ => false,
-        };
-
-        self.remove_from_engine(&volume).await?;
-        if has_new_marker {
-            self.remove_marker(name).await?;
+        let mut ledger = self.ledger.lock().await;
+        let copy = ledger.entries.incomplete.get(name);
+        if copy.is_some_and(|copy| copy.replaced.is_none()) {
+            ledger.entries.incomplete.remove(name);
+            ledger.try_save().await;
         }
         Ok(())
     }
@@ -368,7 +511,15 @@ impl Volumes {
             return Ok(());
         };
 
-        self.create_marker(&volume).await?;
+        let copy = IncompleteCopy {
+            id: None,
+            replaced: Some(volume.settings.clone()),
+        };
+        self.change_ledger(|entries| {
+            entries.incomplete.insert(name.to_owned(), copy);
+        })
+        .await?;
+
         self.remove_from_engine(&volume).await
     }
 
@@ -395,28 +546,6 @@ impl Volumes {
             AnyEngine::Demo(engine) => engine.remove_volume(self.owner, volume).await,
         }
     }
-
-    /// Creates the marker for `volume`, with the same settings. Returns false if it already exists.
-    async fn create_marker(&self, volume: &LocalVolume) -> Result<bool, OpError> {
-        let name = marker_name(&volume.name);
-        let existing = self.find_in_engine(&name).await?;
-        if existing.is_some_and(|marker| marker.copy.is_some()) {
-            return Ok(false);
-        }
-
-        match &self.engine {
-            AnyEngine::Docker(engine) => engine.create_copy(&name, &volume.settings).await?,
-            AnyEngine::Demo(engine) => engine.create_copy(&name, &volume.settings).await?,
-        }
-        Ok(true)
-    }
-
-    async fn remove_marker(&self, volume: &str) -> Result<(), OpError> {
-        let Some(marker) = self.find_removable(&marker_name(volume)).await? else {
-            return Ok(());
-        };
-        self.remove_from_engine(&marker).await
-    }
 }
 
 fn stalled() -> OpError {
@@ -426,11 +555,11 @@ fn stalled() -> OpError {
     ))
 }
 
-/// Sends an archive to `out`, and checks that it is complete.
+/// Sends an archive to `out`, and checks that it is complete. Returns the number of its entries.
 async fn forward_archive(
     mut archive: ArchiveStream,
     out: mpsc::Sender<Bytes>,
-) -> Result<(), OpError> {
+) -> Result<u64, OpError> {
     let cancelled = || refused("the transfer was cancelled");
     let mut scanner = ArchiveScanner::default();
     loop {
@@ -440,7 +569,8 @@ async fn forward_archive(
         };
 
         let Some(part) = part.transpose()? else {
-            return scanner.finish().map(drop).map_err(refused);
+            scanner.finish().map_err(refused)?;
+            return Ok(scanner.entries);
         };
 
         scanner.scan(&part).map_err(refused)?;

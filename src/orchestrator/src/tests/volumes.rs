@@ -227,6 +227,7 @@ fn job_runs_on_node_of_its_volume() {
             node,
             hold: None,
             is_automatic: true,
+            since: Default::default(),
         };
         harness.placement.volumes.insert("data".into(), binding);
         harness.run_ticks(20);

@@ -21,9 +21,10 @@ export function volumesView() {
   ];
 }
 
-function volumeState({ name, node, available, activity }) {
+function volumeState({ name, node, available, missing, activity }) {
   if (!node) return statusText(status("quiet", "not bound to a node"));
   if (activity) return statusText(status("busy", `being ${activity}; its tasks are stopped`));
+  if (missing) return statusText(status("bad", "missing"));
   if (available) return statusText(status("good", "bound"));
   const advice = `The task waits for ${node}. To start without the data: peer volume release ${name}`;
   return [statusText(status("bad", "unavailable")), prose(advice, "bad")];

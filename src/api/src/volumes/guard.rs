@@ -1,0 +1,196 @@
+//! Checks that this node still has the data of the volumes that are bound to it.
+//!
+//! The engine creates a missing volume together with a container, so [`GuardedEngine`] checks
+//! before each creation. [`VolumeService::watch`] checks regularly, and reports the result as a
+//! problem of this node. That shows the loss while no task runs, and makes the core hold back the
+//! volume's tasks.
+
+use super::VolumeService;
+use super::server::{STAGING_PREFIX, discard};
+use peer_core::io::RequestError;
+use peer_engine::{AnyEngine, ChangeStream, Engine};
+use peer_model::engine::{
+    ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
+};
+use peer_model::ids::TaskId;
+use peer_model::problem::ConditionKind;
+use peer_model::volume::{DataLoss, VolumeBinding};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The pause between two checks of all bound volumes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The bound volumes whose data a node does not have, by name.
+pub type Losses = BTreeMap<String, DataLoss>;
+
+impl VolumeService {
+    /// Checks the bound volumes until the agent stops.
+    pub async fn watch(self) {
+        let watching = async {
+            while self.check_bound_volumes().await.is_ok() {
+                self.remove_abandoned_copies().await;
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        self.stop.run_until_cancelled(watching).await;
+    }
+
+    /// Checks all volumes that are bound to this node, reports their losses, and returns them.
+    pub(super) async fn check_bound_volumes(&self) -> Result<Losses, RequestError> {
+        let bindings = self.local_bindings(None).await?;
+        self.volumes.forget_other_data(&bindings).await;
+
+        // One check at a time, so that an older result never replaces a newer one.
+        let mut losses = self.losses.lock().await;
+        let previous = std::mem::take(&mut *losses);
+        for binding in &bindings {
+            // An import removes the volume under a hold. A failed engine is reported elsewhere.
+            let loss = match self.volumes.check_data(binding).await {
+                Ok(loss) if binding.hold.is_none() => loss,
+                _ => previous.get(&binding.name).copied(),
+            };
+            if let Some(loss) = loss {
+                losses.insert(binding.name.clone(), loss);
+            }
+        }
+
+        if *losses != previous {
+            let node = self.node;
+            let host = self.agent.query(move |core| core.query().hostname(node));
+            let host = host.await?;
+
+            let problems = losses
+                .iter()
+                .map(|(name, loss)| loss.to_problem(name, &host));
+            let reporter = self.agent.condition().problems();
+            reporter.set(ConditionKind::VolumeMissing, problems);
+        }
+
+        Ok(losses.clone())
+    }
+
+    /// Removes the incomplete copies that no request is writing, if the disk is nearly full. This
+    /// node could otherwise take no task, and so not the repeated move that would replace them.
+    async fn remove_abandoned_copies(&self) {
+        let names = self.volumes.begun_copies().await;
+        if names.is_empty() {
+            return;
+        }
+
+        let space = self.volumes.space().await;
+        if !space.is_some_and(|space| space.is_under_pressure(true)) {
+            return;
+        }
+
+        for name in &names {
+            let locked_name = name.strip_prefix(STAGING_PREFIX).unwrap_or(name);
+            let Some(_guard) = self.locks.lock(locked_name, Duration::ZERO).await else {
+                continue;
+            };
+
+            // The copy may have been completed in the meantime.
+            if self.volumes.begun_copies().await.contains(name) {
+                discard(&self.volumes, name).await;
+            }
+        }
+    }
+
+    async fn local_bindings(
+        &self,
+        task: Option<TaskId>,
+    ) -> Result<Vec<VolumeBinding>, RequestError> {
+        self.agent
+            .query(move |core| core.query().local_bindings(task))
+            .await
+    }
+
+    /// Returns `engine` with the checks of this module.
+    pub fn guard(&self, engine: AnyEngine) -> GuardedEngine {
+        GuardedEngine {
+            engine,
+            service: self.clone(),
+        }
+    }
+}
+
+/// An engine that creates no container on a volume that lacks its data.
+pub struct GuardedEngine {
+    engine: AnyEngine,
+    service: VolumeService,
+}
+
+impl GuardedEngine {
+    /// Fails if a volume of `plan` is incomplete, or is bound and has lost its data.
+    async fn check_create(&self, plan: &ContainerPlan) -> Result<(), OpError> {
+        if plan.spec.container.mounts.is_empty() {
+            return Ok(());
+        }
+
+        let volumes = &self.service.volumes;
+        for binding in self.bindings(Some(plan.task)).await? {
+            // The task must wait instead of failing. The core holds it back after the next report.
+            if let Some(loss) = volumes.check_data(&binding).await? {
+                let problem = loss.to_problem(&binding.name, &plan.context.node_hostname);
+                let condition = problem.to_condition(&plan.context.node_hostname);
+                return Err(OpError::Busy(condition.to_string()));
+            }
+        }
+
+        volumes.check_mounts(plan).await
+    }
+
+    /// Records the volumes of new bindings, before a task writes to them. A task's first container
+    /// is created before its volumes are bound, but it starts afterwards.
+    async fn record_new_data(&self) -> Result<(), OpError> {
+        let volumes = &self.service.volumes;
+
+        for binding in self.bindings(None).await? {
+            // The volume may be that of another task, so its state must not fail this start.
+            if !volumes.knows_data(&binding).await
+                && let Err(error) = volumes.check_data(&binding).await
+            {
+                tracing::debug!(volume = binding.name, %error, "cannot identify a volume");
+            }
+        }
+        Ok(())
+    }
+
+    async fn bindings(&self, task: Option<TaskId>) -> Result<Vec<VolumeBinding>, OpError> {
+        let bindings = self.service.local_bindings(task).await;
+        bindings.map_err(|error| OpError::Busy(error.to_string()))
+    }
+}
+
+impl Engine for GuardedEngine {
+    async fn ping(&self) -> Result<(), OpError> {
+        self.engine.ping().await
+    }
+
+    async fn info(&self) -> Result<EngineInfo, OpError> {
+        self.engine.info().await
+    }
+
+    async fn execute(&self, owner: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
+        match &op {
+            EngineOp::Create(plan) => self.check_create(plan).await?,
+            EngineOp::Start { .. } => self.record_new_data().await?,
+            _ => {}
+        }
+
+        self.engine.execute(owner, op).await
+    }
+
+    async fn list(&self, owner: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
+        self.engine.list(owner).await
+    }
+
+    fn changes(&self, owner: ContainerOwner) -> ChangeStream {
+        self.engine.changes(owner)
+    }
+
+    fn pull_progress(&self, image: &str) -> Option<String> {
+        self.engine.pull_progress(image)
+    }
+}

@@ -1,0 +1,180 @@
+//! What this node knows about its volumes, in a file of the agent's data directory.
+//!
+//! The engine cannot store these facts. A prune removes any container or volume that would mark
+//! them, and creating such a marker needs space on a disk that a failed copy may have filled.
+
+use super::VolumeSettings;
+use crate::docker::replace_file;
+use peer_model::time::WallTime;
+use peer_model::volume::{DataLoss, VolumeBinding};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+const FILE_NAME: &str = "volumes.json";
+
+/// Distinguishes a volume from an earlier or a later one of the same name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Identity {
+    /// The volume was written from an archive, and has this id in a label.
+    Copy(String),
+    /// The engine created the volume at this time in seconds, if that is known.
+    Created(Option<i64>),
+    /// The volume only refers to data outside the engine, so it can be created again.
+    External,
+}
+
+impl Identity {
+    /// Returns the identity of a volume with these settings and this time of creation.
+    pub fn new(settings: &VolumeSettings, created: Option<i64>) -> Self {
+        if !settings.is_stored_by_engine() {
+            return Self::External;
+        }
+
+        match settings.labels.get(super::COPY_LABEL) {
+            Some(id) => Self::Copy(id.clone()),
+            None => Self::Created(created),
+        }
+    }
+
+    fn matches(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Created(None), Self::Created(_)) | (Self::Created(_), Self::Created(None)) => {
+                true
+            }
+            _ => self == other,
+        }
+    }
+}
+
+/// The volume that this node first saw under a binding.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct BoundData {
+    /// The [`VolumeBinding::since`] of that binding.
+    since: WallTime,
+    identity: Identity,
+}
+
+/// A volume whose writing has begun, but has not been completed.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct IncompleteCopy {
+    /// The id in the copy's label. Until the copy has one, any volume of its name is incomplete.
+    pub id: Option<String>,
+    /// The settings of the volume that the copy replaces. Such a copy is incomplete even while it
+    /// does not exist, so that no task starts without the data.
+    pub replaced: Option<VolumeSettings>,
+}
+
+/// The content of the ledger. Both maps are keyed by the volume's name.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Entries {
+    bound: BTreeMap<String, BoundData>,
+    pub incomplete: BTreeMap<String, IncompleteCopy>,
+}
+
+impl Entries {
+    /// Returns whether the volume `name` is incomplete. `found` is `None` if it does not exist.
+    pub fn is_incomplete(&self, name: &str, found: Option<&Identity>) -> bool {
+        let Some(copy) = self.incomplete.get(name) else {
+            return false;
+        };
+
+        match (found, &copy.id) {
+            (None, _) => copy.replaced.is_some(),
+            (Some(_), None) => true,
+            (Some(found), Some(id)) => matches!(found, Identity::Copy(other) if other == id),
+        }
+    }
+
+    /// Returns whether a volume was seen under `binding`.
+    pub fn knows(&self, binding: &VolumeBinding) -> bool {
+        self.identity_of(binding).is_some()
+    }
+
+    fn identity_of(&self, binding: &VolumeBinding) -> Option<&Identity> {
+        let data = self.bound.get(&binding.name)?;
+        (data.since == binding.since).then_some(&data.identity)
+    }
+
+    /// Compares the engine's volume with the data of `binding`. The first complete volume that is
+    /// found under a binding is recorded as its data.
+    pub fn check(&mut self, binding: &VolumeBinding, found: Option<Identity>) -> Option<DataLoss> {
+        if self.is_incomplete(&binding.name, found.as_ref()) {
+            return Some(DataLoss::Incomplete);
+        }
+
+        let Some(found) = found else {
+            let has_existed = self.knows(binding) || !binding.is_automatic;
+            return has_existed.then_some(DataLoss::Missing);
+        };
+
+        if let Some(known) = self.identity_of(binding) {
+            return (!known.matches(&found)).then_some(DataLoss::Replaced);
+        }
+
+        let data = BoundData {
+            since: binding.since,
+            identity: found,
+        };
+        self.bound.insert(binding.name.clone(), data);
+        None
+    }
+
+    /// Forgets the data of the volumes that are not among `bindings`.
+    pub fn keep_only(&mut self, bindings: &[VolumeBinding]) {
+        self.bound
+            .retain(|name, _| bindings.iter().any(|binding| binding.name == *name));
+    }
+}
+
+/// The entries and their file.
+pub(super) struct Ledger {
+    pub entries: Entries,
+    /// The entries that the file has.
+    saved: Entries,
+    path: PathBuf,
+}
+
+impl Ledger {
+    /// Reads the ledger in `data_dir`. It is empty if its file is missing or damaged.
+    pub fn open(data_dir: &Path) -> Self {
+        let path = data_dir.join(FILE_NAME);
+        let entries = read_entries(&path).unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, "cannot read {}; trusting the volumes", path.display());
+            }
+            Entries::default()
+        });
+
+        Self {
+            saved: entries.clone(),
+            entries,
+            path,
+        }
+    }
+
+    /// Makes the entries durable, if they have changed.
+    pub async fn save(&mut self) -> io::Result<()> {
+        if self.entries == self.saved {
+            return Ok(());
+        }
+
+        let path = self.path.clone();
+        let bytes = serde_json::to_vec(&self.entries)?;
+        tokio::task::spawn_blocking(move || replace_file(&path, &bytes)).await??;
+        self.saved = self.entries.clone();
+        Ok(())
+    }
+
+    /// Like [`Self::save`], but leaves a failed write to the next call.
+    pub async fn try_save(&mut self) {
+        if let Err(error) = self.save().await {
+            tracing::debug!(%error, "cannot save {}; retrying later", self.path.display());
+        }
+    }
+}
+
+fn read_entries(path: &Path) -> io::Result<Entries> {
+    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
+}

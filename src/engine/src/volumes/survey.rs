@@ -1,0 +1,125 @@
+//! A walk through a volume's directory: its size, and the files that a copy must contain.
+//!
+//! The engine silently omits from an archive what it cannot read. The agent may have fewer rights
+//! than the engine, or no access to the directory at all, so all counts are lower bounds.
+
+use std::fs::{self, DirEntry, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// The unit in which a file system allocates space.
+const BLOCK_BYTES: u64 = 4096;
+/// The number of unreadable files that are named.
+const MAX_UNREADABLE: usize = 3;
+/// The length at which the path of an unreadable file is cut.
+const MAX_PATH_CHARS: usize = 60;
+
+/// The result of a walk.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Survey {
+    /// The space that a copy needs. A sparse file counts with its full size.
+    pub bytes: u64,
+    /// The number of files and directories below the top directory, without sockets.
+    pub entries: u64,
+    /// The first files that cannot be read, each with the reason.
+    pub unreadable: Vec<String>,
+}
+
+impl Survey {
+    /// Walks through `root` for at most `max_time`. Blocks.
+    pub(crate) fn of(root: &Path, max_time: Duration) -> Self {
+        let deadline = Instant::now() + max_time;
+        let mut survey = Self::default();
+
+        let mut directories = vec![root.to_owned()];
+        while let Some(directory) = directories.pop() {
+            let entries = match fs::read_dir(&directory) {
+                Ok(entries) => entries,
+                Err(error) => {
+                    survey.add_error(root, &directory, &error);
+                    continue;
+                }
+            };
+
+            for entry in entries {
+                if Instant::now() >= deadline {
+                    return survey;
+                }
+
+                let entry = match entry {
+                    Ok(entry) => entry,
+                    Err(error) => {
+                        survey.add_error(root, &directory, &error);
+                        break;
+                    }
+                };
+                if let Err(error) = survey.add_entry(&entry, &mut directories) {
+                    survey.add_error(root, &entry.path(), &error);
+                }
+            }
+        }
+
+        survey
+    }
+
+    /// Counts one entry, and appends it to `directories` if it is one.
+    fn add_entry(&mut self, entry: &DirEntry, directories: &mut Vec<PathBuf>) -> io::Result<()> {
+        let metadata = entry.metadata()?;
+        if metadata.file_type().is_socket() {
+            return Ok(());
+        }
+        self.entries += 1;
+
+        if metadata.is_dir() {
+            self.bytes = self.bytes.saturating_add(BLOCK_BYTES);
+            directories.push(entry.path());
+        } else if metadata.is_file() {
+            // The hard links of a file share its blocks.
+            let bytes = metadata.len().next_multiple_of(BLOCK_BYTES) / metadata.nlink().max(1);
+            self.bytes = self.bytes.saturating_add(bytes);
+            File::open(entry.path())?;
+        }
+        Ok(())
+    }
+
+    fn add_error(&mut self, root: &Path, path: &Path, error: &io::Error) {
+        // A running task may have deleted the file, and the engine may have more rights.
+        let is_harmless = matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::PermissionDenied
+        );
+        if is_harmless || self.unreadable.len() == MAX_UNREADABLE {
+            return;
+        }
+
+        let path = path.strip_prefix(root).unwrap_or(path).to_string_lossy();
+        let path: String = path.chars().take(MAX_PATH_CHARS).collect();
+        self.unreadable.push(format!("{path:?}: {error}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn survey_counts_what_an_archive_must_have() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        fs::create_dir(path("sub")).unwrap();
+        let sparse = File::create(path("sub/sparse")).unwrap();
+        sparse.set_len(1 << 20).unwrap();
+        fs::hard_link(path("sub/sparse"), path("hard")).unwrap();
+        std::os::unix::fs::symlink("/", path("soft")).unwrap();
+        std::os::unix::net::UnixListener::bind(path("socket")).unwrap();
+
+        let expected = Survey {
+            bytes: (1 << 20) + BLOCK_BYTES,
+            entries: 4,
+            unreadable: Vec::new(),
+        };
+        assert_eq!(Survey::of(dir.path(), Duration::from_secs(60)), expected);
+    }
+}
