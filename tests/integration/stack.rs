@@ -135,7 +135,12 @@ async fn renamed_service_is_pruned_before_its_successor_takes_the_volume() {
         "Creating service st_postgres",
     );
 
-    let kept = deploy(&cli, "st", "--detach", &writer("third")).await;
+    deploy(&cli, "st", "--detach", &writer("third"))
+        .await
+        .expect_error("would run the same program on volume st_data as st_postgres");
+
+    let other_path = [greeter("third", "volumes: ['data:/backup']")];
+    let kept = deploy(&cli, "st", "--detach", &other_path).await;
     assert!(
         kept.stderr
             .contains("still uses volume st_data, which st_third needs"),

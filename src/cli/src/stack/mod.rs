@@ -429,6 +429,7 @@ async fn apply_stack(
     let wait_options = args.wait_options();
     let plan = plan::plan(stack, &args.compose, client, console).await?;
     if !args.prune {
+        sequence::check_renamed_writers(&plan)?;
         sequence::warn_about_kept_services(&plan, console);
     }
 

@@ -14,6 +14,7 @@ use crate::error::CliError;
 use crate::progress::{Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
 use peer_api_types::{MountType, Service, ServiceSpec};
 use peer_compose::Dependency;
+use peer_model::spec::SHARED_LABEL;
 use std::collections::BTreeMap;
 
 /// The progress of a deploy through its services.
@@ -132,6 +133,43 @@ impl<'a> Sequence<'a> {
         self.deployed.insert(&next.service.short_name, target);
         Ok(())
     }
+}
+
+/// Fails if a deploy without `--prune` would run a renamed service beside the old one on its
+/// volume. The agent accepts that, because it cannot know that the files no longer declare both.
+pub fn check_renamed_writers(plan: &Plan<'_>) -> Result<(), CliError> {
+    let parse = |spec: &ServiceSpec| {
+        let json = serde_json::to_string(spec).ok()?;
+        peer_model::spec::parse(&json).ok()
+    };
+
+    for obsolete in &plan.obsolete {
+        let Some(old) = parse(&obsolete.spec) else {
+            continue;
+        };
+
+        for next in plan.services.iter().filter(|next| next.old.is_none()) {
+            // Secrets and configs may have no id yet, and do not matter here.
+            let mut spec = next.service.spec.clone();
+            spec.container_mut().secrets = None;
+            spec.container_mut().configs = None;
+
+            let writer = parse(&spec).and_then(|new| new.second_writer(&old));
+            if let Some(writer) = writer.filter(|writer| writer.is_same_program) {
+                let message = format!(
+                    "service {} would run the same program on volume {} as {}, which is no longer \
+                     in the files",
+                    next.service.name, writer.volume, old.name
+                );
+                return Err(CliError::new(message).hint(format!(
+                    "deploy with --prune to remove it first, or set the service label \
+                     {SHARED_LABEL}=true"
+                )));
+            }
+        }
+    }
+
+    Ok(())
 }
 
 /// Warns about each service that a deploy without `--prune` keeps, although it is in the way.
