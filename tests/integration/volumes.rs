@@ -687,3 +687,28 @@ async fn drain_moves_no_volume_unless_all_of_them_can_move() {
     assert!(has_data(0) && has_pinned(2) || has_data(2) && has_pinned(0));
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn task_that_leaves_its_bind_mount_behind_is_reported() {
+    let cli = CliHarness::start(PEER, 2).await;
+    cli.run(0, "node update --availability pause node1").await;
+    cli.run(
+        0,
+        "service create -d --name db --mount type=bind,src=/srv,dst=/data demo/greeter:1",
+    )
+    .await;
+    cli.wait_for_running("db", 1).await;
+
+    cli.run(0, "node update --availability active node1").await;
+    cli.run(0, "node update --availability drain node2").await;
+    let is_reported = async || {
+        let status = cli.try_run(0, "status").await.text();
+        status.contains("moved to node1, but the data in /srv has stayed on node2")
+    };
+    wait_until("the data is reported", async || is_reported().await).await;
+
+    cli.run(0, "service update -d --label-add peer.stateless=true db")
+        .await;
+    assert!(!is_reported().await);
+    cli.demo.shutdown().await;
+}

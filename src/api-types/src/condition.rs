@@ -204,6 +204,8 @@ string_enum! {
         VolumeUnavailable = "volume-unavailable",
         /// A move, backup or restore has kept a volume's tasks stopped for a long time.
         VolumeHeld = "volume-held",
+        /// A task has moved to another node without data that was not bound.
+        DataLeftBehind = "data-left-behind",
 
         // Services.
         /// The tasks of a service fail again and again.

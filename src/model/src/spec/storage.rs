@@ -18,6 +18,7 @@ use crate::volume::is_valid_volume_name;
 use peer_api_types::{Warning, WarningCode};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::path::Path;
 
 /// Volume label or service label. With `true`, the volume, or every volume of the service, may be
 /// replaced by an empty one at any time.
@@ -37,6 +38,22 @@ const SHARED_FILE_SYSTEMS: [&str; 8] = [
     "glusterfs",
     "lustre",
     "9p",
+];
+
+/// Directories of the host whose files belong to the machine, and not to a service.
+const SYSTEM_DIRECTORIES: [&str; 12] = [
+    "/dev",
+    "/etc",
+    "/lib",
+    "/proc",
+    "/run",
+    "/sys",
+    "/tmp",
+    "/usr",
+    "/var/lib/docker",
+    "/var/log",
+    "/var/run",
+    "/var/tmp",
 ];
 
 /// A volume whose binding determines a task's node.
@@ -303,6 +320,23 @@ impl ServiceSpec {
         }
     }
 
+    /// Returns a volume's name or a host path where a replica keeps data that no binding protects.
+    pub fn unbound_data(&self) -> Option<&str> {
+        let Mode::Replicated(replicas) = self.mode else {
+            return None;
+        };
+        if self.flag_label(STATELESS_LABEL) == Some(true) {
+            return None;
+        }
+
+        let mounts = self.task.container.mounts.iter();
+        mounts
+            .filter(|mount| !mount.read_only && mount.storage(self) == Storage::Local)
+            .filter(|mount| mount.claimed_source(self, replicas <= 1).is_none())
+            .filter_map(|mount| mount.source.as_deref())
+            .find(|source| is_data_of_service(source))
+    }
+
     /// Returns true if the cluster may start an extra replica, or move one, without being asked.
     ///
     /// By default, this requires at least two replicas, no writable mount with data, and no
@@ -327,6 +361,19 @@ impl ServiceSpec {
 
         is_stateless && self.sample_volume_claims().is_empty()
     }
+}
+
+/// Returns false for the source of a mount that is meant to differ between nodes or tasks.
+fn is_data_of_service(source: &str) -> bool {
+    let is_system = source == "/"
+        || SYSTEM_DIRECTORIES
+            .iter()
+            .any(|directory| Path::new(source).starts_with(directory));
+    let is_per_task = [".Node", ".Task.ID", ".Task.Name"]
+        .iter()
+        .any(|field| source.contains(field));
+
+    !is_system && !is_per_task
 }
 
 /// Validates the labels of this module, and warns about settings that bound volumes override.
@@ -412,6 +459,27 @@ mod tests {
             "data",
             json!({"DriverConfig": {"Name": "local", "Options": options}}),
         )
+    }
+
+    #[test]
+    fn only_writable_data_without_binding_can_be_left_behind() {
+        let bind = |path: &str| json!({"Type": "bind", "Source": path, "Target": "/d"});
+        let mut read_only = bind("/srv/db");
+        read_only["ReadOnly"] = json!(true);
+
+        for (replicas, mount, expected) in [
+            (1, bind("/srv/db"), Some("/srv/db")),
+            (2, volume("data", json!({})), Some("data")),
+            (1, volume("data", json!({})), None),
+            (2, volume("data-{{.Task.Slot}}", json!({})), None),
+            (2, driver(json!({"type": "nfs"})), None),
+            (1, bind("/var/run/docker.sock"), None),
+            (1, bind("/etc/localtime"), None),
+            (1, read_only, None),
+        ] {
+            let (spec, _) = parse(replicas, mount, json!({})).unwrap();
+            assert_eq!(spec.unbound_data(), expected);
+        }
     }
 
     #[test]

@@ -46,6 +46,7 @@ impl Query<'_> {
         nodes::collect(self, &mut conditions);
         cluster::missing_subnets(self, &mut conditions);
         volumes::collect(self, &mut conditions);
+        volumes::data_left_behind(self, &mut conditions);
         services::collect(self, &mut conditions);
         finish(conditions)
     }
