@@ -206,6 +206,7 @@ fn task(number: u128, slot: u32) -> Task {
         replaces: None,
         in_rollout: true,
         is_provisional: false,
+        is_canary: false,
         message: String::new(),
         addresses: Default::default(),
     }

@@ -57,9 +57,6 @@ exemptions! {
     StoppedClocks = "stopped-clocks",
     /// The decisions of two leaders may overcommit a node.
     OvercommittedNode = "overcommitted-node",
-    /// A canary task that only a deposed leader knew counts as stable until the next leader stops
-    /// it.
-    CanaryOfDeposedLeader = "canary-of-deposed-leader",
     /// A node with a restored disk may report an earlier status of a task again.
     StatusAfterRestore = "status-after-restore",
     /// A node with a restored disk that reaches no quorum for 30 s may start a task on a moved

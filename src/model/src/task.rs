@@ -9,9 +9,11 @@
 //! The [crate's documentation](crate#terms) defines *slot*, *revision*, *rollout*, *provisional
 //! task*, *at-most-once*, *deregister* and *ingress network*.
 
+use crate::canary::CanaryPhase;
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::network::Addresses;
 use crate::record::RevisionId;
+use crate::rollout::Rollout;
 use crate::time::WallTime;
 use peer_api_types::TaskState;
 use serde::{Deserialize, Serialize};
@@ -65,6 +67,8 @@ pub struct Task {
     /// True if the task's own node created it while there was no leader. The next leader clears the
     /// flag or stops the task.
     pub is_provisional: bool,
+    /// True if the task was created for a canary release. The promotion clears the flag.
+    pub is_canary: bool,
     /// Human-readable reason why the task has no node or why it must stop.
     pub message: String,
     /// The task's address on each of its networks, and on the ingress network if its service
@@ -80,6 +84,27 @@ impl Task {
             Slot::Replica(number) => format!("{service_name}.{number}.{}", self.id),
             Slot::Node(node) => format!("{service_name}.{node}.{}", self.id),
         }
+    }
+
+    /// Returns true for a canary task that its service's `rollout` does not account for, because
+    /// the leader that created it was deposed. Such a task must receive no traffic.
+    pub fn is_stray_canary(&self, rollout: Option<&Rollout>) -> bool {
+        if !self.is_canary {
+            return false;
+        }
+        let Some(rollout) = rollout else {
+            return true;
+        };
+        let Some(canary) = &rollout.canary else {
+            return true;
+        };
+
+        // A node can receive the promotion before the record that clears the flag.
+        if canary.phase == CanaryPhase::Promoted {
+            return !(canary.id..=rollout.to).contains(&self.revision);
+        }
+
+        !canary.has_slot(self.slot)
     }
 
     /// Returns true if the task's container has exited and will not run again, given its latest

@@ -28,6 +28,7 @@ pub fn task(number: u128) -> Task {
         replaces: None,
         in_rollout: false,
         is_provisional: false,
+        is_canary: false,
         message: String::new(),
         addresses: Addresses::new(),
     }

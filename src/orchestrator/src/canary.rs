@@ -28,8 +28,10 @@ use super::rollout_status::start_timeout;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use peer_model::canary::{Canary, CanaryOutcome, CanaryPhase};
+use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
+use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
 use peer_model::spec::{CanaryPolicy, CanaryStep, Mode, ServiceSpec};
@@ -234,6 +236,30 @@ impl ServiceReconciler<'_> {
     }
 
     // ---- Slots
+
+    /// Stops the canary tasks that only a deposed leader knew, and makes those of a promoted release
+    /// ordinary ones.
+    pub(super) fn settle_canary_tasks(&mut self) {
+        let without_slot = self
+            .tasks
+            .live_ids_where(|task| task.is_canary && !self.is_canary_slot(task.slot));
+
+        for id in without_slot {
+            if self.tasks[id].is_stray_canary(self.stored_rollout) {
+                probes::hit("a canary task of a deposed leader was stopped");
+                self.shut_down(id, "cancelled after a leader change");
+            } else {
+                self.clear_canary_flag(id);
+            }
+        }
+    }
+
+    fn clear_canary_flag(&mut self, id: TaskId) {
+        self.tasks.put(Task {
+            is_canary: false,
+            ..self.tasks[id].clone()
+        });
+    }
 
     /// Returns the canary slots that the current step needs, and adds new ones to the record. They
     /// get the lowest numbers that neither `stable` nor a stopping canary task uses.
@@ -648,6 +674,10 @@ impl ServiceReconciler<'_> {
     /// Makes the canary slots ordinary ones. The service then has too many slots, so it loses as
     /// many outdated ones, and the rest is a rolling update.
     fn promote_canary(&mut self) {
+        for id in self.tasks.live_ids_where(|task| task.is_canary) {
+            self.clear_canary_flag(id);
+        }
+
         let desired = self.index.slots(Mark::Desired);
         let replicas = desired
             .iter()

@@ -258,6 +258,7 @@ mod tests {
             replaces: None,
             in_rollout: false,
             is_provisional: false,
+            is_canary: false,
             message: String::new(),
             addresses: Default::default(),
         }

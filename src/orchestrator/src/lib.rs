@@ -306,6 +306,7 @@ impl<'a> ServiceReconciler<'a> {
         if spec.mode.is_job() {
             self.reconcile_job(spec, soft_state, new_id);
         } else {
+            self.settle_canary_tasks();
             self.update_desired_slots(spec)?;
             self.begin_rollout(spec, soft_state);
             self.require_all_slots_if_rollout_changed(initial_state)?;

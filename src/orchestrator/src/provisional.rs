@@ -71,6 +71,7 @@ pub fn provisional_tasks(
                 replaces: None,
                 in_rollout: false,
                 is_provisional: true,
+                is_canary: false,
                 message: String::new(),
                 addresses: Addresses::new(),
             });

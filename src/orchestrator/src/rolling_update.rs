@@ -228,6 +228,7 @@ impl ServiceReconciler<'_> {
             replaces,
             in_rollout,
             is_provisional: false,
+            is_canary: self.is_canary_slot(slot),
             message: String::new(),
             addresses: Addresses::new(),
         };

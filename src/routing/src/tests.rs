@@ -578,6 +578,7 @@ fn task_is_routable_when_desired_and_running_on_node_that_is_not_down() {
         replaces: None,
         in_rollout: false,
         is_provisional: false,
+        is_canary: false,
         message: String::new(),
         addresses: Default::default(),
     };

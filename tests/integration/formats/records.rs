@@ -351,6 +351,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         replaces: Some(OTHER_TASK),
         in_rollout: true,
         is_provisional: false,
+        is_canary: false,
         message: "replaced".into(),
         addresses: [(NETWORK, ip(50))].into(),
     };

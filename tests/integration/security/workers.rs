@@ -192,6 +192,7 @@ async fn forged_and_relayed_records_are_refused() {
         id: TaskId::from_u128(1),
         node: Some(me),
         is_provisional: true,
+        is_canary: false,
         ..task.clone()
     };
     let failed = |task, node| {

@@ -62,10 +62,6 @@ impl Release {
 struct CanaryTask {
     /// The releases that it has belonged to.
     releases: BTreeSet<RevisionId>,
-    /// The term in which it was created.
-    created_in: Term,
-    /// For each term, the first release record that its leader wrote while it had the task.
-    known_since: BTreeMap<Term, Stamp>,
 }
 
 /// The history of all canary releases.
@@ -93,17 +89,6 @@ impl CanaryChecker {
             .releases
             .iter()
             .any(|id| self.releases[id].was_promoted)
-    }
-
-    /// Returns whether a canary task is from an earlier term than the rollout record with this
-    /// stamp, and the leader did not have the task when it wrote that record.
-    pub fn was_unknown_at(&self, task: TaskId, rollout: Stamp) -> bool {
-        let Some(task) = self.canary_tasks.get(&task) else {
-            return false;
-        };
-
-        let known_since = task.known_since.get(&rollout.term);
-        task.created_in < rollout.term && known_since.is_none_or(|since| rollout < *since)
     }
 
     /// Records a change of an entry that `core` has just committed.
@@ -226,22 +211,15 @@ impl CanaryChecker {
             release.stamp = stamp;
         }
 
-        self.record_known_tasks(core, stamp, rollout, new.id);
+        self.record_known_tasks(core, rollout, new.id);
     }
 
-    /// Records the canary tasks that the leader had when it wrote a release with this stamp.
-    fn record_known_tasks(
-        &mut self,
-        core: &Core,
-        stamp: Stamp,
-        rollout: &Rollout,
-        release: RevisionId,
-    ) {
+    /// Records the canary tasks that the leader had when it wrote a release.
+    fn record_known_tasks(&mut self, core: &Core, rollout: &Rollout, release: RevisionId) {
         for task in core.inspect().store().tasks_of(rollout.service) {
             let Some(known) = self.canary_tasks.get_mut(&task.id) else {
                 continue;
             };
-            known.known_since.entry(stamp.term).or_insert(stamp);
 
             // A release with other steps takes over the tasks that already run its revision.
             if task.desired.is_live() && has_same_tasks(core, task.revision, rollout.to) {
@@ -267,8 +245,6 @@ impl CanaryChecker {
             if is_canary {
                 let known = CanaryTask {
                     releases: [canary.id].into(),
-                    created_in: stamp.term,
-                    known_since: BTreeMap::new(),
                 };
                 self.canary_tasks.insert(task.id, known);
             }

@@ -9,7 +9,6 @@
 use super::canary::CanaryChecker;
 use crate::invariants::Violation;
 use crate::sim::context::Context;
-use crate::sim::exemptions::Exemption;
 use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
 use peer_model::canary::{Canary, CanaryPhase};
@@ -75,6 +74,9 @@ impl RouteKind {
 
 /// Returns whether a node's records allow it to route to a ready task.
 pub fn may_route(core: &Core, task: &Task, kind: RouteKind) -> bool {
+    if task.is_stray_canary(core.inspect().store().rollout(task.service)) {
+        return false;
+    }
     let Some(split) = ExpectedSplit::of(core, task.service) else {
         return true;
     };
@@ -209,30 +211,16 @@ impl ServiceRoutes<'_> {
     }
 
     /// Returns whether a route of this kind may lead to `task` (C2).
-    fn may_receive(&self, ctx: &mut Context, task: &Task, kind: RouteKind) -> bool {
+    fn may_receive(&self, ctx: &Context, task: &Task, kind: RouteKind) -> bool {
         // The node treats the task as stable, although no leader has promoted its release.
         let is_stray = !self.is_canary(task)
             && self.history.is_unpromoted(task.id)
             && self.serves(task, ctx.now);
-        if is_stray && !self.is_stray_exempt(ctx, task) {
+        if is_stray {
             return false;
         }
 
         may_route(self.core, task, kind)
-    }
-
-    /// Returns whether a fault explains a stray canary task: the leader that has written the node's
-    /// rollout did not have that task.
-    fn is_stray_exempt(&self, ctx: &mut Context, task: &Task) -> bool {
-        let store = self.core.inspect().store();
-        let Some(rollout) = store.record(&Key::Rollout(self.service)) else {
-            return false;
-        };
-        if ctx.is_fault_free() || !self.history.was_unknown_at(task.id, rollout.stamp) {
-            return false;
-        }
-
-        ctx.is_exempt(Exemption::CanaryOfDeposedLeader)
     }
 
     /// Checks C2 and C1 for a published port.

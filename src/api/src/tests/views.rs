@@ -269,6 +269,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
             replaces: None,
             in_rollout: false,
             is_provisional: false,
+            is_canary: false,
             message: String::new(),
             addresses: Default::default(),
         },

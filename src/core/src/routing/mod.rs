@@ -500,7 +500,7 @@ impl Routes {
     ) -> Option<Endpoint> {
         let node = task.node?;
         let node_addr = cluster.members.address(node)?;
-        let status = cluster.store.status_of(task);
+        let status = status_for_routing(task, &cluster.store);
         let liveness = liveness_of(node, cluster, &self.unreachable);
         let liveness = task_liveness(liveness, status);
         let canary = canary_of(task.service, &cluster.store);
@@ -688,6 +688,18 @@ fn is_rolled_back(service: ServiceId, store: &Store) -> bool {
 /// Returns the service's latest canary release, if its rollout has one.
 fn canary_of(service: ServiceId, store: &Store) -> Option<&Canary> {
     store.rollout(service)?.canary.as_ref()
+}
+
+/// Returns the status that decides whether a task receives traffic. A stray canary task has none.
+fn status_for_routing<'a>(
+    task: &Task,
+    store: &'a Store,
+) -> Option<&'a peer_model::task::TaskStatus> {
+    if task.is_stray_canary(store.rollout(task.service)) {
+        return None;
+    }
+
+    store.status_of(task)
 }
 
 /// Returns the traffic for the service's canary slots, if it has any.

@@ -563,9 +563,10 @@ impl NetworkRoutes {
         let status = store.status_of(task);
         let liveness = liveness_of(node, cluster, unreachable);
         let liveness = task_liveness(liveness, status);
-        let is_routable = peer_routing::is_routable(task, status, liveness);
+        let routed_status = super::status_for_routing(task, store);
+        let is_routable = peer_routing::is_routable(task, routed_status, liveness);
         let awaits_ports =
-            !is_routable && peer_routing::open_ports(task, status, liveness).is_some();
+            !is_routable && peer_routing::open_ports(task, routed_status, liveness).is_some();
 
         let mut input = TaskInput {
             task,
@@ -575,7 +576,7 @@ impl NetworkRoutes {
             stack: None,
             is_routable,
             awaits_ports,
-            awaits_health: peer_routing::awaits_health(task, status, liveness),
+            awaits_health: peer_routing::awaits_health(task, routed_status, liveness),
             canary_percent: self.canary_percent(task),
             liveness,
             dns: DnsClient::default(),

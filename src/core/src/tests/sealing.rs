@@ -194,6 +194,7 @@ fn data_keys_are_only_for_live_tasks_that_a_leader_assigned_to_the_sender() {
     assert_eq!(cluster.data_keys_for(NodeId::from_u128(2), &[task.id]), []);
     let provisional = Task {
         is_provisional: true,
+        is_canary: false,
         ..task.clone()
     };
     let cases = [

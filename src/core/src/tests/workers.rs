@@ -150,6 +150,7 @@ fn forged_records_of_worker_change_no_store() {
         id: unknown,
         node: Some(id(2)),
         is_provisional: true,
+        is_canary: false,
         ..task.clone()
     };
     let spec = |node, removed| {

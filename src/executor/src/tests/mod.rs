@@ -91,6 +91,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
             replaces: None,
             in_rollout: false,
             is_provisional: false,
+            is_canary: false,
             message: String::new(),
             addresses: Default::default(),
         },

@@ -239,8 +239,10 @@ fn blue_green_promotion_stops_all_old_tasks_after_the_record() {
     );
     harness.command(1, false);
     let plan = harness.plan();
+
+    // Four old tasks stop, and four new ones lose their canary flag.
     assert!(
-        matches!(plan.changes[..], [Change::PutRollout(_), _, _, _, _]),
+        matches!(&plan.changes[..], [Change::PutRollout(_), tasks @ ..] if tasks.len() == 8),
         "{plan:?}"
     );
     harness.orchestrator.cluster_changed();
