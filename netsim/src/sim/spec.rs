@@ -21,12 +21,13 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
         Some(replicas) => json!({"Replicated": {"Replicas": replicas}}),
         None => json!({"Global": {}}),
     };
+    let condition = if params.never_restarts { "none" } else { "any" };
     let mut spec = json!({
         "Name": name,
         "TaskTemplate": {
             "ContainerSpec": {"Image": params.image, "StopGracePeriod": 5_000 * NANOS_PER_MS},
             "RestartPolicy": {
-                "Condition": "any",
+                "Condition": condition,
                 "Delay": params.restart_delay_ms * NANOS_PER_MS,
                 "MaxAttempts": 0,
             },
@@ -232,6 +233,7 @@ mod tests {
             on_failure: "rollback".into(),
             monitor_ms: 500,
             restart_delay_ms: 1_000,
+            never_restarts: false,
             reserve_milli_cpus: 250,
             host_port: 9_000,
             excluded_node: Some("n1".into()),

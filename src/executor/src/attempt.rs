@@ -124,13 +124,6 @@ impl TaskMachine {
     fn apply_restart_policy(&mut self, policy: &RestartPolicy, ctx: &TaskContext<'_>) {
         let now = ctx.now.mono;
 
-        // Fencing is not a failure of the container, so restart immediately regardless of the
-        // policy.
-        if self.attempt.fenced {
-            self.schedule_restart(now, ctx);
-            return;
-        }
-
         let outcome = AttemptOutcome {
             restarts: self
                 .status
@@ -141,6 +134,10 @@ impl TaskMachine {
         };
         match self.restart_history.decide(policy, outcome, now) {
             RestartDecision::GiveUp => self.status.will_not_restart = true,
+            // Fencing is not a failure of the container, so no delay applies.
+            RestartDecision::RestartAfter(_) if self.attempt.fenced => {
+                self.schedule_restart(now, ctx)
+            }
             RestartDecision::RestartAfter(delay) => self.schedule_restart(now + delay, ctx),
         }
     }
@@ -165,7 +162,7 @@ impl TaskMachine {
             self.stale_containers.insert(name, ctx.now.mono);
         }
 
-        if self.attempt.ended_during_outage {
+        if self.attempt.ended_during_outage || self.attempt.fenced {
             self.status.outage_restarts = self.status.outage_restarts.saturating_add(1);
         } else {
             self.restart_history.record_restart(ctx.now.mono);

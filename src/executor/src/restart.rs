@@ -8,6 +8,7 @@
 //! with its engine restarts immediately, unless the backoff is already active.
 //!
 //! As in Swarm, `max_attempts` counts restarts, but restarts after an engine outage are exempt.
+//! A task that has used up its restarts stays down even after an outage.
 //! Without a window, the count is in the task's status, which survives an agent restart. With a
 //! window, only restarts in the current generation of the agent count.
 //!
@@ -89,7 +90,7 @@ impl RestartHistory {
         if !allowed {
             return RestartDecision::GiveUp;
         }
-        if !outcome.exempt && self.attempts_exhausted(policy, outcome.restarts, now) {
+        if self.attempts_exhausted(policy, outcome.restarts, now) {
             return RestartDecision::GiveUp;
         }
 

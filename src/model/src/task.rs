@@ -14,10 +14,12 @@ use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::network::Addresses;
 use crate::record::RevisionId;
 use crate::rollout::Rollout;
+use crate::spec::{RestartCondition, RestartPolicy};
 use crate::time::WallTime;
 use peer_api_types::TaskState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// The position in a service that a task fills.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -84,6 +86,33 @@ impl Task {
             Slot::Replica(number) => format!("{service_name}.{number}.{}", self.id),
             Slot::Node(node) => format!("{service_name}.{node}.{}", self.id),
         }
+    }
+
+    /// Returns true if the task may have started, and `policy` allows no start after its current
+    /// attempt. No other task may then take its slot, whatever happens to its node.
+    pub fn is_on_last_attempt(
+        &self,
+        status: Option<&TaskStatus>,
+        policy: &RestartPolicy,
+        now: WallTime,
+    ) -> bool {
+        // The status proves nothing here: a node that is cut off can start the task unnoticed.
+        if self.node.is_none() || self.desired == DesiredState::Ready {
+            return false;
+        }
+        if policy.condition == RestartCondition::None {
+            return true;
+        }
+
+        let Some(status) = status else {
+            return false;
+        };
+        if status.will_not_restart {
+            return true;
+        }
+
+        policy.max_attempts != 0
+            && status.counted_restarts(policy.window, now) >= policy.max_attempts
     }
 
     /// Returns true for a canary task that its service's `rollout` does not account for, because
@@ -202,8 +231,8 @@ pub struct TaskStatus {
     pub node: NodeId,
     /// Attempt number. It starts at 0 and increases with each local restart.
     pub attempt: u32,
-    /// How many of those restarts followed an outage of the engine or the machine. They do not
-    /// count toward the restart policy's limit.
+    /// How many of those restarts followed an outage of the engine or the machine, or the
+    /// expiry of a run permit. They do not count toward the restart policy's limit.
     pub outage_restarts: u32,
     /// Phase of the current attempt.
     pub phase: TaskPhase,
@@ -326,6 +355,20 @@ impl TaskStatus {
             .iter()
             .filter(|past| past.attempt >= first && !is_crash(&past.error));
         self.attempt.saturating_sub(first) as usize > interrupted.count()
+    }
+
+    /// Counts the restarts that count toward a policy's `max_attempts`: those within `window`, or
+    /// all if it is zero. Restarts after an outage or a lost contact with the leader are exempt.
+    fn counted_restarts(&self, window: Duration, now: WallTime) -> u64 {
+        if window.is_zero() {
+            return self.attempt.saturating_sub(self.outage_restarts).into();
+        }
+
+        let counted = self
+            .past_attempts
+            .iter()
+            .filter(|past| is_crash(&past.error) && now.since(past.since) <= window);
+        counted.count() as u64
     }
 
     /// Returns true if the current attempt has failed or was rejected, or if the task was ever

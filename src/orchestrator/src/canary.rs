@@ -647,7 +647,9 @@ impl ServiceReconciler<'_> {
         }
 
         if self.is_lost(node, soft_state) {
-            return None;
+            // Such a task is not replaced, so the step could never end.
+            let is_final = self.is_down(node) && self.must_not_run_again(task);
+            return is_final.then(|| format!("loss of canary task {}", task.id));
         }
         let since = soft_state.starting_since(task.id);
         let is_overdue = self.is_overdue(Some(task.slot), since, start_timeout(spec));

@@ -7,6 +7,7 @@
 //! once. It gets a new task if its node was lost, drained or restarted while the task was running,
 //! or if the task must leave its node because of its volumes or because it keeps failing there.
 //! As in Swarm, a slot whose task has exhausted its restarts stays failed until the job is updated.
+//! A task whose restart policy allows no further start is never replaced, so it runs at most once.
 //!
 //! There are two differences from Swarm. Tasks on lost nodes are rescheduled immediately instead of
 //! after a day. A new leader reads the completed slots from the task records, whereas Swarm reruns
@@ -33,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 struct JobSlotState {
     /// A task of the slot has exited successfully.
     completed: bool,
-    /// The slot's task has exhausted its restarts.
+    /// The slot's task has exhausted its restarts, or was lost in its last attempt.
     failed: bool,
     /// Tasks that are running or about to run, most advanced phase first.
     active: Vec<TaskId>,
@@ -122,13 +123,14 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Shuts down unfinished tasks on drained or removed nodes. Finished tasks keep their result.
+    /// Shuts down unfinished tasks on drained or removed nodes. Finished tasks keep their result,
+    /// and a task that must not run again may finish.
     fn evict_from_drained_nodes(&mut self) {
         let to_evict = self.tasks.live_ids_where(|task| {
             let must_leave = task
                 .node
                 .is_some_and(|node| self.is_removed(node) || self.is_drained(node));
-            must_leave && !self.has_job_result(task.id)
+            must_leave && !self.has_job_result(task.id) && !self.must_not_run_again(task)
         });
 
         for id in to_evict {
@@ -158,6 +160,13 @@ impl ServiceReconciler<'_> {
         self.phase(id) == TaskPhase::Complete || self.will_not_restart(id)
     }
 
+    /// Returns whether the task is on a lost node and must not run again. It counts as failed until
+    /// its node returns.
+    fn is_lost_for_good(&self, id: TaskId, soft_state: &SoftState) -> bool {
+        let task = &self.tasks[id];
+        self.is_on_lost_node(task, soft_state) && self.must_not_run_again(task)
+    }
+
     /// Shuts down active tasks in completed slots, and duplicates that different leaders created
     /// for one slot.
     fn stop_surplus_tasks(&mut self, soft_state: &SoftState) {
@@ -182,7 +191,7 @@ impl ServiceReconciler<'_> {
                 let has_stopped = self.has_stopped(id, soft_state);
                 let may_still_run = self.may_run_until(&self.tasks[id], soft_state).is_some();
                 state.stopping |= !has_stopped || may_still_run;
-            } else if self.will_not_restart(id) {
+            } else if self.will_not_restart(id) || self.is_lost_for_good(id, soft_state) {
                 state.failed = true;
             } else {
                 state.active.push(id);

@@ -518,6 +518,19 @@ impl<'a> ServiceReconciler<'a> {
             && spec.is_some_and(|spec| spec.task.restart.condition != RestartCondition::Any)
     }
 
+    /// Returns whether the restart policy forbids another task in the slot of `task`. The task then
+    /// keeps its slot, even if its node is lost or drained. Only an update replaces it.
+    fn must_not_run_again(&self, task: &Task) -> bool {
+        if self.needs_replacement(task, self.revision_for_new_tasks(task.slot)) {
+            return false;
+        }
+
+        let status = self.tasks.status(task.id);
+        self.specs
+            .get(&task.revision)
+            .is_some_and(|spec| task.is_on_last_attempt(status, &spec.task.restart, self.now.wall))
+    }
+
     /// Returns whether the task has ended and will not run again. Until then, it keeps its
     /// reservation.
     fn is_finished(&self, task: &Task) -> bool {

@@ -20,7 +20,7 @@ use peer_model::network::Addresses;
 use peer_model::node::Liveness;
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
-use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::spec::{Mode, RestartCondition, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
@@ -49,7 +49,7 @@ pub fn provisional_tasks(
     let mut scheduler = Reservations::new(input).into_scheduler();
     let mut tasks = Vec::new();
     for service in input.records.services() {
-        let Some(vacancy) = Vacancy::of(service, input) else {
+        let Some(vacancy) = Vacancy::of(service, input, now) else {
             continue;
         };
         let Some(node) = vacancy.select_node(service.id, &scheduler, input) else {
@@ -105,7 +105,7 @@ struct Vacancy<'a> {
 
 impl<'a> Vacancy<'a> {
     /// Returns the service's vacancy, if it may and must get a provisional replica.
-    fn of(service: &Service, input: &ReconcileInput<'a>) -> Option<Self> {
+    fn of(service: &Service, input: &ReconcileInput<'a>, now: WallTime) -> Option<Self> {
         let rollout = input.current_rollout(service);
         let target = rollout.map_or(service.current, |r| r.target(service.rolled_back));
         let target_spec = input.specs.get(&target)?;
@@ -116,7 +116,12 @@ impl<'a> Vacancy<'a> {
             return None;
         }
 
-        let Outage { lost, tried } = Outage::of(service, input)?;
+        // Without a leader, a node cannot tell whether a slot's only run has begun elsewhere.
+        if target_spec.task.restart.condition == RestartCondition::None {
+            return None;
+        }
+
+        let Outage { lost, tried } = Outage::of(service, input, now)?;
         if tried.len() >= MAX_TRIES {
             return None;
         }
@@ -204,7 +209,7 @@ struct LostTask {
 
 impl Outage {
     /// Returns `None` if a reachable node runs a replica, or is about to.
-    fn of(service: &Service, input: &ReconcileInput) -> Option<Self> {
+    fn of(service: &Service, input: &ReconcileInput, now: WallTime) -> Option<Self> {
         let rollout = input.records.rollout(service.id);
         let canary = rollout.and_then(|rollout| rollout.canary.as_ref());
         let canary_share = canary
@@ -227,6 +232,14 @@ impl Outage {
             // A canary task is never replaced, and it is a replica only while it receives traffic.
             let is_canary = canary.is_some_and(|canary| canary.has_slot(task.slot));
             if is_canary && (is_lost || canary_share == Some(0)) {
+                continue;
+            }
+
+            let is_on_last_attempt = input
+                .specs
+                .get(&task.revision)
+                .is_some_and(|spec| task.is_on_last_attempt(status, &spec.task.restart, now));
+            if is_lost && is_on_last_attempt {
                 continue;
             }
 

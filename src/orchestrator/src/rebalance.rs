@@ -35,6 +35,9 @@ pub enum RebalanceError {
          or set the label peer.stateless=true if the data may be left behind"
     )]
     HasLocalData,
+    /// A moved task would run a second time.
+    #[error("its restart condition is none, so its tasks cannot move")]
+    NeverRestarts,
     /// A rollout is active or paused, or a task is not running.
     #[error(
         "its update is running or paused, or not all of its tasks are running: \
@@ -162,6 +165,10 @@ impl<'a> Distribution<'a> {
         }
 
         // `HasLocalData` takes precedence over `NotConverged`, so all tasks are checked first.
+        if spec.task.restart.condition == peer_model::spec::RestartCondition::None {
+            return Err(RebalanceError::NeverRestarts);
+        }
+
         let mut is_converged = rollout.is_none_or(|r| !r.state.is_active() && !r.state.is_paused());
         for (task, status) in input.tasks_of(service.id) {
             if spec.has_local_data()
@@ -333,6 +340,10 @@ impl ServiceReconciler<'_> {
             return false;
         };
         if !task.desired.is_live() || self.is_outdated(task) || !self.is_serving(task) {
+            return false;
+        }
+
+        if self.must_not_run_again(task) {
             return false;
         }
 

@@ -97,6 +97,11 @@ impl ServiceReconciler<'_> {
             return None;
         }
 
+        // A move would run the task a second time. Only an update of its placement may do that.
+        if self.must_not_run_again(task) && !self.violates_new_placement(task, spec) {
+            return None;
+        }
+
         // The other causes move a task to another node, which a global service's task cannot do.
         if is_global {
             return None;

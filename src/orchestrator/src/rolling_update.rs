@@ -25,6 +25,7 @@ use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::RESTART_GRACE;
 use peer_model::network::Addresses;
+use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
@@ -132,6 +133,12 @@ impl ServiceReconciler<'_> {
     fn is_reschedulable(&self, task: &Task) -> bool {
         // As in Swarm, such a task stays down until the spec changes.
         if self.will_not_restart(task.id) && !self.awaits_update(task) {
+            return false;
+        }
+
+        // If the node returns, such a task continues.
+        if self.must_not_run_again(task) && !self.will_not_restart(task.id) {
+            probes::hit("a task that must not run again kept its slot on a lost node");
             return false;
         }
 

@@ -197,7 +197,7 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether `spec` has other placement rules than the task's revision, and the task's
     /// node fails its filters.
-    fn violates_new_placement(&self, task: &Task, spec: &ServiceSpec) -> bool {
+    pub(super) fn violates_new_placement(&self, task: &Task, spec: &ServiceSpec) -> bool {
         // A global service's slot is removed instead.
         if matches!(task.slot, Slot::Node(_)) {
             return false;
@@ -624,6 +624,10 @@ impl ServiceReconciler<'_> {
         }
 
         if self.will_not_restart(latest.id) || self.placement_timed_out(&latest, soft_state) {
+            return SlotProgress::NotRunning;
+        }
+
+        if self.is_on_lost_node(&latest, soft_state) && self.must_not_run_again(&latest) {
             return SlotProgress::NotRunning;
         }
 

@@ -269,7 +269,7 @@ impl ServiceReconciler<'_> {
         // already has a task.
         for task in self.tasks.live() {
             if let Slot::Node(node) = task.slot
-                && self.may_keep_global_task(node, spec)
+                && self.may_keep_global_task(task, node, spec)
             {
                 desired.insert(task.slot);
             }
@@ -278,12 +278,18 @@ impl ServiceReconciler<'_> {
         desired
     }
 
-    fn may_keep_global_task(&self, node: NodeId, spec: &ServiceSpec) -> bool {
+    fn may_keep_global_task(&self, task: &Task, node: NodeId, spec: &ServiceSpec) -> bool {
         let Some(info) = self.nodes.get(&node) else {
             return false;
         };
-        if info.spec.availability == Availability::Drain || info.spec.removed {
+        if info.spec.removed {
             return false;
+        }
+
+        // Without its slot, the task would run again when the node becomes active. A task that is
+        // still running ends with the drain, as every task of a global service does.
+        if info.spec.availability == Availability::Drain {
+            return self.will_not_restart(task.id);
         }
 
         // The task can run nowhere else, so it is kept and resumes when the node returns.

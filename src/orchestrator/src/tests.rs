@@ -24,6 +24,7 @@ mod capacity;
 mod disk_pressure;
 mod failures;
 mod jobs;
+mod last_attempt;
 mod progress;
 mod properties;
 mod provisional;

@@ -101,7 +101,7 @@ impl ServiceState<'_> {
         ) {
             return None;
         }
-        if !self.can_serve() {
+        if !self.can_serve() || never_restarts(&self.service.spec) {
             return None;
         }
 
@@ -391,6 +391,10 @@ pub fn unfinished_drain(nodes: &Nodes, core: &Core) -> Option<Violation> {
 /// Returns whether a drain must move the tasks of a service. They may stay if the service has
 /// placement requirements, a broken image or a paused rollout.
 fn can_move(core: &Core, service: &ServiceView) -> bool {
+    if never_restarts(&service.spec) {
+        return false;
+    }
+
     fits_anywhere(core, &service.spec) && !has_broken_image(&service.spec) && !is_paused(service)
 }
 
@@ -499,6 +503,7 @@ fn are_volume_nodes_active(core: &Core) -> bool {
 pub fn is_plainly_stateless(spec: &ServiceSpec) -> bool {
     let container = &spec.task.container;
     matches!(spec.mode, Mode::Replicated(2..))
+        && !never_restarts(spec)
         && container.mounts.is_empty()
         && container.stop_after_disconnect.is_none()
 }
@@ -506,4 +511,9 @@ pub fn is_plainly_stateless(spec: &ServiceSpec) -> bool {
 /// Returns whether the tasks of a spec fail in every attempt.
 pub fn has_broken_image(spec: &ServiceSpec) -> bool {
     ImageBehavior::from_name(&spec.task.container.image).is_broken()
+}
+
+/// Returns whether a task of the spec that has ended or was lost leaves its slot without a replica.
+pub fn never_restarts(spec: &ServiceSpec) -> bool {
+    spec.task.restart.condition == peer_model::spec::RestartCondition::None
 }

@@ -7,8 +7,10 @@
 //! - P5: a task has at most one container, and a node creates no container for an unknown task.
 //! - P7: planning twice changes nothing.
 //! - P8: a slot of an at-most-once service has at most one running container.
+//! - P11: a task with the restart condition `none` starts once, and no node replaces it.
 //! - U3: a paused update creates no new tasks, and a rollout's state only moves forward.
 
+use super::desired_state::never_restarts;
 use super::records::RecordChecker;
 use super::survivors::check_provisional;
 use crate::invariants::Violation;
@@ -100,6 +102,7 @@ impl TaskChecker {
                     self.task_nodes.insert(task.id, nodes[n].id);
                     self.provisional.insert(task.id);
                     check_provisional(ctx, nodes, n, core, task);
+                    ctx.report_for_node(n, self.check_not_repeated(core, task));
                     continue;
                 }
                 if !task.is_provisional && self.provisional.contains(&task.id) {
@@ -200,9 +203,31 @@ impl TaskChecker {
             ctx.coverage.hit("a replacement used start-first");
         }
 
-        let violation =
-            check_placement(ctx, core, task, target).or_else(|| check_revision(core, task));
+        let violation = check_placement(ctx, core, task, target)
+            .or_else(|| check_revision(core, task))
+            .or_else(|| self.check_not_repeated(core, task));
         ctx.report_for_node(n, violation);
+    }
+
+    /// Checks P11 for a newly assigned task. A rollout may repeat a slot, because an operator has
+    /// requested it.
+    fn check_not_repeated(&self, core: &Core, task: &Task) -> Option<Violation> {
+        let store = core.inspect().store();
+        let spec = core.inspect().parsed_spec(task.revision)?;
+        if !never_restarts(spec) || store.rollout(task.service).is_some() {
+            return None;
+        }
+
+        let earlier = store.tasks_in(task.service, task.slot).find(|other| {
+            other.id != task.id
+                && other.revision == task.revision
+                && self.started.contains(&other.id)
+        })?;
+        let message = format!(
+            "{:?} repeats {:?}, whose restart condition is none",
+            task.id, earlier.id
+        );
+        Some(Violation::new("P11", message))
     }
 }
 
@@ -228,13 +253,23 @@ fn check_revision(core: &Core, task: &Task) -> Option<Violation> {
     None
 }
 
-/// Checks P2, P5 and P8 after node `n` started a container of `task`.
+/// Checks P2, P5, P8 and P11 after node `n` started a container of `task`.
 pub fn check_started(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
     let container_nodes = nodes
         .iter()
         .flat_map(|node| node.engine.running(task).map(|_| node.index));
     let violation = check_single_container(task, n, container_nodes);
     ctx.report(violation);
+
+    let is_repeated = nodes[n].engine.running(task).any(|container| {
+        let plan = &container.plan;
+        plan.attempt > 0 && plan.spec.restart.condition == spec::RestartCondition::None
+    });
+    if is_repeated {
+        ctx.report_violation("P11", || {
+            format!("n{n} restarted {task:?}, whose restart condition is none")
+        });
+    }
 
     check_slot(ctx, nodes, n, task);
 }

@@ -235,6 +235,8 @@ pub fn omit_some_update_configs(plan: &mut Plan) {
 pub fn add_at_most_once_service(plan: &mut Plan) {
     const SERVICE: &str = "once";
 
+    add_service_without_restarts(plan);
+
     let mut rng = stream(plan, "at most once");
     if !rng.permille(250) {
         return;
@@ -306,4 +308,18 @@ fn rival_of(op: Op) -> Option<Op> {
         | Op::RemoveNetwork { .. } => Some(op),
         _ => None,
     }
+}
+
+/// Sometimes adds a service whose tasks must not start a second time.
+fn add_service_without_restarts(plan: &mut Plan) {
+    let mut rng = stream(plan, "no restarts");
+    if !rng.permille(150) {
+        return;
+    }
+
+    let spec = ServiceParams {
+        never_restarts: true,
+        ..ServiceParams::plain(rng.between(1, 3), 0)
+    };
+    plan.add_op(6_800, rng.index(plan.nodes), create("batch", spec));
 }

@@ -292,6 +292,9 @@ pub struct ServiceParams {
     pub monitor_ms: u64,
     /// Delay before a failed task restarts.
     pub restart_delay_ms: u64,
+    /// Whether the restart condition is `none` instead of `any`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub never_restarts: bool,
     /// CPU reservation of each task. A simulated machine has four CPUs.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub reserve_milli_cpus: u64,
@@ -333,6 +336,7 @@ impl ServiceParams {
             on_failure: "pause".to_owned(),
             monitor_ms: 500,
             restart_delay_ms: 1_000,
+            never_restarts: false,
             reserve_milli_cpus: 0,
             second_port: 0,
             preview_port: 0,

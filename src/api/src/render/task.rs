@@ -99,6 +99,7 @@ impl TaskRow<'_> {
         match (self.attempt, final_phase) {
             // A later attempt has replaced this one.
             (Attempt::Past(_), _) => &TaskState::Shutdown,
+            _ if self.view.is_lost => &TaskState::Shutdown,
             // A job's task has succeeded. This takes precedence over the stored desired state.
             (_, Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
             // The leader has stopped or removed the task.
@@ -184,7 +185,7 @@ pub fn task(
         // The revision's timestamp, from a hybrid logical clock, serves as the job's iteration.
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
         peer_restarts_exhausted: is_current
-            && reported.is_some_and(|status| status.will_not_restart),
+            && (row.view.is_lost || reported.is_some_and(|status| status.will_not_restart)),
         // True if the task's own node created it while there was no leader.
         peer_provisional: task.is_provisional,
         ..Task::default()
@@ -199,9 +200,25 @@ fn status(row: &TaskRow<'_>) -> (WallTime, TaskStatus) {
             let status = plain_status(past.since, past.phase, &past.error, container);
             (past.since, status)
         }
+        (Attempt::Current, _) if row.view.is_lost => lost_status(row.view),
         (Attempt::Current, Some(reported)) => (reported.since, reported_status(row.view, reported)),
         (Attempt::Current, None) => (row.view.task.created, unreported_status(row.view)),
     }
+}
+
+/// Returns the status of a task that was lost with its node. It is shown as failed, so that clients
+/// stop waiting for it.
+fn lost_status(view: &TaskView) -> (WallTime, TaskStatus) {
+    let reported = view.status.as_ref();
+    let since = reported.map_or(view.task.created, |status| status.since);
+    let container_id = reported.and_then(|status| status.container_id.as_deref());
+
+    let error = view.stale_reason.as_deref().unwrap_or_default();
+    let container = container_status(container_id, None, None);
+    (
+        since,
+        plain_status(since, TaskPhase::Failed, error, container),
+    )
 }
 
 /// Returns the last status that the task's node reported.
@@ -434,6 +451,19 @@ mod tests {
         );
         view.status.as_mut().unwrap().will_not_restart = true;
         assert_eq!(rendered(&view)[0]["DesiredState"], "shutdown");
+    }
+
+    #[test]
+    fn lost_task_is_shown_as_failed() {
+        let mut view = views::task(&views::service("once", 1), 1, 9, views::node_id(1));
+        view.is_lost = true;
+        view.stale_reason = Some("lost with node one".to_owned());
+
+        let rows = rendered(&view);
+
+        assert_eq!(rows[0]["DesiredState"], "shutdown");
+        assert_eq!(rows[0]["Status"]["State"], "failed");
+        assert_eq!(rows[0]["Status"]["Err"], "lost with node one");
     }
 
     #[test]

@@ -280,6 +280,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
         spec: Some(service.spec.clone()),
         up_to_date: true,
         stale_reason: None,
+        is_lost: false,
     }
 }
 

@@ -120,6 +120,7 @@ impl<'a> Query<'a> {
                 .effective
                 .is_some_and(|effective| self.is_up_to_date(task, effective)),
             stale_reason: self.stale_reason(task),
+            is_lost: self.is_lost(task),
         }
     }
 
@@ -162,6 +163,30 @@ impl<'a> Query<'a> {
             .is_some_and(|status| status.phase == TaskPhase::Running)
     }
 
+    /// Returns true if the task has not ended, and its restart policy allows no replacement.
+    pub(super) fn is_irreplaceable(&self, task: &Task) -> bool {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let status = store.status_of(task);
+        if !task.desired.is_live() || task.is_finished(status) {
+            return false;
+        }
+
+        specs
+            .get(task.revision)
+            .is_some_and(|spec| task.is_on_last_attempt(status, &spec.task.restart, self.now.wall))
+    }
+
+    /// Returns true if the task's node is down or removed, and no other task may take its place.
+    /// Its outcome is unknown until the node returns.
+    pub(super) fn is_lost(&self, task: &Task) -> bool {
+        let members = &self.cluster.members;
+        let is_node_gone = task
+            .node
+            .is_some_and(|node| members.is_removed(node) || !members.is_present(node));
+
+        is_node_gone && self.is_irreplaceable(task)
+    }
+
     /// Returns why a task's status may be stale.
     fn stale_reason(&self, task: &Task) -> Option<String> {
         if let Some(reason) = self.data_wait_reason(task) {
@@ -179,7 +204,14 @@ impl<'a> Query<'a> {
             return None;
         }
 
-        Some(format!("node {} is down", store.hostname(node)))
+        let hostname = store.hostname(node);
+        if self.is_lost(task) {
+            return Some(format!(
+                "lost with node {hostname}; the restart policy allows no replacement"
+            ));
+        }
+
+        Some(format!("node {hostname} is down"))
     }
 
     /// Returns the id of the change that created a task.

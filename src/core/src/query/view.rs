@@ -127,6 +127,8 @@ pub struct TaskView {
     pub up_to_date: bool,
     /// The reason why `status` may be stale, such as "node web3 is down".
     pub stale_reason: Option<String>,
+    /// True if the task's node is down or removed, and its restart policy allows no replacement.
+    pub is_lost: bool,
 }
 
 impl TaskView {

@@ -429,6 +429,26 @@ fn reboots_do_not_count_toward_max_attempts() {
 }
 
 #[test]
+fn reboot_during_last_attempt_starts_no_further_one() {
+    let mut flaky = spec();
+    flaky.task.restart.max_attempts = 1;
+    let mut harness = Harness::running(flaky);
+    let first = harness.container_name(1, 0);
+    harness.engine.exit(&first, 1, harness.mono);
+    harness.run(secs(20));
+
+    let second = harness.container_name(1, 1);
+    harness.engine.disconnect(harness.mono, false, false);
+    harness.engine.exit(&second, 255, harness.mono);
+    harness.restart_agent();
+    harness.engine.connect(harness.mono);
+    harness.run(secs(20));
+
+    let status = harness.status(1);
+    assert_eq!((status.attempt, status.will_not_restart), (1, true));
+}
+
+#[test]
 fn externally_removed_container_is_replaced() {
     let mut harness = Harness::running(spec());
     harness.run(secs(60));

@@ -144,3 +144,18 @@ fn stored_permit_does_not_start_container() {
         (Ready, None)
     );
 }
+
+#[test]
+fn fenced_task_with_restart_condition_none_stays_down() {
+    let mut once = at_most_once_spec();
+    once.task.restart.condition = peer_model::spec::RestartCondition::None;
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, once));
+    harness.run(secs(1));
+    harness.grant_permit(1, secs(0));
+
+    harness.run(secs(60));
+
+    let status = harness.status(1);
+    assert_eq!((status.attempt, status.will_not_restart), (0, true));
+}

@@ -69,6 +69,17 @@ fn stateful_service_gets_no_provisional_replica() {
 }
 
 #[test]
+fn service_that_never_restarts_gets_no_provisional_replica() {
+    let spec = spec_with(
+        2,
+        json!({}),
+        json!({"RestartPolicy": {"Condition": "none"}}),
+    );
+
+    assert_eq!(start_provisional(&mut after_loss(2, spec)), []);
+}
+
+#[test]
 fn provisional_replica_respects_constraints_and_reservations() {
     let task = json!({
         "Placement": {"Constraints": ["node.labels.role != db"]},
