@@ -284,7 +284,10 @@ fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
 
     for node in nodes.iter() {
         for other in node.engine.containers.values() {
-            if !is_running_at_most_once(other) || !is_rival(started, other) {
+            if !is_running_at_most_once(other) {
+                continue;
+            }
+            if !is_rival(started, other) && !is_of_removed_service(&nodes[n], started, other) {
                 continue;
             }
 
@@ -325,6 +328,21 @@ fn is_running_at_most_once(container: &Container) -> bool {
             .container
             .stop_after_disconnect
             .is_some()
+}
+
+/// Returns whether `other` belongs to a service that was removed before that of `container` was
+/// created under the same name, according to the records of `node`.
+fn is_of_removed_service(node: &Node, container: &Container, other: &Container) -> bool {
+    if container.plan.service != other.plan.service {
+        return false;
+    }
+    if container.plan.context.service_id == other.plan.context.service_id {
+        return false;
+    }
+
+    let core = node.core.as_ref();
+    core.and_then(|core| core.inspect().store().task(other.plan.task))
+        .is_some_and(|task| task.message == "service removed")
 }
 
 /// Returns whether two containers belong to different tasks of one slot.

@@ -15,6 +15,7 @@
 
 use crate::cluster::ClusterState;
 use peer_model::ids::{NodeId, TaskId};
+use peer_model::probes;
 use peer_model::record::Key;
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, Task};
@@ -163,7 +164,7 @@ fn decide(
     PermitDecision::Grant
 }
 
-/// Another task in the slot of the task for which a permit is requested.
+/// A task that must not run beside the task for which a permit is requested.
 struct Rival<'a> {
     task: &'a Task,
     spec: &'a ServiceSpec,
@@ -171,7 +172,15 @@ struct Rival<'a> {
     may_run_until: Option<MonoTime>,
 }
 
-/// Returns the other tasks in the slot of `task`, whose spec is `own_spec`.
+/// Returns true if `other` is a stopping task of a removed service that had the same name. That
+/// service may have had other slots, so the task is a rival in every slot.
+fn is_of_removed_service(other: &Task, cluster: &ClusterState) -> bool {
+    let service = cluster.store.service(other.service);
+    !other.desired.is_live()
+        && service.is_some_and(|service| service.is_revision_of_predecessor(other.revision))
+}
+
+/// Returns the rivals of `task`, whose spec is `own_spec`.
 fn rivals_of<'a>(
     task: &Task,
     own_spec: &'a ServiceSpec,
@@ -180,9 +189,15 @@ fn rivals_of<'a>(
     now: MonoTime,
 ) -> Vec<Rival<'a>> {
     let mut rivals = Vec::new();
-    for other in cluster.store.tasks_in(task.service, task.slot) {
+    for other in cluster.store.tasks_of(task.service) {
         if other.id == task.id {
             continue;
+        }
+        if other.slot != task.slot {
+            if !is_of_removed_service(other, cluster) {
+                continue;
+            }
+            probes::hit("a permit depended on another slot of a removed service");
         }
 
         // If the other task's spec is no longer available, assume that it equals this task's spec.
