@@ -147,6 +147,27 @@ impl Reservations {
         }
     }
 
+    /// Like [`Self::check_capacity`] after adding one task, but only for the resources and the
+    /// ports that this task reserves. A task cannot exceed what it does not use.
+    pub fn check_addition(
+        mut self,
+        spec: &ServiceSpec,
+        nano_cpus: u64,
+        memory: u64,
+    ) -> Option<(&'static str, String)> {
+        let resources = &spec.task.resources;
+        if resources.reserve_nano_cpus == 0 {
+            self.nano_cpus = 0;
+        }
+        if resources.reserve_memory == 0 {
+            self.memory = 0;
+        }
+        self.duplicate_port = None;
+
+        self.add(spec);
+        self.check_capacity(nano_cpus, memory)
+    }
+
     /// Returns the invariant id and a message if a port is bound twice (E2) or the reservations
     /// exceed the capacity (P4). A capacity of 0 means unknown and is not checked.
     pub fn check_capacity(&self, nano_cpus: u64, memory: u64) -> Option<(&'static str, String)> {

@@ -55,8 +55,6 @@ exemptions! {
     FencingWithoutAgent = "fencing-without-agent",
     /// A machine whose clocks stood still relies on its lease and its run permits for too long.
     StoppedClocks = "stopped-clocks",
-    /// The decisions of two leaders may overcommit a node.
-    OvercommittedNode = "overcommitted-node",
     /// A node with a restored disk may report an earlier status of a task again.
     StatusAfterRestore = "status-after-restore",
     /// A node with a restored disk that reaches no quorum for 30 s may start a task on a moved

@@ -357,9 +357,9 @@ impl ServiceReconciler<'_> {
 
     /// Shuts down rejected tasks whose host port is used by a serving task of another slot.
     ///
-    /// Leaders that had not seen each other's writes can assign one host port to two slots. The
-    /// engine would reject the second task forever, and its reservation would block updates of the
-    /// first. After the shutdown, its slot waits for a suitable node instead.
+    /// Leaders that had not seen each other's writes can assign one host port to two slots, even
+    /// of different services. The engine would reject the second task forever, and its reservation
+    /// would block updates of the first. After the shutdown, its slot waits for a suitable node.
     pub(super) fn stop_tasks_with_port_conflict(&mut self) {
         let mut conflicting = Vec::new();
         for task in self.tasks.live() {
@@ -387,7 +387,8 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns the live tasks of other slots that need one of the task's host ports on its node.
+    /// Returns the live tasks of other slots or services that need one of the task's host ports on
+    /// its node.
     fn port_rivals(&self, task: &Task) -> Vec<&Task> {
         let Some(node) = task.node else {
             return Vec::new();
@@ -397,9 +398,16 @@ impl ServiceReconciler<'_> {
             return Vec::new();
         }
 
-        self.tasks
+        let of_own_service = self
+            .tasks
             .on_node(node)
-            .filter(|other| other.slot != task.slot && other.desired.is_live())
+            .filter(|other| other.slot != task.slot);
+        let on_node = self.input.records.tasks(super::TaskFilter::Node(node));
+        let of_other_services = on_node.filter(|other| other.service != task.service);
+
+        of_own_service
+            .chain(of_other_services)
+            .filter(|other| other.desired.is_live())
             .filter(|other| !self.fixed_host_ports(other).is_disjoint(&ports))
             .collect()
     }

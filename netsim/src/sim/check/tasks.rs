@@ -445,7 +445,7 @@ pub fn check_placement(
             .hit("a task was placed while a node was short of disk space");
     }
 
-    check_requirements(ctx, core, task, view)
+    check_requirements(core, task, view)
 }
 
 /// Checks that a node is in a state in which it may get a new task (P4, D1, P9).
@@ -481,12 +481,7 @@ fn resumes_on(core: &Core, task: &Task, node: NodeId) -> bool {
 }
 
 /// Checks that a node meets a task's constraints, and has capacity and free host ports for it.
-fn check_requirements(
-    ctx: &mut Context,
-    core: &Core,
-    task: &Task,
-    node: &NodeView,
-) -> Option<Violation> {
+fn check_requirements(core: &Core, task: &Task, node: &NodeView) -> Option<Violation> {
     let id = task.id;
     let spec = core.inspect().parsed_spec(task.revision)?;
     let description = node.description.as_ref();
@@ -496,18 +491,10 @@ fn check_requirements(
         return Some(Violation::new("P4", message));
     }
 
-    // Two leaders may have overcommitted the node earlier. This assignment is not the cause of
-    // that.
     let cpus = description.map_or(0, |description| description.nano_cpus);
     let memory = description.map_or(0, |description| description.memory_bytes);
-    let mut reserved = other_reservations(core, node.id, id)?;
-    let was_overcommitted = reserved.check_capacity(cpus, memory).is_some();
-    if was_overcommitted && ctx.is_exempt(Exemption::OvercommittedNode) {
-        return None;
-    }
-
-    reserved.add(spec);
-    let (invariant, text) = reserved.check_capacity(cpus, memory)?;
+    let reserved = other_reservations(core, node.id, id)?;
+    let (invariant, text) = reserved.check_addition(spec, cpus, memory)?;
     let message = format!("{id:?} was assigned to {hostname}: {text}");
     Some(Violation::new(invariant, message))
 }

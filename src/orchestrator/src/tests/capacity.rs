@@ -290,3 +290,59 @@ fn task_of_removed_service_keeps_reservation_until_it_stops() {
     }
     assert_eq!(placed_tasks(&harness), 2);
 }
+
+#[test]
+fn task_whose_host_port_another_service_has_waits_with_reason() {
+    let port = json!({"PublishedPort": 80, "TargetPort": 80, "PublishMode": "host"});
+    let text = json!({
+        "Name": "web",
+        "TaskTemplate": {"ContainerSpec": {"Image": "web:1"}},
+        "EndpointSpec": {"Ports": [port]},
+    });
+    let mut harness = Harness::with_spec(1, parse(&text.to_string()).unwrap());
+    harness.run_ticks(20);
+    let own = harness.serving()[0].clone();
+
+    // Another leader has given the port to a task of another service, which started first.
+    let rival = Task {
+        id: TaskId::from_u128(1_000),
+        service: ServiceId::from_u128(2),
+        ..own.clone()
+    };
+    harness
+        .status
+        .insert(rival.id, harness.status[&own.id].clone());
+    harness.tasks.insert(rival.id, rival);
+    harness.fail_task(own.id);
+    harness.status.get_mut(&own.id).unwrap().phase = TaskPhase::Rejected;
+    harness.change_leader();
+
+    let messages: Vec<String> = harness
+        .plan()
+        .changes
+        .into_iter()
+        .filter_map(|change| match change {
+            Change::PutTask(task) if task.service == own.service => Some(task.message),
+            _ => None,
+        })
+        .collect();
+    assert_eq!(
+        messages,
+        [
+            "host port is in use by another task on this node",
+            "no suitable node (host port 80/tcp in use on 1 node)"
+        ]
+    );
+}
+
+#[test]
+fn task_leaves_node_that_two_leaders_have_overcommitted() {
+    let mut harness = Harness::with_spec(NODES, two_cpu_spec("1", 3));
+    harness.run_ticks(20);
+    for task in harness.tasks.values_mut() {
+        task.node = Some(id(1));
+    }
+    harness.change_leader();
+
+    harness.run_until("one task has moved", |h| h.distribution() == [2, 1]);
+}
