@@ -355,6 +355,42 @@ fn only_one_of_secret_removal_and_service_creation_succeeds() {
     }
 }
 
+/// Regression: both requests succeeded. The update's tasks then failed for lack of the network,
+/// which rejected a good canary release.
+#[test]
+fn only_one_of_network_removal_and_update_that_attaches_it_succeeds() {
+    for is_removal_first in [true, false] {
+        let mut cluster = Cluster::new(&[Full; 3]);
+        let (web, _) = create_web(&mut cluster);
+        let creation = Request::CreateObject {
+            kind: ObjectKind::Network,
+            spec_json: r#"{"Name": "back"}"#.to_owned(),
+            data: Vec::new(),
+        };
+        let network = cluster.request(0, creation).unwrap().id;
+
+        let attached = r#""Networks": [{"Target": "back"}], "ContainerSpec""#;
+        let update = Request::UpdateService {
+            id: web,
+            version: None,
+            spec_json: SPEC.replace(r#""ContainerSpec""#, attached),
+            auth: None,
+        };
+        let removal = Request::RemoveObject {
+            kind: ObjectKind::Network,
+            id: network.parse().unwrap(),
+            created: None,
+        };
+        let mut requests = [(1, update), (2, removal)];
+        if is_removal_first {
+            requests.reverse();
+        }
+        let [winner, loser] = cluster.race(requests);
+
+        assert!(winner.is_ok() && loser.is_err(), "{winner:?} {loser:?}");
+    }
+}
+
 /// Regression: refused updates were revisions, and displaced the one that a rollback then chose.
 #[test]
 fn history_has_only_the_updates_that_took_effect() {
