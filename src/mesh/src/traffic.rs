@@ -20,9 +20,12 @@ use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram, TrafficCounts};
 use peer_routing::{Backend, BackendAddress, MeshEvent, Port};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 /// Interval between reports.
@@ -41,6 +44,20 @@ pub struct TaskCounters {
     unconfirmed: RequestCounters,
     accepted_connections: AtomicU64,
     failed_connections: AtomicU64,
+    unfinished_connections: AtomicU64,
+}
+
+/// How a request has ended. See [`TrafficCounts`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestOutcome {
+    /// The response was complete.
+    Success,
+    /// The response reported a fault of the server, was broken, or did not arrive.
+    Error,
+    /// The response reported a fault of the client.
+    ClientError,
+    /// The response began, but its client gave up or it took too long.
+    Unfinished,
 }
 
 /// Requests by result and latency bucket. A request changes exactly one counter, so a report never
@@ -49,14 +66,17 @@ pub struct TaskCounters {
 struct RequestCounters {
     succeeded: [AtomicU64; LATENCY_BUCKETS],
     failed: [AtomicU64; LATENCY_BUCKETS],
+    client_errors: [AtomicU64; LATENCY_BUCKETS],
+    unfinished: [AtomicU64; LATENCY_BUCKETS],
 }
 
 impl RequestCounters {
-    fn add(&self, latency: Duration, is_error: bool) {
-        let buckets = if is_error {
-            &self.failed
-        } else {
-            &self.succeeded
+    fn add(&self, latency: Duration, outcome: RequestOutcome) {
+        let buckets = match outcome {
+            RequestOutcome::Success => &self.succeeded,
+            RequestOutcome::Error => &self.failed,
+            RequestOutcome::ClientError => &self.client_errors,
+            RequestOutcome::Unfinished => &self.unfinished,
         };
         buckets[LatencyHistogram::bucket(latency)].fetch_add(1, Ordering::Relaxed);
     }
@@ -67,8 +87,13 @@ impl RequestCounters {
         for (bucket, total) in counts.latency.0.iter_mut().enumerate() {
             let failed = self.failed[bucket].swap(0, Ordering::Relaxed);
             let succeeded = self.succeeded[bucket].swap(0, Ordering::Relaxed);
-            *total = succeeded + failed;
+            let client_errors = self.client_errors[bucket].swap(0, Ordering::Relaxed);
+            let unfinished = self.unfinished[bucket].swap(0, Ordering::Relaxed);
+
+            *total = succeeded + failed + client_errors + unfinished;
             counts.errors += failed;
+            counts.client_errors += client_errors;
+            counts.unfinished += unfinished;
         }
 
         counts.requests = counts.latency.count();
@@ -118,10 +143,13 @@ impl TaskCounters {
     fn take_confirmed(&self) -> TrafficCounts {
         let failed_connections = self.failed_connections.swap(0, Ordering::Relaxed);
         let connections = self.accepted_connections.swap(0, Ordering::Relaxed) + failed_connections;
+        let requests = self.requests.take();
         TrafficCounts {
             connections,
             failed_connections,
-            ..self.requests.take()
+            unfinished: requests.unfinished
+                + self.unfinished_connections.swap(0, Ordering::Relaxed),
+            ..requests
         }
     }
 }
@@ -156,8 +184,8 @@ impl Attempt {
         self.0.is_some()
     }
 
-    /// Ends the latency of a response whose result follows in its trailers. If the attempt is then
-    /// dropped, it counts as a success, because clients normally cancel streams.
+    /// Ends the latency of a response whose result depends on its body. If the attempt is then
+    /// dropped, it counts as unfinished.
     pub fn record_headers(&mut self) {
         if let Some(pending) = &mut self.0 {
             pending.latency = Some(pending.started.elapsed());
@@ -165,16 +193,19 @@ impl Attempt {
     }
 
     /// Counts a result that the task has returned.
-    pub fn finish(&mut self, is_error: bool) {
+    pub fn finish(&mut self, outcome: RequestOutcome) {
         if let Some(pending) = self.0.take() {
-            pending.counters.requests.add(pending.latency(), is_error);
+            pending.counters.requests.add(pending.latency(), outcome);
         }
     }
 
     /// Counts a request whose result has not arrived as an error.
     pub fn finish_unanswered(&mut self) {
         if let Some(pending) = self.0.take() {
-            pending.counters.unanswered().add(pending.latency(), true);
+            pending
+                .counters
+                .unanswered()
+                .add(pending.latency(), RequestOutcome::Error);
         }
     }
 
@@ -185,7 +216,7 @@ impl Attempt {
         };
 
         if pending.counters.is_caused_by_task(error) {
-            self.finish(true);
+            self.finish(RequestOutcome::Error);
         } else {
             self.discard();
         }
@@ -211,10 +242,91 @@ impl Drop for Attempt {
 
         let has_headers = pending.latency.is_some();
         if has_headers {
-            self.finish(false);
+            self.finish(RequestOutcome::Unfinished);
         } else {
             self.finish_unanswered();
         }
+    }
+}
+
+/// A connection to a replica on a plain TCP port. When it is dropped, it counts as unfinished if the
+/// replica has reset it or has sent nothing.
+pub struct WatchedReplica<S> {
+    stream: S,
+    /// `None` on a port without a split.
+    counters: Option<Arc<TaskCounters>>,
+    has_responded: bool,
+    was_reset: bool,
+}
+
+impl<S> WatchedReplica<S> {
+    /// Watches `stream`, if there are `counters`.
+    pub fn new(stream: S, counters: Option<Arc<TaskCounters>>) -> Self {
+        Self {
+            stream,
+            counters,
+            has_responded: false,
+            was_reset: false,
+        }
+    }
+
+    fn observe<T>(&mut self, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if let Poll::Ready(Err(error)) = &result {
+            match error.kind() {
+                io::ErrorKind::ConnectionReset => self.was_reset = true,
+                // The tunnel was lost, which is not the fault of the task.
+                io::ErrorKind::NotConnected => self.counters = None,
+                _ => {}
+            }
+        }
+        result
+    }
+}
+
+impl<S> Drop for WatchedReplica<S> {
+    fn drop(&mut self) {
+        if let Some(counters) = &self.counters
+            && (self.was_reset || !self.has_responded)
+        {
+            counters
+                .unfinished_connections
+                .fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for WatchedReplica<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let filled = buffer.filled().len();
+        let result = Pin::new(&mut this.stream).poll_read(cx, buffer);
+
+        this.has_responded |= buffer.filled().len() > filled;
+        this.observe(result)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedReplica<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let result = Pin::new(&mut this.stream).poll_write(cx, bytes);
+        this.observe(result)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
     }
 }
 
@@ -395,7 +507,7 @@ mod tests {
             "a port without a split is not counted"
         );
         assert_eq!(reporter.collect(&routing, Instant::now()), []);
-        in_flight.finish(false);
+        in_flight.finish(RequestOutcome::Success);
         assert_eq!(
             requests_and_errors(&reporter.collect(&routing, Instant::now())),
             [(1, 0)]

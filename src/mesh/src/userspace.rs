@@ -21,6 +21,7 @@ use super::routing::{RoutingState, Selection, TrackedConnection};
 use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, proxy_protocol, traffic, udp};
+use crate::traffic::{TaskCounters, WatchedReplica};
 use futures_util::future::BoxFuture;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_PROXIED_RANGE;
@@ -713,7 +714,7 @@ async fn proxy_connection(
         // The futures are boxed because they are large. An idle connection should not keep the
         // memory that connecting needs.
         let connected = Box::pin(connect_replica(context, &backend, &options, &client, from)).await;
-        if let Some(traffic) = traffic {
+        if let Some(traffic) = &traffic {
             traffic.record_connection(connected.as_ref().err());
         }
 
@@ -727,6 +728,7 @@ async fn proxy_connection(
                     &connection,
                     &mut client,
                     &mut replica,
+                    traffic,
                 ))
                 .await;
                 return;
@@ -780,6 +782,7 @@ async fn transfer(
     connection: &TrackedConnection,
     client: &mut TcpStream,
     replica: &mut ReplicaStream,
+    traffic: Option<Arc<TaskCounters>>,
 ) {
     // Reset by default until the copy succeeds, because the agent may exit during the transfer.
     reset_on_close(client);
@@ -791,7 +794,7 @@ async fn transfer(
         copied = copy_with_timeout(
             connection,
             &mut *client,
-            &mut *replica,
+            WatchedReplica::new(&mut *replica, traffic),
             IDLE_TIMEOUT,
             |client| cork_until_close(client),
         ) => copied,

@@ -17,14 +17,19 @@ pub struct TrafficCounts {
     /// The attempts to forward a request on an HTTP port. A request that is retried on another task
     /// counts once for each task.
     pub requests: u64,
-    /// The `requests` that got a status of 500 or above, or no response.
+    /// The `requests` that got a status of 500 or above, a broken response, or none.
     pub errors: u64,
+    /// The `requests` that got a status from 400 to 499, or such a gRPC status.
+    pub client_errors: u64,
     /// The time from the start of each request to its response's headers.
     pub latency: LatencyHistogram,
     /// The attempts to connect on a plain TCP port.
     pub connections: u64,
     /// The `connections` that were refused or timed out.
     pub failed_connections: u64,
+    /// The `requests` whose response did not end in time, and the `connections` that the task reset
+    /// or that ended without a response. Streams and port probes cause these too.
+    pub unfinished: u64,
 }
 
 impl TrafficCounts {
@@ -53,6 +58,8 @@ impl TrafficCounts {
     fn combine(&mut self, other: &Self, operation: fn(u64, u64) -> u64) {
         self.requests = operation(self.requests, other.requests);
         self.errors = operation(self.errors, other.errors);
+        self.client_errors = operation(self.client_errors, other.client_errors);
+        self.unfinished = operation(self.unfinished, other.unfinished);
         self.connections = operation(self.connections, other.connections);
         self.failed_connections = operation(self.failed_connections, other.failed_connections);
 

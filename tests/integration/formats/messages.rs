@@ -182,6 +182,8 @@ fn traffic(base: u64) -> TrafficCounts {
         latency,
         connections: base + 2,
         failed_connections: base + 1,
+        client_errors: base + 5,
+        unfinished: base + 6,
     }
 }
 

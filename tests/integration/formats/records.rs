@@ -296,6 +296,8 @@ fn canary_samples() -> Vec<(Key, Value)> {
         latency: LatencyHistogram(std::array::from_fn(|bucket| bucket as u64)),
         connections: first + 2,
         failed_connections: first + 3,
+        client_errors: first + 4,
+        unfinished: first + 5,
     };
     let summary = |total| TrafficSummary {
         total,

@@ -1,13 +1,12 @@
 //! Request and response bodies of the HTTP proxy.
 //!
-//! To *replay* a body is to send it again in a retry. An [`Attempt`] counts the request's result
+//! To *replay* a body is to send it again in a retry. A [`BodyJudge`] counts the request's result
 //! for the analysis of a canary release.
 
 use super::metered::{Upload, UploadError};
-use super::outcome::record_frame;
+use super::outcome::BodyJudge;
 use super::pool::PooledConnection;
 use crate::routing::{ByteCounter, TrackedConnection};
-use crate::traffic::Attempt;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;
@@ -97,17 +96,16 @@ pub struct ProxiedBody {
     body: Incoming,
     /// `None` once the body has ended or failed.
     in_flight: Option<InFlight>,
-    /// Pending only if the response's result is in its trailers.
-    attempt: Attempt,
+    judge: BodyJudge,
 }
 
 impl ProxiedBody {
     /// Wraps `body`. When it ends, the resources in `in_flight` are released.
-    pub fn new(body: Incoming, in_flight: InFlight, attempt: Attempt) -> Self {
+    pub fn new(body: Incoming, in_flight: InFlight, judge: BodyJudge) -> Self {
         let mut proxied = Self {
             body,
             in_flight: Some(in_flight),
-            attempt,
+            judge,
         };
         proxied.finish_if_ended();
         proxied
@@ -139,8 +137,9 @@ impl Body for ResponseBody {
         match self.get_mut() {
             Self::Generated(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Proxied(proxied) => {
+                proxied.judge.poll_overdue(cx);
                 let frame = ready!(Pin::new(&mut proxied.body).poll_frame(cx));
-                record_frame(frame.as_ref(), &mut proxied.attempt);
+                proxied.judge.record_frame(frame.as_ref(), &proxied.body);
 
                 match &frame {
                     Some(Ok(frame)) => {

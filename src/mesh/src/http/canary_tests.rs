@@ -128,8 +128,9 @@ async fn switching_between_groups_under_load_fails_no_request() {
 #[tokio::test]
 async fn server_errors_are_counted_from_http_status_and_grpc_status() {
     const GRPC: (&str, &str) = ("content-type", "application/grpc+proto");
-    let cases: [(&[(&str, &str)], u64); 7] = [
+    let cases: [(&[(&str, &str)], u64); 8] = [
         (&[], 0),
+        (&[GRPC], 1),
         (&[("status", "404")], 0),
         (&[("status", "503")], 1),
         (&[GRPC, ("grpc-status", "14")], 1),
@@ -138,14 +139,14 @@ async fn server_errors_are_counted_from_http_status_and_grpc_status() {
         (&[GRPC, ("trailer-status", "13")], 1),
     ];
     // Each case goes to its own replica, in round robin.
-    let targets = [replica("canary").await; 7];
+    let targets = [replica("canary").await; 8];
     let port = free_port().await;
     let mut mesh = Mesh::start();
     mesh.activate(
         1,
         with_split(
             table_with_protocol(AppProtocol::H2c, port, &targets),
-            7,
+            8,
             100,
         ),
     )
@@ -169,7 +170,7 @@ async fn server_errors_are_counted_from_http_status_and_grpc_status() {
             .unwrap();
     }
     assert_eq!(
-        requests_and_errors(&mesh.traffic(7).await),
+        requests_and_errors(&mesh.traffic(8).await),
         cases.map(|(_, errors)| (1, errors))
     );
 }
@@ -222,6 +223,95 @@ async fn request_counts_as_error_when_its_client_gives_up() {
     forwarded.read_u8().await.unwrap();
     drop(client);
     assert_eq!(requests_and_errors(&mesh.traffic(1).await), [(1, 1)]);
+}
+
+/// What a scripted replica does after it has sent its response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Close,
+    Reset,
+    Hang,
+}
+
+/// Sends one request through a port to a canary that responds with `response`, and returns the
+/// counts. The client gives up if the replica hangs.
+async fn counts_of(protocol: AppProtocol, response: &'static str, ending: Ending) -> TrafficCounts {
+    let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+    let target = listener.local_addr().unwrap().port();
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
+    let table = table_with_protocol(protocol, port, &[target]);
+    mesh.activate(1, with_split(table, 1, 100)).await;
+
+    let mut client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
+    let request = b"POST / HTTP/1.1\r\nhost: shop\r\nconnection: close\r\n\r\n";
+    client.write_all(request).await.unwrap();
+
+    let (mut replica, _) = within("the proxy", listener.accept()).await.unwrap();
+    assert!(replica.read(&mut [0; 1_024]).await.unwrap() > 0);
+    replica.write_all(response.as_bytes()).await.unwrap();
+    if ending != Ending::Close {
+        within("the response", client.read_u8()).await.unwrap();
+    }
+
+    if ending == Ending::Reset {
+        crate::copy::reset_on_close(&replica);
+    }
+    if ending != Ending::Hang {
+        drop(replica);
+        // A broken response may end with a reset.
+        let _ = within("the end", client.read_to_end(&mut Vec::new())).await;
+    }
+    drop(client);
+
+    mesh.traffic(1).await[0]
+}
+
+#[tokio::test]
+async fn response_that_a_client_would_call_broken_is_counted() {
+    const SHORT: &str = "HTTP/1.1 200 OK\r\ncontent-length: 500\r\n\r\nhello";
+    const CHUNK: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n";
+    const CHUNKED: &str =
+        "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n";
+    const UNTIL_CLOSE: &str = "HTTP/1.0 200 OK\r\n\r\nhello";
+
+    // The numbers are the errors, the client errors and the unfinished responses.
+    let cases = [
+        (
+            "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi",
+            Ending::Close,
+            [0, 0, 0],
+        ),
+        ("HTTP/1.1 204 No Content\r\n\r\n", Ending::Close, [0, 0, 0]),
+        (CHUNKED, Ending::Close, [0, 0, 0]),
+        (UNTIL_CLOSE, Ending::Close, [0, 0, 0]),
+        (UNTIL_CLOSE, Ending::Reset, [1, 0, 0]),
+        (SHORT, Ending::Close, [1, 0, 0]),
+        (CHUNK, Ending::Close, [1, 0, 0]),
+        ("", Ending::Close, [1, 0, 0]),
+        ("not HTTP\r\n\r\n", Ending::Close, [1, 0, 0]),
+        ("HTTP/1.1 404 Not Found\r\n\r\n", Ending::Close, [0, 1, 0]),
+        (SHORT, Ending::Hang, [0, 0, 1]),
+    ];
+
+    let checks = cases.map(|(response, ending, expected)| async move {
+        let counts = counts_of(AppProtocol::Http, response, ending).await;
+        let counted = [counts.errors, counts.client_errors, counts.unfinished];
+        assert_eq!(counted, expected, "{response:?} {ending:?}");
+    });
+    futures_util::future::join_all(checks).await;
+}
+
+#[tokio::test]
+async fn plain_connection_is_unfinished_after_reset_or_without_response() {
+    for (response, ending, expected) in [
+        ("hello", Ending::Close, 0),
+        ("hello", Ending::Reset, 1),
+        ("", Ending::Close, 1),
+    ] {
+        let counts = counts_of(AppProtocol::Tcp, response, ending).await;
+        assert_eq!(counts.unfinished, expected, "{response:?} {ending:?}");
+    }
 }
 
 /// Sends requests on all `connections` for `duration`, and returns the requests per second.

@@ -20,7 +20,7 @@ use super::headers::{
     InvalidRequest, is_idempotent, requested_upgrade, rewrite_request, rewrite_response,
 };
 use super::metered::{Download, Upload, UploadError};
-use super::outcome::{await_response, is_caused_by_client_or_tunnel, record_response};
+use super::outcome::{BodyJudge, await_response, is_caused_by_client_or_tunnel, record_response};
 use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
 use super::usage::RequestUsage;
 use super::validate::{has_unsupported_coding, validate_request};
@@ -28,7 +28,7 @@ use super::{ClientInfo, ProxyContext};
 use crate::copy::{IDLE_TIMEOUT, copy};
 use crate::retry::{Attempts, MAX_ATTEMPTS};
 use crate::routing::{Selection, TrackedConnection};
-use crate::traffic::Attempt;
+use crate::traffic::{Attempt, RequestOutcome};
 use crate::tunnel::TunnelKind;
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -297,7 +297,7 @@ impl OutgoingRequest<'_> {
 
         match result {
             Ok(Ok(response)) if has_undecodable_body(&response) => {
-                attempt.finish(true);
+                attempt.finish(RequestOutcome::Error);
                 let reason = "the replica used a Transfer-Encoding other than chunked";
                 self.set_error(StatusCode::BAD_GATEWAY, reason);
                 Err(NextStep::GiveUp)
@@ -579,18 +579,20 @@ fn proxy_response(
         mut response,
         connection,
         pooled,
-        attempt,
+        mut attempt,
     } = replica_response;
     let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     rewrite_response(response.headers_mut(), upgraded && client_upgrade.is_some());
 
     if !upgraded {
         let in_flight = InFlight { connection, pooled };
+        let judge = BodyJudge::new(&response, attempt);
         return response
-            .map(|body| ResponseBody::Proxied(ProxiedBody::new(body, in_flight, attempt)));
+            .map(|body| ResponseBody::Proxied(ProxiedBody::new(body, in_flight, judge)));
     }
 
     let Some(client_upgrade) = client_upgrade else {
+        attempt.finish(RequestOutcome::Error);
         context.routing.record_client_failure(client_info.port);
         let text =
             Bytes::from_static(b"the replica switched protocols without an upgrade request\n");
@@ -603,6 +605,7 @@ fn proxy_response(
         end.record_upgrade();
     }
 
+    attempt.finish(RequestOutcome::Success);
     let replica_upgrade = hyper::upgrade::on(&mut response);
     let client_info = client_info.clone();
     let usage = usage.clone();

@@ -4,17 +4,18 @@
 //! it has been counted.
 
 use crate::copy::IDLE_TIMEOUT;
-use crate::traffic::Attempt;
+use crate::traffic::{Attempt, RequestOutcome};
 use bytes::Bytes;
-use hyper::Response;
-use hyper::body::Frame;
+use hyper::body::{Body, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName};
+use hyper::{Response, Version};
 use std::error::Error;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
+use std::task::Context;
 use std::time::Duration;
 use tokio::time::error::Elapsed;
-use tokio::time::timeout;
+use tokio::time::{Sleep, sleep, timeout};
 
 /// A request that has waited this long counts as an error. Otherwise, a task that hangs would not
 /// be counted while its clients keep waiting. Long polls count against both revisions alike.
@@ -41,51 +42,126 @@ pub async fn await_response<T>(
     timeout(remaining, response).await
 }
 
-/// Counts a response by its headers. The attempt stays pending if a gRPC status follows in
-/// trailers.
+/// Counts a response whose headers report an error. Any other attempt stays pending, because its
+/// body can still fail.
 pub fn record_response<B>(response: &Response<B>, attempt: &mut Attempt) {
     if !attempt.is_pending() {
         return;
     }
+    attempt.record_headers();
 
-    let headers = response.headers();
-    let is_grpc = headers
-        .get(CONTENT_TYPE)
-        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     let status = response.status().as_u16();
-
-    if status == 200 && is_grpc && !headers.contains_key(GRPC_STATUS) {
-        attempt.record_headers();
-        return;
+    if status >= 500 {
+        attempt.finish(RequestOutcome::Error);
+    } else if status >= 400 {
+        attempt.finish(RequestOutcome::ClientError);
+    } else if let Some(outcome) = grpc_outcome(response.headers()) {
+        attempt.finish(outcome);
     }
-
-    let is_grpc_error = is_grpc && has_grpc_server_error(headers);
-    attempt.finish(status >= 500 || is_grpc_error);
 }
 
-/// Counts a pending gRPC response when `frame` ends its body.
-pub fn record_frame(frame: Option<&Result<Frame<Bytes>, hyper::Error>>, attempt: &mut Attempt) {
-    if !attempt.is_pending() {
-        return;
-    }
+/// Counts a pending attempt by the way in which its response's body ends.
+pub struct BodyJudge {
+    attempt: Attempt,
+    is_h2: bool,
+    /// True for a gRPC response, which is broken if it ends without a status.
+    needs_grpc_status: bool,
+    /// Expires when the body has taken too long. `None` if there is nothing to count.
+    overdue: Option<Pin<Box<Sleep>>>,
+}
 
-    match frame {
-        Some(Ok(frame)) => {
-            if let Some(trailers) = frame.trailers_ref() {
-                attempt.finish(has_grpc_server_error(trailers));
-            }
+impl BodyJudge {
+    /// Takes over `attempt`, and counts it at once if `response` has no body.
+    pub fn new(response: &Response<Incoming>, attempt: Attempt) -> Self {
+        let overdue = attempt.is_pending().then(|| Box::pin(sleep(OVERDUE_AFTER)));
+        let mut judge = Self {
+            needs_grpc_status: attempt.is_pending() && is_grpc(response.headers()),
+            attempt,
+            is_h2: response.version() == Version::HTTP_2,
+            overdue,
+        };
+
+        if response.body().is_end_stream() || judge.has_announced_length(response.body()) {
+            judge.finish_body();
         }
-        Some(Err(error)) if is_caused_by_client_or_tunnel(error) => attempt.discard(),
-        Some(Err(_)) => attempt.finish_unanswered(),
-        None => attempt.finish(false),
+        judge
+    }
+
+    /// Counts an overdue body as unfinished, although its client keeps waiting.
+    pub fn poll_overdue(&mut self, cx: &mut Context<'_>) {
+        if let Some(timer) = &mut self.overdue
+            && timer.as_mut().poll(cx).is_ready()
+        {
+            self.overdue = None;
+            self.attempt.finish(RequestOutcome::Unfinished);
+        }
+    }
+
+    /// Counts the attempt if `frame`, which was just read from `body`, has ended the response.
+    pub fn record_frame(
+        &mut self,
+        frame: Option<&Result<Frame<Bytes>, hyper::Error>>,
+        body: &Incoming,
+    ) {
+        if !self.attempt.is_pending() {
+            return;
+        }
+
+        match frame {
+            Some(Ok(frame)) => {
+                if let Some(outcome) = frame.trailers_ref().and_then(grpc_outcome) {
+                    self.attempt.finish(outcome);
+                } else if frame.is_trailers()
+                    || body.is_end_stream()
+                    || self.has_announced_length(body)
+                {
+                    self.finish_body();
+                }
+            }
+            Some(Err(error)) if is_caused_by_client_or_tunnel(error) => self.attempt.discard(),
+            Some(Err(_)) => self.attempt.finish(RequestOutcome::Error),
+            // hyper reports a reset with the code NO_ERROR as the end of the body.
+            None if self.is_h2 && !body.is_end_stream() => {
+                self.attempt.finish(RequestOutcome::Unfinished);
+            }
+            None => self.finish_body(),
+        }
+    }
+
+    /// Returns true if all announced bytes have arrived. hyper may then drop the body without
+    /// reading its end.
+    fn has_announced_length(&self, body: &Incoming) -> bool {
+        !self.needs_grpc_status && body.size_hint().exact() == Some(0)
+    }
+
+    /// Counts a body that has ended without a gRPC status.
+    fn finish_body(&mut self) {
+        let outcome = if self.needs_grpc_status {
+            RequestOutcome::Error
+        } else {
+            RequestOutcome::Success
+        };
+        self.attempt.finish(outcome);
     }
 }
 
-/// Returns true for the statuses that OpenTelemetry's conventions count as errors of a server:
-/// `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`, `INTERNAL`, `UNAVAILABLE` and `DATA_LOSS`.
-fn has_grpc_server_error(headers: &HeaderMap) -> bool {
-    let status = headers.get(GRPC_STATUS).map(|status| status.as_bytes());
-    matches!(status, Some(b"2" | b"4" | b"12" | b"13" | b"14" | b"15"))
+/// Returns true for gRPC, but not for gRPC-Web, which has its status in the body.
+fn is_grpc(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_TYPE).is_some_and(|value| {
+        let value = value.as_bytes();
+        value.starts_with(b"application/grpc") && !value.starts_with(b"application/grpc-web")
+    })
+}
+
+/// Classifies the gRPC status in `headers`, if there is one. As in OpenTelemetry's conventions, the
+/// errors of a server are `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`, `INTERNAL`, `UNAVAILABLE`
+/// and `DATA_LOSS`.
+fn grpc_outcome(headers: &HeaderMap) -> Option<RequestOutcome> {
+    Some(match headers.get(GRPC_STATUS)?.as_bytes() {
+        b"0" => RequestOutcome::Success,
+        b"2" | b"4" | b"12" | b"13" | b"14" | b"15" => RequestOutcome::Error,
+        _ => RequestOutcome::ClientError,
+    })
 }
 
 /// Returns true if the client's request body failed, or if the connection between the agents was

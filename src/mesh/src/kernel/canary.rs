@@ -1,7 +1,8 @@
 //! Traffic counts and UDP flows of the ports that have a split.
 //!
-//! Attempts and refusals come from nftables counters. Replacing the table restarts them, so they
-//! are read just before that. The counters of a previous agent process are never read.
+//! Attempts, refusals and unfinished connections come from nftables counters. Replacing the table
+//! restarts them, so they are read just before that. The counters of a previous agent process are
+//! never read.
 //!
 //! No packet shows that an attempt was never answered, so those attempts come from conntrack.
 //!
@@ -51,9 +52,10 @@ impl TrafficCounter {
             let counts = TrafficCounts {
                 connections: self.increment(&names.attempts, &values),
                 failed_connections: self.increment(&names.refused, &values),
+                unfinished: self.increment(&names.unfinished, &values),
                 ..TrafficCounts::default()
             };
-            if counts.connections > 0 || counts.failed_connections > 0 {
+            if counts != TrafficCounts::default() {
                 self.unreported.entry(group.task).or_default().add(&counts);
             }
         }

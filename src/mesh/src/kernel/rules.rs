@@ -393,6 +393,7 @@ impl Rules {
         for CountedGroup { names, .. } in self.counted_groups() {
             writeln!(out, "\tcounter {} {{}}", names.attempts)?;
             writeln!(out, "\tcounter {} {{}}", names.refused)?;
+            writeln!(out, "\tcounter {} {{}}", names.unfinished)?;
         }
 
         self.write_published_ports(out, config)?;
@@ -403,6 +404,9 @@ impl Rules {
         self.write_destination_nat(out)?;
         self.write_source_nat(out)?;
         self.write_retry_refused(out)?;
+        if self.has_counters() {
+            self.write_count_unfinished(out)?;
+        }
 
         writeln!(out, "}}")
     }
@@ -721,22 +725,65 @@ impl Rules {
         write_chain(out, "retry_refused", [hook, &rule])
     }
 
+    /// Returns the match for the connections of one group of `port`.
+    fn match_group(&self, port: Port, group: &Group) -> String {
+        let (_, first) = port;
+        let ports = match self.ranges.get(&port) {
+            Some(last) => format!("{first}-{last}"),
+            None => first.to_string(),
+        };
+        let ips = comma_separated(group.targets.iter().map(SocketAddrV4::ip));
+
+        format!("meta l4proto tcp ct original proto-dst {ports} ct reply ip saddr {{ {ips} }}")
+    }
+
+    /// Writes the chains that count the connections that a replica resets, and those that either
+    /// side closes before the replica has sent data. Each connection counts at most once.
+    fn write_count_unfinished(&self, out: &mut String) -> std::fmt::Result {
+        /// The bit of the conntrack mark for a connection on which the replica has sent data.
+        const RESPONDED: u32 = MARK >> 1;
+        /// The bit for a connection that needs no further attention.
+        const JUDGED: u32 = MARK >> 2;
+        let set_judged = format!("ct mark set ct mark | {JUDGED:#x}");
+
+        let mut counting = Vec::new();
+        let mut watching = vec!["type filter hook prerouting priority mangle + 1".to_owned()];
+        watching.push(format!(
+            "ct mark & {:#x} != {MARK:#x} return",
+            MARK | JUDGED
+        ));
+        for CountedGroup { port, group, names } in self.counted_groups() {
+            let matches = self.match_group(port, group);
+            watching.push(format!("{matches} goto judge_connection"));
+            counting.push(format!(
+                "{matches} {set_judged} counter name \"{}\"",
+                names.unfinished
+            ));
+        }
+
+        // The last segment of a response has the flag PSH. After a response, a client's own reset
+        // or a regular close is no fault of the replica.
+        let judging = [
+            format!(
+                "ct direction reply tcp flags & psh == psh ct mark set ct mark | {RESPONDED:#x}"
+            ),
+            "tcp flags & (fin | rst) == 0 return".to_owned(),
+            format!("ct mark & {RESPONDED:#x} == 0 goto count_unfinished"),
+            "ct direction reply tcp flags & rst == rst goto count_unfinished".to_owned(),
+            set_judged,
+        ];
+
+        write_chain(out, "count_unfinished", counting)?;
+        write_chain(out, "judge_connection", judging)?;
+        write_chain(out, "watch_connections", watching)
+    }
+
     /// Writes the chain that counts each group's refusals, and then drops them.
     fn write_count_refused(&self, out: &mut String) -> std::fmt::Result {
         let mut rules = Vec::new();
         for CountedGroup { port, group, names } in self.counted_groups() {
-            let (_, first) = port;
-            let ports = match self.ranges.get(&port) {
-                Some(last) => format!("{first}-{last}"),
-                None => first.to_string(),
-            };
-            let ips = comma_separated(group.targets.iter().map(SocketAddrV4::ip));
-
-            rules.push(format!(
-                "meta l4proto tcp ct original proto-dst {ports} ip saddr {{ {ips} }} \
-                 counter name \"{}\"",
-                names.refused
-            ));
+            let matches = self.match_group(port, group);
+            rules.push(format!("{matches} counter name \"{}\"", names.refused));
         }
 
         rules.push("drop".to_owned());

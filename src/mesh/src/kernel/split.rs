@@ -28,6 +28,8 @@ pub struct CounterNames {
     pub attempts: String,
     /// Counts the attempts that a replica refused.
     pub refused: String,
+    /// Counts the connections that a replica reset, or that ended without a response.
+    pub unfinished: String,
 }
 
 impl Group {
@@ -75,6 +77,7 @@ impl Group {
         Some(CounterNames {
             attempts: format!("tcp_{number}_{group}_attempts"),
             refused: format!("tcp_{number}_{group}_refused"),
+            unfinished: format!("tcp_{number}_{group}_unfinished"),
         })
     }
 }

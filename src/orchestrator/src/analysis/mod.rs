@@ -32,6 +32,8 @@ const DOUBTFUL: f64 = 2.5;
 const MIN_REQUESTS: u64 = 20;
 /// The requests that each revision needs for a test of the latency.
 const MIN_LATENCY_REQUESTS: u64 = 50;
+/// The least tolerance for outcomes that clients can cause too, such as the status 404.
+const AMBIGUOUS_TOLERANCE: f64 = 0.05;
 /// The lengths of the recent windows, in intervals. An interval is the time between two
 /// assessments. It is extended until the canary has had traffic.
 const WINDOWS: [usize; 7] = [8, 16, 32, 64, 128, 256, MAX_INTERVALS];
@@ -248,21 +250,27 @@ fn verdict_without_degradation(total: &SplitCounts, thresholds: &Thresholds) -> 
 enum Test {
     Errors,
     FailedConnections,
+    /// Errors and client errors together, so that a status 400 in place of 500 is not worse.
+    ClientErrors,
+    /// Failures and unfinished requests or connections together.
+    Unfinished,
     Median,
     Tail,
 }
 
 impl Test {
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 6] = [
         Self::Errors,
         Self::FailedConnections,
+        Self::ClientErrors,
+        Self::Unfinished,
         Self::Median,
         Self::Tail,
     ];
 
     fn verdict(self) -> Verdict {
         match self {
-            Self::Errors => Verdict::MoreErrors,
+            Self::Errors | Self::ClientErrors | Self::Unfinished => Verdict::MoreErrors,
             Self::FailedConnections => Verdict::MoreFailedConnections,
             Self::Median | Self::Tail => Verdict::Slower,
         }
@@ -273,7 +281,7 @@ impl Test {
     /// errors.
     fn tolerated_intervals(self) -> usize {
         match self {
-            Self::Errors | Self::FailedConnections => 3,
+            Self::Errors | Self::FailedConnections | Self::ClientErrors | Self::Unfinished => 3,
             Self::Median | Self::Tail => 4,
         }
     }
@@ -281,17 +289,19 @@ impl Test {
     /// Returns the number of requests or connections on which the test is based.
     fn trials(self, counts: &TrafficCounts) -> u64 {
         match self {
-            Self::Errors => counts.requests,
+            Self::Errors | Self::ClientErrors => counts.requests,
+            Self::Unfinished => counts.total(),
             Self::FailedConnections => counts.connections,
             Self::Median | Self::Tail => counts.latency.count(),
         }
     }
 
     fn failures(self, counts: &TrafficCounts) -> Proportion {
-        let failed = if matches!(self, Self::FailedConnections) {
-            counts.failed_connections
-        } else {
-            counts.errors
+        let failed = match self {
+            Self::FailedConnections => counts.failed_connections,
+            Self::ClientErrors => counts.errors.saturating_add(counts.client_errors),
+            Self::Unfinished => counts.failed().saturating_add(counts.unfinished),
+            Self::Errors | Self::Median | Self::Tail => counts.errors,
         };
         Proportion::new(failed, self.trials(counts))
     }
@@ -312,6 +322,14 @@ impl Test {
             Self::Errors | Self::FailedConnections if trials >= MIN_REQUESTS => Some(
                 proportion_test(self.failures(stable), self.failures(canary), increase),
             ),
+            Self::ClientErrors | Self::Unfinished if trials >= MIN_REQUESTS => {
+                let tolerance = increase.max(AMBIGUOUS_TOLERANCE);
+                Some(proportion_test(
+                    self.failures(stable),
+                    self.failures(canary),
+                    tolerance,
+                ))
+            }
             Self::Median if trials >= MIN_LATENCY_REQUESTS => {
                 Some(median_test(&stable.latency, &canary.latency, ratio))
             }
@@ -334,6 +352,9 @@ impl Test {
                 let limit = self.failures(&counts.stable).rate() + thresholds.max_error_increase;
                 self.failures(&counts.canary).rate() > limit
             }
+            Self::ClientErrors | Self::Unfinished => self
+                .score(counts, thresholds)
+                .is_some_and(|score| score > 0.0),
             Self::Median => is_slower(counts, 0.5, thresholds),
             Self::Tail => is_slower(counts, 0.95, thresholds),
         }
@@ -342,21 +363,29 @@ impl Test {
     /// Returns one sentence with the values that the test compares.
     fn describe(self, counts: &SplitCounts) -> String {
         match self {
-            Self::Errors => self.describe_failures(counts, "requests"),
-            Self::FailedConnections => self.describe_failures(counts, "connections"),
+            Self::Errors => self.describe_failures(counts, "failed", "requests"),
+            Self::FailedConnections => self.describe_failures(counts, "failed", "connections"),
+            Self::ClientErrors => {
+                self.describe_failures(counts, "returned an error such as 404 for", "requests")
+            }
+            Self::Unfinished => self.describe_failures(
+                counts,
+                "gave no complete response to",
+                "requests or connections",
+            ),
             Self::Median => self.describe_latency(counts, "median", 0.5),
             Self::Tail => self.describe_latency(counts, "95th percentile", 0.95),
         }
     }
 
-    fn describe_failures(self, counts: &SplitCounts, unit: &str) -> String {
+    fn describe_failures(self, counts: &SplitCounts, verb: &str, unit: &str) -> String {
         let canary_percent = 100.0 * self.failures(&counts.canary).rate();
         let stable_percent = 100.0 * self.failures(&counts.stable).rate();
         let canary_trials = self.trials(&counts.canary);
         let stable_trials = self.trials(&counts.stable);
 
         format!(
-            "the canary failed {canary_percent:.1}% of {canary_trials} {unit}, \
+            "the canary {verb} {canary_percent:.1}% of {canary_trials} {unit}, \
              the stable revision {stable_percent:.1}% of {stable_trials}"
         )
     }

@@ -397,6 +397,7 @@ fn extreme_counts_give_a_verdict_without_a_panic() {
         latency: LatencyHistogram(std::array::from_fn(|_| random.pick(&values))),
         connections: random.pick(&values),
         failed_connections: random.pick(&values),
+        ..TrafficCounts::default()
     };
     for _ in 0..500 {
         let split = SplitCounts {
@@ -444,4 +445,58 @@ fn slow_release_is_not_acceptable_while_latency_cannot_be_compared() {
         "{}",
         finding.summary
     );
+}
+
+/// Returns the verdict after 20 s, in each of which both revisions have the same counts again.
+fn verdict_after_steady_traffic(stable: TrafficCounts, canary: TrafficCounts) -> Verdict {
+    let thresholds = Thresholds {
+        max_error_increase: 0.01,
+        max_latency_ratio: 2.0,
+    };
+    let second = SplitCounts { stable, canary };
+    let mut analysis = StepAnalysis::default();
+    let mut total = SplitCounts::default();
+
+    let mut verdict = Verdict::Inconclusive;
+    for _ in 0..20 {
+        analysis.record(&second);
+        total.add(&second);
+        verdict = analysis.assess(&total, None, Some(&thresholds)).verdict;
+    }
+    verdict
+}
+
+#[test]
+fn ambiguous_outcomes_count_only_if_the_stable_revision_differs() {
+    let requests = TrafficCounts {
+        requests: 5,
+        ..TrafficCounts::default()
+    };
+    let connections = TrafficCounts {
+        connections: 5,
+        ..TrafficCounts::default()
+    };
+    let not_found = TrafficCounts {
+        client_errors: 5,
+        ..requests
+    };
+    let unfinished = |counts: TrafficCounts| TrafficCounts {
+        unfinished: 5,
+        ..counts
+    };
+
+    for (good, bad) in [
+        (requests, not_found),
+        (requests, unfinished(requests)),
+        (connections, unfinished(connections)),
+    ] {
+        assert_eq!(verdict_after_steady_traffic(good, bad), Verdict::MoreErrors);
+        assert_eq!(verdict_after_steady_traffic(bad, bad), Verdict::Acceptable);
+    }
+
+    let failing = TrafficCounts {
+        errors: 5,
+        ..requests
+    };
+    assert!(!verdict_after_steady_traffic(failing, not_found).is_worse());
 }

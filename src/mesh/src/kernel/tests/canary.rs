@@ -221,6 +221,46 @@ fn attempts_and_failures_are_counted_once_across_replacement_and_restart() {
 }
 
 #[test]
+fn connections_that_are_reset_or_get_no_response_are_counted() {
+    let [node, one, two, _, _, client] = create_namespaces();
+    let [stable, canary] = [&one, &two]
+        .map(|replica| replica.run(|| std::net::TcpListener::bind("0.0.0.0:80").unwrap()));
+    let mut agent = node.run(Node::start);
+
+    // The stable replica responds. The canary closes without a response, and then resets.
+    for (version, percent, listener, response, is_reset) in [
+        (1, 0, &stable, "hello", false),
+        (2, 100, &canary, "", false),
+        (3, 100, &canary, "hel", true),
+    ] {
+        agent.apply_table(
+            version,
+            split_table(WEB, 80, percent, &[ONE], &[TWO]).into(),
+        );
+        let mut connection = client.run(|| TcpStream::connect((NODE, WEB.1)).unwrap());
+        let (mut accepted, _) = listener.accept().unwrap();
+        accepted.write_all(response.as_bytes()).unwrap();
+        if is_reset {
+            let socket = socket2::SockRef::from(&accepted);
+            socket.set_linger(Some(Duration::ZERO)).unwrap();
+        }
+        drop(accepted);
+        let _ = connection.read_to_end(&mut Vec::new());
+
+        let mut counts = peer_model::traffic::TrafficCounts::default();
+        let expected = u64::from(percent > 0);
+        while counts.connections == 0 || counts.unfinished < expected {
+            let next = async { tokio::time::timeout(DEADLINE, agent.events.recv()).await };
+            if let Some(MeshEvent::Traffic(report)) = agent.runtime.block_on(next).unwrap() {
+                counts.add(&report[0].1);
+            }
+        }
+        assert_eq!(counts.unfinished, expected, "{response:?}");
+    }
+    agent.exit();
+}
+
+#[test]
 fn busy_udp_flow_leaves_aborted_canary() {
     let [node, one, two, _, _, client] = create_namespaces();
     let [stable, canary] =
