@@ -162,7 +162,7 @@ async fn result_names_a_task_error_and_a_missing_verdict() {
         .await;
     assert_contains(
         &output.stderr,
-        &["warning: the canary release of web was promoted without a verdict"],
+        &["warning: the canary release of web was promoted, but not analyzed: "],
     );
 }
 
@@ -390,7 +390,7 @@ async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
 
     let promotion = cli.try_run(0, "service promote web").await;
     assert!(
-        !promotion.stderr.contains("verdict"),
+        promotion.stderr.contains("is not analyzed"),
         "{}",
         promotion.stderr
     );

@@ -22,6 +22,7 @@ pub struct CanaryStatus {
     /// The additional slots, which run the new revision.
     pub slots: Vec<u32>,
     /// `inconclusive`, `acceptable`, `more_errors`, `slower` or `more_failed_connections`.
+    /// `not_analyzed` if the release was promoted although a step had too little traffic.
     pub verdict: String,
     /// One sentence that explains the verdict with its numbers.
     pub summary: String,

@@ -15,6 +15,7 @@
 
 use crate::ids::ServiceId;
 use crate::record::RevisionId;
+use crate::spec::CanaryStep;
 use crate::task::Slot;
 use crate::time::WallTime;
 use crate::traffic::TrafficCounts;
@@ -26,6 +27,9 @@ pub const MAX_SAMPLES: usize = 120;
 
 /// The name of the event and of the log line for a step whose share has started to apply.
 pub const STEP_ACTION: &str = "canary_step";
+
+/// The verdict in the API of a release that was promoted although a step was not analyzed.
+pub const NOT_ANALYZED: &str = "not_analyzed";
 
 /// The progress of a rollout's canary release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,6 +147,8 @@ pub struct CanaryReport {
     pub stable_counts: TrafficCounts,
     /// The new revision's counts on which the verdict is based.
     pub canary_counts: TrafficCounts,
+    /// The shares of the steps that had enough traffic for the analysis.
+    pub analyzed_percents: BTreeSet<u8>,
     /// The traffic over time, oldest first.
     pub samples: Vec<Sample>,
 }
@@ -159,8 +165,41 @@ impl CanaryReport {
             summary: "no traffic was measured".to_owned(),
             stable_counts: TrafficCounts::default(),
             canary_counts: TrafficCounts::default(),
+            analyzed_percents: BTreeSet::new(),
             samples: Vec::new(),
         }
+    }
+
+    /// Returns the verdict's name and its explanation for operators. A promoted release is
+    /// [`NOT_ANALYZED`] unless each of its `steps` with a share was analyzed.
+    pub fn conclusion(&self, steps: &[CanaryStep], is_promoted: bool) -> (&'static str, String) {
+        let verdict = self.verdict.as_str();
+        if !is_promoted {
+            return (verdict, self.summary.clone());
+        }
+
+        let shares = steps
+            .iter()
+            .map(|step| step.percent)
+            .filter(|share| *share > 0);
+        let missed: Vec<String> = shares
+            .filter(|share| !self.analyzed_percents.contains(share))
+            .map(|share| format!("{share}%"))
+            .collect();
+
+        if self.analyzed_percents.is_empty() {
+            return (NOT_ANALYZED, format!("not analyzed: {}", self.summary));
+        }
+        if missed.is_empty() {
+            return (verdict, self.summary.clone());
+        }
+
+        let missed = missed.join(" and ");
+        let summary = format!(
+            "not analyzed at {missed}, for lack of traffic; last result: {}",
+            self.summary
+        );
+        (NOT_ANALYZED, summary)
     }
 }
 

@@ -322,6 +322,7 @@ fn canary_samples() -> Vec<(Key, Value)> {
         summary: "slower".into(),
         stable_counts: counts(3_040),
         canary_counts: counts(3_050),
+        analyzed_percents: [10].into(),
         samples: vec![sample],
     };
     let command = CanaryCommand {

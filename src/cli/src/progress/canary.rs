@@ -84,8 +84,13 @@ impl CanaryProgress {
         let verdict = canary::verdict(status);
         let receives_traffic = status.steps.iter().any(|step| step.percent > 0);
         match (self.is_promoted(), status.verdict.as_str()) {
-            // A blue-green release has no traffic to analyze, so a missing verdict is expected.
-            _ if !receives_traffic => {}
+            // A blue-green release has no traffic to analyze, so that is no reason for a warning.
+            _ if !receives_traffic => console.note(&format!(
+                "{release} is not analyzed, because it receives no share of the traffic"
+            )),
+            (true, "not_analyzed") => {
+                console.warn(&format!("{release} was promoted, but {verdict}"))
+            }
             (true, "acceptable") => console.note(&format!("{release} passed: {verdict}")),
             (true, "inconclusive") => console.warn(&format!(
                 "{release} was promoted without a verdict: {verdict}"

@@ -84,6 +84,10 @@ struct Release {
     sampler: Sampler,
     /// The latest result of the analysis.
     finding: Finding,
+    /// The shares under which the analysis has had enough traffic.
+    analyzed_percents: BTreeSet<u8>,
+    /// The canary's requests and connections in this step at the time of the latest analysis.
+    assessed_requests: u64,
     /// What the orchestrator received last.
     published: Option<StepAssessment>,
 }
@@ -196,6 +200,8 @@ impl Release {
                 summary: report.summary.clone(),
                 counts,
             },
+            analyzed_percents: report.analyzed_percents.clone(),
+            assessed_requests: 0,
             published: None,
         }
     }
@@ -254,6 +260,7 @@ impl Release {
                 .finish_step(self.percent, &mut report.samples, now);
             self.percent = canary.percent;
             self.analysis = StepAnalysis::default();
+            self.assessed_requests = 0;
         }
         report.step = canary.step;
         report.outcome = None;
@@ -269,6 +276,13 @@ impl Release {
         let step_age = now.wall.since(canary.since);
         if is_rejection || self.sampler.is_due(step_age, now.mono) {
             self.sampler.finish(self.percent, &mut report.samples, now);
+            self.copy_finding(report);
+        }
+
+        // Nodes must learn that a step was analyzed before its release is promoted. The verdict of
+        // an earlier step must not pass for that of a step without traffic.
+        let is_stale = report.verdict == Verdict::Acceptable && self.finding.lacks_traffic();
+        if is_stale || report.analyzed_percents != self.analyzed_percents {
             self.copy_finding(report);
         }
     }
@@ -298,8 +312,13 @@ impl Release {
             finding.summary = summary.to_owned();
         }
 
-        // The first seconds of a step or of a term have too little traffic to replace a verdict.
-        if self.finding.verdict == Verdict::Acceptable && finding.lacks_traffic() {
+        self.assessed_requests = total.canary.total();
+        if thresholds.is_some() && !finding.lacks_traffic() {
+            self.analyzed_percents.insert(self.percent);
+        }
+
+        // The first seconds of a term have too little traffic to replace the step's verdict.
+        if self.analyzed_percents.contains(&self.percent) && finding.lacks_traffic() {
             return;
         }
         self.finding = finding;
@@ -352,13 +371,14 @@ impl Release {
         }
 
         let required = policy.map_or(0, |policy| policy.min_requests);
-        if self.total().canary.total() >= required {
+        if self.assessed_requests >= required {
             assessment.canary_requests = required;
         }
         assessment
     }
 
     fn copy_finding(&self, report: &mut CanaryReport) {
+        report.analyzed_percents = self.analyzed_percents.clone();
         report.verdict = self.finding.verdict;
         report.summary = self.finding.summary.clone();
         report.stable_counts = self.finding.counts.stable;

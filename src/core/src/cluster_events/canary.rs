@@ -7,7 +7,7 @@
 use super::builder::EventBuilder;
 use super::{ClusterEventKind, change_id};
 use crate::cluster::ClusterState;
-use peer_model::canary::STEP_ACTION;
+use peer_model::canary::{CanaryOutcome, STEP_ACTION};
 use peer_model::ids::ServiceId;
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
@@ -65,10 +65,14 @@ impl ReportedOutcomes {
             return Vec::new();
         }
 
+        let policy = cluster.specs.get(id).and_then(|spec| spec.canary.as_ref());
+        let steps = policy.map_or(&[][..], |policy| &policy.steps[..]);
+        let (verdict, summary) = report.conclusion(steps, outcome == CanaryOutcome::Promoted);
+
         let event = event
             .with("step", u32::from(report.step) + 1)
-            .with("verdict", report.verdict.as_str())
-            .with("message", &report.summary);
+            .with("verdict", verdict)
+            .with("message", &summary);
         let event = with_traffic(event, STABLE, &report.stable_counts);
         vec![with_traffic(event, CANARY, &report.canary_counts)]
     }

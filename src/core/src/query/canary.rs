@@ -91,6 +91,9 @@ impl Query<'_> {
             }
         };
 
+        let is_promoted = state == CanaryOutcome::Promoted.as_str();
+        let (verdict, summary) = report.conclusion(steps, is_promoted);
+
         Some(CanaryStatus {
             change: change_id(id),
             state: state.to_owned(),
@@ -102,8 +105,8 @@ impl Query<'_> {
             slots: canary
                 .map(|canary| canary.slots.iter().copied().collect())
                 .unwrap_or_default(),
-            verdict: report.verdict.as_str().to_owned(),
-            summary: report.summary.clone(),
+            verdict: verdict.to_owned(),
+            summary,
             stable: traffic(&report.stable_counts),
             canary: traffic(&report.canary_counts),
             samples: Vec::new(),

@@ -205,6 +205,12 @@ impl Query<'_> {
         if rollout.state.is_active() && !unscheduled_reason.is_empty() {
             rollout.message = format!("{}; waiting: {unscheduled_reason}", rollout.message);
         }
+
+        let release = rollout.canary.as_ref();
+        let status = release.and_then(|canary| self.canary_status(service, canary.id));
+        if status.is_some_and(|status| status.verdict == peer_model::canary::NOT_ANALYZED) {
+            rollout.message.push_str("; the canary was not analyzed");
+        }
         Some(rollout)
     }
 

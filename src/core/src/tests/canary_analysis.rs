@@ -482,6 +482,36 @@ fn timed_step_waits_for_its_own_minimum_of_requests() {
 }
 
 #[test]
+fn step_without_traffic_is_reported_as_not_analyzed() {
+    let mut release = Release::start(r#""peer.canary": "10:20s,50:3s""#);
+    release.load(WORKER, 10, 0);
+    assert_eq!(release.status().verdict, "acceptable");
+
+    release.run(20 * SEC);
+
+    let status = release.status();
+    assert_eq!(
+        (&*status.state, &*status.verdict),
+        ("promoted", "not_analyzed")
+    );
+    assert!(
+        status.summary.starts_with("not analyzed at 50%"),
+        "{status:?}"
+    );
+    let view = release.cluster.cores[HOST].query().service(release.service);
+    let message = view.unwrap().rollout.unwrap().message;
+    assert!(
+        message.ends_with("the canary was not analyzed"),
+        "{message}"
+    );
+    let events = release.rollout_events();
+    let promoted = events
+        .iter()
+        .find(|event| event.action == "canary_promoted");
+    assert_eq!(promoted.unwrap().attributes["verdict"], "not_analyzed");
+}
+
+#[test]
 fn step_without_a_share_does_not_ask_for_more_traffic() {
     let mut release = Release::start(r#""peer.canary": "0:manual""#);
     release.run(3 * SEC);

@@ -162,6 +162,7 @@ function verdictStatus(canary, report) {
   const verdict = VERDICTS[canary.Verdict] ?? VERDICTS.inconclusive;
   switch (canary.State) {
     case "promoted":
+      if (canary.Verdict === "not_analyzed") return status("warn", "Promoted, but not analyzed");
       return status("good", "Promoted");
     case "rolled_back":
       return status(
