@@ -381,3 +381,27 @@ async fn backup_without_quorum_succeeds_with_warning() {
         "{output:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn completed_jobs_do_not_run_again_after_restore() {
+    let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let first = AgentProcess::start(old.path(), 1, "").await;
+    let jobs = [
+        "service create --name each --mode global-job demo/job:1",
+        "service create --name twice --mode replicated-job --replicas 2 demo/job:1",
+    ];
+    run_all(&first, &jobs).await;
+    let key = new_key(new.path(), "key");
+    decrypted_backup(&first, &key, &new.path().join("backup")).await;
+    stop(first).await;
+
+    let restored =
+        AgentProcess::start(new.path(), 1, "--restore backup --restore-identity key").await;
+
+    // Once a later job has completed, the leader has also planned the restored ones.
+    let later = "service create --name later --mode replicated-job demo/job:1";
+    run_all(&restored, &[later]).await;
+    assert_eq!(restored.get("/tasks").await.as_array().unwrap().len(), 1);
+    let list = restored.peer("service ls").run().await.expect_success();
+    assert!(list.contains("2/2 completed"), "{list}");
+}

@@ -157,6 +157,7 @@ impl TraceBuilder {
             current: revision(2),
             previous: Some(revision(1)),
             before_last_write: Some(revision(1)),
+            restored_run: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: Vec::new(),

@@ -25,8 +25,9 @@ use peer_model::node::NodeDescription;
 use peer_model::object::{Object, ObjectKind, parse_object_meta};
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::sealed::Sealed;
-use peer_model::service::{Revision, Service};
+use peer_model::service::{JobSlot, RestoredRun, Revision, Service};
 use peer_model::spec;
+use peer_model::task::{Slot, TaskPhase};
 use peer_model::time::WallTime;
 use peer_model::volume::VolumeBinding;
 use std::cmp::Reverse;
@@ -63,7 +64,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         .collect::<Result<_, _>>()?;
     let services = store
         .services()
-        .map(|service| capture_service(service, cluster))
+        .map(|service| capture_service(service, cluster, now))
         .collect::<Result<_, _>>()?;
     let volumes = store
         .volumes()
@@ -115,6 +116,7 @@ fn backup_object(object: Object) -> BackupObject {
 fn capture_service(
     service: &Service,
     cluster: &ClusterState,
+    now: WallTime,
 ) -> Result<BackupService, RequestError> {
     let current = revision_to_restore(service, cluster);
 
@@ -150,7 +152,41 @@ fn capture_service(
         service.current = current;
     }
 
+    service.restored_run = capture_run(&service, cluster, now);
+
     Ok(BackupService { service, revisions })
+}
+
+/// Returns the progress of a job's current run, or `None` for any other service.
+fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Option<RestoredRun> {
+    let spec = cluster.specs.get(service.current)?;
+    if !spec.mode.is_job() {
+        return None;
+    }
+
+    let mut run = service.restored_progress().cloned().unwrap_or(RestoredRun {
+        revision: service.current,
+        completed: BTreeSet::new(),
+        failed: BTreeSet::new(),
+    });
+    for task in cluster.store.tasks_of(service.id) {
+        if task.revision != service.current {
+            continue;
+        }
+
+        let slot = match task.slot {
+            Slot::Replica(number) => JobSlot::Replica(number),
+            Slot::Node(node) => JobSlot::Host(cluster.store.hostname(node)),
+        };
+        let status = cluster.store.status_of(task);
+        if status.is_some_and(|status| status.phase == TaskPhase::Complete) {
+            run.completed.insert(slot);
+        } else if task.desired.is_live() && task.is_on_last_attempt(status, &spec.task.restart, now)
+        {
+            run.failed.insert(slot);
+        }
+    }
+    Some(run)
 }
 
 /// Returns the revision that a service should run after a restore.

@@ -14,6 +14,7 @@ use crate::sealed::Sealed;
 use crate::spec::PublishedPort;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A service, and the revision that it should run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,12 +44,49 @@ pub struct Service {
     /// service last converged. A rollback restores these numbers. No other service gets them until
     /// `current` has converged.
     pub retired_ports: Vec<PublishedPort>,
+    /// For a job that was restored from a backup, the part of its run that must not be repeated.
+    #[serde(default)]
+    pub restored_run: Option<RestoredRun>,
+}
+
+/// The progress of a job's run at the time of a backup, which has no tasks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredRun {
+    /// The revision of the run. The progress does not apply to any other.
+    pub revision: RevisionId,
+    /// The slots that have completed.
+    pub completed: BTreeSet<JobSlot>,
+    /// The slots that have failed for good, or whose last allowed attempt had begun.
+    pub failed: BTreeSet<JobSlot>,
+}
+
+/// A slot of a job, in a form that stays valid when the nodes get new ids.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum JobSlot {
+    /// The slot of a replicated job with this number.
+    Replica(u32),
+    /// The slot of a global job on the node with this hostname.
+    Host(String),
+}
+
+impl RestoredRun {
+    /// Returns true if the slot needs no further task.
+    pub fn has_ended(&self, slot: &JobSlot) -> bool {
+        self.completed.contains(slot) || self.failed.contains(slot)
+    }
 }
 
 impl Service {
     /// Returns the id that clients see.
     pub fn public_id(&self) -> PublicId {
         self.id.public(self.created)
+    }
+
+    /// Returns the progress from a backup, if it belongs to the current run of this job.
+    pub fn restored_progress(&self) -> Option<&RestoredRun> {
+        self.restored_run
+            .as_ref()
+            .filter(|run| run.revision == self.current)
     }
 
     /// Returns true if `revision` belongs to an earlier, removed service with the same name and

@@ -24,6 +24,7 @@ use super::progress::SlotVerdict;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use peer_model::ids::TaskId;
+use peer_model::service::JobSlot;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use std::cmp::Reverse;
@@ -222,7 +223,10 @@ impl ServiceReconciler<'_> {
         // are numbered from 0, as in Swarm. The docker CLI's progress display depends on this.
         if self.has_all_slots {
             let all_slots = (0..total).map(Slot::Replica).chain(node_slots.clone());
-            self.index.replace(Mark::JobOpen, all_slots.collect());
+            let open = all_slots
+                .filter(|slot| !self.ended_before_restore(*slot))
+                .collect();
+            self.index.replace(Mark::JobOpen, open);
         }
 
         for slot in self.tasks.slots() {
@@ -231,7 +235,9 @@ impl ServiceReconciler<'_> {
                 Slot::Replica(number) => number < total,
                 Slot::Node(_) => node_slots.contains(&slot),
             };
-            let is_open = is_in_run && state.is_none_or(JobSlotState::needs_task);
+            let is_open = is_in_run
+                && !self.ended_before_restore(slot)
+                && state.is_none_or(JobSlotState::needs_task);
             let is_busy = state.is_some_and(JobSlotState::is_busy);
 
             self.index.set(Mark::JobOpen, slot, is_open);
@@ -241,6 +247,10 @@ impl ServiceReconciler<'_> {
 
     /// Records the verdict on each loaded slot that has a task in the current run.
     pub(super) fn judge_job_slots(&mut self, soft_state: &SoftState) {
+        if self.has_all_slots {
+            self.judge_restored_slots();
+        }
+
         for (slot, state) in self.job_slot_states(soft_state) {
             let task = self.tasks.live_in_slot(slot).next();
             let verdict = match task {
@@ -251,6 +261,47 @@ impl ServiceReconciler<'_> {
                 _ => SlotVerdict::Unused,
             };
             self.set_slot_verdict(slot, verdict);
+        }
+    }
+
+    /// Records the verdicts on the slots that had ended before a restore. They have no tasks.
+    fn judge_restored_slots(&mut self) {
+        let service = self.service;
+        let Some(run) = service.restored_progress() else {
+            return;
+        };
+
+        for ended in run.completed.union(&run.failed) {
+            let slot = match ended {
+                JobSlot::Replica(number) => Some(Slot::Replica(*number)),
+                JobSlot::Host(hostname) => self
+                    .nodes
+                    .values()
+                    .find(|node| node.description.hostname == *hostname)
+                    .map(|node| Slot::Node(node.id)),
+            };
+            let Some(slot) = slot else { continue };
+
+            let verdict = if run.completed.contains(ended) {
+                SlotVerdict::Completed
+            } else {
+                SlotVerdict::Failed("it had not completed at the time of the backup".to_owned())
+            };
+            self.set_slot_verdict(slot, verdict);
+        }
+    }
+
+    /// Returns whether the slot had ended in the cluster from whose backup this one was restored.
+    fn ended_before_restore(&self, slot: Slot) -> bool {
+        let Some(run) = self.service.restored_progress() else {
+            return false;
+        };
+
+        match slot {
+            Slot::Replica(number) => run.has_ended(&JobSlot::Replica(number)),
+            Slot::Node(node) => self.nodes.get(&node).is_some_and(|info| {
+                run.has_ended(&JobSlot::Host(info.description.hostname.clone()))
+            }),
         }
     }
 

@@ -202,6 +202,7 @@ impl Harness {
             current: revision,
             previous: None,
             before_last_write: None,
+            restored_run: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: Vec::new(),

@@ -233,6 +233,11 @@ fn service_samples() -> Vec<(Key, Value)> {
         current: revision(44),
         previous: Some(revision(43)),
         before_last_write: Some(revision(42)),
+        restored_run: Some(peer_model::service::RestoredRun {
+            revision: revision(42),
+            completed: [peer_model::service::JobSlot::Replica(1)].into(),
+            failed: [peer_model::service::JobSlot::Host("one".into())].into(),
+        }),
         rolled_back: true,
         retired_ports: Vec::new(),
         ports: vec![PublishedPort {

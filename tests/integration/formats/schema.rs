@@ -63,6 +63,7 @@ fn trace() -> Registry {
         RolloutState,
         DesiredState,
         Slot,
+        peer_model::service::JobSlot,
         TaskPhase,
         Value
     );

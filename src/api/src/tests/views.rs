@@ -189,6 +189,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
             current: revision_id(1),
             previous: None,
             before_last_write: None,
+            restored_run: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: vec![port(30000)],

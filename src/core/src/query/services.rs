@@ -160,7 +160,11 @@ impl Query<'_> {
             Mode::Global | Mode::GlobalJob => counts.unfinished,
         };
         let completed = if spec.mode.is_job() {
-            counts.completed_of(effective)
+            let restored = service
+                .restored_progress()
+                .map_or(0, |run| run.completed.len());
+            let restored = u32::try_from(restored).unwrap_or(u32::MAX);
+            counts.completed_of(effective).saturating_add(restored)
         } else {
             0
         };

@@ -121,6 +121,7 @@ impl<'a> ServiceValidator<'a> {
             ),
             previous: None,
             before_last_write: None,
+            restored_run: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports,

@@ -160,6 +160,9 @@ impl<'a> ServiceSurvey<'a> {
         for (slot, tasks) in &by_slot {
             survey.add_slot(*slot, tasks);
         }
+        if let Some(run) = service.restored_progress() {
+            survey.slots += run.completed.union(&run.failed).count();
+        }
         survey
     }
 
