@@ -182,6 +182,10 @@ impl<'a> ServiceReconciler<'a> {
             return Some(self.task_error(newest));
         }
 
+        if self.is_on_lost_node(newest, soft_state) && self.must_not_run_again(newest) {
+            return Some(self.task_error(newest));
+        }
+
         // Only a rollout gives up on a task that may still recover.
         self.rollout.as_ref()?;
 
@@ -202,6 +206,13 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Describes why a task is not running.
     pub(super) fn task_error(&self, task: &Task) -> String {
+        if let Some(node) = task.node
+            && self.is_down(node)
+            && !self.is_finished(task)
+        {
+            return format!("lost with node {}", self.hostname(node));
+        }
+
         let error = match self.input.records.status(task) {
             None => task.message.as_str(),
             Some(status) => match status.latest_error() {

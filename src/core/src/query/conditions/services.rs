@@ -178,7 +178,10 @@ impl<'a> ServiceSurvey<'a> {
         }
 
         // As in Swarm, a global service needs no task on a node that is down.
+        let is_lost_job =
+            self.spec.mode.is_job() && tasks.iter().any(|task| self.query.is_lost(task));
         if let Slot::Node(node) = slot
+            && !is_lost_job
             && !self.query.cluster.members.is_present(node)
         {
             return;
@@ -496,6 +499,19 @@ impl<'a> ServiceSurvey<'a> {
 
         if let Some(obstacle) = self.blocked_successors.get(&node) {
             return Some(with_obstacle(kind, subject, &summary, obstacle));
+        }
+
+        let mut tasks = self.query.cluster.store.tasks_of(self.service.id);
+        if tasks.any(|task| task.node == Some(node) && self.query.is_irreplaceable(task)) {
+            return Some(Condition::warning(
+                kind,
+                subject,
+                format!("{summary}, whose restart policy does not let its task start elsewhere"),
+                format!(
+                    "wait until the task ends, or start it again with \
+                     `peer service update --force {name}`"
+                ),
+            ));
         }
         if self.has_starting_task {
             return None;

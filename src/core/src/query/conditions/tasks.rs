@@ -110,6 +110,15 @@ impl<'a> LiveTask<'a> {
             return TaskHealth::GaveUp(self.exhausted_restarts(status));
         }
 
+        if self.query.is_lost(self.task) {
+            let cause = "was lost with its node, and its restart policy allows no replacement";
+            let fix = format!(
+                "restore the node, or start the service again with `peer service update --force {}`",
+                self.service_name
+            );
+            return TaskHealth::GaveUp(self.obstacle(cause, fix));
+        }
+
         // The node's last status is outdated.
         if let Some(problem) = self.query.unavailability(node) {
             let reason = self.query.data_wait_reason(self.task);
