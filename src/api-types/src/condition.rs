@@ -214,6 +214,8 @@ string_enum! {
         ReplicasMissing = "replicas-missing",
         /// The container of a task is paused.
         TaskPaused = "task-paused",
+        /// A service's image may not survive the loss of one node.
+        ImageAtRisk = "image-at-risk",
         /// A job cannot complete.
         JobFailed = "job-failed",
         /// Provisional replicas stand in for unreachable ones.

@@ -246,7 +246,7 @@ impl ObjectId {
 }
 
 /// Returns the 128-bit FNV-1a hash, folded to [`NAME_BITS`] bits.
-fn hash_name(cluster: ClusterId, text: &str) -> u128 {
+pub(crate) fn hash_name(cluster: ClusterId, text: &str) -> u128 {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
 

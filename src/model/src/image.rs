@@ -138,6 +138,29 @@ impl<'a> ImageRef<'a> {
         Some(format!("{LOCAL_REGISTRY}/{repository}:{hex}"))
     }
 
+    /// Returns the reference under which nodes exchange an image that has only a tag. Its digest
+    /// is derived from the name and the tag, so it stands for whatever a node has under that tag.
+    pub fn tag_alias(self) -> String {
+        let tagged = Self {
+            digest: None,
+            ..self
+        };
+        let name = tagged.familiar().with_default_tag().to_string();
+        let hash = crate::ids::hash_name(crate::ids::ClusterId::from_u128(0), &name);
+
+        format!("{name}@sha256:{hash:064x}")
+    }
+
+    /// Returns true if this reference is a [`Self::tag_alias`].
+    pub fn is_tag_alias(self) -> bool {
+        self.to_string() == self.tag_alias()
+    }
+
+    /// Returns the reference of the copy that a node stores for a [`Self::tag_alias`].
+    pub fn without_tag(self) -> Self {
+        Self { tag: None, ..self }
+    }
+
     /// Checks the syntax of every part.
     pub fn validate(self) -> Result<(), ImageRefError> {
         if !self.digest.is_none_or(is_digest) {

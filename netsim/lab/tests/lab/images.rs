@@ -104,6 +104,64 @@ fn images_reach_all_nodes_without_a_registry() {
     cluster.tear_down();
 }
 
+/// Each image starts on node 3 only: one was built there, one has lost its pushed copies, and one
+/// came from a registry that is gone.
+#[test]
+fn services_survive_the_loss_of_the_only_node_that_had_their_image() {
+    let cluster = Cluster::up(3);
+    cluster.wait_voters(1, 3);
+    build(&cluster, 3, "built:1", 1, 64);
+    build(&cluster, 3, "pushed:1", 1, 64);
+    cluster.run(3, "peer image push pushed:1");
+    for node in [1, 2] {
+        remove_copies(&cluster, node, "pushed");
+    }
+
+    let pulled = image("1");
+    let services = [
+        ("built", "built:1"),
+        ("pushed", "pushed:1"),
+        ("pulled", pulled.as_str()),
+    ];
+    cluster.run(1, "peer node update --label-add runs=yes node3");
+    for (name, image) in services {
+        let options = "--constraint node.labels.runs==yes";
+        cluster.run(
+            1,
+            &format!("peer service create -d --name {name} {options} {image}"),
+        );
+    }
+    for (name, _) in services {
+        cluster.wait_container(3, name);
+    }
+
+    let has_spare = |repository: &str| {
+        let list = |node| cluster.docker(node, &["image", "ls", "--format", "{{.Repository}}"]);
+        list(1).contains(repository) || list(2).contains(repository)
+    };
+    cluster.wait_until(1, "each image has a spare copy", || {
+        ["built", "pushed", "greeter"].into_iter().all(has_spare)
+    });
+
+    cluster.lab.stop_registry().unwrap();
+    cluster.lab.power_off(3).unwrap();
+    cluster.run(1, "peer node update --label-add runs=yes node1");
+    for (name, _) in services {
+        cluster.wait_container(1, name);
+    }
+
+    // A rebuilt image replaces the copies of the earlier one.
+    build(&cluster, 2, "built:1", 2, 64);
+    cluster.run(
+        1,
+        "peer service update -d --force --publish-add 9000:5000 built",
+    );
+    cluster.wait_until(1, "the rebuilt image runs", || {
+        get(1, 9000).is_ok_and(|body| body.starts_with("Hello from greeter 2 "))
+    });
+    cluster.tear_down();
+}
+
 fn pinned_image_comes_from_a_node_when_the_registry_is_down(cluster: &Cluster) {
     let options = [
         "--mode",

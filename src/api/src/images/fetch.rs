@@ -24,6 +24,8 @@ const MAX_CANDIDATES: usize = 16;
 const MIN_FULL_CANDIDATES: usize = 4;
 /// The number of failed transfers after which a fetch fails. The cause may be this node's engine.
 const MAX_FAILURES: usize = 4;
+/// The number of copied tags that are remembered. A forgotten one is copied once more.
+const MAX_COPIED_TAGS: usize = 1_024;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a worker repeats a denied request. The source may not have received its task yet.
 const DENIAL_GRACE: Duration = Duration::from_secs(5);
@@ -182,6 +184,10 @@ impl Fetch<'_> {
             let search = self.search(candidates, started).await;
             let sources = select_sources(search.reports, pushed.map(recorded_details), &platform);
 
+            if self.has_current_copy(&sources).await? {
+                return Ok(());
+            }
+
             // While a source was busy or failing, other nodes may have got the image. A busy source
             // is awaited even if it is a worker, because it may have the only copy.
             let should_retry = search.should_retry || !sources.is_empty();
@@ -189,7 +195,10 @@ impl Fetch<'_> {
             for source in sources {
                 let host = &source.peer.host;
                 match self.read_from(&source).await {
-                    Ok(true) => return Ok(()),
+                    Ok(true) => {
+                        self.remember_original(&source);
+                        return Ok(());
+                    }
                     Ok(false) => (self.progress)(format!("waiting to fetch the image from {host}")),
                     Err(error) => {
                         tracing::warn!(
@@ -213,6 +222,34 @@ impl Fetch<'_> {
             }
             sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Returns true if the image is a tag, and this node has already copied what one of the
+    /// `sources` has under it.
+    async fn has_current_copy(&self, sources: &[Source]) -> Result<bool, ImageError> {
+        let copied = self.service.copied_tags().get(self.image).cloned();
+        let is_current = sources
+            .iter()
+            .any(|source| Some(&source.expected) == copied.as_ref());
+        if !is_current {
+            return Ok(false);
+        }
+
+        let copy = ImageRef::parse(self.image).without_tag().to_string();
+        Ok(self.engine.find_image(&copy).await?.is_some())
+    }
+
+    /// Records which image a tag meant when it was copied.
+    fn remember_original(&self, source: &Source) {
+        if !ImageRef::parse(self.image).is_tag_alias() {
+            return;
+        }
+
+        let mut copied = self.service.copied_tags();
+        if copied.len() >= MAX_COPIED_TAGS {
+            copied.clear();
+        }
+        copied.insert(self.image.to_owned(), source.expected.clone());
     }
 
     /// Queries all `candidates` for the image at the same time. The fetch began at `started`.

@@ -6,6 +6,7 @@
 //! - `push` copies a new image to a few nodes, and then writes its record.
 //! - `fetch` gets an image for a task from any node that has it.
 //! - `resolver` finds the digest that a tag stands for.
+//! - `spare` keeps a second copy of each image that tasks run.
 //! - `server` executes the requests of other nodes.
 //! - `protocol` defines their messages.
 //!
@@ -17,6 +18,7 @@ mod protocol;
 mod push;
 mod resolver;
 mod server;
+mod spare;
 
 pub(crate) use push::PushSource;
 pub use resolver::ImageResolver;
@@ -25,12 +27,14 @@ use crate::agent_handle::AgentHandle;
 use peer_core::Query;
 use peer_core::view::NodeView;
 use peer_engine::DockerEngine;
+use peer_engine::images::ImageDetails;
 use peer_model::ids::NodeId;
 use peer_model::node::{EngineState, Liveness};
 use peer_model::trust::Role;
 use peer_transport::Net;
 use protocol::Peer;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 
 /// Serves this node's images, and gets images from other nodes.
@@ -41,6 +45,8 @@ pub struct ImageService {
     pub(crate) agent: AgentHandle,
     net: Net,
     limits: server::Limits,
+    /// For each tag alias that this agent has fetched, the original that it copied.
+    copied_tags: Mutex<BTreeMap<String, ImageDetails>>,
     stop: CancellationToken,
 }
 
@@ -60,14 +66,24 @@ impl ImageService {
             agent,
             net,
             limits: server::Limits::default(),
+            copied_tags: Mutex::default(),
             stop,
         });
 
         if let Some(engine) = &service.engine {
             engine.use_peer_images(Arc::<Self>::downgrade(&service));
+
+            let keeping = spare::keep_copies(engine.clone(), service.agent.clone());
+            tokio::spawn(service.stop.clone().run_until_cancelled_owned(keeping));
         }
 
         service
+    }
+
+    fn copied_tags(&self) -> MutexGuard<'_, BTreeMap<String, ImageDetails>> {
+        self.copied_tags
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,12 +4,26 @@
 //! name to its versions. A task is *live* if its desired state is `Ready` or `Running`.
 
 use super::Query;
+use super::view::SpareImage;
+use crate::cluster::{ClusterState, StoreExt};
 use crate::requests::images;
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, ServiceId};
 use peer_model::image::ImageRef;
+use peer_model::node::{Availability, EngineState};
 use peer_model::pushed_image::{ImageVersion, PushedImage};
 use peer_model::task::{Task, TaskPhase};
-use std::collections::BTreeSet;
+use peer_scheduler::rendezvous_hash;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The number of full nodes that have each image in use.
+const MIN_COPIES: usize = 2;
+
+/// The tasks that run one image.
+struct ImageUsers<'a> {
+    /// The name of one of their services.
+    service: &'a str,
+    nodes: BTreeSet<NodeId>,
+}
 
 impl Query<'_> {
     /// Returns the pushed images, sorted by name.
@@ -49,6 +63,109 @@ impl Query<'_> {
             .collect()
     }
 
+    /// Returns the images of which this node must hold a spare copy.
+    ///
+    /// Every image that tasks run must be on [`MIN_COPIES`] full nodes, because only those are
+    /// trusted as sources. All nodes select the same holders from the same records.
+    pub fn spare_images(&self) -> Vec<SpareImage> {
+        let me = self.cluster.me();
+        let mut spares = Vec::new();
+
+        for (image, users) in self.image_users() {
+            if self.spare_holders(image, &users.nodes).contains(&me) {
+                spares.push(SpareImage {
+                    image: image.to_owned(),
+                    service: users.service.to_owned(),
+                    has_disk_pressure: self.cluster.disk_pressure(me).is_some(),
+                });
+            }
+        }
+        spares
+    }
+
+    /// Returns the images that unfinished tasks on reachable nodes have pulled.
+    fn image_users(&self) -> BTreeMap<&str, ImageUsers<'_>> {
+        let ClusterState {
+            store,
+            specs,
+            members,
+            ..
+        } = self.cluster;
+        let mut by_image: BTreeMap<&str, ImageUsers<'_>> = BTreeMap::new();
+
+        for task in store.tasks() {
+            if !task.desired.is_live() || task.is_finished(store.status_of(task)) {
+                continue;
+            }
+            let (Some(node), Some(spec)) = (task.node, specs.get(task.revision)) else {
+                continue;
+            };
+
+            if members.is_present(node) && self.has_pulled(task) {
+                let image = spec.task.container.image.as_str();
+                let users = by_image.entry(image).or_insert_with(|| ImageUsers {
+                    service: &spec.name,
+                    nodes: BTreeSet::new(),
+                });
+                users.nodes.insert(node);
+            }
+        }
+        by_image
+    }
+
+    /// Selects the nodes that hold `image` in addition to the `users`, which run it.
+    fn spare_holders(&self, image: &str, users: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let cluster = self.cluster;
+        let trusted = users.iter().filter(|node| !cluster.is_worker(**node));
+        let missing = MIN_COPIES.saturating_sub(trusted.count());
+        if missing == 0 {
+            return Vec::new();
+        }
+
+        let mut candidates: Vec<NodeId> = cluster
+            .store
+            .nodes()
+            .into_iter()
+            .filter(|node| !users.contains(node) && self.can_hold_image_of(*node, users))
+            .collect();
+
+        // The nodes of a push probably have the image already.
+        let pushed = self.find_pushed_version(ImageRef::parse(image));
+        let key = ServiceId::from_name(cluster.id, image);
+        candidates.sort_by_cached_key(|node| {
+            let needs_download = pushed.is_none_or(|version| !version.nodes.contains(node));
+            let has_disk_pressure = cluster.disk_pressure(*node).is_some();
+            let is_drained = cluster.store.node_spec(*node).availability == Availability::Drain;
+            (
+                needs_download,
+                has_disk_pressure,
+                is_drained,
+                rendezvous_hash(key, *node),
+            )
+        });
+        candidates.truncate(missing);
+        candidates
+    }
+
+    /// Returns true if `node` is a working full node with the platform of one of the `users`.
+    fn can_hold_image_of(&self, node: NodeId, users: &BTreeSet<NodeId>) -> bool {
+        let ClusterState { store, members, .. } = self.cluster;
+        if self.cluster.is_worker(node) || members.is_removed(node) || !members.is_present(node) {
+            return false;
+        }
+        let Some(own) = store.description(node) else {
+            return false;
+        };
+        if own.engine != EngineState::Ready {
+            return false;
+        }
+
+        users
+            .iter()
+            .filter_map(|user| store.description(*user))
+            .any(|user| user.os == own.os && user.arch == own.arch)
+    }
+
     fn has_pulled(&self, task: &Task) -> bool {
         let Some(status) = self.cluster.store.status_of(task) else {
             return false;
@@ -64,6 +181,12 @@ impl Query<'_> {
         };
         let used = ImageRef::parse(&spec.task.container.image);
         let pinned = ImageRef::parse(image);
+        if used.digest.is_none() {
+            let alias = used.tag_alias();
+            if ImageRef::parse(&alias).without_tag() == pinned.without_tag() {
+                return true;
+            }
+        }
         if used.name != pinned.name {
             return false;
         }

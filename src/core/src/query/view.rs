@@ -105,6 +105,17 @@ pub struct RevisionView {
     pub canary: Option<CanaryStatus>,
 }
 
+/// An image that this node must hold in case another node is lost.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SpareImage {
+    /// The reference in the spec.
+    pub image: String,
+    /// The name of one service that runs it.
+    pub service: String,
+    /// True if this node has no room for a download. It was selected for lack of a better one.
+    pub has_disk_pressure: bool,
+}
+
 /// A task with its status and spec.
 #[derive(Debug, Clone)]
 pub struct TaskView {

@@ -134,8 +134,11 @@ impl DockerEngine {
 
         let mut in_use = self.images_of_containers().await?;
         for reference in tags {
-            if let Some((id, _)) = self.image_names(reference).await? {
-                in_use.insert(id);
+            let copy = super::images::tag_of_copy(reference);
+            for name in [reference].into_iter().chain(copy.as_ref()) {
+                if let Some((id, _)) = self.image_names(name).await? {
+                    in_use.insert(id);
+                }
             }
         }
 

@@ -59,6 +59,16 @@ fn local_tag(pinned: &str) -> Result<String, OpError> {
         .ok_or_else(|| refused(format!("image {pinned} has no SHA-256 digest")))
 }
 
+/// Returns the tag under which the engine has `image` if it came from another node.
+pub(super) fn tag_of_copy(image: &str) -> Option<String> {
+    let reference = ImageRef::parse(image);
+    if reference.digest.is_some() {
+        return reference.local_tag();
+    }
+
+    ImageRef::parse(&reference.tag_alias()).local_tag()
+}
+
 impl DockerEngine {
     /// Lets pulls use the images of other nodes for as long as `peers` exists.
     pub fn use_peer_images(&self, peers: Weak<dyn PeerImages>) {
@@ -107,11 +117,22 @@ impl DockerEngine {
     /// Looks for an image that was pulled, copied or built, in this order.
     async fn inspect_pinned(&self, pinned: &str) -> Result<Option<ImageInspect>, OpError> {
         let image = ImageRef::parse(pinned);
-        let names = [
-            local_name(image),
-            local_tag(pinned)?,
-            image.version().to_owned(),
-        ];
+        let names = if image.is_tag_alias() {
+            // A copy may be outdated, so only the original counts.
+            vec![
+                ImageRef {
+                    digest: None,
+                    ..image
+                }
+                .to_string(),
+            ]
+        } else {
+            vec![
+                local_name(image),
+                local_tag(pinned)?,
+                image.version().to_owned(),
+            ]
+        };
 
         for name in names {
             match self.client(CALL_TIMEOUT)?.inspect_image(&name).await {
@@ -267,6 +288,55 @@ impl DockerEngine {
 
         let pinned = self.pin_pushed(image).await;
         pinned.unwrap_or_else(|| image.to_owned())
+    }
+
+    /// Gets a copy of an image that has only a tag. A node that has the tag itself comes first,
+    /// because the image may have been rebuilt there.
+    pub(super) async fn fetch_tag_from_peers(&self, image: &str) -> Result<(), ImageError> {
+        let alias = ImageRef::parse(image).tag_alias();
+        self.mark_image_used(&alias).await;
+
+        match self.fetch_from_peers(image, &alias).await {
+            Err(ImageError::NoSource) => {}
+            result => return result,
+        }
+        if self.has_image(&local_tag(&alias)?).await? {
+            return Ok(());
+        }
+
+        let copy = ImageRef::parse(&alias).without_tag().to_string();
+        self.fetch_from_peers(image, &copy).await
+    }
+
+    /// Returns true if the engine has a spec's image, or a copy of it.
+    pub async fn holds_image(&self, image: &str) -> Result<bool, OpError> {
+        let resolved = self.resolve_image(image).await;
+        if let Some(copy) = tag_of_copy(&resolved)
+            && self.has_image(&copy).await?
+        {
+            return Ok(true);
+        }
+
+        self.has_image(&local_name(ImageRef::parse(&resolved)))
+            .await
+    }
+
+    /// Ensures that the engine has a spec's image, although no local task needs it. Unlike a task's
+    /// pull, this never moves a tag, and it has no credentials for a registry.
+    pub async fn hold_image(&self, image: &str) -> Result<(), OpError> {
+        let resolved = self.resolve_image(image).await;
+        let reference = ImageRef::parse(&resolved);
+
+        if reference.digest.is_none() {
+            if self.has_image(&local_name(reference)).await? {
+                return Ok(());
+            }
+            if self.fetch_tag_from_peers(image).await.is_ok() {
+                return Ok(());
+            }
+        }
+
+        self.pull(image, None).await
     }
 
     /// Loads `pinned` from another node. `image` is the reference in the spec.

@@ -273,7 +273,7 @@ impl DockerEngine {
             .build();
 
         let image = self.resolve_image(&plan.spec.container.image).await;
-        let mut local_tag = peer_model::image::ImageRef::parse(&image).local_tag();
+        let mut local_tag = images::tag_of_copy(&image);
         body.image = Some(image.clone());
 
         let mut backoff = POLL_INTERVAL;

@@ -4,8 +4,8 @@
 //! registry is queried first. The local image is the fallback if the registry is slow or lacks the
 //! image. Concurrent pulls of one image share a single request.
 //!
-//! An image that was pushed to the cluster comes from another node. So does an image with a digest
-//! that its registry fails to deliver.
+//! An image that was pushed to the cluster comes from another node. So does any image that its
+//! registry fails to deliver.
 //!
 //! A *copy* is an image that came from another node. The engine cannot look it up by digest, so it
 //! is stored under a *local tag* that is derived from the digest. To *pin* a reference is to add
@@ -184,6 +184,10 @@ impl DockerEngine {
                     .fetch_from_peers(spec_image, image)
                     .await
                     .map_err(|_| error);
+            }
+            // The image may have been built or loaded on another node.
+            Err(error) if reference.digest.is_none() => {
+                return self.fetch_tag_from_peers(image).await.map_err(|_| error);
             }
             Err(error) => return Err(error),
         }
