@@ -358,6 +358,7 @@ impl Cluster {
             return;
         }
 
+        super::watchdog::receive_permits(node);
         node.core = None;
         ctx.mark(|| TimelineEvent::AgentRunning(n, false));
         ctx.mark(|| TimelineEvent::Lease(n, None));
@@ -366,6 +367,7 @@ impl Cluster {
         if end == ProcessEnd::PowerLoss {
             node.clock.reboot(ctx.now);
             node.router.reset();
+            node.watchdog.reset();
             node.standalone.containers.clear();
         }
 

@@ -51,8 +51,8 @@ exemptions! {
     StrandedWorker = "stranded-worker",
     /// A fault and a planned stop together may exceed the disruption budget.
     BudgetDuringFault = "budget-during-fault",
-    /// A node whose agent or engine is down cannot stop an at-most-once task.
-    FencingWithoutAgent = "fencing-without-agent",
+    /// A node whose machine, engine or disk is stalled cannot stop an at-most-once task.
+    FrozenMachine = "frozen-machine",
     /// A machine whose clocks stood still relies on its lease and its run permits for too long.
     StoppedClocks = "stopped-clocks",
     /// A node with a restored disk may report an earlier status of a task again.

@@ -59,5 +59,6 @@ pub mod timeline;
 pub mod trace;
 mod traffic;
 mod volumes;
+mod watchdog;
 mod workload;
 mod world;

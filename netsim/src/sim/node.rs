@@ -71,6 +71,8 @@ pub struct Node {
     pub disk: Disk,
     /// The machine's Docker Engine.
     pub engine: Engine,
+    /// The process that enforces run permits without the agent.
+    pub watchdog: super::watchdog::Watchdog,
     /// The node's data plane.
     pub mesh: Mesh,
     /// The node's router on the cluster network.
@@ -162,6 +164,7 @@ impl Node {
             roster: Roster::default(),
             banned: BTreeMap::new(),
             first_boot: None,
+            watchdog: super::watchdog::Watchdog::default(),
             paused_until: 0,
             slow_until: 0,
             slow_cost_us: 0,

@@ -283,6 +283,7 @@ impl World {
             router::probe_peers(ctx, &mut cluster.nodes, &cluster.net, n);
             standalone::synchronize(ctx, &mut cluster.nodes[n]);
             disk_space::measure(ctx, &cluster.nodes[n]);
+            super::watchdog::enforce(ctx, &mut cluster.nodes[n]);
         }
 
         cluster.check.each_second(ctx, &mut cluster.nodes);

@@ -76,6 +76,7 @@ pub struct Drivers {
     /// Keeps the data directory locked.
     pub dir: DataDir,
     pub address: AdvertisedAddress,
+    pub watchdog: crate::watchdog::WatchdogLink,
 }
 
 /// The handlers of the streams that other agents open, except for the mesh's tunnels.
@@ -362,6 +363,9 @@ impl EventLoop {
         self.core.handle(event, now);
         self.update_observers(now);
         self.key_file.follow(&self.core, &self.drivers.dir);
+        self.drivers
+            .watchdog
+            .update(self.core.query().run_permits());
         self.execute_effects();
 
         self.busy_for += started_at.elapsed();

@@ -51,6 +51,7 @@ mod startup;
 #[cfg(test)]
 mod tests;
 pub mod trace;
+mod watchdog;
 
 pub use autolock::{AutolockOptions, KeySource};
 pub use doctor::check_machine;
@@ -62,6 +63,7 @@ pub use peer_api::server_tls::CertificateFiles;
 pub use preflight::{DataDirBaseline, ping_engine};
 pub use restore::Restore;
 pub use run::run;
+pub use watchdog::run_watchdog;
 
 use crate::cluster_runtime::ClusterRuntime;
 use peer_api::ModeSwitch;

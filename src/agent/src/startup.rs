@@ -521,6 +521,10 @@ impl Startup {
             },
             dir: parts.dir,
             address: parts.address,
+            watchdog: crate::watchdog::WatchdogLink::start(
+                config,
+                handle.condition().problems().clone(),
+            ),
         };
         let inputs = Inputs {
             disk: parts.disk_events,

@@ -172,6 +172,8 @@ string_enum! {
         DuplicateNode = "duplicate-node",
         /// A machine no longer has the address that its node advertises.
         AddressLost = "address-lost",
+        /// An agent cannot reach the process that enforces run permits after its death.
+        WatchdogFailed = "watchdog-failed",
         /// An agent cannot save a new key.
         KeyNotSaved = "key-not-saved",
         /// The files with a dashboard's own certificate cannot be used.

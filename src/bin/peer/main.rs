@@ -16,6 +16,7 @@ mod demo;
 mod logging;
 mod net;
 mod start;
+mod watchdog;
 
 use peer_cli::CliError;
 use std::process::ExitCode;
@@ -29,6 +30,8 @@ enum LocalCommand {
     Greeter(demo::GreeterArgs),
     #[command(hide = true)]
     Net(net::NetArgs),
+    #[command(hide = true)]
+    Watchdog(watchdog::WatchdogArgs),
 }
 
 fn main() -> ExitCode {
@@ -55,6 +58,7 @@ fn run_local(command: LocalCommand) -> Result<(), CliError> {
         LocalCommand::Demo(args) => demo::run(&args),
         LocalCommand::Greeter(args) => demo::run_greeter(&args),
         LocalCommand::Net(net::NetArgs {}) => net::run(),
+        LocalCommand::Watchdog(args) => watchdog::run(&args),
     }
 }
 

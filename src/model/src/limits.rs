@@ -194,6 +194,9 @@ pub const MAX_STOP_AFTER_DISCONNECT: Duration = Duration::from_secs(60 * 60);
 /// Extra time, after the stop grace period, that the engine gets to stop an at-most-once task
 /// before another task takes its slot.
 pub const FENCING_MARGIN: Duration = Duration::from_secs(5);
+/// How long after a run permit's expiry the watchdog stops a task that the agent has not stopped.
+/// It is part of [`FENCING_MARGIN`].
+pub const WATCHDOG_DELAY: Duration = Duration::from_secs(1);
 /// How long the transfer of one message may take before the transport abandons it. The collection
 /// of tombstones relies on this bound.
 pub const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(30);

@@ -152,6 +152,29 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
     cluster.tear_down();
 }
 
+#[test]
+fn at_most_once_task_outlives_agent_restart_but_not_its_permit() {
+    let cluster = Cluster::up(1);
+    cluster.create(1, "once", 9000, &["--stop-after-disconnect", "10s"]);
+    cluster.wait_running(1, "once", "1", 1);
+    let container = cluster.containers(1, "once");
+
+    // The next agent extends the permit that the watchdog has from the first one.
+    cluster.lab.kill_agent(1).unwrap();
+    let killed_at = std::time::Instant::now();
+    cluster.lab.start_agent(1, None).unwrap();
+    cluster.wait_until(1, "the first permit has expired", || {
+        assert_eq!(cluster.containers(1, "once"), container);
+        killed_at.elapsed().as_secs() > 12
+    });
+
+    cluster.lab.kill_agent(1).unwrap();
+    cluster.wait_until(1, "the watchdog stops the task", || {
+        cluster.containers(1, "once").is_empty()
+    });
+    cluster.tear_down();
+}
+
 /// With `stop-after-disconnect`, a slot never has two containers, even while its node is
 /// unreachable.
 #[test]

@@ -275,7 +275,7 @@ pub fn check_started(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
 }
 
 /// Checks P8 if the task is at-most-once. Ignores containers on a node that cannot stop them
-/// because its agent, engine or disk is down or stalled, or was until recently.
+/// because its machine, engine or disk is down or stalled, or was until recently.
 fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
     let mut containers = nodes[n].engine.running(task);
     let Some(started) = containers.find(|container| is_running_at_most_once(container)) else {
@@ -293,7 +293,7 @@ fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
 
             let can_fence =
                 can_stop_containers(&nodes[n], ctx.now) && can_stop_containers(node, ctx.now);
-            if !can_fence && ctx.is_exempt(Exemption::FencingWithoutAgent) {
+            if !can_fence && ctx.is_exempt(Exemption::FrozenMachine) {
                 continue;
             }
 
@@ -352,15 +352,21 @@ fn is_rival(container: &Container, other: &Container) -> bool {
     is_same_slot && container.plan.task != other.plan.task
 }
 
-/// Returns whether a node's agent and engine are running, and have had time to recover from faults.
+/// Returns whether a node's machine and engine are running, and have had time to recover from
+/// faults. The agent may be dead or frozen, because the watchdog then stops the containers.
 fn can_stop_containers(node: &Node, now: u64) -> bool {
-    if node.core.is_none() || node.restart_at.is_some() || !node.engine.up {
+    if !node.engine.up {
         return false;
     }
 
+    // An agent that resumes can still send a start that it had decided before the pause.
+    let resumed_at = if node.paused_until <= now {
+        node.paused_until
+    } else {
+        0
+    };
     let fault_end_times = [
-        node.started_at,
-        node.paused_until,
+        resumed_at,
         node.slow_until,
         node.engine.hung_until,
         node.engine.back_at,

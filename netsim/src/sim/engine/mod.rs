@@ -493,6 +493,22 @@ impl Engine {
         }
     }
 
+    /// Kills the running containers of a task.
+    pub fn kill_task(&mut self, ctx: &mut Context, host: Host<'_>, task: TaskId) {
+        for (name, start_count) in self.running_containers() {
+            if self.containers[&name].plan.task == task {
+                self.exit(
+                    ctx,
+                    host,
+                    &name,
+                    start_count,
+                    SIGKILL_EXIT_CODE,
+                    ExitCause::Fault,
+                );
+            }
+        }
+    }
+
     /// Kills the running container with the index `nth`, which wraps around.
     pub fn kill_nth(&mut self, ctx: &mut Context, host: Host<'_>, nth: usize) {
         let running = self.running_containers();

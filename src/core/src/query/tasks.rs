@@ -5,7 +5,7 @@
 //! [`cluster_events::change_id`].
 
 use super::Query;
-use super::view::TaskView;
+use super::view::{RunPermit, TaskView};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events;
 use peer_model::engine::OpId;
@@ -232,6 +232,24 @@ impl<'a> Query<'a> {
             Slot::Replica(slot) => format!("{service}.{slot}"),
             Slot::Node(node) => format!("{service}.{}", store.hostname(node)),
         })
+    }
+
+    /// Returns the run permits of this node's tasks.
+    pub fn run_permits(&self) -> Vec<RunPermit> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let mut permits = Vec::new();
+
+        for (task, expiry) in self.executor.permit_expiries() {
+            let spec = store.task(task).and_then(|task| specs.get(task.revision));
+            if let Some(spec) = spec {
+                permits.push(RunPermit {
+                    task,
+                    expires_us: expiry.0,
+                    stop_grace: spec.task.container.stop_grace(),
+                });
+            }
+        }
+        permits
     }
 
     /// Returns the task that an engine operation belongs to.

@@ -116,6 +116,18 @@ pub struct SpareImage {
     pub has_disk_pressure: bool,
 }
 
+/// The run permit of one of this node's at-most-once tasks. The watchdog of an earlier release may
+/// decode this type, so its fields must stay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct RunPermit {
+    /// The task.
+    pub task: peer_model::ids::TaskId,
+    /// When the permit expires, in microseconds of the machine's monotonic clock.
+    pub expires_us: u64,
+    /// The time between the stop signal and the kill.
+    pub stop_grace: std::time::Duration,
+}
+
 /// A task with its status and spec.
 #[derive(Debug, Clone)]
 pub struct TaskView {

@@ -16,6 +16,7 @@ mod create;
 pub mod dns;
 mod drift;
 mod events;
+mod fencing;
 mod files;
 mod image_ledger;
 mod images;

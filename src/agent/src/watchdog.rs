@@ -1,0 +1,259 @@
+//! The watchdog, a process that enforces run permits while the agent is dead or frozen.
+//!
+//! The agent sends its permits to a datagram socket in the data directory, and starts a watchdog if
+//! none is reading it. The watchdog outlives the agent, so the next agent extends the same permits.
+//! It exits when it has no permit left. A node without at-most-once tasks therefore has none.
+//!
+//! Invariant: the watchdog forgets a permit only after it has expired and the task has no running
+//! container. A message can extend a permit, but never withdraws one.
+
+use crate::options::{AgentConfig, EngineChoice};
+use futures_util::future::join_all;
+use peer_core::view::RunPermit;
+use peer_engine::DockerEngine;
+use peer_io_util::clock::Clock;
+use peer_io_util::problems::ProblemReporter;
+use peer_model::ids::TaskId;
+use peer_model::limits::WATCHDOG_DELAY;
+use peer_model::problem::{ConditionKind, NodeProblem};
+use peer_model::time::MonoTime;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+/// The name of the socket in the data directory.
+const SOCKET_FILE: &str = "watchdog.sock";
+/// How often the agent repeats its permits, which also replaces a watchdog that was killed.
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the watchdog reads the clock. A longer timer would not cover a suspend.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The watchdog exits after this long without a permit or a message.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The watchdog gives up on an engine that is still unreachable this long after an expiry.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(3_600);
+const PERMITS_PER_MESSAGE: usize = 256;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024;
+
+// ---- The agent's side
+
+/// The agent's link to its watchdog.
+pub struct WatchdogLink {
+    permits: watch::Sender<Vec<RunPermit>>,
+}
+
+impl WatchdogLink {
+    /// Starts the task that sends the permits. The built-in engine ends with its agent, so it needs
+    /// no watchdog.
+    pub fn start(config: &AgentConfig, problems: ProblemReporter) -> Self {
+        let (permits, updates) = watch::channel(Vec::new());
+        if let EngineChoice::Docker(engine) = &config.engine {
+            let sending = send_permits(updates, config.data_dir.clone(), engine.clone(), problems);
+            tokio::spawn(sending);
+        }
+
+        Self { permits }
+    }
+
+    /// Replaces the permits that the watchdog enforces.
+    pub fn update(&self, permits: Vec<RunPermit>) {
+        let has_changed = *self.permits.borrow() != permits;
+        if has_changed {
+            self.permits.send_replace(permits);
+        }
+    }
+}
+
+/// Sends the permits after each change, and regularly, until the link is dropped.
+async fn send_permits(
+    mut updates: watch::Receiver<Vec<RunPermit>>,
+    data_dir: PathBuf,
+    engine: PathBuf,
+    problems: ProblemReporter,
+) {
+    loop {
+        let permits = updates.borrow_and_update().clone();
+        let result = permits
+            .chunks(PERMITS_PER_MESSAGE)
+            .try_for_each(|part| deliver(part, &data_dir, &engine));
+        problems.set(
+            ConditionKind::WatchdogFailed,
+            result.err().map(|error| problem(&error)),
+        );
+
+        tokio::select! {
+            changed = updates.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+            }
+            () = sleep(RESEND_INTERVAL), if !permits.is_empty() => {}
+        }
+    }
+}
+
+fn problem(error: &io::Error) -> NodeProblem {
+    NodeProblem::warning(
+        ConditionKind::WatchdogFailed,
+        format!("nothing would stop its at-most-once tasks if the agent died: {error}"),
+        "check that the data directory is writable, and that `peer watchdog` is not suspended",
+    )
+}
+
+/// Sends one message, and starts a watchdog first if none has the socket.
+fn deliver(permits: &[RunPermit], data_dir: &Path, engine: &Path) -> io::Result<()> {
+    let message = serde_json::to_vec(permits)?;
+    let directory = File::open(data_dir)?;
+    // The path of the data directory may be too long for a socket address.
+    let path = if cfg!(target_os = "linux") {
+        PathBuf::from(format!(
+            "/proc/self/fd/{}/{SOCKET_FILE}",
+            directory.as_raw_fd()
+        ))
+    } else {
+        data_dir.join(SOCKET_FILE)
+    };
+
+    let sender = UnixDatagram::unbound()?;
+    sender.set_nonblocking(true)?;
+    match sender.send_to(&message, &path) {
+        Ok(_) => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
+        Err(_) => {}
+    }
+
+    spawn_watchdog(&path, engine)?;
+    sender.send_to(&message, &path)?;
+    Ok(())
+}
+
+/// Creates the socket, and starts a watchdog that has it as its standard input.
+fn spawn_watchdog(path: &Path, engine: &Path) -> io::Result<()> {
+    // The file usually does not exist.
+    let _ = fs::remove_file(path);
+    let socket = UnixDatagram::bind(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+
+    // On Linux, this path is valid even after an upgrade has replaced the file.
+    let program = if cfg!(target_os = "linux") {
+        PathBuf::from("/proc/self/exe")
+    } else {
+        std::env::current_exe()?
+    };
+
+    // The runtime reaps the process when it exits.
+    tokio::process::Command::new(program)
+        .arg0("peer")
+        .arg("watchdog")
+        .arg(std::path::absolute(engine)?)
+        .env_remove("PEER_TOKEN")
+        .current_dir("/")
+        .stdin(OwnedFd::from(socket))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
+    Ok(())
+}
+
+// ---- The watchdog's side
+
+/// The enforcement of one task's permit.
+struct Guard {
+    permit: watch::Sender<RunPermit>,
+    task: JoinHandle<()>,
+}
+
+/// Runs the watchdog for the engine with the socket `engine`, until it has no permit left.
+///
+/// # Errors
+/// Fails if the process was not started by an agent.
+pub fn run_watchdog(engine: &Path) -> io::Result<()> {
+    let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket
+        .local_addr()
+        .map_err(|_| io::Error::other("only the agent can start the watchdog: run `peer start`"))?;
+    socket.set_nonblocking(true)?;
+
+    // Signals from the agent's terminal must not reach the watchdog.
+    rustix::process::setsid()?;
+
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(receive_permits(socket, DockerEngine::new(engine)))
+}
+
+async fn receive_permits(socket: UnixDatagram, engine: DockerEngine) -> io::Result<()> {
+    let socket = tokio::net::UnixDatagram::from_std(socket)?;
+    let mut buffer = vec![0; MAX_MESSAGE_BYTES];
+    let mut guards: BTreeMap<TaskId, Guard> = BTreeMap::new();
+
+    loop {
+        let received = timeout(IDLE_TIMEOUT, socket.recv(&mut buffer)).await;
+        guards.retain(|_, guard| !guard.task.is_finished());
+        let Ok(length) = received else {
+            if guards.is_empty() {
+                return Ok(());
+            }
+            continue;
+        };
+
+        let permits: Vec<RunPermit> =
+            serde_json::from_slice(&buffer[..length?]).unwrap_or_default();
+        for permit in permits {
+            let guard = guards.entry(permit.task).or_insert_with(|| {
+                let (sender, latest) = watch::channel(permit);
+                Guard {
+                    permit: sender,
+                    task: tokio::spawn(enforce(engine.clone(), latest)),
+                }
+            });
+
+            let is_extension = permit.expires_us > guard.permit.borrow().expires_us;
+            if is_extension {
+                guard.permit.send_replace(permit);
+            }
+        }
+    }
+}
+
+/// Stops the task whenever its latest permit has expired. Returns once nothing is left to stop.
+async fn enforce(engine: DockerEngine, latest: watch::Receiver<RunPermit>) {
+    let clock = Clock::new();
+
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let permit = *latest.borrow();
+        let overdue = clock.now().mono.since(MonoTime(permit.expires_us));
+        if overdue < WATCHDOG_DELAY {
+            continue;
+        }
+
+        let listed = engine.running_containers_of(permit.task).await;
+        // A container in the list may have started under a new permit.
+        if *latest.borrow() != permit {
+            continue;
+        }
+
+        match listed {
+            Ok(containers) if containers.is_empty() => return,
+            Ok(containers) => {
+                // After a failure, the next round lists the container again.
+                let stops = containers
+                    .iter()
+                    .map(|id| engine.stop_container(id, permit.stop_grace));
+                join_all(stops).await;
+            }
+            Err(_) if overdue >= ENGINE_TIMEOUT => return,
+            Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! The calls with which the watchdog stops an at-most-once task. They need no state of the agent.
+
+use super::{CALL_TIMEOUT, DockerEngine, to_op_error};
+use bollard::query_parameters::ListContainersOptionsBuilder;
+use peer_model::engine::{LABEL_TASK, OpError};
+use peer_model::ids::TaskId;
+use std::collections::HashMap;
+use std::time::Duration;
+
+impl DockerEngine {
+    /// Returns the ids of a task's running or paused containers.
+    pub async fn running_containers_of(&self, task: TaskId) -> Result<Vec<String>, OpError> {
+        let filters = HashMap::from([("label", vec![format!("{LABEL_TASK}={task}")])]);
+        let options = ListContainersOptionsBuilder::default()
+            .filters(&filters)
+            .build();
+        let containers = self
+            .client(CALL_TIMEOUT)?
+            .list_containers(Some(options))
+            .await
+            .map_err(|error| to_op_error(&error))?;
+
+        Ok(containers
+            .into_iter()
+            .filter_map(|container| container.id)
+            .collect())
+    }
+
+    /// Stops a container with its own stop signal, and kills it after `grace`.
+    pub async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), OpError> {
+        self.stop_and_wait(id, None, grace).await
+    }
+}
