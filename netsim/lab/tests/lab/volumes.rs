@@ -322,6 +322,34 @@ fn check_transfers_that_cannot_finish(cluster: &Cluster) {
     assert_eq!(cluster.containers(1, "db"), containers);
 }
 
+/// Checks that node 2 serves no copy while it cannot store the hold, which a restart would forget.
+fn check_move_from_node_with_failing_disk(cluster: &Cluster) {
+    cluster.run(1, "peer service scale -d db=0");
+    cluster.wait_until(1, "the task has stopped", || {
+        cluster.containers(2, "db").is_empty()
+    });
+
+    cluster.lab.kill_agent(2).unwrap();
+    cluster.lab.shrink_disk(2).unwrap();
+    cluster.lab.start_agent(2, None).unwrap();
+    cluster.wait_until(1, "node 2 has restarted", || {
+        cluster.try_peer(2, &["volume", "ls"]).status.success()
+    });
+
+    // The state file has free pages, so it takes some data until a write fails.
+    cluster.lab.fill_disk(2).unwrap();
+    cluster.run(
+        1,
+        "for i in $(seq 16); do head -c 400k /dev/urandom | peer config create c$i -; done",
+    );
+    assert_refused(
+        cluster,
+        "peer volume move --replace data node1",
+        "cannot record on its disk",
+    );
+    cluster.lab.free_disk(2).unwrap();
+}
+
 #[test]
 fn volume_has_one_writer_and_is_never_lost_silently() {
     let cluster = Cluster::up(2);
@@ -374,6 +402,8 @@ fn volume_has_one_writer_and_is_never_lost_silently() {
 
     cluster.run(1, "peer volume move data node2");
     cluster.wait_container(2, "db");
+
+    check_move_from_node_with_failing_disk(&cluster);
     cluster.tear_down();
 }
 
