@@ -190,23 +190,7 @@ fn lookup<'a>(
         return Some(Cow::Owned(all.into_iter().collect()));
     }
 
-    // The same holds for a cluster in which each member is a service of its own.
-    if let Some(group) = &client.peer_group
-        && entry.addresses.iter().all(|ip| lacks_backends(table, *ip))
-        && let Some(starting) = table
-            .names
-            .get(&entry.name.in_scope(Scope::Peers(group.clone())))
-    {
-        return Some(Cow::Borrowed(starting.as_slice()));
-    }
-
     Some(Cow::Borrowed(entry.addresses))
-}
-
-/// Returns true if `ip` is a virtual IP that has no backend.
-fn lacks_backends(table: &NetworkTable, ip: Ipv4Addr) -> bool {
-    let target = table.address(ip).map(|address| &address.target);
-    matches!(target, Some(Target::Virtual(backends)) if backends.is_empty())
 }
 
 fn find_in_own_stack<'a>(

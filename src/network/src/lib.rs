@@ -17,7 +17,7 @@
 //! - A virtual IP and a service's DNS names never lead to a stopping task.
 //! - While a service has a ready task, they lead its clients only to ready tasks, and to the first
 //!   replicas that wait for their ports. The service's own tasks also find its starting tasks.
-//! - A virtual IP never leads to a task that waits for its health check.
+//! - A virtual IP leads to a task that waits for its health check only for its peer group.
 //! - A canary task whose share is 0 % is not a backend of a virtual IP, and is not listed under its
 //!   service's names.
 //! - A container resolves only the names of its own networks.

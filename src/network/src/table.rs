@@ -31,9 +31,9 @@ pub struct NetworkTable {
     pub addresses: BTreeMap<Ipv4Net, Address>,
     /// The virtual IPs whose backends do not have equal weights, because of a canary release.
     pub splits: BTreeMap<Ipv4Addr, Split>,
-    /// The virtual IPs whose backends still wait for their ports, because no task is ready. A
-    /// connection to a closed port of such a backend waits instead of being refused.
-    pub waiting: BTreeSet<Ipv4Addr>,
+    /// The virtual IPs of the services that have starting tasks, but no ready one. A connection to
+    /// a closed port of such a task waits instead of being refused.
+    pub waiting: BTreeMap<Ipv4Addr, StartingTasks>,
     /// The DNS names on those networks, each with its sorted addresses. A name with no address
     /// exists, but has no ready task.
     pub names: BTreeMap<Name, Vec<Ipv4Addr>>,
@@ -120,6 +120,21 @@ pub struct Split {
     pub canary: Vec<Ipv4Addr>,
 }
 
+/// The starting tasks behind a virtual IP.
+///
+/// A task that waits for its health check is no backend. The members of a cluster may need each
+/// other to pass that check, so the virtual IP leads the tasks of its peer group to it anyway.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartingTasks {
+    /// The service's *peer group*, which is the services of one stack that run the same image.
+    pub peer_group: String,
+    /// The lowest [`MAX_STARTING_TASKS`] addresses of the tasks, sorted. There is at least one.
+    pub addresses: Vec<Ipv4Addr>,
+}
+
+/// The maximum number of addresses in [`StartingTasks`].
+pub const MAX_STARTING_TASKS: usize = 8;
+
 /// What a local container may resolve.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsClient {
@@ -134,7 +149,7 @@ pub struct DnsClient {
     pub stack: Option<String>,
     /// The task's service. See [`Scope::Members`].
     pub service: Option<ServiceId>,
-    /// The peer group of a task that has a health check. See [`Scope::Peers`].
+    /// The peer group of a task that has a health check. See [`StartingTasks`].
     pub peer_group: Option<String>,
 }
 
@@ -149,9 +164,6 @@ pub enum Scope {
     /// The tasks of this service. The entry has the service's starting tasks, which are added to a
     /// name that lists its tasks.
     Members(ServiceId),
-    /// The tasks of this *peer group*: the services of one stack that run the same image. The entry
-    /// has a service's starting tasks, which replace its virtual IP while that has no backend.
-    Peers(String),
 }
 
 /// A DNS name on one network.
@@ -200,8 +212,8 @@ pub enum Change {
     Address(Ipv4Net, Option<Address>),
     /// Changes [`NetworkTable::splits`].
     Split(Ipv4Addr, Option<Split>),
-    /// Adds a virtual IP to [`NetworkTable::waiting`] (true), or removes it.
-    Waiting(Ipv4Addr, bool),
+    /// Changes [`NetworkTable::waiting`].
+    Waiting(Ipv4Addr, Option<StartingTasks>),
     /// Changes [`NetworkTable::names`].
     Name(Name, Option<Vec<Ipv4Addr>>),
     /// Adds or removes one backend of an existing virtual IP.
@@ -244,13 +256,8 @@ impl NetworkTable {
             Change::Split(virtual_ip, split) => {
                 Change::Split(virtual_ip, set(&mut self.splits, &virtual_ip, split))
             }
-            Change::Waiting(virtual_ip, is_waiting) => {
-                let was_waiting = if is_waiting {
-                    !self.waiting.insert(virtual_ip)
-                } else {
-                    self.waiting.remove(&virtual_ip)
-                };
-                Change::Waiting(virtual_ip, was_waiting)
+            Change::Waiting(virtual_ip, starting) => {
+                Change::Waiting(virtual_ip, set(&mut self.waiting, &virtual_ip, starting))
             }
             Change::Name(name, addresses) => {
                 let previous = set(&mut self.names, &name, addresses);
@@ -311,9 +318,8 @@ impl NetworkTable {
         for (virtual_ip, split) in differences(&self.splits, &target.splits) {
             changes.push(Change::Split(virtual_ip, split));
         }
-        for virtual_ip in self.waiting.symmetric_difference(&target.waiting) {
-            let is_waiting = target.waiting.contains(virtual_ip);
-            changes.push(Change::Waiting(*virtual_ip, is_waiting));
+        for (virtual_ip, starting) in differences(&self.waiting, &target.waiting) {
+            changes.push(Change::Waiting(virtual_ip, starting));
         }
         for (name, addresses) in differences(&self.names, &target.names) {
             changes.push(Change::Name(name, addresses));
@@ -325,6 +331,46 @@ impl NetworkTable {
     /// Returns the entry for exactly this address, ignoring blocks.
     pub fn address(&self, address: Ipv4Addr) -> Option<&Address> {
         self.addresses.get(&Ipv4Net::from(address))
+    }
+
+    /// Returns the starting task that each local container reaches through each virtual IP that has
+    /// no backend. The keys are the container's address and the virtual IP.
+    pub fn peer_routes(&self) -> BTreeMap<(Ipv4Addr, Ipv4Addr), Ipv4Addr> {
+        let mut routes = BTreeMap::new();
+        for (virtual_ip, starting) in &self.waiting {
+            let Some(entry) = self.address(*virtual_ip) else {
+                continue;
+            };
+            if !matches!(&entry.target, Target::Virtual(backends) if backends.is_empty()) {
+                continue;
+            }
+
+            for source in self.peer_group_members(entry.network, &starting.peer_group) {
+                // A member that looks for the others gains nothing from reaching itself.
+                let other = starting.addresses.iter().find(|task| **task != source);
+                routes.insert((source, *virtual_ip), other.copied().unwrap_or(source));
+            }
+        }
+        routes
+    }
+
+    /// Returns the addresses on `network` of the local containers in a peer group.
+    fn peer_group_members(&self, network: ObjectId, group: &str) -> Vec<Ipv4Addr> {
+        let Some(subnet) = self.networks.get(&network) else {
+            return Vec::new();
+        };
+        let first = Ipv4Net::from(subnet.prefix.network());
+        let last = Ipv4Net::from(subnet.prefix.broadcast());
+
+        let mut members = Vec::new();
+        for (prefix, address) in self.addresses.range(first..=last) {
+            if let Target::Container(client) = &address.target
+                && client.peer_group.as_deref() == Some(group)
+            {
+                members.push(prefix.addr());
+            }
+        }
+        members
     }
 
     /// Iterates over the virtual IPs, each with its backends.

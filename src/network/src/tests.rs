@@ -113,7 +113,7 @@ fn set_service(
         names,
         virtual_ips: has_vip.then_some(&virtual_ips),
         stack,
-        peer_group: Some(PEER_GROUP.to_owned()),
+        peer_group: PEER_GROUP.to_owned(),
     };
     builder.update_service(ServiceId::from_u128(service), &input);
     builder.merge_claims();
@@ -333,7 +333,7 @@ fn dns_lists_first_replicas_before_their_ports_open_but_not_later_ones() {
         (backends(&builder), resolve(&builder, "tasks.web")),
         (vec![10, 11], vec![10, 11])
     );
-    assert_eq!(builder.table().waiting, [ip(FRONT, VIRTUAL_IP)].into());
+    assert!(builder.table().waiting.contains_key(&ip(FRONT, VIRTUAL_IP)));
     set_service(
         &mut builder,
         1,
@@ -346,7 +346,7 @@ fn dns_lists_first_replicas_before_their_ports_open_but_not_later_ones() {
         (backends(&builder), resolve(&builder, "tasks.web")),
         (vec![10], vec![10, 11])
     );
-    assert_eq!(builder.table().waiting, BTreeSet::new());
+    assert_eq!(builder.table().waiting, BTreeMap::new());
 }
 
 fn unhealthy(host: u8) -> Replica {
@@ -412,13 +412,15 @@ fn member_finds_starting_members_beside_ready_ones() {
 }
 
 #[test]
-fn peer_bypasses_virtual_ip_only_while_it_has_no_backend() {
+fn virtual_ip_leads_only_peers_to_unhealthy_task_while_none_is_ready() {
     let mut builder = builder();
     set_service(&mut builder, 1, FRONT, &["zoo"], true, &[unhealthy(10)]);
-    assert_eq!(resolve(&builder, "zoo"), [VIRTUAL_IP]);
+    assert_eq!(builder.table().peer_routes(), BTreeMap::new());
 
     set_client(&mut builder, "peer");
-    assert_eq!(resolve(&builder, "zoo"), [10]);
+    let route = ((ip(FRONT, CLIENT), ip(FRONT, VIRTUAL_IP)), ip(FRONT, 10));
+    assert_eq!(builder.table().peer_routes(), BTreeMap::from([route]));
+    assert_eq!(resolve(&builder, "zoo"), [VIRTUAL_IP]);
 
     set_service(
         &mut builder,
@@ -428,7 +430,7 @@ fn peer_bypasses_virtual_ip_only_while_it_has_no_backend() {
         true,
         &[unhealthy(10), ready(11)],
     );
-    assert_eq!(resolve(&builder, "zoo"), [VIRTUAL_IP]);
+    assert_eq!(builder.table().peer_routes(), BTreeMap::new());
 }
 
 #[test]

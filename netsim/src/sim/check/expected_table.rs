@@ -15,6 +15,7 @@ use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, Task, TaskPhase};
 use peer_network::NetworkTable;
 use peer_network::table::{Address, DnsClient, Ingress, Name, Peer, Scope, Target, Transport};
+use peer_network::table::{MAX_STARTING_TASKS, StartingTasks};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -237,7 +238,7 @@ impl<'a> ExpectedTable<'a> {
                 .filter_map(address)
                 .collect();
 
-            let starting: Vec<Ipv4Addr> = tasks
+            let mut starting: Vec<Ipv4Addr> = tasks
                 .iter()
                 .filter(|task| self.is_starting(task))
                 .filter_map(address)
@@ -261,8 +262,15 @@ impl<'a> ExpectedTable<'a> {
                 if backends.is_empty() && self.table.networks.contains_key(&network) {
                     let waiting = tasks.iter().filter(|task| self.awaits_ports(task));
                     backends.extend(waiting.filter_map(address));
-                    if !backends.is_empty() {
-                        self.table.waiting.insert(*ip);
+
+                    starting.sort_unstable();
+                    starting.truncate(MAX_STARTING_TASKS);
+                    if !starting.is_empty() {
+                        let entry = StartingTasks {
+                            peer_group: peer_group(&service.spec),
+                            addresses: starting,
+                        };
+                        self.table.waiting.insert(*ip, entry);
                     }
                 }
 
@@ -280,10 +288,7 @@ impl<'a> ExpectedTable<'a> {
         }
 
         let mut lists = vec![Name::new(name.network, &format!("tasks.{}", name.text))];
-        if service.virtual_ips.contains_key(&name.network) {
-            let scope = Scope::Peers(peer_group(&service.spec));
-            self.add_entry(name.in_scope(scope), starting);
-        } else {
+        if !service.virtual_ips.contains_key(&name.network) {
             lists.push(name);
         }
 

@@ -107,9 +107,11 @@ fn route_leaves(table: &NetworkTable, prefix: &Ipv4Net, entry: &Address) -> bool
         return true;
     }
 
+    let starting = table.waiting.get(&prefix.addr());
     match &entry.target {
         Target::Virtual(backends) => backends
             .iter()
+            .chain(starting.into_iter().flat_map(|tasks| &tasks.addresses))
             .any(|backend| is_foreign(table, entry.network, *backend)),
         _ => false,
     }
@@ -303,29 +305,21 @@ impl Resolver<'_> {
         }
     }
 
-    /// Returns the addresses that the client must get for `name`. A member of a service, or of its
-    /// peer group, also gets starting tasks.
+    /// Returns the addresses that the client must get for `name`. A member of a service also gets
+    /// its starting tasks.
     fn visible_addresses(&self, name: &Name) -> Vec<Ipv4Addr> {
-        let in_scope = |scope: Option<Scope>| self.table.names.get(&name.in_scope(scope?));
-        let service = self.client().and_then(|client| client.service);
-        let group = self.client().and_then(|client| client.peer_group.clone());
         let mut all = self.table.names.get(name).cloned().unwrap_or_default();
-
-        if let Some(starting) = in_scope(service.map(Scope::Members)) {
-            all.extend(starting);
-            all.sort_unstable();
-            all.dedup();
-            return all;
+        if let Some(service) = self.client().and_then(|client| client.service) {
+            let starting = self
+                .table
+                .names
+                .get(&name.in_scope(Scope::Members(service)));
+            all.extend(starting.into_iter().flatten());
         }
 
-        let leads_nowhere = all.iter().all(|ip| {
-            let entry = self.table.address(*ip);
-            entry.is_some_and(|entry| entry.target == Target::Virtual(Vec::new()))
-        });
-        match in_scope(group.map(Scope::Peers)) {
-            Some(starting) if leads_nowhere => starting.clone(),
-            _ => all,
-        }
+        all.sort_unstable();
+        all.dedup();
+        all
     }
 
     /// Queries every name on one of the client's networks, in its short and its qualified form.

@@ -608,7 +608,7 @@ impl Routes {
         let Some(table) = self.network_table() else {
             return false;
         };
-        if table.waiting.contains(&ip) {
+        if table.waiting.contains_key(&ip) {
             return true;
         }
 

@@ -669,7 +669,7 @@ impl NetworkRoutes {
             names,
             virtual_ips,
             stack: spec.and_then(|spec| stack_of(spec)),
-            peer_group: spec.map(|spec| peer_group(spec)),
+            peer_group: spec.map(|spec| peer_group(spec)).unwrap_or_default(),
         };
         self.builder.update_service(id, &input);
     }

@@ -465,13 +465,16 @@ impl Router {
 
             // If the script fails, `self.balancer` stays `None`, and the next call replaces all of
             // its rules.
-            match self.balancer.take() {
+            let (mut balancer, mut script) = match self.balancer.take() {
                 Some(mut balancer) => {
                     let script = balancer.update(&changes);
                     (balancer, script)
                 }
                 None => Balancer::replace(&table),
-            }
+            };
+
+            script += &balancer.set_peer_routes(table.peer_routes());
+            (balancer, script)
         };
 
         if !script.is_empty() {
@@ -576,7 +579,7 @@ fn virtual_ip_changes<'a>(
             old: backends_of(old.as_ref()),
             new: backends_of(target(table, prefix)),
             split: table.splits.get(&prefix.addr()),
-            is_waiting: table.waiting.contains(&prefix.addr()),
+            is_waiting: table.waiting.contains_key(&prefix.addr()),
         })
         .filter(|change| change.old.is_some() || change.new.is_some())
         .collect()

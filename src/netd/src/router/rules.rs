@@ -139,7 +139,7 @@ pub struct VirtualIpChange<'a> {
     pub new: Option<&'a [Ipv4Addr]>,
     /// The new split.
     pub split: Option<&'a Split>,
-    /// True if the new backends still wait for their ports.
+    /// True if the service has only starting tasks.
     pub is_waiting: bool,
 }
 
@@ -181,6 +181,8 @@ pub struct Balancer {
     splits: BTreeMap<Ipv4Addr, Split>,
     /// The elements of set `waiting`.
     waiting: BTreeSet<Ipv4Addr>,
+    /// The elements of map `peers`.
+    peer_routes: BTreeMap<(Ipv4Addr, Ipv4Addr), Ipv4Addr>,
 }
 
 impl Balancer {
@@ -188,7 +190,7 @@ impl Balancer {
     pub fn replace(table: &NetworkTable) -> (Self, String) {
         // Chain `refused` drops a new backend's reset in response to a SYN. The kernel has already
         // deleted the connection's entry, so the client's retransmission is balanced again. It does
-        // the same for a virtual IP whose backends all wait for their ports.
+        // the same for a virtual IP whose tasks are all starting.
         //
         // A backend on the client's own bridge would reply to the client directly, which bypasses
         // the translation. Chain `postrouting` makes it reply to the router.
@@ -199,9 +201,11 @@ delete table ip balance
 table ip balance {{
     map services {{ type ipv4_addr : verdict; }}
     set starting {{ type ipv4_addr; timeout {STARTUP_GRACE_S}s; }}
+    map peers {{ type ipv4_addr . ipv4_addr : ipv4_addr; }}
     set waiting {{ type ipv4_addr; }}
     chain prerouting {{
         type nat hook prerouting priority dstnat;
+        dnat to ip saddr . ip daddr map @peers
         ip daddr vmap @services
     }}
     chain refused {{
@@ -225,7 +229,7 @@ table ip balance {{
                 old: None,
                 new: Some(backends),
                 split: table.splits.get(&address),
-                is_waiting: table.waiting.contains(&address),
+                is_waiting: table.waiting.contains_key(&address),
             });
         let script = base + &balancer.update(&all.collect::<Vec<_>>());
         (balancer, script)
@@ -238,6 +242,24 @@ table ip balance {{
             self.update_virtual_ip(change, &mut script);
         }
         script.render()
+    }
+
+    /// Returns the script that installs the result of [`NetworkTable::peer_routes`]. It is empty if
+    /// there is nothing to do.
+    pub fn set_peer_routes(&mut self, routes: BTreeMap<(Ipv4Addr, Ipv4Addr), Ipv4Addr>) -> String {
+        if routes == self.peer_routes {
+            return String::new();
+        }
+
+        let mut elements = ElementChanges::default();
+        for ((source, virtual_ip), task) in &routes {
+            elements
+                .added
+                .push(format!("{source} . {virtual_ip} : {task}"));
+        }
+
+        self.peer_routes = routes;
+        format!("flush map ip balance peers\n{}", elements.render("peers"))
     }
 
     /// Adds the commands for one change to `script`, and records the state after they have run.

@@ -11,7 +11,7 @@ use peer_linux::namespace::Namespace;
 use peer_linux::netlink::Netlink;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::network::bridge_name;
-use peer_network::table::{Name, Split, Target, Transport};
+use peer_network::table::{Name, Split, StartingTasks, Target, Transport};
 use peer_network::{Change, NetworkEvent};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -358,20 +358,24 @@ fn waiting_backend_serves_open_port_and_refuses_no_connection() {
     node.add_network(1);
     let client = node.add_container(ip(1, 10));
     let starting = node.add_container(ip(1, 20));
+    let tasks = StartingTasks {
+        peer_group: String::new(),
+        addresses: vec![starting.ip],
+    };
     let error = || client.connect(service, SILENCE).unwrap_err().kind();
 
     node.apply([
         address(service, Target::Virtual(vec![starting.ip])),
-        Change::Waiting(service, true),
+        Change::Waiting(service, Some(tasks.clone())),
     ]);
     assert_eq!(error(), ErrorKind::TimedOut);
 
-    node.apply([Change::Waiting(service, false)]);
+    node.apply([Change::Waiting(service, None)]);
     wait_until("the port refuses", || {
         error() == ErrorKind::ConnectionRefused
     });
 
-    node.apply([Change::Waiting(service, true)]);
+    node.apply([Change::Waiting(service, Some(tasks.clone()))]);
     let _serving = starting.serve();
     assert_eq!(client.get(service), "10.1.0.20 from 10.1.0.2");
 }

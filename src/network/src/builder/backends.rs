@@ -77,9 +77,10 @@ impl Backends {
         sorted.into_iter().collect()
     }
 
-    /// Returns true if the addresses that receive connections still wait for their ports.
-    pub fn are_waiting(&self) -> bool {
-        self.group_use().stable && self.is_stable_waiting()
+    /// Returns true if a replica is ready.
+    pub fn has_ready(&self) -> bool {
+        let mut ranks = self.stable.best().into_iter().chain(self.canary.best());
+        ranks.any(|rank| !rank.is_waiting)
     }
 
     fn is_stable_waiting(&self) -> bool {

@@ -41,22 +41,8 @@ pub struct ServiceInput<'a> {
     pub virtual_ips: Option<&'a Addresses>,
     /// The service's stack.
     pub stack: Option<&'a str>,
-    /// The service's peer group. See [`Scope::Peers`].
-    pub peer_group: Option<String>,
-}
-
-impl ServiceInput<'_> {
-    /// Returns the service's names on `network` in the scope of its peer group.
-    fn names_for_peers(&self, network: ObjectId) -> Vec<Name> {
-        let Some(group) = &self.peer_group else {
-            return Vec::new();
-        };
-
-        let texts = self.names.get(&network).into_iter().flatten();
-        texts
-            .map(|text| Name::new(network, text).in_scope(Scope::Peers(group.clone())))
-            .collect()
-    }
+    /// The service's peer group. See [`crate::table::StartingTasks`].
+    pub peer_group: String,
 }
 
 /// A task that has addresses and has not finished, as the table needs it.
@@ -272,6 +258,7 @@ impl TableBuilder {
             let mut list_names = BTreeSet::new();
             let mut starting_names = BTreeSet::new();
             replicas.virtual_ip = None;
+            replicas.peer_group.clone_from(&service.peer_group);
 
             if let Some(subnet) = self.table.networks.get(network)
                 && let Some(names) = service.names.get(network)
@@ -285,9 +272,6 @@ impl TableBuilder {
                     .map(|name| name.in_scope(Scope::Members(id)));
                 starting_names.extend(for_members);
                 starting_names.extend(list_names.iter().cloned());
-                if replicas.virtual_ip.is_some() {
-                    starting_names.extend(service.names_for_peers(*network));
-                }
             }
             replicas.set_list_names(list_names, &mut self.names);
             replicas.set_starting_names(starting_names, &mut self.names);
@@ -551,7 +535,7 @@ impl TableBuilder {
 
         // A service's claim is a virtual IP, whose backends are kept separately.
         let mut split = None;
-        let mut is_waiting = false;
+        let mut starting = None;
         if let Some(address) = &mut address
             && let Some(Contributor::Service(service)) = owner
             && let Some(replicas) = self.services.get_mut(&service)
@@ -559,14 +543,14 @@ impl TableBuilder {
         {
             address.target = Target::Virtual(on_network.backends.addresses());
             split = on_network.backends.split();
-            is_waiting = on_network.backends.are_waiting();
+            starting = on_network.starting_tasks();
         }
 
         self.change(Change::Address(prefix, address));
         let is_single_address = prefix.prefix_len() == prefix.max_prefix_len();
         if is_single_address {
             self.change(Change::Split(prefix.addr(), split));
-            self.change(Change::Waiting(prefix.addr(), is_waiting));
+            self.change(Change::Waiting(prefix.addr(), starting));
         }
     }
 
@@ -596,10 +580,7 @@ impl TableBuilder {
                 });
             }
             self.change(Change::Split(virtual_ip, on_network.backends.split()));
-            self.change(Change::Waiting(
-                virtual_ip,
-                on_network.backends.are_waiting(),
-            ));
+            self.change(Change::Waiting(virtual_ip, on_network.starting_tasks()));
         }
 
         replicas.prune();

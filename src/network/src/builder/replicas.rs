@@ -8,8 +8,8 @@
 //! scale-up adds beside ready tasks is not listed, because it would fail their clients' requests.
 //!
 //! Every *starting* task, which waits for its ports or its health check, has a weak claim on the
-//! list names. It takes effect if they list no other task. The task is also listed in the scopes in
-//! which only the members of its cluster look.
+//! list names. It takes effect if they list no other task. The task is also listed in the scope of
+//! its own service.
 //!
 //! A *list name* is a DNS name that resolves to the replicas and not to a virtual IP, such as
 //! `tasks.web`. The *winners* of a [`RankedSet`] are its values with the lowest rank.
@@ -20,7 +20,7 @@
 use super::backends::{BackendRank, Backends};
 use super::names::{NameClaims, NameRank};
 use super::ranked_set::RankedSet;
-use crate::table::Name;
+use crate::table::{MAX_STARTING_TASKS, Name, StartingTasks};
 use peer_model::ids::{ObjectId, TaskId};
 use peer_model::node::Liveness;
 use peer_model::time::WallTime;
@@ -79,6 +79,8 @@ pub struct Replicas {
 pub struct NetworkReplicas {
     /// The service's virtual IP.
     pub virtual_ip: Option<Ipv4Addr>,
+    /// The service's peer group.
+    pub peer_group: String,
     /// The backends of the virtual IP.
     pub backends: Backends,
     /// The names that list the winners of `ready` and `first`.
@@ -103,6 +105,18 @@ impl NetworkReplicas {
             }
         }
         self.list_names = new;
+    }
+
+    /// Returns the starting replicas, unless there are none or another replica is ready.
+    pub fn starting_tasks(&self) -> Option<StartingTasks> {
+        if self.backends.has_ready() || self.starting.best().is_none() {
+            return None;
+        }
+
+        Some(StartingTasks {
+            peer_group: self.peer_group.clone(),
+            addresses: self.starting.winners().take(MAX_STARTING_TASKS).collect(),
+        })
     }
 
     /// Replaces the names on which the starting replicas have a claim.
