@@ -115,6 +115,10 @@ RULES = [
         tests=["lab/engine_conformance::*"],
     ),
     Rule(
+        paths=["src/cli/src/stack", "netsim/lab/tests/stacks"],
+        tests=["lab/stacks::*_on_peer"],
+    ),
+    Rule(
         paths=["tests/differences.toml"],
         tests=["lab/differential::*"],
     ),

@@ -37,5 +37,6 @@ mod scale;
 mod security;
 mod setup_teardown;
 mod ssh;
+mod stacks;
 mod support;
 mod volumes;
