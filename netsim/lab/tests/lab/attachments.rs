@@ -96,6 +96,47 @@ fn run_container(cluster: &Cluster, name: &str, options: &str) {
     );
 }
 
+/// Starts a container on node 2 while node 1 removes its network. At most one of them may succeed.
+fn assert_start_excludes_removal(cluster: &Cluster) {
+    for delay_ms in [0, 50, 100, 200] {
+        docker(
+            cluster,
+            2,
+            "network create -d overlay --attachable contested",
+        );
+        let image = busybox_image();
+        let create = format!("create --name racer --network contested {image}");
+        docker(cluster, 2, &create);
+
+        let remove = || try_docker(cluster, 1, "network rm contested");
+        let (started, removed) = std::thread::scope(|scope| {
+            let socket = cluster.lab.socket(2);
+            let start = scope.spawn(move || {
+                let host = format!("unix://{}", socket.display());
+                let mut command = std::process::Command::new("docker");
+                command
+                    .args(["-H", &host, "start", "racer"])
+                    .output()
+                    .unwrap()
+            });
+
+            // The delay selects the step of the start at which the removal arrives.
+            std::thread::sleep(Duration::from_millis(delay_ms));
+            let removed = remove();
+            (start.join().unwrap(), removed)
+        });
+        assert!(
+            !(started.status.success() && removed.status.success()),
+            "both succeeded with a delay of {delay_ms} ms"
+        );
+
+        docker(cluster, 2, "rm -f racer");
+        if !removed.status.success() {
+            cluster.wait_until(1, "the network is removed", || remove().status.success());
+        }
+    }
+}
+
 fn create_service(cluster: &Cluster, node: usize, name: &str, options: &str) {
     let common = format!("-d --stop-signal SIGKILL --constraint node.hostname==node{node}");
     let command = format!(
@@ -188,10 +229,19 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
         String::from_utf8_lossy(&refused.stderr).contains("in use by container user on node node2"),
         "{refused:?}"
     );
-    docker(&cluster, 2, "rm -f user");
+    docker(&cluster, 2, "stop user");
     cluster.wait_until(2, "the unused network can be removed", || {
         remove_tools().status.success()
     });
+
+    // The stopped container keeps the bridge, but cannot start on it.
+    let refused = try_docker(&cluster, 2, "start user");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("network tools not found"),
+        "{refused:?}"
+    );
+    docker(&cluster, 2, "rm user");
+    assert_start_excludes_removal(&cluster);
 
     let web_address = cluster.exec(1, &web, "hostname -i");
     let taken = format!(
