@@ -183,6 +183,11 @@ def build_traefik_image():
     build_example_images(["traefik"])
 
 
+def build_application_images():
+    require(shutil.which("micromamba"), "install micromamba")
+    build_example_images(["etcd", "mongo", "rabbitmq", "clients"])
+
+
 def build_machines():
     check_root()
     require(output("scripts/machine", "build", quiet=False), "scripts/machine failed")
@@ -326,6 +331,12 @@ NEEDS = [
             "long/examples::*",
         ],
         set_up=lambda: build_example_images(EXAMPLE_IMAGES),
+    ),
+    Need(
+        "the images of clustered applications",
+        tests=["long/applications::*"],
+        programs={"strip": "binutils"},
+        set_up=build_application_images,
     ),
     Need("Traefik", tests=["lab/book::*", "lab/examples::traefik_*"], set_up=build_traefik_image),
     Need(

@@ -9,6 +9,7 @@
     reason = "the tests use real clocks and files"
 )]
 
+mod applications;
 mod attachments;
 mod bench;
 mod book;
