@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::table::format_table;
 use peer_api_types::{Availability, ModeKind, Network, Object, Service};
 use peer_compose::is_predefined_network;
-use peer_model::network::OVERLAY;
+use peer_model::network::{Ipv4Net, OVERLAY};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What `peer migrate` moves, and in which order.
@@ -225,6 +225,23 @@ fn add_to_groups(groups: &mut Vec<Group>, service: ServicePlan) {
     groups.push(Group { services });
 }
 
+/// Returns each IPv4 subnet of a cluster's overlay networks, with its network.
+fn overlay_subnets(cluster: &Inventory) -> Vec<(&Network, Ipv4Net)> {
+    let mut subnets = Vec::new();
+    for network in &cluster.networks {
+        if network.driver != OVERLAY {
+            continue;
+        }
+
+        for config in network.ipam.config.iter().flatten() {
+            if let Some(Ok(subnet)) = config.subnet.as_deref().map(str::parse::<Ipv4Net>) {
+                subnets.push((network, subnet));
+            }
+        }
+    }
+    subnets
+}
+
 fn is_job(service: &Service) -> bool {
     !matches!(
         service.spec.mode_kind(),
@@ -363,6 +380,7 @@ impl Plan {
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.node_problems();
         problems.extend(self.object_problems());
+        problems.extend(self.subnet_problems());
         for group in self.pending_groups() {
             problems.extend(group.problems(self));
         }
@@ -451,6 +469,29 @@ impl Plan {
                     "config {}: peer has one with other content: remove it there",
                     config.name()
                 ));
+            }
+        }
+
+        problems
+    }
+
+    /// Reports peer's networks whose subnets overlap one of Swarm's overlays. An engine cannot have
+    /// both networks, so their tasks would fail. peer's ingress network is not in the engine.
+    fn subnet_problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+
+        for (ours, our_subnet) in overlay_subnets(&self.peer) {
+            for (theirs, their_subnet) in overlay_subnets(&self.swarm) {
+                let overlaps =
+                    our_subnet.contains(&their_subnet) || their_subnet.contains(&our_subnet);
+                if overlaps && !ours.ingress {
+                    problems.push(format!(
+                        "network {}: its subnet {our_subnet} on peer overlaps {their_subnet} of \
+                         Swarm's network {}: remove it on peer, and choose other pools with peer \
+                         network settings --default-addr-pool",
+                        ours.name, theirs.name
+                    ));
+                }
             }
         }
 

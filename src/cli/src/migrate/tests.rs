@@ -322,3 +322,22 @@ fn journal_restores_the_spec_and_locates_the_data_of_a_stopped_service() {
         assert!(after.bindings().eq(before.bindings()));
     }
 }
+
+#[test]
+fn overlapping_subnets_of_the_two_clusters_prevent_the_migration() {
+    let problems = |subnet_on_peer: &str| {
+        let overlay = |name: &str, subnet: &str| json!([{"Name": name, "Driver": "overlay", "IPAM": {"Config": [{"Subnet": subnet}]}}]);
+        let mut swarm = swarm();
+        swarm.networks = from_json(overlay("front", "10.0.1.0/24"));
+        let mut peer = peer();
+        peer.networks = from_json(overlay("back", subnet_on_peer));
+
+        Plan::new(swarm, peer, &[]).unwrap().problems().concat()
+    };
+
+    assert_eq!(problems("10.192.0.0/20"), "");
+    for subnet in ["10.0.0.0/20", "10.0.1.128/25"] {
+        let problem = problems(subnet);
+        assert!(problem.contains("overlaps 10.0.1.0/24"), "{problem}");
+    }
+}
