@@ -212,6 +212,11 @@ fn allocations(core: &Core) -> Vec<Allocation> {
     }
 
     for task in store.tasks().filter(|task| task.desired.is_live()) {
+        // A task that will not run again keeps its slot, but has no container that uses an address.
+        if task.is_finished(store.status_of(task)) {
+            continue;
+        }
+
         for (network, ip) in &task.addresses {
             all.push(Allocation::new(*ip, *network, Owner::LiveTask(task.id)));
         }
@@ -416,7 +421,7 @@ fn is_network_used(core: &Core, network: ObjectId) -> bool {
     let store = core.inspect().store();
     store.tasks().any(|task| {
         let status = store.status_of(task);
-        let may_run = !task.is_finished(status) || status.is_some_and(|s| s.is_stopping());
+        let may_run = !task.is_finished(status);
         task.addresses.contains_key(&network) && may_run
     })
 }

@@ -25,13 +25,8 @@ pub fn expected_table(nodes: &Nodes, node: &Node, core: &Core) -> NetworkTable {
     let mut tasks: Vec<&Task> = store
         .tasks()
         .filter(|task| !task.addresses.is_empty())
+        .filter(|task| !task.is_finished(store.status_of(task)))
         .collect();
-    tasks.retain(|task| {
-        task.desired.is_live()
-            || !store
-                .status_of(task)
-                .is_some_and(|status| status.has_ended())
-    });
 
     // A task that was stopping on a lost node may have lost its address to a live task.
     tasks.sort_by_key(|task| (!task.desired.is_live(), task.service));
