@@ -27,7 +27,7 @@ Examples:
 ///
 /// Every node sends probes through its tunnel to all other nodes. The command lists the pairs that
 /// are blocked and the ports to open. It exits with status 1 if a pair is blocked, or if a node
-/// does not respond or does not take part in the cluster network.
+/// does not respond, does not forward packets or does not take part in the cluster network.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct CheckArgs {
