@@ -135,6 +135,13 @@ pub fn new_address_is_announced_or_reported(fixture: &Fixture) {
             .contains(&lost)
     );
 
+    fixture.wait_until(1, "node 1 names node 3 and avoids its task", || {
+        let check = fixture.try_peer(1, &["network", "check"]);
+        let responses: Result<BTreeSet<String>, _> = (0..6).map(|_| get(1, 9000)).collect();
+        String::from_utf8_lossy(&check.stdout).contains(&lost)
+            && responses.is_ok_and(|responses| responses.len() == 2)
+    });
+
     fixture.lab.stop_agent(3).unwrap();
     fixture.lab.start_agent_with_detected_address(3).unwrap();
     let wait_announced = |new: &str| {
