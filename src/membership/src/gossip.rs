@@ -63,7 +63,12 @@ impl Membership {
 
         // The local disk lost a generation, or the sender's table is corrupt. Jump above that
         // generation in one step.
-        if header.dst.generation > self.me.generation && !is_from_worker {
+        let has_lost_generation = if is_from_worker {
+            self.accept_generation_from_worker(from, header.dst.generation)
+        } else {
+            header.dst.generation > self.me.generation
+        };
+        if has_lost_generation {
             self.rejoin(header.dst.generation.saturating_add(1), Some(from));
         }
 

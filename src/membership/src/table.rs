@@ -202,14 +202,6 @@ impl MemberTable {
         true
     }
 
-    /// Forgets the generations of `node` above `generation`.
-    pub fn lower_generation(&mut self, node: NodeId, generation: u64) {
-        if let Some(info) = self.members.get_mut(&node) {
-            info.generation = info.generation.min(generation);
-            info.foca_state = None;
-        }
-    }
-
     /// Returns true if foca already has exactly this entry, so that applying it would change
     /// nothing.
     pub fn foca_has_entry(&self, entry: &MemberEntry) -> bool {

@@ -195,3 +195,26 @@ fn worker_withdraws_its_verdict_when_member_responds() {
     assert!(sim.run_until(15 * SEC, Sim::all_alive));
     assert_eq!(sim.nodes[0].rejoins, 0);
 }
+
+#[test]
+fn worker_raises_generation_only_once_after_a_restart() {
+    let mut sim = cluster(3, 1, 7);
+    sim.restart(0);
+    let generation = sim.nodes[0].generation;
+
+    for lead in [5, 50] {
+        let header = Header {
+            src: identity_of(&sim, 2),
+            src_incarnation: 0,
+            dst: Identity::new(id(0), addr(0), generation + lead),
+            message: foca::Message::Gossip,
+        };
+        sim.with_node(0, |membership, now| {
+            membership.handle_gossip(id(2), &identity::encode_packet(&header, &[]), now);
+        });
+        sim.run(5 * SEC);
+
+        assert_eq!(sim.nodes[0].generation, generation + 6);
+        assert!(sim.all_alive());
+    }
+}

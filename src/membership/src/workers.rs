@@ -9,8 +9,10 @@
 //! - **Local verdicts.** A worker still probes its neighbors, and requests confirmations from full
 //!   nodes, so failures are detected as fast in a large cluster as in a small one. No node refutes
 //!   a worker's suspicion or rejoins because of it. The worker instead withdraws its verdict when
-//!   the member responds, even in a lower generation: a restored disk may have lost a generation
-//!   that only this worker has seen.
+//!   the member responds.
+//! - **Lost generations.** A restored disk may have lost generations that only a worker has seen.
+//!   That worker ignores the node until it rejoins above them. Each worker can therefore cause one
+//!   rejoin in each run of an agent, and only before it has addressed the current generation.
 //!
 //! In a cluster without workers, this module has no effect.
 //!
@@ -42,6 +44,8 @@ const FORWARD_DELAY: Duration = Duration::from_millis(100);
 const MAX_FORWARDED_CHANGES: usize = 128;
 /// The number of updates that always fit in one packet.
 const UPDATES_PER_PACKET: usize = 16;
+/// By how much a worker can raise this node's generation. It must not exhaust the numbers.
+const MAX_LOST_GENERATIONS: u64 = 1 << 16;
 
 /// The known workers, and this node's duties towards them.
 #[derive(Debug, Default)]
@@ -54,6 +58,8 @@ pub(super) struct Workers {
     changed: BTreeSet<NodeId>,
     /// When those entries are sent.
     forward_at: Option<MonoTime>,
+    /// The workers that can no longer report a lost generation of this node.
+    up_to_date: BTreeSet<NodeId>,
 }
 
 impl Workers {
@@ -109,6 +115,7 @@ impl Membership {
         let changed = if is_worker && !self.removed.contains(&node) {
             ids.insert(node)
         } else {
+            self.workers.up_to_date.remove(&node);
             ids.remove(&node)
         };
 
@@ -234,6 +241,26 @@ impl Membership {
         }
     }
 
+    /// Records that `worker` has addressed this `generation` of this node. Returns true if that may
+    /// be a lost generation, above which this node must rejoin.
+    pub(super) fn accept_generation_from_worker(
+        &mut self,
+        worker: NodeId,
+        generation: u64,
+    ) -> bool {
+        let Some(lead) = generation.checked_sub(self.me.generation) else {
+            return false;
+        };
+
+        let is_first_report = self.workers.up_to_date.insert(worker);
+        if !is_first_report || !(1..=MAX_LOST_GENERATIONS).contains(&lead) {
+            return false;
+        }
+
+        probes::hit("a worker reported a lost generation");
+        true
+    }
+
     /// Checks the members that are alive here, but that a worker reports as suspect or down.
     pub(super) fn take_hints(&mut self, reports: impl Iterator<Item = MemberEntry>) {
         // Otherwise every worker of a large cluster would check every failed member.
@@ -260,12 +287,11 @@ impl Membership {
             return;
         }
 
-        let listed = self.swim.find(node).map(|member| member.id().clone());
-        if self.table.has_newer_generation(node, sender.generation) {
-            // The member would rejoin above that generation only on the report of a full node.
-            probes::hit("a worker accepted a lower generation of a member");
-            self.table.lower_generation(node, sender.generation);
-        } else if listed.as_ref() != Some(sender) {
+        let is_same_generation = self
+            .swim
+            .find(node)
+            .is_some_and(|member| member.id() == sender);
+        if !is_same_generation {
             return;
         }
 
@@ -274,7 +300,7 @@ impl Membership {
         // foca accepts a lower state only for a member that it has forgotten. The effects of these
         // intermediate steps must not be applied.
         self.swim
-            .apply_without_gossip(Vec::from_iter(listed.map(FocaMember::down)));
+            .apply_without_gossip(vec![FocaMember::down(sender.clone())]);
         self.swim.forget_down(node);
 
         let alive = FocaMember::new(sender.clone(), incarnation, foca::State::Alive);
