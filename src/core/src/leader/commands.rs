@@ -24,12 +24,36 @@ use std::time::Duration;
 /// How long a voter may take to leave the voter set. The node that accepted the request waits twice
 /// as long, so that it can report the refusal.
 const RETIREMENT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How often a leader hands over for one command before it refuses that command. Two nodes that
+/// each want to retire would otherwise pass the lease back and forth.
+const MAX_HANDOVERS: u32 = 2;
 
 /// Decides the commands of one term.
-#[derive(Default)]
 pub struct CommandDecider {
     /// The node that is kept out of the voter set, until the entry of its command is applied.
     retirement: Option<Retirement>,
+    /// The only state that is carried over to this node's next term.
+    pub handovers: Handovers,
+}
+
+/// How often this node has given up the lease for the latest command that retires it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Handovers {
+    command: Option<CommandId>,
+    count: u32,
+}
+
+impl Handovers {
+    /// Counts a handover for `command`. Returns false if it has had too many.
+    fn try_add(&mut self, command: CommandId) -> bool {
+        if self.command != Some(command) {
+            self.command = Some(command);
+            self.count = 0;
+        }
+
+        self.count += 1;
+        self.count <= MAX_HANDOVERS
+    }
 }
 
 /// A node that must leave the voter set before a command can be decided.
@@ -41,6 +65,14 @@ struct Retirement {
 }
 
 impl CommandDecider {
+    /// Creates the decider of a new term, with the `handovers` of this node's previous term.
+    pub fn new(handovers: Handovers) -> Self {
+        Self {
+            retirement: None,
+            handovers,
+        }
+    }
+
     /// Returns when [`CommandDecider::step`] must next run.
     pub fn deadline(&self) -> Option<MonoTime> {
         self.retirement.as_ref()?.deadline
@@ -91,10 +123,13 @@ impl CommandDecider {
         {
             // Even a node that is not a voter must be kept from becoming one.
             if self.retirement.is_none() {
-                self.start_retirement(id, node, cluster, now.mono);
-                return true;
+                let may_retire = node != cluster.me() || self.handovers.try_add(id);
+                if may_retire {
+                    self.start_retirement(id, node, cluster, now.mono);
+                    return true;
+                }
             }
-            if !cluster.lease.is_retired(node) {
+            if self.retirement.is_none() || !cluster.lease.is_retired(node) {
                 probes::hit("a voter could not leave the voter set in time");
                 outcome = Err(requests::quorum_at_risk(node, cluster));
             }

@@ -33,7 +33,8 @@
 //! - The leader appends an entry only while none of its own is uncommitted.
 //! - Every step first checks that this node still holds the lease.
 //! - Decisions are written under the leader's term, so those of a later leader replace them.
-//! - No state survives a term. A new leader continues from the replicated records alone.
+//! - A new leader continues from the replicated records alone. Only the count of this node's
+//!   handovers survives a term.
 
 mod clock_check;
 mod commands;
@@ -50,7 +51,7 @@ use crate::entries::{self, Changes};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use clock_check::ClockCheck;
-use commands::CommandDecider;
+use commands::{CommandDecider, Handovers};
 use garbage::GarbageCollector;
 use peer_lease::Lease;
 use peer_model::ids::NodeId;
@@ -75,6 +76,8 @@ use voter_sync::VoterSync;
 pub struct Leader {
     rebalance_delay: Duration,
     tombstone_retention: Duration,
+    /// The handovers of the previous term.
+    handovers: Handovers,
     /// `None` while this node is not the leader.
     state: Option<Box<LeaderState>>,
 }
@@ -112,6 +115,7 @@ impl Leader {
         Self {
             rebalance_delay,
             tombstone_retention,
+            handovers: Handovers::default(),
             state: None,
         }
     }
@@ -142,7 +146,7 @@ impl Leader {
             voter_sync: VoterSync::new(rng.random_range(1..u64::MAX), now.mono),
             clock_check: ClockCheck::new(store, now.mono),
             has_committed: false,
-            commands: CommandDecider::default(),
+            commands: CommandDecider::new(self.handovers),
             garbage: GarbageCollector::new(self.tombstone_retention),
             planner: Planner::new(
                 term,
@@ -159,7 +163,9 @@ impl Leader {
     /// Stops the leader's work after the lease was lost.
     pub fn stop(&mut self, term: Term, lease: &mut Lease, outbox: &mut Outbox) {
         outbox.notice(Notice::LeaseLost { term: term.round });
-        self.state = None;
+        if let Some(state) = self.state.take() {
+            self.handovers = state.commands.handovers;
+        }
         lease.forbid_changes();
     }
 
