@@ -109,6 +109,17 @@ impl Reservations {
         self.set(task.id, Reservation::of(task, input));
     }
 
+    /// Makes the reservation of a task that is stopping a deferred one.
+    pub fn defer(&mut self, task: TaskId) {
+        if let Some(reservation) = self.by_task.get(&task) {
+            let deferred = Reservation {
+                is_deferred: true,
+                ..reservation.clone()
+            };
+            self.set(task, Some(deferred));
+        }
+    }
+
     /// Replaces a task's reservation.
     pub fn set(&mut self, task: TaskId, new: Option<Reservation>) {
         // A task's service and spec never change.

@@ -393,6 +393,9 @@ impl ServiceReconciler<'_> {
 
         let reason = cause.map_or("replaced".to_owned(), |cause| cause.message());
         self.shut_down(current.id, &reason);
+
+        // The other tasks of an overcommitted node may fit now, and then need not leave too.
+        self.reservations.defer(current.id);
     }
 
     /// Makes a prepared successor wait until other slots release the disruption budget.
