@@ -12,6 +12,7 @@ use peer_model::command_log::LogMessage;
 use peer_model::network::NetworkSupport;
 use peer_model::node::{Availability, EngineState};
 use peer_model::object::ObjectKind;
+use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::Value;
 use peer_model::rollout::RolloutState;
@@ -64,6 +65,7 @@ fn trace() -> Registry {
         DesiredState,
         Slot,
         peer_model::service::JobSlot,
+        RolloutVerdict,
         TaskPhase,
         Value
     );
