@@ -124,6 +124,11 @@ impl TaskMachine {
     fn apply_restart_policy(&mut self, policy: &RestartPolicy, ctx: &TaskContext<'_>) {
         let now = ctx.now.mono;
 
+        // An interruption is no failure, so a service continues after it. For a job, the limit also
+        // bounds how often its work is repeated.
+        let was_interrupted = self.attempt.ended_during_outage || self.attempt.fenced;
+        let is_job = self.spec().is_some_and(|spec| spec.mode.is_job());
+
         let outcome = AttemptOutcome {
             restarts: self
                 .status
@@ -131,6 +136,7 @@ impl TaskMachine {
                 .saturating_sub(self.status.outage_restarts),
             phase: self.status.phase,
             exempt: self.attempt.ended_during_outage,
+            ignores_limit: was_interrupted && !is_job,
         };
         match self.restart_history.decide(policy, outcome, now) {
             RestartDecision::GiveUp => self.status.will_not_restart = true,

@@ -8,7 +8,7 @@
 //! with its engine restarts immediately, unless the backoff is already active.
 //!
 //! As in Swarm, `max_attempts` counts restarts, but restarts after an engine outage are exempt.
-//! A task that has used up its restarts stays down even after an outage.
+//! Only a job that has used up its restarts stays down even after an outage.
 //! Without a window, the count is in the task's status, which survives an agent restart. With a
 //! window, only restarts in the current generation of the agent count.
 //!
@@ -45,6 +45,8 @@ pub(super) struct AttemptOutcome {
     /// Whether the attempt ended during an engine or agent outage. It then does not count toward
     /// `max_attempts`.
     pub exempt: bool,
+    /// Whether the task restarts even if it has used up `max_attempts`.
+    pub ignores_limit: bool,
 }
 
 /// A task's restart history in the current generation of the agent.
@@ -90,7 +92,7 @@ impl RestartHistory {
         if !allowed {
             return RestartDecision::GiveUp;
         }
-        if self.attempts_exhausted(policy, outcome.restarts, now) {
+        if !outcome.ignores_limit && self.attempts_exhausted(policy, outcome.restarts, now) {
             return RestartDecision::GiveUp;
         }
 
@@ -138,6 +140,7 @@ mod tests {
             restarts,
             phase: TaskPhase::Failed,
             exempt: false,
+            ignores_limit: false,
         }
     }
 

@@ -429,8 +429,17 @@ fn reboots_do_not_count_toward_max_attempts() {
 }
 
 #[test]
-fn reboot_during_last_attempt_starts_no_further_one() {
+fn reboot_during_last_attempt_restarts_service_but_not_job() {
+    use peer_model::spec::Mode;
+
+    assert_eq!(reboot_during_last_attempt(Mode::Global), (2, false));
+    assert_eq!(reboot_during_last_attempt(Mode::GlobalJob), (1, true));
+}
+
+/// Returns the task's attempt number after the reboot, and whether it has given up.
+fn reboot_during_last_attempt(mode: peer_model::spec::Mode) -> (u32, bool) {
     let mut flaky = spec();
+    flaky.mode = mode;
     flaky.task.restart.max_attempts = 1;
     let mut harness = Harness::running(flaky);
     let first = harness.container_name(1, 0);
@@ -445,7 +454,7 @@ fn reboot_during_last_attempt_starts_no_further_one() {
     harness.run(secs(20));
 
     let status = harness.status(1);
-    assert_eq!((status.attempt, status.will_not_restart), (1, true));
+    (status.attempt, status.will_not_restart)
 }
 
 #[test]
