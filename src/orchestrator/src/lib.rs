@@ -519,7 +519,7 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// Returns whether the restart policy forbids another task in the slot of `task`. The task then
-    /// keeps its slot, even if its node is lost or drained. Only an update replaces it.
+    /// keeps its slot, even if its node is lost. Only an update replaces it.
     fn must_not_run_again(&self, task: &Task) -> bool {
         if self.needs_replacement(task, self.revision_for_new_tasks(task.slot)) {
             return false;
@@ -529,6 +529,16 @@ impl<'a> ServiceReconciler<'a> {
         self.specs
             .get(&task.revision)
             .is_some_and(|spec| task.is_on_last_attempt(status, &spec.task.restart, self.now.wall))
+    }
+
+    /// Returns whether the restart policy forbids a planned move of a long-running task. A move is
+    /// no restart after a failure, so a limit on such restarts does not prevent it.
+    fn must_not_move(&self, task: &Task) -> bool {
+        let never_restarts = self
+            .specs
+            .get(&task.revision)
+            .is_some_and(|spec| spec.task.restart.condition == RestartCondition::None);
+        never_restarts && self.must_not_run_again(task)
     }
 
     /// Returns whether the task has ended and will not run again. Until then, it keeps its

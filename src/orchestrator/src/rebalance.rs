@@ -164,11 +164,11 @@ impl<'a> Distribution<'a> {
             return Ok(distribution);
         }
 
-        // `HasLocalData` takes precedence over `NotConverged`, so all tasks are checked first.
         if spec.task.restart.condition == peer_model::spec::RestartCondition::None {
             return Err(RebalanceError::NeverRestarts);
         }
 
+        // `HasLocalData` takes precedence over `NotConverged`, so all tasks are checked first.
         let mut is_converged = rollout.is_none_or(|r| !r.state.is_active() && !r.state.is_paused());
         for (task, status) in input.tasks_of(service.id) {
             if spec.has_local_data()
@@ -343,7 +343,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        if self.must_not_run_again(task) {
+        if self.must_not_move(task) {
             return false;
         }
 

@@ -98,7 +98,7 @@ impl ServiceReconciler<'_> {
         }
 
         // A move would run the task a second time. Only an update of its placement may do that.
-        if self.must_not_run_again(task) && !self.violates_new_placement(task, spec) {
+        if self.must_not_move(task) && !self.violates_new_placement(task, spec) {
             return None;
         }
 

@@ -75,6 +75,19 @@ fn task_on_drained_or_removed_node_is_not_replaced() {
 }
 
 #[test]
+fn drain_moves_service_that_has_no_restarts_left() {
+    let one_restart = json!({"Condition": "on-failure", "MaxAttempts": 1});
+    let (mut harness, task, node) = start(&modes()[0], &one_restart);
+    record_failed_attempt(harness.status.get_mut(&task).unwrap());
+
+    harness.node(node).spec.availability = Availability::Drain;
+
+    harness.run_until("a task on another node", |h| {
+        h.serving().iter().any(|task| task.node != Some(node))
+    });
+}
+
+#[test]
 fn finished_global_task_does_not_run_again_after_drain() {
     let (mut harness, _, node) = start(&json!({"Global": {}}), &never());
     harness.behavior = |_| Behavior::Completes;

@@ -16,7 +16,7 @@ use peer_model::node::Availability;
 use peer_model::record::Key;
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
-use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::spec::{Mode, RestartCondition, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -501,8 +501,7 @@ impl<'a> ServiceSurvey<'a> {
             return Some(with_obstacle(kind, subject, &summary, obstacle));
         }
 
-        let mut tasks = self.query.cluster.store.tasks_of(self.service.id);
-        if tasks.any(|task| task.node == Some(node) && self.query.is_irreplaceable(task)) {
+        if self.has_unmovable_task(node) {
             return Some(Condition::warning(
                 kind,
                 subject,
@@ -539,6 +538,18 @@ impl<'a> ServiceSurvey<'a> {
             format!("{summary}, whose tasks are not being replaced"),
             format!("see its tasks with `peer service ps {name}`"),
         ))
+    }
+
+    /// Returns true if the restart policy keeps one of the service's tasks on `node`.
+    fn has_unmovable_task(&self, node: NodeId) -> bool {
+        // A limit on restarts holds back only the tasks of a job.
+        let never_restarts = self.spec.task.restart.condition == RestartCondition::None;
+        if !never_restarts && !self.spec.mode.is_job() {
+            return false;
+        }
+
+        let mut tasks = self.query.cluster.store.tasks_of(self.service.id);
+        tasks.any(|task| task.node == Some(node) && self.query.is_irreplaceable(task))
     }
 
     /// Returns true if no task has changed for longer than the pauses of a replacement can explain.
