@@ -87,3 +87,20 @@ async fn port_of_another_process_is_reported_for_its_service() {
     );
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_ends_replica_that_never_restarts_and_reports_it() {
+    let cli = CliHarness::start(PEER, 3).await;
+    let create = "service create --name once --replicas 3 --restart-condition none demo/greeter:1";
+    cli.run(0, create).await;
+
+    cli.run(0, "node update --availability drain node2").await;
+
+    wait_for_conditions(&cli, 0, &["replicas-missing once"]).await;
+    let errors = cli
+        .run(0, "service ps --no-trunc --format {{.Error}} once")
+        .await;
+    assert_eq!(errors.lines().count(), 3, "{errors}");
+    assert!(errors.contains("node is drained"), "{errors}");
+    cli.demo.shutdown().await;
+}

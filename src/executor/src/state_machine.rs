@@ -525,6 +525,10 @@ impl TaskMachine {
         if self.step.is_before_stopping() && self.should_stop() {
             return self.begin_stop(ctx);
         }
+        if self.must_evict(ctx) {
+            self.end_attempt(TaskPhase::Failed, "node is drained", ctx);
+            return true;
+        }
 
         match self.step {
             Step::AwaitListing => self.step_await_listing(ctx),

@@ -53,6 +53,27 @@ impl TaskMachine {
         true
     }
 
+    /// Returns whether the attempt of an evicted task must end now.
+    pub(super) fn must_evict(&self, ctx: &TaskContext<'_>) -> bool {
+        let is_evicted = self
+            .assignment
+            .as_ref()
+            .is_some_and(|assignment| assignment.is_evicted);
+        if !is_evicted {
+            return false;
+        }
+
+        match self.step {
+            // A start that may have reached the engine must finish first.
+            Step::Start => !self.attempt.maybe_started,
+            // A container that has exited keeps its own result.
+            Step::Starting { .. } | Step::Probe { .. } | Step::Serve => {
+                self.is_listed_as_running(ctx)
+            }
+            _ => false,
+        }
+    }
+
     /// Returns true if a published port, a virtual IP or a DNS name can lead to the task.
     fn may_be_routed_to(&self) -> bool {
         if self.step != Step::Serve && !self.is_routed_while_starting() {

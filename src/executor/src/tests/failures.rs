@@ -430,14 +430,12 @@ fn reboots_do_not_count_toward_max_attempts() {
 
 #[test]
 fn reboot_during_last_attempt_restarts_service_but_not_job() {
-    use peer_model::spec::Mode;
-
     assert_eq!(reboot_during_last_attempt(Mode::Global), (2, false));
     assert_eq!(reboot_during_last_attempt(Mode::GlobalJob), (1, true));
 }
 
 /// Returns the task's attempt number after the reboot, and whether it has given up.
-fn reboot_during_last_attempt(mode: peer_model::spec::Mode) -> (u32, bool) {
+fn reboot_during_last_attempt(mode: Mode) -> (u32, bool) {
     let mut flaky = spec();
     flaky.mode = mode;
     flaky.task.restart.max_attempts = 1;
@@ -455,6 +453,28 @@ fn reboot_during_last_attempt(mode: peer_model::spec::Mode) -> (u32, bool) {
 
     let status = harness.status(1);
     (status.attempt, status.will_not_restart)
+}
+
+#[test]
+fn evicted_task_ends_for_good_in_every_step() {
+    for ms in STEPS_MS {
+        let mut once = spec();
+        once.task.restart.condition = RestartCondition::None;
+        let assigned = assignment(1, DesiredState::Running, once);
+        let mut harness = Harness::new();
+        harness.assign(assigned.clone());
+        harness.run(Duration::from_millis(ms));
+
+        harness.assign(Assignment {
+            is_evicted: true,
+            ..assigned
+        });
+        harness.run(secs(60));
+
+        let status = harness.status(1);
+        assert_eq!(status.error, "node is drained", "after {ms} ms");
+        assert!(status.will_not_restart && status.has_exited(), "{status:?}");
+    }
 }
 
 #[test]

@@ -105,6 +105,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         volumes: Vec::new(),
         create_blocked: None,
         start_blocked: None,
+        is_evicted: false,
         stored_status: None,
     }
 }
