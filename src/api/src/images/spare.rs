@@ -75,9 +75,12 @@ async fn hold(engine: &DockerEngine, spare: &SpareImage) -> Result<(), HoldError
         return is_present.then_some(()).ok_or(HoldError::DiskPressure);
     }
 
-    timeout(PULL_TIMEOUT, engine.hold_image(&spare.image))
-        .await
-        .map_err(|_| HoldError::TimedOut)??;
+    timeout(
+        PULL_TIMEOUT,
+        engine.hold_image(&spare.image, spare.auth.clone()),
+    )
+    .await
+    .map_err(|_| HoldError::TimedOut)??;
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 
 use super::Query;
 use super::view::SpareImage;
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::{ClusterState, StoreExt, sealing};
 use crate::requests::images;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::image::ImageRef;
@@ -15,13 +15,15 @@ use peer_model::task::{Task, TaskPhase};
 use peer_scheduler::rendezvous_hash;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of full nodes that have each image in use.
+/// The number of nodes that have each image in use.
 const MIN_COPIES: usize = 2;
 
 /// The tasks that run one image.
 struct ImageUsers<'a> {
     /// The name of one of their services.
     service: &'a str,
+    /// One of the tasks whose revision has registry credentials.
+    authorized: Option<&'a Task>,
     nodes: BTreeSet<NodeId>,
 }
 
@@ -65,22 +67,37 @@ impl Query<'_> {
 
     /// Returns the images of which this node must hold a spare copy.
     ///
-    /// Every image that tasks run must be on [`MIN_COPIES`] full nodes, because only those are
-    /// trusted as sources. All nodes select the same holders from the same records.
+    /// Every image that tasks run must be on [`MIN_COPIES`] nodes. One of them must be a full node,
+    /// because only those are trusted as sources. All nodes select the same holders from the same
+    /// records.
     pub fn spare_images(&self) -> Vec<SpareImage> {
         let me = self.cluster.me();
-        let mut spares = Vec::new();
+        if self.cluster.is_worker(me) {
+            return Vec::new();
+        }
 
+        let mut spares = Vec::new();
         for (image, users) in self.image_users() {
             if self.spare_holders(image, &users.nodes).contains(&me) {
                 spares.push(SpareImage {
                     image: image.to_owned(),
                     service: users.service.to_owned(),
+                    auth: users.authorized.and_then(|task| self.registry_auth(task)),
                     has_disk_pressure: self.cluster.disk_pressure(me).is_some(),
                 });
             }
         }
         spares
+    }
+
+    /// Returns the registry credentials of a task's revision.
+    fn registry_auth(&self, task: &Task) -> Option<String> {
+        let revision = self.cluster.store.revision(task.service, task.revision)?;
+        let sealed = revision.registry_auth.as_ref()?;
+
+        let context = sealing::auth_context(task.service);
+        let plaintext = self.cluster.keys.keyring().open(&context, &sealed.0).ok()?;
+        sealing::into_text(plaintext).ok()
     }
 
     /// Returns the images that unfinished tasks on reachable nodes have pulled.
@@ -105,9 +122,15 @@ impl Query<'_> {
                 let image = spec.task.container.image.as_str();
                 let users = by_image.entry(image).or_insert_with(|| ImageUsers {
                     service: &spec.name,
+                    authorized: None,
                     nodes: BTreeSet::new(),
                 });
                 users.nodes.insert(node);
+
+                let revision = store.revision(task.service, task.revision);
+                if revision.is_some_and(|revision| revision.registry_auth.is_some()) {
+                    users.authorized = Some(task);
+                }
             }
         }
         by_image
@@ -116,8 +139,10 @@ impl Query<'_> {
     /// Selects the nodes that hold `image` in addition to the `users`, which run it.
     fn spare_holders(&self, image: &str, users: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let cluster = self.cluster;
-        let trusted = users.iter().filter(|node| !cluster.is_worker(**node));
-        let missing = MIN_COPIES.saturating_sub(trusted.count());
+        let lacks_full_node = users.iter().all(|node| cluster.is_worker(*node));
+        let missing = MIN_COPIES
+            .saturating_sub(users.len())
+            .max(usize::from(lacks_full_node));
         if missing == 0 {
             return Vec::new();
         }

@@ -112,6 +112,8 @@ pub struct SpareImage {
     pub image: String,
     /// The name of one service that runs it.
     pub service: String,
+    /// The registry credentials of a service that runs it.
+    pub auth: Option<String>,
     /// True if this node has no room for a download. It was selected for lack of a better one.
     pub has_disk_pressure: bool,
 }

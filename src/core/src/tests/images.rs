@@ -92,3 +92,35 @@ fn node_needs_only_the_images_of_its_tasks() {
         assert!(!needs(NodeId::from_u128(2), &pinned('a')));
     }
 }
+
+#[test]
+fn private_image_of_worker_gets_one_spare_copy_with_credentials() {
+    use peer_model::task::TaskStatus;
+    use peer_model::trust::Role::{Full, Worker};
+
+    let mut cluster = Cluster::new(&[Full, Full, Worker]);
+    let placement = r#""TaskTemplate": {"Placement": {"Constraints": ["node.role==worker"]}, "#;
+    let request = Request::CreateService {
+        spec_json: SPEC.replace(r#""TaskTemplate": {"#, placement),
+        auth: Some("hunter3".into()),
+    };
+    cluster.request(0, request).unwrap();
+    cluster.run(Duration::from_secs(2));
+
+    let now = cluster.now();
+    let task = cluster.store(0).tasks().next().unwrap().clone();
+    let running = TaskStatus {
+        phase: TaskPhase::Running,
+        ..TaskStatus::new(task.id, task.node.unwrap(), now.wall)
+    };
+    let mut spares = Vec::new();
+    for core in &mut cluster.cores[..2] {
+        let status = Value::TaskStatus(running.clone());
+        let change = (Key::TaskStatus(task.id), Some(status));
+        core.cluster.store.write(vec![change], Term::ZERO, now);
+        spares.extend(core.query().spare_images());
+    }
+
+    assert_eq!(spares.len(), 1, "{spares:?}");
+    assert_eq!(spares[0].auth.as_deref(), Some("hunter3"));
+}

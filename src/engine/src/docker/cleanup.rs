@@ -122,7 +122,6 @@ impl DockerEngine {
         let mut candidates = Vec::from_iter(downloaded);
 
         // Only the engine can resolve a tag, because it may have moved to another image.
-        // Only the engine can resolve a tag, because it may have moved to another image.
         let (pinned, tags): (Vec<&String>, Vec<&String>) =
             kept.iter().partition(|reference| reference.contains('@'));
         candidates.retain(|(_, image)| {

@@ -322,8 +322,8 @@ impl DockerEngine {
     }
 
     /// Ensures that the engine has a spec's image, although no local task needs it. Unlike a task's
-    /// pull, this never moves a tag, and it has no credentials for a registry.
-    pub async fn hold_image(&self, image: &str) -> Result<(), OpError> {
+    /// pull, this never moves a tag. `auth` is the `X-Registry-Auth` header.
+    pub async fn hold_image(&self, image: &str, auth: Option<String>) -> Result<(), OpError> {
         let resolved = self.resolve_image(image).await;
         let reference = ImageRef::parse(&resolved);
 
@@ -336,7 +336,7 @@ impl DockerEngine {
             }
         }
 
-        self.pull(image, None).await
+        self.pull(image, auth).await
     }
 
     /// Loads `pinned` from another node. `image` is the reference in the spec.
