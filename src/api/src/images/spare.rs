@@ -11,12 +11,16 @@ use peer_model::limits::PULL_TIMEOUT;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How often the selection is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How often a copy is checked, or a failure is retried.
+/// How often a copy is checked. It is also the shortest wait after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The wait after a failure, as a multiple of the time that the attempt took. A large download that
+/// fails is thus not repeated all the time.
+const FAILURE_WAIT_FACTOR: u32 = 20;
+const MAX_FAILURE_WAIT: Duration = Duration::from_secs(3_600);
 
 /// The state of one selected image.
 struct Spare {
@@ -26,7 +30,7 @@ struct Spare {
 
 /// Holds the selected images until the agent stops.
 pub(super) async fn keep_copies(engine: DockerEngine, agent: AgentHandle) {
-    let mut spares: BTreeMap<SpareImage, Spare> = BTreeMap::new();
+    let mut spares: BTreeMap<String, Spare> = BTreeMap::new();
     let mut ticks = aligned_interval(POLL_INTERVAL);
 
     loop {
@@ -35,26 +39,62 @@ pub(super) async fn keep_copies(engine: DockerEngine, agent: AgentHandle) {
             return;
         };
 
-        spares.retain(|image, _| selected.contains(image));
-        for image in selected {
+        // A download that fills the disk ends this node's selection for a moment. The wait after
+        // that failure must outlast it.
+        spares.retain(|image, spare| {
+            spare.check_at > Instant::now() || selected.iter().any(|other| other.image == *image)
+        });
+
+        let mut problems = Vec::new();
+        for image in &selected {
             // The first check is delayed, because further replicas may be starting.
-            let spare = spares.entry(image.clone()).or_insert_with(|| Spare {
+            let spare = spares.entry(image.image.clone()).or_insert_with(|| Spare {
                 check_at: Instant::now() + POLL_INTERVAL / 2,
                 problem: None,
             });
 
             if spare.check_at <= Instant::now() {
-                let failure = hold(&engine, &image).await.err();
-                spare.problem = failure.map(|failure| problem(&image, &failure));
-                spare.check_at = Instant::now() + CHECK_INTERVAL;
+                *spare = check(&engine, &agent, image).await;
             }
+            problems.extend(spare.problem.clone());
         }
 
-        let problems = spares.values().filter_map(|spare| spare.problem.clone());
         agent
             .condition()
             .problems()
             .set(ConditionKind::ImageAtRisk, problems);
+    }
+}
+
+/// Gets an image if it is missing, and returns its new state.
+async fn check(engine: &DockerEngine, agent: &AgentHandle, image: &SpareImage) -> Spare {
+    let started = Instant::now();
+    let result = hold(engine, image, disk_pressure_begins(agent)).await;
+
+    match result {
+        Ok(()) => Spare {
+            check_at: Instant::now() + CHECK_INTERVAL,
+            problem: None,
+        },
+        Err(failure) => Spare {
+            check_at: Instant::now() + wait_after_failure(started.elapsed()),
+            problem: Some(problem(image, &failure)),
+        },
+    }
+}
+
+fn wait_after_failure(attempt: Duration) -> Duration {
+    (attempt * FAILURE_WAIT_FACTOR).clamp(CHECK_INTERVAL, MAX_FAILURE_WAIT)
+}
+
+/// Returns once this node is under disk pressure, or the agent has stopped.
+async fn disk_pressure_begins(agent: &AgentHandle) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let has_pressure = agent.query(|core| core.query().has_disk_pressure()).await;
+        if has_pressure.unwrap_or(true) {
+            return;
+        }
     }
 }
 
@@ -69,19 +109,26 @@ enum HoldError {
     Engine(#[from] peer_model::engine::OpError),
 }
 
-async fn hold(engine: &DockerEngine, spare: &SpareImage) -> Result<(), HoldError> {
+/// Ensures that the engine has the image. The download is cancelled when `disk_pressure` completes,
+/// because a spare copy must not take the space that tasks need.
+async fn hold(
+    engine: &DockerEngine,
+    spare: &SpareImage,
+    disk_pressure: impl Future<Output = ()>,
+) -> Result<(), HoldError> {
     if spare.has_disk_pressure {
         let is_present = engine.holds_image(&spare.image).await?;
         return is_present.then_some(()).ok_or(HoldError::DiskPressure);
     }
 
-    timeout(
-        PULL_TIMEOUT,
-        engine.hold_image(&spare.image, spare.auth.clone()),
-    )
-    .await
-    .map_err(|_| HoldError::TimedOut)??;
-    Ok(())
+    let download = engine.hold_image(&spare.image, spare.auth.clone());
+    tokio::select! {
+        result = timeout(PULL_TIMEOUT, download) => {
+            result.map_err(|_| HoldError::TimedOut)??;
+            Ok(())
+        }
+        () = disk_pressure => Err(HoldError::DiskPressure),
+    }
 }
 
 fn problem(spare: &SpareImage, failure: &HoldError) -> NodeProblem {
@@ -97,4 +144,39 @@ fn problem(spare: &SpareImage, failure: &HoldError) -> NodeProblem {
 
     NodeProblem::warning(ConditionKind::ImageAtRisk, cause, fix)
         .about(Subject::service(&spare.service))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn download_ends_when_disk_pressure_begins() {
+        // This engine never responds.
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("s");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let spare = SpareImage {
+            image: "app:1".to_owned(),
+            service: "web".to_owned(),
+            auth: None,
+            has_disk_pressure: false,
+        };
+
+        let mut connection = None;
+        let disk_pressure = async {
+            connection = Some(listener.accept().await.unwrap());
+        };
+        let result = hold(&DockerEngine::new(&socket), &spare, disk_pressure).await;
+
+        assert!(matches!(result, Err(HoldError::DiskPressure)), "{result:?}");
+        assert!(connection.is_some());
+    }
+
+    #[test]
+    fn wait_after_failure_grows_with_its_cost() {
+        let wait = |secs| wait_after_failure(Duration::from_secs(secs)).as_secs();
+
+        assert_eq!([0, 60, 1_800].map(wait), [30, 1_200, 3_600]);
+    }
 }

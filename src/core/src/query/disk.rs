@@ -15,6 +15,11 @@ impl Query<'_> {
         self.disk_space
     }
 
+    /// Returns true if this node is under disk pressure.
+    pub fn has_disk_pressure(&self) -> bool {
+        self.cluster.disk_pressure(self.cluster.me()).is_some()
+    }
+
     /// Returns the references of the images that a cleanup must keep: the pushed images, and the
     /// image of every revision that a service can roll back to. The revisions of a removed service
     /// stay in the store for a while, but do not count.

@@ -83,7 +83,7 @@ impl Query<'_> {
                     image: image.to_owned(),
                     service: users.service.to_owned(),
                     auth: users.authorized.and_then(|task| self.registry_auth(task)),
-                    has_disk_pressure: self.cluster.disk_pressure(me).is_some(),
+                    has_disk_pressure: self.has_disk_pressure(),
                 });
             }
         }
