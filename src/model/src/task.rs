@@ -402,6 +402,16 @@ impl TaskStatus {
         self.phase >= TaskPhase::Complete
     }
 
+    /// Returns true if the latest attempt that has ended did so with the exit code 0.
+    pub fn is_last_exit_clean(&self) -> bool {
+        if self.has_ended() {
+            return self.phase == TaskPhase::Complete;
+        }
+
+        let last = self.past_attempts.last();
+        last.is_some_and(|past| past.phase == TaskPhase::Complete)
+    }
+
     /// Returns true if the current attempt has ended, and its container is not running any more.
     pub fn has_exited(&self) -> bool {
         self.has_ended() && !self.is_stopping()

@@ -40,8 +40,8 @@
 //! - A task is **placed** if it has a node. With the desired state `Ready` it is only **prepared**:
 //!   its node pulls the image and creates the container, but does not start it.
 //! - An **attempt** is one run of a task's container. A restart on the same node is a new attempt.
-//! - A task has **completed** if it exited with code 0 and its restart condition is not `any`.
-//!   That is a success. With the condition `any`, every exit is a failure.
+//! - A task has **completed** if it exited with code 0, and [`ServiceSpec::may_complete`] holds.
+//!   That is a success. Every other exit is a failure.
 //! - An **at-most-once** task runs only while it has a time-limited **run permit** from the leader.
 //! - A node is **lost** if it is down or removed, or if its engine has stayed unreachable.
 //! - A slot's **current** task serves it, or is expected to. Its **successor** is replacing it.
@@ -108,7 +108,7 @@ use peer_model::rebalance::{Moves, Rebalance};
 use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::service::Service;
-use peer_model::spec::{RestartCondition, ServiceSpec, UpdateConfig};
+use peer_model::spec::{ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volume::VolumeBinding;
@@ -511,11 +511,14 @@ impl<'a> ServiceReconciler<'a> {
             .is_some_and(|status| status.will_not_restart)
     }
 
-    /// Returns whether the task has exited successfully, as its restart policy allows.
+    /// Returns whether the task has exited successfully, as its spec allows. A periodic task stays
+    /// completed during its next run.
     fn has_completed(&self, task: &Task) -> bool {
         let spec = self.specs.get(&task.revision);
-        self.phase(task.id) == TaskPhase::Complete
-            && spec.is_some_and(|spec| spec.task.restart.condition != RestartCondition::Any)
+        let status = self.tasks.status(task.id);
+
+        status.is_some_and(|status| status.is_last_exit_clean())
+            && spec.is_some_and(|spec| spec.may_complete())
     }
 
     /// Returns whether the restart policy forbids another task in the slot of `task`. The task then

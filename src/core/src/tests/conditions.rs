@@ -211,6 +211,7 @@ fn task_that_stays_in_one_phase_is_reported_with_its_message() {
 fn ended_task_is_judged_by_mode_and_restart_policy() {
     const JOB: &str = r#""Mode": {"ReplicatedJob": {}},"#;
     const GLOBAL_JOB: &str = r#""Mode": {"GlobalJob": {}},"#;
+    const SERVER: &str = r#""EndpointSpec": {"Ports": [{"TargetPort": 80}]},"#;
     const ONCE: &str = r#""RestartPolicy": {"Condition": "none"},"#;
     const LIMITED: &str = r#""RestartPolicy": {"Condition": "any", "MaxAttempts": 1},"#;
     const HOURLY: &str = r#""RestartPolicy": {"Condition": "any", "Delay": 3600000000000},"#;
@@ -220,6 +221,12 @@ fn ended_task_is_judged_by_mode_and_restart_policy() {
         (GLOBAL_JOB, ONCE, TaskPhase::Complete, None),
         ("", ONCE, TaskPhase::Complete, None),
         ("", HOURLY, TaskPhase::Complete, None),
+        (
+            SERVER,
+            ONCE,
+            TaskPhase::Complete,
+            Some(ConditionKind::ReplicasMissing),
+        ),
         (JOB, ONCE, TaskPhase::Failed, Some(ConditionKind::JobFailed)),
         (
             GLOBAL_JOB,

@@ -61,6 +61,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// With a restart delay of at least this, a task that exits with 0 runs periodically on purpose.
+const MIN_PERIODIC_DELAY: Duration = Duration::from_secs(30);
+
 /// A validated Docker `ServiceSpec`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServiceSpec {
@@ -558,6 +561,21 @@ impl ServiceSpec {
             || self.task.log_driver != old.task.log_driver
             || self.task.force_update != old.task.force_update
             || self.host_ports().ne(old.host_ports())
+    }
+
+    /// Returns true if a task that exits with 0 has done its work, so that the exit is a success.
+    pub fn may_complete(&self) -> bool {
+        if self.mode.is_job() {
+            return true;
+        }
+
+        // A server that has exited serves nothing, whatever its exit code and its restart policy.
+        if !self.ports.is_empty() {
+            return false;
+        }
+
+        let restart = &self.task.restart;
+        restart.condition != RestartCondition::Any || restart.delay >= MIN_PERIODIC_DELAY
     }
 
     /// Returns true if briefly running one extra replica is as safe as scaling up.

@@ -344,6 +344,62 @@ fn exit_with_zero_pauses_update_if_every_exit_restarts() {
 }
 
 #[test]
+fn exit_with_zero_pauses_update_of_service_that_publishes_port() {
+    let server = |tag: &str| {
+        let task = json!({
+            "ContainerSpec": {"Image": format!("web:{tag}")},
+            "RestartPolicy": {"Condition": "on-failure"},
+        });
+        let text = json!({
+            "Name": "web",
+            "Mode": replicated(3),
+            "TaskTemplate": task,
+            "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]},
+        });
+        parse(&text.to_string()).unwrap()
+    };
+    let mut harness = converged(server("1"));
+    let first = harness.service.current;
+    harness.behavior = |tag| {
+        if tag == "1" {
+            Behavior::Serves
+        } else {
+            Behavior::CompletesAtOnce
+        }
+    };
+    harness.deploy_spec(server("2"));
+
+    let verdict = harness.run_to_verdict();
+    assert!(matches!(verdict, RolloutVerdict::Paused(_)), "{verdict:?}");
+    assert_eq!(harness.serving_count(first), 2);
+}
+
+#[test]
+fn periodic_service_converges_and_stays_so_during_its_next_run() {
+    let hourly = |tag| {
+        let mut spec = spec(tag, &replicated(1), "any", json!({}));
+        spec.task.restart.delay = Duration::from_secs(3_600);
+        spec
+    };
+    let mut harness = Harness::with_spec(1, hourly("1"));
+    harness.behavior = |_| Behavior::Completes;
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+
+    harness.deploy_spec(hourly("2"));
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+
+    let live = harness.tasks.values().find(|task| task.desired.is_live());
+    let task = live.unwrap().id;
+    restart(&mut harness, task);
+    let status = harness.status.get_mut(&task).unwrap();
+    status.past_attempts[0].phase = TaskPhase::Complete;
+    status.will_not_restart = false;
+
+    harness.run_ticks(1);
+    assert_eq!(harness.verdict(), RolloutVerdict::Converged);
+}
+
+#[test]
 fn completed_task_runs_again_only_for_update_after_its_node_is_gone() {
     let changes: [fn(&mut NodeInfo); 2] = [
         |node| node.liveness = Liveness::Down,

@@ -8,7 +8,7 @@ use crate::cluster::ClusterState;
 use crate::query::Query;
 use peer_api_types::Severity;
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::spec::{DEFAULT_STOP_GRACE, RestartCondition, ServiceSpec};
+use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
 use peer_model::task::{DesiredState, Task, TaskPhase, TaskStatus, is_crash};
 use peer_model::time::WallTime;
 use std::time::Duration;
@@ -26,8 +26,6 @@ const FAILURE_WINDOW: Duration = Duration::from_secs(10 * 60);
 /// at least and at most for these times.
 const MIN_STABLE_RUN: Duration = Duration::from_secs(30);
 const MAX_STABLE_RUN: Duration = Duration::from_secs(3 * 60);
-/// With a restart delay of at least this, a task that exits with 0 runs periodically on purpose.
-const MIN_PERIODIC_DELAY: Duration = Duration::from_secs(30);
 
 /// What keeps a task from running.
 #[derive(Debug, Clone)]
@@ -45,7 +43,7 @@ pub struct Obstacle {
 pub enum TaskHealth {
     /// The task is ready.
     Running,
-    /// The task has exited with 0, and its restart policy does not require it to run now.
+    /// The task has exited with 0, and its spec does not require it to run now.
     Succeeded,
     /// The task is not ready, but within its grace period.
     Starting,
@@ -138,16 +136,7 @@ impl<'a> LiveTask<'a> {
     }
 
     fn has_succeeded(&self, status: &TaskStatus) -> bool {
-        if status.phase != TaskPhase::Complete {
-            return false;
-        }
-
-        let restarts = self.spec.task.restart.condition == RestartCondition::Any;
-        !restarts || self.is_periodic()
-    }
-
-    fn is_periodic(&self) -> bool {
-        self.spec.task.restart.delay >= MIN_PERIODIC_DELAY
+        status.phase == TaskPhase::Complete && self.spec.may_complete()
     }
 
     fn health_without_node(&self) -> TaskHealth {
@@ -234,7 +223,7 @@ impl<'a> LiveTask<'a> {
 
     fn is_unexpected_end(&self, attempt: &Failure<'_>) -> bool {
         match attempt.phase {
-            TaskPhase::Complete => !self.is_periodic(),
+            TaskPhase::Complete => !self.spec.may_complete(),
             TaskPhase::Failed | TaskPhase::Rejected => is_crash(attempt.error),
             _ => false,
         }
