@@ -232,6 +232,8 @@ string_enum! {
         RolloutPaused = "rollout-paused",
         /// An update or a rollback makes no progress.
         RolloutStuck = "rollout-stuck",
+        /// No rollout is in progress, but tasks still run an earlier revision.
+        TasksOutdated = "tasks-outdated",
         /// An update failed, and the service runs its previous revision.
         RolledBack = "rolled-back",
         /// A canary release waits for an operator.

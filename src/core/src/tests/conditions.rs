@@ -4,7 +4,7 @@ use super::cluster::{SEC, id};
 use super::*;
 use peer_api_types::Severity;
 use peer_model::problem::{MAX_PROBLEMS_PER_KIND, NodeProblem};
-use peer_model::task::{PastAttempt, TaskStatus};
+use peer_model::task::{DesiredState, PastAttempt, TaskStatus};
 use peer_model::trust::Role::{Full, Worker};
 
 /// Returns the conditions of one kind, as lines of text.
@@ -78,6 +78,56 @@ impl Scenario {
         }
         assert!(!writes.is_empty());
         store.write(writes, Term::ZERO, now);
+    }
+
+    /// Starts an update of the image, and returns the service's id.
+    fn update(&mut self) -> ServiceId {
+        let service = self.cluster.store(0).services().next().unwrap().id;
+        let update = Request::UpdateService {
+            id: service,
+            version: None,
+            spec_json: SPEC.replace("nginx", "caddy"),
+            auth: None,
+        };
+        self.cluster.request(0, update).unwrap();
+        self.cluster.run(SEC);
+        service
+    }
+
+    /// Writes a record as the leader. The core handles no event afterwards.
+    fn decide(&mut self, key: Key, value: Value) {
+        let now = self.cluster.now();
+        let cluster = &mut self.cluster.cores[0].cluster;
+        let term = cluster.lease.held_term(now.mono).unwrap();
+        cluster.store.write(vec![(key, Some(value))], term, now);
+    }
+
+    fn set_rollout_state(&mut self, service: ServiceId, state: RolloutState) {
+        let rollout = Rollout {
+            state,
+            ..self.cluster.store(0).rollout(service).unwrap().clone()
+        };
+        self.decide(Key::Rollout(service), Value::Rollout(rollout));
+    }
+
+    /// Lets the old task run, and gives up its successor, whose image is missing.
+    fn reject_successor(&mut self) {
+        let store = self.cluster.store(0);
+        let successor = store.tasks().find(|task| task.replaces.is_some());
+        let mut successor = successor.unwrap().clone();
+
+        let rejected = successor.id;
+        successor.node = Some(id(0));
+        successor.desired = DesiredState::Shutdown;
+        self.decide(Key::Task(rejected), Value::Task(successor));
+
+        self.set_status(|status| {
+            status.phase = TaskPhase::Running;
+            if status.task == rejected {
+                status.phase = TaskPhase::Rejected;
+                status.error = "No such image".to_owned();
+            }
+        });
     }
 
     /// Moves the time of the queries forward.
@@ -344,26 +394,9 @@ fn paused_rolled_back_and_idle_rollouts_are_reported() {
         (RolloutState::Completed, None),
     ] {
         let mut scenario = Scenario::new("", "");
-        let service = scenario.cluster.store(0).services().next().unwrap().id;
-        let update = Request::UpdateService {
-            id: service,
-            version: None,
-            spec_json: SPEC.replace("nginx", "caddy"),
-            auth: None,
-        };
-        scenario.cluster.request(0, update).unwrap();
-        scenario.cluster.run(SEC);
+        let service = scenario.update();
         scenario.set_status(|status| status.phase = TaskPhase::Running);
-
-        let now = scenario.cluster.now();
-        let cluster = &mut scenario.cluster.cores[0].cluster;
-        let rollout = Rollout {
-            state,
-            ..cluster.store.rollout(service).unwrap().clone()
-        };
-        let term = cluster.lease.held_term(now.mono).unwrap();
-        let write = (Key::Rollout(service), Some(Value::Rollout(rollout)));
-        cluster.store.write(vec![write], term, now);
+        scenario.set_rollout_state(service, state);
 
         scenario.wait(600);
         assert_eq!(
@@ -372,6 +405,41 @@ fn paused_rolled_back_and_idle_rollouts_are_reported() {
             "{state:?}"
         );
     }
+}
+
+#[test]
+fn task_that_completed_update_could_not_replace_is_reported() {
+    let mut scenario = Scenario::new("", "");
+    let service = scenario.update();
+    scenario.reject_successor();
+    scenario.set_rollout_state(service, RolloutState::Completed);
+
+    scenario.wait(15);
+    assert_eq!(kinds(scenario.core()), [ConditionKind::TasksOutdated]);
+    assert_reports(
+        scenario.core(),
+        ConditionKind::TasksOutdated,
+        "No such image",
+    );
+}
+
+#[test]
+fn drain_is_stuck_between_attempts_to_replace_task() {
+    let mut scenario = Scenario::new("", "");
+    let drain = Request::UpdateNode {
+        id: id(0),
+        version: None,
+        availability: Some(Availability::Drain),
+        labels: None,
+        name: None,
+        role: None,
+    };
+    scenario.cluster.request(0, drain).unwrap();
+    scenario.cluster.run(SEC);
+    scenario.reject_successor();
+
+    scenario.wait(15);
+    assert_reports(scenario.core(), ConditionKind::DrainStuck, "No such image");
 }
 
 #[test]

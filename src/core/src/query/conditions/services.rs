@@ -13,7 +13,7 @@ use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::canary::CanaryOutcome;
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
-use peer_model::record::Key;
+use peer_model::record::{Key, RevisionId};
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
 use peer_model::spec::{Mode, RestartCondition, ServiceSpec};
@@ -41,6 +41,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         conditions.extend(survey.port_conflict());
         conditions.extend(survey.paused_rollout());
         conditions.extend(survey.stuck_rollout(&drained));
+        conditions.extend(survey.outdated_tasks());
         conditions.extend(survey.rollback());
         conditions.extend(survey.waiting_canary());
 
@@ -107,6 +108,8 @@ impl Tally {
 struct ServiceSurvey<'a> {
     query: Query<'a>,
     service: &'a Service,
+    /// The revision that the service should run.
+    effective: RevisionId,
     /// The spec of the effective revision.
     spec: &'a ServiceSpec,
     /// The number of slots that have a live task, or a completed one of a job.
@@ -118,6 +121,11 @@ struct ServiceSurvey<'a> {
     missing: Tally,
     /// Why a running task has no ready successor, by the node of the running task.
     blocked_successors: BTreeMap<NodeId, Obstacle>,
+    /// Why the last successor of a task has failed, by the node of that task. The slot has no live
+    /// successor while the leader waits to try again.
+    failed_successors: BTreeMap<NodeId, Obstacle>,
+    /// The slots that only a task of an earlier revision fills.
+    outdated: Tally,
     /// The nodes on which tasks are running.
     nodes: BTreeSet<NodeId>,
     /// The container ports on which a running task accepts no connections.
@@ -133,12 +141,15 @@ impl<'a> ServiceSurvey<'a> {
         let mut survey = Self {
             query,
             service,
+            effective: query.cluster.store.effective_revision(service),
             spec,
             slots: 0,
             crash_loops: Tally::default(),
             failed_slots: Tally::default(),
             missing: Tally::default(),
             blocked_successors: BTreeMap::new(),
+            failed_successors: BTreeMap::new(),
+            outdated: Tally::default(),
             nodes: BTreeSet::new(),
             closed_ports: BTreeSet::new(),
             has_starting_task: false,
@@ -195,10 +206,16 @@ impl<'a> ServiceSurvey<'a> {
         let mut running_on = None;
         let mut has_succeeded = false;
         let mut fault = None;
+        let mut healthy = Vec::new();
 
         for task in tasks.iter().filter(|task| task.desired.is_live()) {
             self.has_provisional_task |= task.is_provisional;
-            match self.health(task, tasks) {
+            let health = self.live_task(task, tasks).health();
+            if matches!(health, TaskHealth::Running | TaskHealth::Succeeded) {
+                healthy.push(*task);
+            }
+
+            match health {
                 TaskHealth::Running => {
                     running_on = task.node;
                     self.add_running_task(task);
@@ -207,6 +224,11 @@ impl<'a> ServiceSurvey<'a> {
                 TaskHealth::Starting => self.has_starting_task = true,
                 health => fault = Some(health),
             }
+        }
+
+        // With two healthy tasks, a replacement is about to end.
+        if let [task] = healthy[..] {
+            self.add_unreplaced_task(task, tasks);
         }
 
         match (fault, running_on) {
@@ -235,16 +257,42 @@ impl<'a> ServiceSurvey<'a> {
         }
     }
 
-    fn health(&self, task: &Task, slot: &[&Task]) -> TaskHealth {
+    /// Records whether the only healthy task of `slot` is outdated, or has a failed successor.
+    fn add_unreplaced_task(&mut self, task: &Task, slot: &[&Task]) {
+        let successor = slot
+            .iter()
+            .filter(|other| other.replaces == Some(task.id) && !other.desired.is_live())
+            .filter(|other| self.is_up_to_date(other))
+            .max_by_key(|other| other.created);
+        let failure =
+            successor.and_then(|other| self.live_task(task, slot).failed_replacement(other));
+
+        if !self.is_up_to_date(task) {
+            let obstacle = match &failure {
+                Some(obstacle) => obstacle.clone(),
+                None => self.live_task(task, slot).awaited_update(),
+            };
+            self.outdated.add(obstacle);
+        }
+
+        if let (Some(node), Some(obstacle)) = (task.node, failure) {
+            self.failed_successors.insert(node, obstacle);
+        }
+    }
+
+    fn is_up_to_date(&self, task: &Task) -> bool {
+        self.query.is_up_to_date(task, self.effective)
+    }
+
+    fn live_task<'t>(&'t self, task: &'t Task, slot: &'t [&'t Task]) -> LiveTask<'t> {
         let own_spec = self.query.cluster.specs.get(task.revision);
-        let task = LiveTask {
+        LiveTask {
             query: self.query,
             service_name: &self.service.name,
             task,
             spec: own_spec.map_or(self.spec, |spec| spec.as_ref()),
             slot,
-        };
-        task.health()
+        }
     }
 
     /// Returns true if the task has completed its slot in the current run of a job.
@@ -413,11 +461,26 @@ impl<'a> ServiceSurvey<'a> {
         ))
     }
 
+    /// Reports the tasks that a rollout has left on an earlier revision.
+    fn outdated_tasks(&self) -> Option<Condition> {
+        // The rollout may not have begun yet.
+        if age(&self.query, self.service.updated) < BLOCKED_GRACE {
+            return None;
+        }
+
+        // An unfinished rollout has its own conditions.
+        let state = self.rollout().map(|rollout| rollout.state);
+        if state.is_some_and(|state| state.is_active() || state.is_paused()) {
+            return None;
+        }
+
+        self.describe(ConditionKind::TasksOutdated, &self.outdated, "outdated")
+    }
+
     /// Reports an automatic rollback, until the next change of the service.
     fn rollback(&self) -> Option<Condition> {
         let rollout = self.rollout()?;
-        let effective = self.query.cluster.store.effective_revision(self.service);
-        if effective == self.service.current || rollout.state.is_paused() {
+        if self.effective == self.service.current || rollout.state.is_paused() {
             return None;
         }
 
@@ -511,6 +574,10 @@ impl<'a> ServiceSurvey<'a> {
                      `peer service update --force {name}`"
                 ),
             ));
+        }
+
+        if let Some(obstacle) = self.failed_successors.get(&node) {
+            return Some(with_obstacle(kind, subject, &summary, obstacle));
         }
         if self.has_starting_task {
             return None;

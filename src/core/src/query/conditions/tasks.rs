@@ -300,6 +300,30 @@ impl<'a> LiveTask<'a> {
         self.obstacle(&cause, fix)
     }
 
+    /// Describes a task that stays because its `successor` has failed, if it has.
+    pub fn failed_replacement(&self, successor: &Task) -> Option<Obstacle> {
+        let status = self.query.cluster.store.status_of(successor)?;
+        if status.phase < TaskPhase::Failed {
+            return None;
+        }
+
+        let cause = format!(
+            "stays, because its replacement on {} has failed: {}",
+            self.query.hostname(status.node),
+            status.error
+        );
+        Some(self.obstacle(&cause, self.failure_fix(status.phase)))
+    }
+
+    /// Describes an outdated task whose replacement has not failed.
+    pub fn awaited_update(&self) -> Obstacle {
+        let fix = "check with `peer node ls` that its node is active and has disk space";
+        Obstacle {
+            severity: Severity::Warning,
+            ..self.obstacle("has not been replaced yet", fix.to_owned())
+        }
+    }
+
     /// Describes the copy of a volume for which the task waits, if there is one.
     fn held_volume(&self) -> Option<Obstacle> {
         let ClusterState { store, specs, .. } = self.query.cluster;
