@@ -204,6 +204,55 @@ fn crash_loop_is_reported_while_task_runs_until_it_is_stable() {
 }
 
 #[test]
+fn exits_after_long_runs_are_crash_loop_only_if_they_fail() {
+    for (phase, expected) in [
+        (TaskPhase::Complete, None),
+        (TaskPhase::Failed, Some(ConditionKind::CrashLoop)),
+    ] {
+        let mut scenario = Scenario::new("", "");
+        scenario.set_status(|status| {
+            add_attempts(status, 4, phase, "");
+            for past in &mut status.past_attempts {
+                status.since.0 += 120_000;
+                past.since = status.since;
+            }
+            status.phase = TaskPhase::Running;
+        });
+
+        scenario.wait(4 * 120 + 5);
+        assert_eq!(
+            kinds(scenario.core()),
+            Vec::from_iter(expected),
+            "{phase:?}"
+        );
+    }
+}
+
+#[test]
+fn successor_does_not_inherit_crashes_of_task_that_had_recovered() {
+    let mut scenario = Scenario::new("", "");
+    let old = scenario.cluster.store(0).tasks().next().unwrap().clone();
+    let mut successor = old.clone();
+    successor.id = peer_model::ids::TaskId::from_u128(1);
+    successor.replaces = Some(old.id);
+    successor.created.0 += 120_000;
+    successor.updated = successor.created;
+    scenario.decide(Key::Task(successor.id), Value::Task(successor));
+
+    scenario.set_status(|status| {
+        if status.task == old.id {
+            add_attempts(status, 3, TaskPhase::Failed, "exit (1)");
+            status.phase = TaskPhase::Running;
+        } else {
+            status.phase = TaskPhase::Starting;
+        }
+    });
+
+    scenario.wait(125);
+    assert_eq!(kinds(scenario.core()), []);
+}
+
+#[test]
 fn single_crash_is_reported_only_if_restart_does_not_succeed() {
     let mut scenario = Scenario::new("", "");
     scenario.set_status(|status| {

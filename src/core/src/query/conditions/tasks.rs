@@ -26,6 +26,9 @@ const FAILURE_WINDOW: Duration = Duration::from_secs(10 * 60);
 /// at least and at most for these times.
 const MIN_STABLE_RUN: Duration = Duration::from_secs(30);
 const MAX_STABLE_RUN: Duration = Duration::from_secs(3 * 60);
+/// This is longer than a short run and the longest restart backoff together. A task that goes this
+/// long without an exit has really run.
+const LONG_RUN: Duration = Duration::from_secs(90);
 
 /// What keeps a task from running.
 #[derive(Debug, Clone)]
@@ -200,24 +203,44 @@ impl<'a> LiveTask<'a> {
                 continue;
             };
 
-            for past in &status.past_attempts {
-                failures.push(Failure {
-                    at: past.since,
-                    phase: past.phase,
-                    error: &past.error,
-                });
+            // A task that had recovered was replaced for another reason, such as a drain.
+            let of_task = self.failures_of(task, status);
+            let last = of_task.last();
+            if last.is_some_and(|last| self.task.created.since(last.at) < LONG_RUN) {
+                failures.extend(of_task);
             }
-            failures.push(Failure {
-                at: status.since,
-                phase: status.phase,
-                error: &status.error,
-            });
         }
 
-        failures.retain(|failure| {
-            self.is_unexpected_end(failure) && latest.since(failure.at) < FAILURE_WINDOW
-        });
+        failures.retain(|failure| latest.since(failure.at) < FAILURE_WINDOW);
         failures.sort_by_key(|failure| failure.at);
+        failures
+    }
+
+    /// Returns the recorded failures of one task of the slot, oldest first.
+    fn failures_of(&self, task: &Task, status: &'a TaskStatus) -> Vec<Failure<'a>> {
+        let past = status.past_attempts.iter().map(|past| Failure {
+            at: past.since,
+            phase: past.phase,
+            error: &past.error,
+        });
+        let current = Failure {
+            at: status.since,
+            phase: status.phase,
+            error: &status.error,
+        };
+
+        let mut failures = Vec::new();
+        let mut previous_end = task.created;
+        for attempt in past.chain([current]) {
+            // Some programs exit after a time on purpose, and rely on their restart.
+            let is_planned =
+                attempt.phase == TaskPhase::Complete && attempt.at.since(previous_end) >= LONG_RUN;
+            previous_end = attempt.at;
+
+            if !is_planned && self.is_unexpected_end(&attempt) {
+                failures.push(attempt);
+            }
+        }
         failures
     }
 
