@@ -112,7 +112,7 @@ impl<'a> ServiceReconciler<'a> {
             return SlotVerdict::Pending;
         };
         let newest = self.tasks[newest].clone();
-        let is_up_to_date = !self.is_outdated(&newest);
+        let is_up_to_date = self.has_expected_revision(&newest);
         let has_completed = is_up_to_date && self.has_completed(&newest);
 
         if !has_completed && self.is_skipped(&newest, soft_state) {
@@ -146,6 +146,11 @@ impl<'a> ServiceReconciler<'a> {
         }
     }
 
+    /// Returns whether the task is up to date. While a rollout is paused, every revision is.
+    fn has_expected_revision(&self, task: &Task) -> bool {
+        self.is_rollout_paused() || !self.is_outdated(task)
+    }
+
     /// Returns whether the slot's tasks that should stop have done so. See [`Self::has_stopped`].
     fn have_old_tasks_stopped(&mut self, slot: Slot, soft_state: &SoftState) -> bool {
         let old_tasks: Vec<_> = self
@@ -177,7 +182,7 @@ impl<'a> ServiceReconciler<'a> {
         spec: &ServiceSpec,
         soft_state: &SoftState,
     ) -> Option<String> {
-        let is_outdated = self.is_outdated(newest);
+        let is_outdated = !self.has_expected_revision(newest);
         if !is_outdated && self.will_not_restart(newest.id) {
             return Some(self.task_error(newest));
         }

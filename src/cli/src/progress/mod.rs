@@ -95,6 +95,8 @@ pub enum Operation {
     /// The replica count was changed. Unlike `Deploy`, it does not wait for a canary release to
     /// end.
     Scale,
+    /// The replica count was changed, and an update stays paused. The wait is only for the tasks.
+    ScaleWhilePaused,
     /// The user aborted a canary release, so the wait is for its rollback.
     Abort,
     /// The user requested a rollback, so a rollback is not a failure.
@@ -414,7 +416,9 @@ impl<'a> ServiceWatcher<'a> {
         }
 
         match self.target.operation {
-            Operation::Scale => poll.progress.tasks.state == VerdictState::Converged,
+            Operation::Scale | Operation::ScaleWhilePaused => {
+                poll.progress.tasks.state == VerdictState::Converged
+            }
             Operation::Abort | Operation::Rollback => false,
             Operation::Deploy | Operation::Unchanged => poll.waits_for_promotion(),
         }
@@ -468,7 +472,12 @@ impl<'a> ServiceWatcher<'a> {
             return Ok(());
         }
 
-        let tasks = self.tasks("_up-to-date", "true").await?;
+        // A paused update fills new slots with the previous revision.
+        let tasks = if self.target.operation == Operation::ScaleWhilePaused {
+            self.tasks("desired-state", "running").await?
+        } else {
+            self.tasks("_up-to-date", "true").await?
+        };
         let nodes: Vec<Node> = self.client.get("/nodes").await?;
         let counts = TaskCounts::new(service, progress, &tasks, &nodes);
 

@@ -67,8 +67,13 @@ impl ServicePoll {
             _ => progress.rollout.clone(),
         };
 
-        // The rollback of an earlier update does not concern a command that changed nothing.
-        if target.operation == Operation::Unchanged && verdict.state == VerdictState::RolledBack {
+        // The failure of an earlier update does not concern a command that did not retry it.
+        let is_earlier_failure = matches!(
+            (target.operation, &verdict.state),
+            (Operation::Unchanged, VerdictState::RolledBack)
+                | (Operation::ScaleWhilePaused, VerdictState::Paused)
+        );
+        if is_earlier_failure {
             verdict = progress.tasks.clone();
         }
 

@@ -427,11 +427,7 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
         match scale_one(name, *replicas, client, console).await {
             Ok(scaled) => {
                 console.line(&format!("{name} scaled to {replicas}"))?;
-
-                // A paused update never completes, so do not wait for it.
-                if !scaled.stays_paused {
-                    to_wait_for.push((name, scaled));
-                }
+                to_wait_for.push((name, scaled));
             }
             Err(error) => errors.push(error),
         }
@@ -442,7 +438,11 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
             id: &scaled.id,
             display_name: name,
             revision: scaled.revision,
-            operation: Operation::Scale,
+            operation: if scaled.stays_paused {
+                Operation::ScaleWhilePaused
+            } else {
+                Operation::Scale
+            },
         };
         if let Err(error) = write
             .wait_unless_detached(args.wait_args, client, console)

@@ -481,22 +481,27 @@ async fn scale_retries_after_concurrent_write() {
 }
 
 #[tokio::test]
-async fn scale_does_not_wait_when_update_is_paused() {
+async fn scale_waits_for_tasks_when_update_is_paused() {
     let agent = FakeAgent::start(|request| match request.method.as_str() {
-        "GET" => (
+        "GET" if request.path.starts_with("/services/") => (
             200,
             json!({ "ID": "abc", "Version": { "Index": 5 }, "UpdateStatus": { "State": "paused" },
+                "PeerProgress": { "IsObserved": true, "Rollout": { "State": "paused" },
+                    "Tasks": { "State": "failed", "Cause": "no room" } },
                 "Spec": { "Name": "web", "Mode": { "Replicated": { "Replicas": 1 } } } }),
         ),
+        "GET" => (200, json!([])),
         _ => (200, json!({ "Warnings": null })),
     });
-    let (result, out, stderr) = run_command(&agent, &["scale", "web=5"]).await;
-    assert_eq!((result, out.as_str()), (Ok(()), "web scaled to 5\n"));
+    let (result, _, stderr) = run_command(&agent, &["scale", "web=5"]).await;
+    assert_eq!(
+        result.unwrap_err().message(),
+        "service web did not converge: no room"
+    );
     assert!(
         stderr.contains("the update of web stays paused"),
         "{stderr}"
     );
-    assert_eq!(agent.requests().len(), 2);
     let (_, _, stderr) = run_command(&agent, &["scale", "-d", "web=1"]).await;
     assert!(
         !stderr.contains("stays paused"),

@@ -229,6 +229,25 @@ fn automatic_rollback_keeps_its_cause_after_later_updates() {
 }
 
 #[test]
+fn tasks_converge_after_scaling_while_update_stays_paused() {
+    let mut harness = converged(Deployment::default().spec());
+    harness.behavior = crashes_unless_tag_1;
+    let bad = Deployment {
+        tag: "2",
+        ..Deployment::default()
+    };
+    harness.deploy(&bad);
+    harness.run_to_verdict();
+
+    harness.deploy(&Deployment { replicas: 6, ..bad });
+    harness.run_until("the tasks converge", |harness| {
+        progress(harness).tasks == RolloutVerdict::Converged
+    });
+    assert_eq!(harness.serving().len(), 6);
+    assert!(matches!(harness.verdict(), RolloutVerdict::Paused(_)));
+}
+
+#[test]
 fn task_that_is_not_restarted_fails_new_service() {
     let mut harness = Harness::with_spec(3, spec("1", &replicated(1), "none", json!({})));
     harness.behavior = |_| Behavior::FailsPermanently;
