@@ -553,6 +553,34 @@ fn too_few_full_nodes_are_one_condition() {
 }
 
 #[test]
+fn unreachable_voter_puts_quorum_at_risk() {
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    cluster.stopped.insert(2);
+
+    let kind = ConditionKind::QuorumAtRisk;
+    cluster.run_until(|cluster| kinds(&cluster.cores[0]).contains(&kind));
+    assert_reports(&cluster.cores[0], kind, "reconnect node2");
+}
+
+#[test]
+fn agent_of_another_version_is_named() {
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    let boot = Boot {
+        agent_version: "1".to_owned(),
+        ..cluster.boot_config(2)
+    };
+    cluster.cores[2] = Core::boot(boot, cluster.now()).unwrap();
+    cluster.handle(
+        2,
+        Event::Engine(EngineEvent::Reachable(EngineInfo::default())),
+    );
+
+    let kind = ConditionKind::MixedVersions;
+    cluster.run_until(|cluster| kinds(&cluster.cores[0]).contains(&kind));
+    assert_reports(&cluster.cores[0], kind, "0 (node0, node1), 1 (node2)");
+}
+
+#[test]
 fn restored_voter_names_the_lost_node_that_it_waits_for() {
     let mut cluster = Cluster::new(&[Full, Full, Full]);
     cluster.stopped.insert(2);
