@@ -208,22 +208,26 @@ fn read_sysctl<T: std::str::FromStr>(name: &str) -> Option<T> {
     text.trim().parse().ok()
 }
 
-/// Makes this network namespace track half-closed connections as long as established ones.
+/// How long a half-closed connection without traffic is tracked, in seconds. kube-proxy sets the
+/// same. The setting applies to all programs, and each client that vanishes after its server's FIN
+/// leaves an entry, so a much longer time would fill the table.
+const HALF_CLOSED_TIMEOUT_S: u32 = 60 * 60;
+
+/// Makes this network namespace track half-closed connections for at least an hour.
 ///
 /// By default, the kernel forgets them after 60 s without traffic. Their addresses are then no
-/// longer translated, so a late response is lost. A full table still drops these entries first.
+/// longer translated, so a late response is lost.
 ///
 /// # Errors
 /// Fails if the setting cannot be written.
 pub fn keep_half_closed_connections() -> io::Result<()> {
-    let timeouts = Timeouts::read();
-    if timeouts.close_wait >= timeouts.established {
+    if Timeouts::read().close_wait >= HALF_CLOSED_TIMEOUT_S {
         return Ok(());
     }
 
     std::fs::write(
         "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait",
-        timeouts.established.to_string(),
+        HALF_CLOSED_TIMEOUT_S.to_string(),
     )
 }
 
@@ -594,11 +598,11 @@ mod tests {
         );
         assert!(stuck(1, 120) && stuck(5, 40) && !stuck(5, 60));
         let raised = Timeouts {
-            close_wait: 432_000,
+            close_wait: HALF_CLOSED_TIMEOUT_S,
             ..timeouts.clone()
         };
         let half_closed = |remaining_s| decode(&encode_entry(5, remaining_s, SEEN_REPLY, MARK));
-        assert!(!raised.is_stuck(&half_closed(431_000).unwrap()));
+        assert!(!raised.is_stuck(&half_closed(3_000).unwrap()));
         assert!(raised.is_stuck(&half_closed(298).unwrap()));
         let udp_entry = |remaining_s| ConntrackEntry {
             state: ConnectionState::Udp,

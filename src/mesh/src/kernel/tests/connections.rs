@@ -12,6 +12,9 @@ fn half_closed_connection_outlives_the_default_conntrack_timeout() {
     let mut agent = node.run(Node::start);
     agent.apply(1, &[ONE]);
 
+    // Abandoned connections must not stay in the table for days.
+    node.sh("grep -x 3600 /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait");
+
     let mut stream = client.run(|| TcpStream::connect((NODE, WEB.1)).unwrap());
     stream.shutdown(std::net::Shutdown::Write).unwrap();
     let (mut server, _) = listener.accept().unwrap();
