@@ -274,6 +274,7 @@ impl MonitoredStream {
         let peeked = self.inner.poll_peek(cx, &mut ReadBuf::new(&mut byte))?;
         if peeked == Poll::Ready(0) {
             self.end.record_fin();
+            self.usage.record_fin();
         }
         Ok(())
     }

@@ -5,7 +5,8 @@
 //! after hyper has dropped its body.
 //!
 //! A response that waits for its replica is not [delayed](super::stall), so long polls and idle
-//! streams have no timeout here.
+//! streams have no timeout here. The exception is a client that has sent its FIN. It has probably
+//! left, so its connection is charged in full, and counts as a slow transfer.
 //!
 //! The data path only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
 //! a transfer is waiting.
@@ -79,6 +80,8 @@ struct ConnectionState {
     large_head_since: Option<Instant>,
     /// Present while the socket accepts no more bytes.
     blocked_write: Option<Progress>,
+    /// The progress of the response since the client's FIN.
+    after_fin: Option<Progress>,
     cancels: usize,
     cancels_since: Option<Instant>,
     /// True while the periodic checks run.
@@ -219,6 +222,14 @@ impl ConnectionState {
             }
         }
 
+        if let Some(progress) = &mut self.after_fin {
+            findings.is_waiting = true;
+            let delay = progress.observe(now).without_stall();
+            if delay.has_timed_out(pressure) {
+                findings.eviction = Some("the client has closed its side, and gets no response");
+            }
+        }
+
         self.check_head(now, pressure, &mut findings);
         self.check_requests(now, pressure, socket, &mut findings);
         findings
@@ -330,7 +341,14 @@ impl ConnectionUsage {
 
     fn charge(&self, state: &mut ConnectionState) {
         let held = state.request_bytes + state.head_bytes + state.window_bytes;
-        let charge = held.saturating_sub(UNCHARGED_BYTES);
+
+        // Otherwise the clients that give up on a hung replica would take all of the connections.
+        let charge = if state.after_fin.is_some() {
+            held
+        } else {
+            held.saturating_sub(UNCHARGED_BYTES)
+        };
+
         self.budget.replace_charge(state.charged_bytes, charge);
         state.charged_bytes = charge;
     }
@@ -388,6 +406,9 @@ impl ConnectionUsage {
     pub fn record_write(&self) {
         self.update(|state| {
             state.blocked_write = None;
+            if let Some(progress) = &mut state.after_fin {
+                *progress = Progress::default();
+            }
 
             // The proxy has responded to what it read, for example to an HTTP/2 ping.
             state.head_bytes = 0;
@@ -398,6 +419,13 @@ impl ConnectionUsage {
     pub fn record_blocked_write(&self) {
         self.update(|state| {
             state.blocked_write.get_or_insert_default();
+        });
+    }
+
+    /// Records that the client sends nothing more.
+    pub fn record_fin(&self) {
+        self.update(|state| {
+            state.after_fin.get_or_insert_default();
         });
     }
 
@@ -531,5 +559,34 @@ impl Drop for RequestUsage {
                 state.record_cancel();
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn half_closed_connections_are_evicted_only_when_they_pile_up() {
+        let budget = PortBudget::new(Arc::default());
+        let waiting_client = || {
+            let usage = ConnectionUsage::new(budget.clone());
+            usage.record_read(REQUEST_BYTES);
+            usage
+        };
+
+        let departed = waiting_client();
+        departed.record_fin();
+        let others: Vec<_> = (0..4_000).map(|_| waiting_client()).collect();
+        assert!(departed.check().is_waiting);
+
+        tokio::time::advance(Duration::from_secs(600)).await;
+        assert_eq!(departed.check().eviction, None);
+
+        for usage in &others[1..] {
+            usage.record_fin();
+        }
+        assert!(departed.check().eviction.is_some());
+        assert_eq!(others[0].check().eviction, None);
     }
 }
