@@ -272,9 +272,14 @@ impl MonitoredStream {
 
         let mut byte = [0];
         let peeked = self.inner.poll_peek(cx, &mut ReadBuf::new(&mut byte))?;
-        if peeked == Poll::Ready(0) {
-            self.end.record_fin();
-            self.usage.record_fin();
+        match peeked {
+            Poll::Ready(0) => {
+                self.end.record_fin();
+                self.usage.record_fin();
+            }
+            // Unread bytes hide a FIN or a reset that follows them.
+            Poll::Ready(_) => return self.inner.take_error()?.map_or(Ok(()), Err),
+            Poll::Pending => {}
         }
         Ok(())
     }

@@ -256,6 +256,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn silent_stream_ends_when_its_client_resets_behind_unread_bytes() {
+        let mut ends = send("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        let head = b"HTTP/1.1 200 OK\r\n\r\nfirst";
+        ends.replica.write_all(head).await.unwrap();
+        read_until(&mut ends.client, "first\r\n").await;
+
+        ends.client.write_all(b"G").await.unwrap();
+        reset_on_close(&ends.client);
+        drop(ends.client);
+
+        tokio::time::pause();
+        tokio::time::sleep(IDLE_TIMEOUT).await;
+        tokio::time::resume();
+
+        // This fails at its deadline if the connection is still open.
+        let _ = read_to_end(&mut ends.replica).await;
+    }
+
+    #[tokio::test]
     async fn reset_of_upgraded_connection_reaches_the_other_side() {
         const HEADERS: &str = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
 
