@@ -28,6 +28,10 @@ const STARTUP_GRACE_S: u32 = 30;
 /// flood leaves room for the queries of other containers.
 const DNS_RATE_LIMIT: &str = "5000/second burst 200 packets";
 
+/// The time to live of a packet that the node itself sends. A container's packet has one less after
+/// the node has forwarded it.
+const NODE_TTL: u8 = 64;
+
 /// The family and name of the table with the [`host_guard`] rules.
 pub const HOST_TABLE: &str = "ip peer-isolation";
 
@@ -52,6 +56,9 @@ pub fn host_guard() -> String {
 ///
 /// A packet passes only if its source, its destination and its link belong to one network. Every
 /// node has the same gateway and router addresses, so those are never used between nodes.
+///
+/// A refusal of a forwarding probe is dropped if it comes from the node's firewall, because it
+/// would look like the container's answer.
 pub fn router_guard<'a>(
     networks: impl Iterator<Item = &'a Subnet>,
     ingress: Option<Ingress>,
@@ -113,6 +120,8 @@ table ip guard {{{chains}
         type filter hook input priority filter; policy drop;
         udp dport 53 update @dns_clients {{ ip saddr limit rate over {DNS_RATE_LIMIT} }} drop
         iifname "{BRIDGE_PREFIX}*" meta l4proto {{ tcp, udp }} th dport 53 accept
+        iifname "{INGRESS_LINK}" ip ttl {NODE_TTL} icmp type destination-unreachable drop
+        iifname "{INGRESS_LINK}" ip ttl {NODE_TTL} tcp sport {PROBE_PORT} drop
         meta l4proto icmp accept
         iifname "{INGRESS_LINK}" tcp dport {PROBE_PORT} accept
         tcp sport {PROBE_PORT} tcp flags & ack == ack accept

@@ -39,6 +39,7 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
                          add chain inet other f { type filter hook forward priority 0; \
                          policy drop; }'";
     const BRIDGED: &str = "DOCKER-USER -i pb-+ -o pb-+ -p tcp -j DROP";
+    const INBOUND: &str = "DOCKER-USER -i peer-ingress ! -o peer-ingress -j REJECT";
     let faults = [
         (
             TABLE.to_owned(),
@@ -53,6 +54,11 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
         (
             format!("iptables -w -I {BRIDGED}"),
             format!("iptables -w -D {BRIDGED}"),
+            "to its containers",
+        ),
+        (
+            format!("iptables -w -I {INBOUND}"),
+            format!("iptables -w -D {INBOUND}"),
             "to its containers",
         ),
     ];
