@@ -44,16 +44,18 @@ const DEFAULT_BRIDGE: &str = "docker0";
 const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// One check. If several fail, the first in this order is reported.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Check {
     EngineRules,
     DefaultBridge,
+    /// Forwarding is enabled on this interface, which has the default route.
+    Uplink(String),
     Loop,
     Container(Ipv4Addr),
 }
 
 impl Check {
-    fn problem(self) -> NodeProblem {
+    fn problem(&self) -> NodeProblem {
         let restart = "restart Docker on the node: `systemctl restart docker`".to_owned();
         let find_rule = format!(
             "on the node, look for a rule that drops forwarded packets with `iptables -S` and `nft \
@@ -67,6 +69,10 @@ impl Check {
                 restart,
             ),
             Self::DefaultBridge => ("the bridge docker0 is down or has no route", restart),
+            Self::Uplink(interface) => (
+                "the node does not forward packets from the interface of its default route",
+                format!("on the node, run `sysctl -w net/ipv4/conf/{interface}/forwarding=1`"),
+            ),
             Self::Loop => (
                 "the node does not forward connections to published ports",
                 find_rule,
@@ -165,8 +171,16 @@ impl Monitor {
 
         let mut failed = self.probe().await?;
         let bridges = self.bridges()?;
-        if self.has_lost_default_route(&bridges)? {
+        let routes = fs::read_to_string("/proc/thread-self/net/route")?;
+        if self.has_lost_default_route(&bridges, &routes) {
             failed.push(Check::DefaultBridge);
+        }
+
+        // No probe enters through this interface. It is not repaired, because it is the operator's.
+        if let Some(interface) = uplink(&routes)
+            && is_off(&format!("/proc/sys/net/ipv4/conf/{interface}/forwarding"))
+        {
+            failed.push(Check::Uplink(interface.to_owned()));
         }
 
         let is_unconfirmed = self.failures.values().any(|count| *count < MAX_FAILURES);
@@ -260,26 +274,62 @@ impl Monitor {
 
     /// Returns true if the engine's default bridge exists and no longer has its route. The node
     /// itself then cannot reach those containers either, so their probes prove nothing.
-    fn has_lost_default_route(&mut self, bridges: &[Bridge]) -> io::Result<bool> {
-        let routes = fs::read_to_string("/proc/thread-self/net/route")?;
+    fn has_lost_default_route(&mut self, bridges: &[Bridge], routes: &str) -> bool {
         let has_route = routes
             .lines()
             .any(|line| line.split_whitespace().next() == Some(DEFAULT_BRIDGE));
         if has_route {
             self.had_default_route = true;
-            return Ok(false);
+            return false;
         }
 
         let exists = bridges.iter().any(|bridge| bridge.name == DEFAULT_BRIDGE);
-        Ok(exists && self.had_default_route)
+        exists && self.had_default_route
     }
+}
+
+/// Returns the interface of the preferred default route in the text of `/proc/net/route`. The
+/// kernel lists the routes to one destination by their metric.
+fn uplink(routes: &str) -> Option<&str> {
+    routes.lines().find_map(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        match fields[..] {
+            // The second field is the destination, and the eighth is its mask.
+            [interface, "00000000", _, _, _, _, _, "00000000", ..] => Some(interface),
+            _ => None,
+        }
+    })
+}
+
+/// Returns true if the kernel setting at `path` exists and is 0.
+fn is_off(path: &str) -> bool {
+    fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
 }
 
 /// Turns IPv4 forwarding on again, as the engine does when it starts. If that fails, so do the
 /// probes.
 fn enable_ip_forwarding() {
-    let is_off = fs::read_to_string(IP_FORWARD_PATH).is_ok_and(|value| value.trim() == "0");
-    if is_off && fs::write(IP_FORWARD_PATH, "1").is_ok() {
+    if !is_off(IP_FORWARD_PATH) {
+        return;
+    }
+
+    if fs::write(IP_FORWARD_PATH, "1").is_ok() {
         tracing::warn!("net.ipv4.ip_forward was 0; set it to 1, because containers need it");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uplink_is_the_interface_of_the_first_default_route() {
+        let routes = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\
+                      tun0 00000000 0100080A 0003 0 0 0 00000080 0 0 0\n\
+                      eth0 00000000 FE004D0A 0003 0 0 100 00000000 0 0 0\n\
+                      eth1 00000000 FE004E0A 0003 0 0 200 00000000 0 0 0\n";
+
+        assert_eq!(uplink(routes), Some("eth0"));
+        assert_eq!(uplink("eth0 00004D0A 00000000 0001 0 0 0 00FFFFFF"), None);
     }
 }

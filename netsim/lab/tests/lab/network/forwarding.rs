@@ -40,6 +40,7 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
                          policy drop; }'";
     const BRIDGED: &str = "DOCKER-USER -i pb-+ -o pb-+ -p tcp -j DROP";
     const INBOUND: &str = "DOCKER-USER -i peer-ingress ! -o peer-ingress -j REJECT";
+    const UPLINK: &str = "/proc/sys/net/ipv4/conf/eth0/forwarding";
     let faults = [
         (
             TABLE.to_owned(),
@@ -60,6 +61,11 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
             format!("iptables -w -I {INBOUND}"),
             format!("iptables -w -D {INBOUND}"),
             "to its containers",
+        ),
+        (
+            format!("echo 0 > {UPLINK}"),
+            format!("echo 1 > {UPLINK}"),
+            "conf/eth0/forwarding=1",
         ),
     ];
 
