@@ -219,7 +219,7 @@ impl RuleWriter {
             return Err(SyncError::Uninstalled);
         }
 
-        if !rules.is_empty() {
+        if rules.has_targets() {
             host::enable_ip_forwarding().map_err(SyncError::IpForwarding)?;
         }
         host::write_rules(rules, &self.config)

@@ -167,10 +167,16 @@ impl Monitor {
         if read(&self.table).transport.is_none() {
             return Ok(Vec::new());
         }
+
+        // Without a bridge, the engine has not started yet. It makes the policy of `FORWARD` drop
+        // packets only if it enables forwarding itself, so the node would become an open router.
+        let bridges = self.bridges()?;
+        if bridges.is_empty() && is_off(IP_FORWARD_PATH) {
+            return Ok(Vec::new());
+        }
         enable_ip_forwarding();
 
         let mut failed = self.probe().await?;
-        let bridges = self.bridges()?;
         let routes = fs::read_to_string("/proc/thread-self/net/route")?;
         if self.has_lost_default_route(&bridges, &routes) {
             failed.push(Check::DefaultBridge);

@@ -56,6 +56,29 @@ fn name(text: &str, addresses: &[Ipv4Addr]) -> Change {
 }
 
 #[test]
+fn ip_forwarding_is_enabled_only_after_the_engine_has_a_bridge() {
+    const PATH: &str = "/proc/sys/net/ipv4/ip_forward";
+
+    require_router_support();
+    let mut node = Node::new(1);
+    sh(&node.namespace, &format!("echo 0 > {PATH}"));
+    node.apply([
+        Change::Transport(Some(Transport::Vxlan)),
+        Change::Ingress(Some(node.ingress)),
+    ]);
+
+    let is_enabled = |node: &Node| sh(&node.namespace, &format!("cat {PATH}")).trim() == "1";
+    let started = Instant::now();
+    wait_until("a round of checks has passed", || {
+        assert!(!is_enabled(&node));
+        started.elapsed() > Duration::from_secs(3)
+    });
+
+    node.add_network(1);
+    wait_until("forwarding is enabled", || is_enabled(&node));
+}
+
+#[test]
 fn traffic_between_nodes_keeps_its_source_on_both_transports() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::WireGuard);
