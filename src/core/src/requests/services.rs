@@ -102,7 +102,13 @@ impl<'a> ServiceValidator<'a> {
             ));
         }
         self.check_references(&spec, None, None)?;
-        warnings.extend(check_writers(&spec, None, self.store, self.specs)?);
+        warnings.extend(check_writers(
+            &spec,
+            None,
+            self.store,
+            self.specs,
+            self.keyring,
+        )?);
         let ports = self.assign_ports(id, &spec, &[])?;
         let new = self.seal(id, spec, spec_json, auth)?;
 
@@ -190,7 +196,13 @@ impl<'a> ServiceValidator<'a> {
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         check_immutable_fields(&service, old_spec, &spec)?;
         self.check_references(&spec, old_spec, new_object)?;
-        warnings.extend(check_writers(&spec, old_spec, self.store, self.specs)?);
+        warnings.extend(check_writers(
+            &spec,
+            old_spec,
+            self.store,
+            self.specs,
+            self.keyring,
+        )?);
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
         let binding_warning =
             old_spec.and_then(|old| self.ignored_binding_warning(service.public_id(), old, &spec));
@@ -417,7 +429,7 @@ impl<'a> ServiceValidator<'a> {
             return Err(no_previous_spec(&service.name));
         };
         self.check_references(spec, old_spec, None)?;
-        check_writers(spec, old_spec, self.store, self.specs)?;
+        check_writers(spec, old_spec, self.store, self.specs, self.keyring)?;
 
         let ports = self.assign_ports(id, spec, &self.own_ports(&service, effective))?;
         service.retired_ports = self.retired_ports(&service, effective, spec, &ports);

@@ -1,15 +1,17 @@
 //! Validation of a service that writes to the bound volume of another service.
 //!
-//! Services of one stack are declared side by side, and different programs often work on the same
-//! files. Both share the volume, with a warning. The same program in another stack, or outside any
-//! stack, is a second instance on one directory, and is refused.
+//! Different programs often work on the same files, and a stack may run one program in several
+//! roles. Both share the volume, with a warning. Any other second instance of a program on one
+//! directory is refused.
 
+use crate::cluster::sealing::open_spec;
 use crate::cluster::{SpecCache, StoreExt};
 use crate::io::{RequestError, Warning, WarningCode};
-use peer_model::spec::{SHARED_LABEL, SecondWriter, ServiceSpec};
+use peer_crypto::Keyring;
+use peer_model::service::Service;
+use peer_model::spec::{self, SHARED_LABEL, ServiceSpec};
 use peer_store::Store;
 
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 const MOUNTS_FIELD: &str = "TaskTemplate.ContainerSpec.Mounts";
 
 /// Checks the change of a service from `old` to `new`. Only a new second writer is reported.
@@ -18,6 +20,7 @@ pub fn check_writers(
     old: Option<&ServiceSpec>,
     store: &Store,
     specs: &SpecCache,
+    keyring: &Keyring,
 ) -> Result<Option<Warning>, RequestError> {
     if !new.binds_volumes() {
         return Ok(None);
@@ -39,12 +42,9 @@ pub fn check_writers(
             continue;
         }
 
-        let SecondWriter {
-            volume,
-            is_same_program,
-        } = writer;
         let name = &service.name;
-        if is_same_program && !is_same_stack(new, other) {
+        let opened = spec_with_env(service, store, keyring);
+        if let Some(volume) = new.conflicting_volume(opened.as_ref().unwrap_or(other.as_ref())) {
             let reason = format!(
                 "service {name} already runs the same program on volume {volume}, and a second \
                  instance can corrupt the data: run `peer service rm {name}` first, use another \
@@ -54,8 +54,9 @@ pub fn check_writers(
         }
 
         let reason = format!(
-            "service {name} also writes to volume {volume}, and both run at the same time: if \
-             that is intended, set the service label {SHARED_LABEL}=true"
+            "service {name} also writes to volume {}, and both run at the same time: if that is \
+             intended, set the service label {SHARED_LABEL}=true",
+            writer.volume
         );
         warning = Some(Warning::for_field(
             WarningCode::General,
@@ -67,7 +68,9 @@ pub fn check_writers(
     Ok(warning)
 }
 
-fn is_same_stack(first: &ServiceSpec, second: &ServiceSpec) -> bool {
-    let stack = first.labels.get(STACK_LABEL);
-    stack.is_some() && stack == second.labels.get(STACK_LABEL)
+/// Returns the spec that a service should run, with its environment instead of the placeholder.
+fn spec_with_env(service: &Service, store: &Store, keyring: &Keyring) -> Option<ServiceSpec> {
+    let revision = store.revision(service.id, store.effective_revision(service))?;
+    let json = open_spec(revision, keyring).ok()?;
+    spec::parse(&json).ok()
 }

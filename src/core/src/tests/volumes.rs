@@ -10,6 +10,7 @@ fn database(name: &str, stack: &str) -> serde_json::Value {
         "Labels": { "com.docker.stack.namespace": stack },
         "TaskTemplate": { "ContainerSpec": {
             "Image": "postgres:17",
+            "Env": ["ROLE=server"],
             "Mounts": [{ "Type": "volume", "Source": "data", "Target": "/d" }],
         } },
     })
@@ -55,7 +56,10 @@ fn same_program_on_volume_of_other_stack_is_refused() {
 fn deliberate_sharing_is_accepted_and_only_writers_are_named() {
     let mut node = SingleNode::new_leader();
     create(&mut node, &database("a_db", "a")).unwrap();
-    assert_eq!(create(&mut node, &database("a_twin", "a")).unwrap(), 1);
+
+    let mut worker = database("a_worker", "a");
+    worker["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["ROLE=worker"]);
+    assert_eq!(create(&mut node, &worker).unwrap(), 1);
 
     let mut backup = database("b_backup", "b");
     backup["TaskTemplate"]["ContainerSpec"]["Args"] = json!(["backup"]);
@@ -68,4 +72,17 @@ fn deliberate_sharing_is_accepted_and_only_writers_are_named() {
     let mut job = database("b_job", "b");
     job["Mode"] = json!({ "ReplicatedJob": {} });
     assert_eq!(create(&mut node, &job).unwrap(), 0);
+}
+
+#[test]
+fn renamed_service_is_refused_beside_the_old_one() {
+    let mut node = SingleNode::new_leader();
+    create(&mut node, &database("a_db", "a")).unwrap();
+
+    let mut renamed = database("a_postgres", "a");
+    let error = create(&mut node, &renamed).unwrap_err().to_string();
+    assert!(error.contains("service a_db already runs"), "{error}");
+
+    renamed["Labels"]["peer.volume.shared"] = json!("true");
+    assert_eq!(create(&mut node, &renamed).unwrap(), 0);
 }

@@ -27,6 +27,8 @@ pub const DISPOSABLE_LABEL: &str = "peer.volume.disposable";
 pub const SHARED_LABEL: &str = "peer.volume.shared";
 /// Service label, `true` or `false`, that overrides [`ServiceSpec::is_stateless`].
 pub const STATELESS_LABEL: &str = "peer.stateless";
+/// Service label with the name of the service's stack.
+const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// File system types of the local driver whose data every node can reach.
 const SHARED_FILE_SYSTEMS: [&str; 8] = [
@@ -264,6 +266,38 @@ impl ServiceSpec {
         }
 
         found
+    }
+
+    /// Returns a bound volume on which this service must not run beside `other`. Both specs must
+    /// have their environment, and not a placeholder.
+    ///
+    /// A stack may run one program several times on a volume, for example in different roles. Two
+    /// of its services that do not differ in such a way are one service before and after a rename.
+    pub fn conflicting_volume(&self, other: &ServiceSpec) -> Option<String> {
+        let writer = self.second_writer(other)?;
+        if !writer.is_same_program {
+            return None;
+        }
+
+        let stack = self.labels.get(STACK_LABEL);
+        let is_same_stack = stack.is_some() && stack == other.labels.get(STACK_LABEL);
+        if is_same_stack && !self.has_same_role(other) {
+            return None;
+        }
+
+        Some(writer.volume)
+    }
+
+    /// Returns whether the settings that distinguish two instances of one program are equal.
+    fn has_same_role(&self, other: &ServiceSpec) -> bool {
+        let first = &self.task.container;
+        let second = &other.task.container;
+
+        first.env == second.env
+            && first.hostname == second.hostname
+            && first.files == second.files
+            && self.ports == other.ports
+            && self.task.placement.constraints == other.task.placement.constraints
     }
 
     /// Returns the bound volumes that the first replica writes to, each with its path in the
