@@ -206,6 +206,8 @@ string_enum! {
         VolumeUnavailable = "volume-unavailable",
         /// A move, backup or restore has kept a volume's tasks stopped for a long time.
         VolumeHeld = "volume-held",
+        /// Two services run the same program on one bound volume.
+        VolumeShared = "volume-shared",
         /// A task has moved to another node without data that was not bound.
         DataLeftBehind = "data-left-behind",
 

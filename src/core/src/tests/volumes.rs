@@ -1,6 +1,9 @@
 //! Tests of the rules for bound volumes that the core enforces.
 
+use super::cluster::{SEC, id};
+use super::conditions::texts;
 use super::*;
+use peer_model::trust::Role::Full;
 use serde_json::json;
 
 /// Returns the spec of a service that runs PostgreSQL on the volume `data`.
@@ -85,4 +88,38 @@ fn renamed_service_is_refused_beside_the_old_one() {
 
     renamed["Labels"]["peer.volume.shared"] = json!("true");
     assert_eq!(create(&mut node, &renamed).unwrap(), 0);
+}
+
+#[test]
+fn same_program_twice_on_volume_is_reported_until_declared() {
+    let mut cluster = Cluster::new(&[Full]);
+    let bind = Request::UpdateVolumes {
+        volumes: vec![("data".to_owned(), None)],
+        change: io::VolumeChange::Bind(id(0)),
+    };
+    cluster.request(0, bind).unwrap();
+
+    let mut renamed = database("a_postgres", "a");
+    renamed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["PASSWORD=new"]);
+    for spec in [&database("a_db", "a"), &renamed] {
+        let create = Request::CreateService {
+            spec_json: spec.to_string(),
+            auth: None,
+        };
+        cluster.request(0, create).unwrap();
+    }
+    cluster.run(SEC);
+    let text = texts(&cluster.cores[0], ConditionKind::VolumeShared).concat();
+    assert!(text.contains("a_db and a_postgres"), "{text}");
+
+    renamed["Labels"]["peer.volume.shared"] = json!("true");
+    let update = Request::UpdateService {
+        id: ServiceId::from_name(cluster.cores[0].cluster.id, "a_postgres"),
+        version: None,
+        spec_json: renamed.to_string(),
+        auth: None,
+    };
+    cluster.request(0, update).unwrap();
+    cluster.run(SEC);
+    assert!(texts(&cluster.cores[0], ConditionKind::VolumeShared).is_empty());
 }

@@ -5,9 +5,9 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::query::Query;
 use crate::query::view::VolumeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::Availability;
-use peer_model::spec::STATELESS_LABEL;
+use peer_model::spec::{SHARED_LABEL, STATELESS_LABEL, ServiceSpec};
 use peer_model::task::Task;
 use peer_store::Store;
 use std::collections::BTreeSet;
@@ -33,6 +33,8 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 
     for view in &volumes {
+        conditions.extend(second_instance(query, view));
+
         if view.binding.hold.is_some() {
             conditions.extend(long_hold(query, view));
         } else if view
@@ -43,6 +45,48 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             conditions.extend(unavailability(query, view));
         }
     }
+}
+
+/// Reports two services that run the same program on a volume. The change that caused this had a
+/// warning too, but `docker stack deploy` does not print those of a new service.
+fn second_instance(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
+    let ClusterState { store, specs, .. } = query.cluster;
+
+    let mut earlier: Vec<&ServiceSpec> = Vec::new();
+    for name in &view.services {
+        let Some(service) = store.service(ServiceId::from_name(query.cluster.id, name)) else {
+            continue;
+        };
+        let Some(spec) = specs.get(store.effective_revision(service)) else {
+            continue;
+        };
+
+        for other in &earlier {
+            let Some(writer) = spec.second_writer(other) else {
+                continue;
+            };
+            if !writer.is_same_program {
+                continue;
+            }
+
+            return Some(Condition::warning(
+                ConditionKind::VolumeShared,
+                Subject::volume(&writer.volume),
+                format!(
+                    "the services {} and {name} run the same program on it, which can corrupt the \
+                     data",
+                    other.name
+                ),
+                format!(
+                    "remove one of them with `peer service rm`, or set the service label \
+                     {SHARED_LABEL}=true if that is intended"
+                ),
+            ));
+        }
+        earlier.push(spec.as_ref());
+    }
+
+    None
 }
 
 /// Adds a warning for each service that has a task away from its predecessor's unbound data.
