@@ -170,6 +170,11 @@ impl Group {
                 }
             }
 
+            let mut earlier = self
+                .services
+                .iter()
+                .take_while(|other| other.name != service.name);
+            own.extend(earlier.find_map(|other| service.second_instance_of(other)));
             own.extend(plan.secret_problems(service));
 
             for problem in own {

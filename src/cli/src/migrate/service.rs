@@ -34,6 +34,8 @@ pub struct ServicePlan {
     pub original: ServiceSpec,
     /// The spec for peer. It still has Swarm's ids of secrets and configs.
     pub spec: ServiceSpec,
+    /// `spec` as peer reads it, with placeholders for those ids. `None` if peer refuses it.
+    pub parsed: Option<model::ServiceSpec>,
     /// The entry that Swarm has, or that it gets when the service is stopped.
     pub journal: Journal,
     /// The phase of the entry that Swarm has. `None` while Swarm still runs the service.
@@ -195,6 +197,7 @@ impl ServicePlan {
         let mut plan = Self {
             stack: original.label(NAMESPACE_LABEL).unwrap_or(&name).to_owned(),
             spec: original.clone(),
+            parsed: None,
             phase: stored.as_ref().map(|journal| journal.phase),
             is_on_peer,
             journal: stored.unwrap_or_else(|| new_journal(&original, &tasks, nodes)),
@@ -224,6 +227,7 @@ impl ServicePlan {
             plan.stop_grace = parsed.task.container.stop_grace();
             plan.locate_data(&parsed, &tasks, nodes);
             plan.may_run_twice = has_only_overlays && plan.can_start_early(&parsed);
+            plan.parsed = Some(parsed);
         }
 
         if existing.is_some() && !plan.is_on_peer {
@@ -596,6 +600,19 @@ impl ServicePlan {
                 .get(source)
                 .is_some_and(|other_writes| *writes || *other_writes)
         })
+    }
+
+    /// Returns why peer would refuse this service after `earlier`, which moves with it.
+    pub fn second_instance_of(&self, earlier: &Self) -> Option<String> {
+        let parsed = self.parsed.as_ref()?;
+        let volume = parsed.conflicting_volume(earlier.parsed.as_ref()?)?;
+
+        Some(format!(
+            "{} runs the same program on the volume {volume}, which peer refuses: if that is \
+             intended, set the service label {}=true",
+            earlier.name,
+            model::SHARED_LABEL
+        ))
     }
 
     /// Returns why the service cannot run together with an unrelated service on peer.

@@ -268,6 +268,7 @@ fn plan_lists_each_problem_and_skips_jobs() {
     let expected = [
         "node3: no peer node",
         "b: the volume data is in use on node1 and on node2",
+        "b: a runs the same program on the volume data",
         "by-id: the mount source",
         "crashed: not all of its tasks run",
         "slots: /data/{{.Task.Slot}} depends on the slot",
