@@ -712,3 +712,28 @@ async fn task_that_leaves_its_bind_mount_behind_is_reported() {
     assert!(!is_reported().await);
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn task_does_not_start_beside_writer_of_earlier_node() {
+    let mut cli = CliHarness::start(PEER, 1).await;
+    let create =
+        "service create -d --name db --restart-delay 100ms --mount src=data,dst=/d demo/greeter:1";
+    cli.run(0, create).await;
+    let old_task = cli.wait_for_running("db", 1).await[0].task.id;
+
+    // Without its data directory, the machine founds a new cluster.
+    cli.demo.kill(0).await;
+    std::fs::remove_dir_all(cli.demo.dir().join("node1")).unwrap();
+    cli.demo.restart(0).await.unwrap();
+    cli.demo.wait_formed(1).await.unwrap();
+
+    cli.run(0, create).await;
+    cli.wait_for_output(0, "service ps --no-trunc db", |text| {
+        text.contains("an earlier node still writes to volume data")
+    })
+    .await;
+
+    assert!(cli.demo.engine.kill(old_task));
+    cli.wait_for_running("db", 1).await;
+    cli.demo.shutdown().await;
+}

@@ -122,7 +122,8 @@ pub struct GuardedEngine {
 }
 
 impl GuardedEngine {
-    /// Fails if a volume of `plan` is incomplete, or is bound and has lost its data.
+    /// Fails if a volume of `plan` is incomplete, is bound and has lost its data, or has a writer
+    /// that the executor cannot see.
     async fn check_create(&self, plan: &ContainerPlan) -> Result<(), OpError> {
         if plan.spec.container.mounts.is_empty() {
             return Ok(());
@@ -135,6 +136,15 @@ impl GuardedEngine {
                 let problem = loss.to_problem(&binding.name, &plan.context.node_hostname);
                 let condition = problem.to_condition(&plan.context.node_hostname);
                 return Err(OpError::Busy(condition.to_string()));
+            }
+        }
+
+        let task = plan.task;
+        let agent = &self.service.agent;
+        let claims = agent.query(move |core| core.query().claims(task)).await;
+        for claim in claims.map_err(|error| OpError::Busy(error.to_string()))? {
+            if claim.is_writable {
+                volumes.check_no_leftover_writer(&claim.name).await?;
             }
         }
 

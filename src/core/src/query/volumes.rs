@@ -10,6 +10,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::EngineState;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject, printable};
 use peer_model::record::Key;
+use peer_model::spec::VolumeClaim;
 use peer_model::task::{Slot, Task};
 use peer_model::volume::{VolumeBinding, waiting_reason};
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +48,15 @@ impl Query<'_> {
         let claims = specs.claims(task, store);
         let bindings = claims.iter().filter_map(|claim| store.volume(&claim.name));
         bindings.filter(is_local).cloned().collect()
+    }
+
+    /// Returns the volumes that a task claims, whether or not they are bound yet.
+    pub fn claims(&self, task: TaskId) -> Vec<VolumeClaim> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        match store.task(task) {
+            Some(task) => specs.claims(task, store),
+            None => Vec::new(),
+        }
     }
 
     /// Returns the report of a volume's node that it no longer has the data.

@@ -403,6 +403,22 @@ impl ContainerStore {
         })
     }
 
+    /// Returns a running container on `host` that writes to `volume`, unless `owner` owns it.
+    pub fn leftover_writer(
+        &self,
+        owner: ContainerOwner,
+        host: &Host,
+        volume: &str,
+    ) -> Option<String> {
+        self.with_containers(|containers| {
+            containers
+                .values()
+                .filter(|c| c.host.name == host.name && c.owner != owner && c.handle.is_some())
+                .find(|c| c.plan.written_volumes().iter().any(|name| name == volume))
+                .map(|container| container.plan.name.clone())
+        })
+    }
+
     /// Returns the log of the named container, if it exists.
     pub fn log(
         &self,

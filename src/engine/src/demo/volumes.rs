@@ -95,6 +95,10 @@ impl DemoEngine {
         })
     }
 
+    pub(crate) fn leftover_writer(&self, owner: ContainerOwner, volume: &str) -> Option<String> {
+        self.store.leftover_writer(owner, &self.host, volume)
+    }
+
     pub(crate) fn survey_volume(&self, name: &str) -> Survey {
         let bytes = self.with_volumes(|volumes| Some(volumes.get(name)?.used_bytes));
         Survey {

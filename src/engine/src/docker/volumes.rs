@@ -25,7 +25,7 @@ use bollard::query_parameters::{
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
 use peer_model::disk::DiskSpace;
-use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
+use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -130,6 +130,30 @@ impl DockerEngine {
             created = reading.await.map_err(refused)?;
         }
         Ok(Some(Identity::new(&settings, created)))
+    }
+
+    /// Returns the name of a running container of another node's task that writes to a volume.
+    pub(crate) async fn leftover_writer(
+        &self,
+        owner: ContainerOwner,
+        volume: &str,
+    ) -> Result<Option<String>, OpError> {
+        for container in self.containers(Some(volume)).await? {
+            let label = |key: &str| container.labels.as_ref()?.get(key).map(String::as_str);
+            if label(LABEL_TASK).is_none() || owned_task(owner, label).is_some() {
+                continue;
+            }
+
+            let mut mounts = container.mounts.iter().flatten();
+            let is_writer =
+                mounts.any(|mount| mount.name.as_deref() == Some(volume) && mount.rw == Some(true));
+            let user = describe_user(owner, container_name(&container), &container);
+            if is_writer && user.is_running {
+                return Ok(Some(user.container));
+            }
+        }
+
+        Ok(None)
     }
 
     pub(crate) async fn volume_space(&self) -> Option<DiskSpace> {
@@ -435,8 +459,7 @@ fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummar
             continue;
         }
 
-        let first_name = container.names.iter().flatten().next();
-        let name = first_name.map_or("", |name| name.trim_start_matches('/'));
+        let name = container_name(container);
 
         // A helper container is not a user. Its name records the state of the copy.
         let helper_state = HELPER_STATES
@@ -455,6 +478,11 @@ fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummar
         copy,
         users,
     }
+}
+
+fn container_name(container: &ContainerSummary) -> &str {
+    let first_name = container.names.iter().flatten().next();
+    first_name.map_or("", |name| name.trim_start_matches('/'))
 }
 
 fn describe_user(owner: ContainerOwner, name: &str, container: &ContainerSummary) -> VolumeUser {

@@ -296,6 +296,23 @@ impl Volumes {
         Ok(())
     }
 
+    /// Fails if a running task of another node writes to the volume `name`. A machine that has lost
+    /// its data directory is a new node, and the containers of the old one keep running.
+    pub async fn check_no_leftover_writer(&self, name: &str) -> Result<(), OpError> {
+        let writer = match &self.engine {
+            AnyEngine::Docker(engine) => engine.leftover_writer(self.owner, name).await?,
+            AnyEngine::Demo(engine) => engine.leftover_writer(self.owner, name),
+        };
+
+        match writer {
+            Some(container) => Err(refused(format!(
+                "a container of an earlier node still writes to volume {name}: run `docker stop \
+                 {container}` on this task's node"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Returns why this node does not have the data of `binding`, if there is a reason. The first
     /// volume that is found under a binding counts as its data from then on.
     pub async fn check_data(&self, binding: &VolumeBinding) -> Result<Option<DataLoss>, OpError> {
