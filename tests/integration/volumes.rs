@@ -737,3 +737,22 @@ async fn task_does_not_start_beside_writer_of_earlier_node() {
     cli.wait_for_running("db", 1).await;
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_volume_of_host_path_is_created_again() {
+    let cli = CliHarness::start(PEER, 1).await;
+    cli.run(
+        0,
+        "service create -d --name db --mount src=data,dst=/d,volume-opt=type=none,\
+         volume-opt=o=bind,volume-opt=device=/srv demo/greeter:1",
+    )
+    .await;
+    cli.wait_for_running("db", 1).await;
+    stop_db(&cli).await;
+
+    engine(&cli, 0).delete_volume("data");
+    assert!(!cli.run(0, "volume ls").await.contains("Missing"));
+    cli.run(0, "service scale -d db=1").await;
+    wait_for_db(&cli, 0, "node1").await;
+    cli.demo.shutdown().await;
+}

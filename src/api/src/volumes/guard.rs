@@ -47,7 +47,7 @@ impl VolumeService {
         let previous = std::mem::take(&mut *losses);
         for binding in &bindings {
             // An import removes the volume under a hold. A failed engine is reported elsewhere.
-            let loss = match self.volumes.check_data(binding).await {
+            let loss = match self.find_loss(binding).await {
                 Ok(loss) if binding.hold.is_none() => loss,
                 _ => previous.get(&binding.name).copied(),
             };
@@ -69,6 +69,23 @@ impl VolumeService {
         }
 
         Ok(losses.clone())
+    }
+
+    /// Returns why a task must not start on the volume of `binding`, if there is a reason.
+    async fn find_loss(&self, binding: &VolumeBinding) -> Result<Option<DataLoss>, OpError> {
+        let loss = self.volumes.check_data(binding).await?;
+        if loss != Some(DataLoss::Missing) || !self.volumes.has_external_data(binding).await {
+            return Ok(loss);
+        }
+
+        // The volume only referred to a host path or a device, whose data still exists.
+        let name = binding.name.clone();
+        let would_be_empty = self
+            .agent
+            .query(move |core| core.query().would_create_empty(&name))
+            .await
+            .map_err(|error| OpError::Busy(error.to_string()))?;
+        Ok(would_be_empty.then_some(DataLoss::Missing))
     }
 
     /// Removes the incomplete copies that no request is writing, if the disk is nearly full. This
@@ -132,7 +149,7 @@ impl GuardedEngine {
         let volumes = &self.service.volumes;
         for binding in self.bindings(Some(plan.task)).await? {
             // The task must wait instead of failing. The core holds it back after the next report.
-            if let Some(loss) = volumes.check_data(&binding).await? {
+            if let Some(loss) = self.service.find_loss(&binding).await? {
                 let problem = loss.to_problem(&binding.name, &plan.context.node_hostname);
                 let condition = problem.to_condition(&plan.context.node_hostname);
                 return Err(OpError::Busy(condition.to_string()));

@@ -59,6 +59,17 @@ impl Query<'_> {
         }
     }
 
+    /// Returns whether a live task of this node would create the volume `name` as an empty
+    /// directory, if it did not exist.
+    pub fn would_create_empty(&self, name: &str) -> bool {
+        let ClusterState { store, specs, .. } = self.cluster;
+        store
+            .tasks_on(self.cluster.me())
+            .filter(|task| task.desired.is_live())
+            .flat_map(|task| specs.claims(task, store))
+            .any(|claim| claim.name == name && !claim.has_device)
+    }
+
     /// Returns the report of a volume's node that it no longer has the data.
     fn data_loss(&self, binding: &VolumeBinding) -> Option<&NodeProblem> {
         let description = self.cluster.store.description(binding.node)?;

@@ -92,6 +92,11 @@ impl Entries {
         self.identity_of(binding).is_some()
     }
 
+    /// Returns whether the volume that was seen under `binding` had its data outside the engine.
+    pub fn is_external(&self, binding: &VolumeBinding) -> bool {
+        self.identity_of(binding) == Some(&Identity::External)
+    }
+
     fn identity_of(&self, binding: &VolumeBinding) -> Option<&Identity> {
         let data = self.bound.get(&binding.name)?;
         (data.since == binding.since).then_some(&data.identity)

@@ -329,6 +329,11 @@ impl Volumes {
         self.ledger.lock().await.entries.knows(binding)
     }
 
+    /// Returns whether the data of `binding` is outside the engine, and so outlives its volume.
+    pub async fn has_external_data(&self, binding: &VolumeBinding) -> bool {
+        self.ledger.lock().await.entries.is_external(binding)
+    }
+
     /// Forgets the data of all volumes except those of `bindings`.
     pub async fn forget_other_data(&self, bindings: &[VolumeBinding]) {
         let mut ledger = self.ledger.lock().await;

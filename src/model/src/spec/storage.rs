@@ -65,6 +65,9 @@ pub struct VolumeClaim {
     pub name: String,
     /// True if the task may write. A read-only claim follows a binding, but does not create one.
     pub is_writable: bool,
+    /// True if the mount names a device or a host path. The engine can then create the volume
+    /// again without a loss of data.
+    pub has_device: bool,
 }
 
 /// A bound volume to which two services write.
@@ -199,6 +202,9 @@ impl ServiceSpec {
                 claims.push(VolumeClaim {
                     name,
                     is_writable: !mount.read_only,
+                    has_device: mount
+                        .volume_option("/DriverConfig/Options/device")
+                        .is_some(),
                 });
             }
         }
