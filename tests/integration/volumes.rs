@@ -5,6 +5,7 @@
 use crate::support::cli::{CliCommand, CliHarness, PEER};
 use crate::support::{http, wait_until};
 use peer_engine::DemoEngine;
+use peer_model::problem::{ConditionKind, Severity};
 use serde_json::Value;
 use std::process::Stdio;
 use tokio::process::Child;
@@ -754,5 +755,35 @@ async fn removed_volume_of_host_path_is_created_again() {
     assert!(!cli.run(0, "volume ls").await.contains("Missing"));
     cli.run(0, "service scale -d db=1").await;
     wait_for_db(&cli, 0, "node1").await;
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_volume_is_error_only_while_service_uses_it() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let create = "service create -d --name db --mount src=data,dst=/d demo/greeter:1";
+    cli.run(0, create).await;
+    cli.wait_for_running("db", 1).await;
+
+    let has_severity = async |severity: Severity| {
+        let conditions = cli.query(0, |core| core.query().conditions()).await;
+        conditions.iter().any(|condition| {
+            condition.kind == ConditionKind::VolumeMissing && condition.severity == severity
+        })
+    };
+
+    stop_db(&cli).await;
+    cli.run(0, "service rm db").await;
+    engine(&cli, 0).delete_volume("data");
+    wait_until("the loss is a warning", async || {
+        has_severity(Severity::Warning).await
+    })
+    .await;
+
+    cli.run(0, create).await;
+    wait_until("the loss is an error", async || {
+        has_severity(Severity::Error).await
+    })
+    .await;
     cli.demo.shutdown().await;
 }

@@ -13,7 +13,7 @@ use peer_model::engine::{
     ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
 };
 use peer_model::ids::TaskId;
-use peer_model::problem::ConditionKind;
+use peer_model::problem::{ConditionKind, Severity};
 use peer_model::volume::{DataLoss, VolumeBinding};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,19 +56,39 @@ impl VolumeService {
             }
         }
 
-        if *losses != previous {
-            let node = self.node;
-            let host = self.agent.query(move |core| core.query().hostname(node));
-            let host = host.await?;
-
-            let problems = losses
-                .iter()
-                .map(|(name, loss)| loss.to_problem(name, &host));
-            let reporter = self.agent.condition().problems();
-            reporter.set(ConditionKind::VolumeMissing, problems);
+        // The report also depends on the services, so it is repeated while there is a loss.
+        if !losses.is_empty() || !previous.is_empty() {
+            self.report_losses(&losses).await?;
         }
 
         Ok(losses.clone())
+    }
+
+    /// Replaces this node's reports of missing data.
+    async fn report_losses(&self, losses: &Losses) -> Result<(), RequestError> {
+        let node = self.node;
+        let host = self.agent.query(move |core| core.query().hostname(node));
+        let host = host.await?;
+        let views = self.agent.query(|core| core.query().volumes()).await?;
+
+        let mut problems = Vec::new();
+        for view in &views {
+            let name = &view.binding.name;
+            let Some(loss) = losses.get(name) else {
+                continue;
+            };
+
+            // Removing the volumes of a removed stack is ordinary cleanup.
+            let mut problem = loss.to_problem(name, &host);
+            if view.services.is_empty() {
+                problem.severity = Severity::Warning;
+            }
+            problems.push(problem);
+        }
+
+        let reporter = self.agent.condition().problems();
+        reporter.set(ConditionKind::VolumeMissing, problems);
+        Ok(())
     }
 
     /// Returns why a task must not start on the volume of `binding`, if there is a reason.
