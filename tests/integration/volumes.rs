@@ -618,6 +618,9 @@ async fn recreated_volume_is_used_only_on_request() {
     cli.try_run(0, "volume export -o out.tar data")
         .await
         .expect_error(advice);
+    cli.try_run(0, "volume export --live -o out.tar data")
+        .await
+        .expect_error(advice);
 
     cli.run(0, "volume move --no-copy data node2").await;
     wait_for_db(&cli, 0, "node2").await;

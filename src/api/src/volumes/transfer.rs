@@ -858,7 +858,9 @@ pub async fn start_export(
     live: bool,
 ) -> Result<mpsc::Receiver<ExportItem>, VolumeError> {
     let source = Endpoint::of_volume(snapshot, name)?;
-    if !live {
+    if live {
+        check_not_lost(&api, &source, name).await?;
+    } else {
         find_source(&api, &source, name).await?;
     }
 
