@@ -37,9 +37,16 @@ impl Executor {
                     Some(container) => container.name.clone(),
                     None => format!("of task {writer}"),
                 };
-                return Some(format!(
-                    "waiting for container {name} to stop writing to volume {volume}"
-                ));
+                let message =
+                    format!("waiting for container {name} to stop writing to volume {volume}");
+
+                // The executor never stops the container of an unknown task.
+                if !self.tasks.contains_key(&writer) {
+                    return Some(format!(
+                        "{message}; its task is unknown, so stop it with `docker stop` on its node"
+                    ));
+                }
+                return Some(message);
             }
         }
 

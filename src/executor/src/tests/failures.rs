@@ -699,6 +699,32 @@ fn writer_waits_without_timeout_for_container_of_other_service() {
 }
 
 #[test]
+fn writer_waits_for_container_of_unknown_task_and_names_the_command() {
+    let mut harness = Harness::running(spec());
+    let mut orphan = harness.engine.containers[&harness.container_name(1, 0)].clone();
+    orphan.name = "db.1.unknown".into();
+    orphan.task = task_id(99);
+    orphan.written_volumes = vec!["data".to_owned()];
+    harness
+        .engine
+        .containers
+        .insert(orphan.name.clone(), orphan);
+    harness.engine.send_listing(harness.mono);
+    harness.run(secs(1));
+
+    harness.assign(writer(2, 6));
+    harness.run(secs(600));
+    assert_eq!(harness.phase(2), Ready);
+    assert!(harness.status(2).message.contains("db.1.unknown"));
+    assert!(harness.status(2).message.contains("`docker stop`"));
+
+    harness.engine.containers.remove("db.1.unknown");
+    harness.engine.send_listing(harness.mono);
+    harness.run(secs(5));
+    assert_eq!(harness.phase(2), Running);
+}
+
+#[test]
 fn writer_starts_beside_service_that_keeps_using_the_volume() {
     let mut harness = Harness::new();
     harness.assign(writer(1, 5));
