@@ -704,15 +704,33 @@ async fn task_that_leaves_its_bind_mount_behind_is_reported() {
     cli.wait_for_running("db", 1).await;
 
     cli.run(0, "node update --availability active node1").await;
-    cli.run(0, "node update --availability drain node2").await;
+    let drain = cli
+        .try_run(0, "node update --availability drain node2")
+        .await;
+    assert!(
+        drain
+            .stderr
+            .contains("service db moves without its data in /srv"),
+        "{drain:?}"
+    );
     let is_reported = async || {
         let status = cli.try_run(0, "status").await.text();
-        status.contains("moved to node1, but the data in /srv has stayed on node2")
+        status.contains("but the data in /srv has stayed on")
     };
     wait_until("the data is reported", async || is_reported().await).await;
 
     cli.run(0, "service update -d --label-add peer.stateless=true db")
         .await;
+    assert!(!is_reported().await);
+
+    // The return to the data leaves nothing behind.
+    cli.run(0, "node update --availability active node2").await;
+    cli.run(
+        0,
+        "service update -q --update-monitor 100ms --label-rm peer.stateless \
+         --constraint-add node.hostname==node2 db",
+    )
+    .await;
     assert!(!is_reported().await);
     cli.demo.shutdown().await;
 }

@@ -10,7 +10,9 @@
 
 use super::json_cursor::quoted;
 use super::template::{self, TemplateContext};
-use super::{Mode, Mount, MountKind, Order, RestartCondition, ServiceSpec, SpecError};
+use super::{
+    Mode, Mount, MountKind, NodeAttribute, Order, RestartCondition, ServiceSpec, SpecError,
+};
 use crate::ids::{NodeId, PublicId, TaskId};
 use crate::image::ImageRef;
 use crate::task::Slot;
@@ -361,11 +363,12 @@ impl ServiceSpec {
     }
 
     /// Returns a volume's name or a host path where a replica keeps data that no binding protects.
+    /// A service that is pinned to one node has none, because the operator has chosen its node.
     pub fn unbound_data(&self) -> Option<&str> {
         let Mode::Replicated(replicas) = self.mode else {
             return None;
         };
-        if self.flag_label(STATELESS_LABEL) == Some(true) {
+        if self.flag_label(STATELESS_LABEL) == Some(true) || self.is_pinned() {
             return None;
         }
 
@@ -375,6 +378,17 @@ impl ServiceSpec {
             .filter(|mount| mount.claimed_source(self, replicas <= 1).is_none())
             .filter_map(|mount| mount.source.as_deref())
             .find(|source| is_data_of_service(source))
+    }
+
+    /// Returns true if a constraint names the service's node.
+    fn is_pinned(&self) -> bool {
+        self.task.placement.constraints.iter().any(|constraint| {
+            let names_node = matches!(
+                constraint.attribute,
+                NodeAttribute::Id | NodeAttribute::Hostname
+            );
+            names_node && constraint.equal
+        })
     }
 
     /// Returns true if the cluster may start an extra replica, or move one, without being asked.
