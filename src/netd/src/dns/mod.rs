@@ -11,12 +11,14 @@
 //! *table* is the network table, which has the names of the services and tasks. An *upstream*
 //! server is one of the node's own DNS servers.
 
+mod backlog;
 mod message;
 #[cfg(test)]
 mod tests;
 mod upstream;
 
 use crate::Context;
+use backlog::Backlog;
 use hickory_proto::op::ResponseCode;
 use message::{Protocol, Request, read_frame, write_frame};
 use peer_io_util::accept_loop::accept;
@@ -28,9 +30,10 @@ use peer_network::NetworkTable;
 use peer_network::dns::{Answer, QueryType, TTL, ambiguity, answer};
 use peer_network::table::AmbiguousName;
 use rand::seq::IndexedRandom;
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
@@ -48,7 +51,10 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of the largest query. Real queries have at most a few hundred bytes.
 const MAX_QUERY_BYTES: usize = 1_500;
 /// The requested size of the UDP receive buffer, which holds the queries while the daemon restarts.
-const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
+/// How many UDP queries are received, and how many are answered, before other tasks may run.
+const RECEIVE_BATCH_LEN: usize = 1_024;
+const ANSWER_BATCH_LEN: usize = 16;
 /// How long a client may use an answer. Caches count whole seconds, so they can exceed the TTL.
 const ANSWER_LIFETIME: Duration = TTL.saturating_add(Duration::from_secs(1));
 
@@ -72,7 +78,12 @@ impl Sockets {
     pub fn bind(router: &Namespace) -> io::Result<Self> {
         let bound = router.run(|| {
             let udp = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
-            socket2::SockRef::from(&udp).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+
+            // The machine's limit is usually lower, and applies in a user namespace.
+            if set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES).is_err() {
+                socket2::SockRef::from(&udp).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+            }
+
             let tcp = std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
             Ok(Self { udp, tcp })
         });
@@ -160,32 +171,58 @@ impl Server {
 async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<Resolver>) {
     let limiter = ConnectionLimiter::new(MAX_FORWARDED_QUERIES);
     let mut buffer = vec![0; MAX_QUERY_BYTES];
+    let mut backlog = Backlog::default();
 
     loop {
-        let Ok((length, SocketAddr::V4(client))) = socket.recv_from(&mut buffer).await else {
-            continue;
-        };
+        if !backlog.is_empty() {
+            tokio::task::yield_now().await;
+        } else if let Ok((length, SocketAddr::V4(client))) = socket.recv_from(&mut buffer).await {
+            backlog.push(client, &buffer[..length]);
+        }
 
-        match resolver.resolve(&buffer[..length], *client.ip(), Protocol::Udp) {
-            Action::Ignore => {}
-            Action::Respond(response) => send_response(&socket, &response, client.into()),
-            Action::Forward(request) => {
-                let Some(slot) = limiter.try_acquire((*client.ip()).into()) else {
-                    send_response(&socket, &resolver.fail(&request), client.into());
-                    continue;
+        for _ in 0..RECEIVE_BATCH_LEN {
+            let Ok((length, SocketAddr::V4(client))) = socket.try_recv_from(&mut buffer) else {
+                break;
+            };
+            backlog.push(client, &buffer[..length]);
+        }
+
+        for _ in 0..ANSWER_BATCH_LEN {
+            let Some(query) = backlog.pop() else {
+                break;
+            };
+            answer_datagram(&socket, &resolver, &limiter, &query.bytes, query.client);
+        }
+    }
+}
+
+/// Responds to a UDP query, or forwards it in the background.
+fn answer_datagram(
+    socket: &Arc<UdpSocket>,
+    resolver: &Arc<Resolver>,
+    limiter: &Arc<ConnectionLimiter>,
+    query: &[u8],
+    client: SocketAddrV4,
+) {
+    match resolver.resolve(query, *client.ip(), Protocol::Udp) {
+        Action::Ignore => {}
+        Action::Respond(response) => send_response(socket, &response, client.into()),
+        Action::Forward(request) => {
+            let Some(slot) = limiter.try_acquire((*client.ip()).into()) else {
+                send_response(socket, &resolver.fail(&request), client.into());
+                return;
+            };
+
+            let socket = socket.clone();
+            let resolver = resolver.clone();
+            tokio::spawn(async move {
+                let response = tokio::select! {
+                    biased;
+                    () = slot.evicted() => resolver.fail(&request),
+                    response = resolver.forward(&request) => response,
                 };
-
-                let socket = socket.clone();
-                let resolver = resolver.clone();
-                tokio::spawn(async move {
-                    let response = tokio::select! {
-                        biased;
-                        () = slot.evicted() => resolver.fail(&request),
-                        response = resolver.forward(&request) => response,
-                    };
-                    send_response(&socket, &response, client.into());
-                });
-            }
+                send_response(&socket, &response, client.into());
+            });
         }
     }
 }

@@ -24,9 +24,10 @@ use std::net::Ipv4Addr;
 /// How long a new backend may refuse connections without failing them, in seconds.
 const STARTUP_GRACE_S: u32 = 30;
 
-/// The DNS datagrams that one address may send. The burst fits in the server's receive buffer, so a
-/// flood leaves room for the queries of other containers.
-const DNS_RATE_LIMIT: &str = "5000/second burst 200 packets";
+/// The DNS datagrams that one address may send. It only keeps a flood below the rate at which the
+/// server receives. A client that waits for its responses must never reach it, because each dropped
+/// query costs that client a timeout of several seconds.
+const DNS_RATE_LIMIT: &str = "100000/second burst 2000 packets";
 
 /// The time to live of a packet that the node itself sends. A container's packet has one less after
 /// the node has forwarded it.

@@ -404,39 +404,41 @@ fn waiting_backend_serves_open_port_and_refuses_no_connection() {
 }
 
 #[test]
-fn dns_flood_is_dropped_and_other_clients_are_answered() {
-    const FLOOD: u32 = 20_000;
+fn dns_burst_is_answered_and_flood_spares_other_clients() {
+    const BURST: usize = 400;
     require_router_support();
     let mut node = Node::new(1);
     node.add_network(1);
-    let attacker = node.add_container(ip(1, 10));
+    let sender = node.add_container(ip(1, 10));
     let client = node.add_container(ip(1, 11));
     node.apply([name("web", &[client.ip])]);
 
-    // The server responds to each of these headers, which announce no question.
-    let socket = attacker.udp(attacker.ip, 0, SILENCE);
+    // The first query resolves the router's MAC address.
+    assert_eq!(sender.resolve("web"), ["10.1.0.11"]);
+    let socket = sender.udp(sender.ip, 0, DEADLINE);
     socket.connect((ip(1, 2), 53)).unwrap();
-    let started_at = Instant::now();
-    let responses = std::thread::scope(|scope| {
-        let receiver = scope.spawn(|| {
-            let mut count = 0_u32;
-            while socket.recv(&mut [0; 64]).is_ok() {
-                count += 1;
+    socket2::SockRef::from(&socket)
+        .set_recv_buffer_size(1 << 20)
+        .unwrap();
+
+    // The server responds to each of these headers, which announce no question.
+    for _ in 0..BURST {
+        socket.send(&[0; 12]).unwrap();
+    }
+    for _ in 0..BURST {
+        socket.recv(&mut [0; 64]).expect("a query was dropped");
+    }
+
+    std::thread::scope(|scope| {
+        let flood = scope.spawn(|| {
+            for _ in 0..8_000 {
+                socket.send(&[0; 12]).unwrap();
             }
-            count
         });
-
-        for sent in 0..FLOOD {
-            socket.send(&[0; 12]).unwrap();
-            if sent == FLOOD / 2 {
-                assert_eq!(client.resolve("web"), ["10.1.0.11"]);
-            }
+        while !flood.is_finished() {
+            assert_eq!(client.resolve("web"), ["10.1.0.11"]);
         }
-        let allowed = 5_000.0 * started_at.elapsed().as_secs_f64() + 200.0;
-        f64::from(receiver.join().unwrap()) / allowed
     });
-
-    assert!(responses <= 1.0, "{responses} times the limit");
 }
 
 #[test]
