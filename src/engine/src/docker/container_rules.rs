@@ -12,21 +12,36 @@
 use super::attachments::routed_id;
 use super::dns::EMBEDDED_RESOLVER;
 use super::networks::EngineNetwork;
-use super::{DockerEngine, observe};
+use super::{DockerEngine, observe, refused};
 use bollard::models::{ContainerInspectResponse, HostConfig};
 use peer_io_util::engine_config::engine_path;
-use peer_model::engine::ContainerOwner;
+use peer_model::engine::{ContainerOwner, OpError};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+#[cfg(target_os = "linux")]
+use {
+    peer_linux::conntrack::{self, EntryFilter},
+    peer_linux::namespace::Namespace,
+    peer_linux::netlink::Netlink,
+    peer_linux::tool::run_in,
+    std::fs,
+};
 
 /// The engine's default network, on which it resolves no names.
 const DEFAULT_NETWORK: &str = "bridge";
 /// Parts of the names of the sysctls that show that a container uses foreign addresses.
 const ROUTING_SYSCTLS: [&str; 3] = ["forward", "nonlocal_bind", "route_localnet"];
+/// The delays before the further tries of a failed update, in seconds.
+const RETRY_DELAYS_S: [u64; 6] = [1, 2, 4, 15, 60, 240];
+/// The setting without which the kernel drops a redirected query.
+#[cfg(target_os = "linux")]
+const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
 
-/// The rules that were last installed, by the path of the namespace.
+/// The rules that were last installed, by the path of the namespace. A namespace without an entry
+/// may have rules from an earlier run of the agent, or from a failed update.
 pub(super) type InstalledRules = tokio::sync::Mutex<BTreeMap<PathBuf, Rules>>;
 
 /// The rules of one container. The default value is no rules.
@@ -58,41 +73,79 @@ impl DockerEngine {
 
         let engine = self.clone();
         let inspect = inspect.clone();
-        tokio::spawn(async move { engine.update_rules(owner, &inspect).await });
+        tokio::spawn(async move { engine.update_rules_with_retries(owner, &inspect).await });
     }
 
-    /// Updates the rules of an inspected container. Failures are only logged.
-    pub(super) async fn update_rules(
+    /// Updates the rules of an inspected container. No event would trigger another try.
+    async fn update_rules_with_retries(
         &self,
         owner: ContainerOwner,
         inspect: &ContainerInspectResponse,
     ) {
+        let container = inspect.id.as_deref().unwrap_or_default();
+        let mut result = self.update_rules(owner, inspect).await;
+
+        for delay in RETRY_DELAYS_S {
+            let Err(error) = result else {
+                return;
+            };
+            tracing::warn!(container, %error, "cannot update a container's rules; will retry");
+
+            tokio::time::sleep(Duration::from_secs(delay)).await;
+            result = self.inspect_and_update_rules(owner, container).await;
+        }
+    }
+
+    /// Updates the rules of the container `id`, if it is running.
+    pub(super) async fn inspect_and_update_rules(
+        &self,
+        owner: ContainerOwner,
+        id: &str,
+    ) -> Result<(), OpError> {
+        match self.inspect(id).await? {
+            Some(inspect) if observe::is_running(&inspect) => {
+                self.update_rules(owner, &inspect).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn update_rules(
+        &self,
+        owner: ContainerOwner,
+        inspect: &ContainerInspectResponse,
+    ) -> Result<(), OpError> {
         let settings = inspect.network_settings.as_ref();
         let key = settings.and_then(|settings| settings.sandbox_key.as_deref());
         let Some(key) = key.filter(|key| !key.is_empty()) else {
-            return;
+            return Ok(());
         };
 
         let mut installed = self.inner.container_rules.lock().await;
-        let Ok(networks) = self.list_networks().await else {
-            return;
-        };
+        let networks = self.list_networks().await?;
         let rules = Rules::new(owner, inspect, &networks).unwrap_or_default();
         let path = engine_path(key);
-        if installed.get(&path).cloned().unwrap_or_default() == rules {
-            return;
-        }
-
-        // The container may have exited already.
-        if let Err(error) = install(&path, &rules).await
-            && path.exists()
-        {
-            let container = inspect.name.as_deref().unwrap_or_default();
-            tracing::warn!(container, %error, "cannot redirect a container's DNS queries");
+        if installed.get(&path) == Some(&rules) {
+            return Ok(());
         }
 
         installed.retain(|path, _| path.exists());
-        installed.insert(path, rules);
+        let previous = installed.remove(&path);
+        let result = if previous.is_none() && rules == Rules::default() {
+            remove_leftovers(&path).await
+        } else {
+            install(&path, &rules).await
+        };
+
+        match result {
+            Ok(()) => {
+                installed.insert(path, rules);
+                Ok(())
+            }
+            // The container has exited.
+            Err(_) if !path.exists() => Ok(()),
+            Err(error) => Err(refused(error.to_string())),
+        }
     }
 }
 
@@ -150,14 +203,15 @@ impl Rules {
 
     /// Returns the script that replaces table `peer-dns`.
     #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "needs Linux"))]
-    fn dns_script(&self) -> String {
+    fn dns_script(&self, mark: u32) -> String {
         let delete = "add table ip peer-dns\ndelete table ip peer-dns\n";
         let Some(Redirect { source, router }) = self.redirect else {
             return delete.to_owned();
         };
 
         // Chain `output` precedes the engine's. The redirect needs `route_localnet`, so chain
-        // `prerouting` must keep other containers away from the loopback addresses.
+        // `prerouting` must keep other containers away from the loopback addresses. The mark makes
+        // the flows visible to `peer_linux::conntrack`.
         format!(
             r#"{delete}table ip peer-dns {{
     chain output {{
@@ -166,7 +220,8 @@ impl Rules {
     }}
     chain postrouting {{
         type nat hook postrouting priority 90;
-        ip saddr 127.0.0.0/8 ip daddr {router} snat to {source}
+        ct original ip daddr {EMBEDDED_RESOLVER} ip daddr {router} \
+            ct mark set {mark:#x} snat to {source}
     }}
     chain prerouting {{
         type filter hook prerouting priority raw;
@@ -224,26 +279,75 @@ fn manages_own_network(host: &HostConfig) -> bool {
     host.privileged == Some(true) || has_capability || has_sysctl
 }
 
+/// Removes the redirect from the network namespace at `path`, if it has one. Any other namespace,
+/// such as the node's own, stays as it is.
+#[cfg(target_os = "linux")]
+async fn remove_leftovers(path: &Path) -> io::Result<()> {
+    let namespace = open_namespace(path)?;
+    if !routes_localnet(&namespace)? {
+        return Ok(());
+    }
+
+    let tables = run_in(Some(&namespace), "nft", &["list", "tables"], "").await;
+    if !tables.map_err(io::Error::other)?.contains("peer-dns") {
+        return Ok(());
+    }
+    install(path, &Rules::default()).await
+}
+
+#[cfg(target_os = "linux")]
+fn open_namespace(path: &Path) -> io::Result<Namespace> {
+    let file = fs::File::open(path)?;
+    Ok(Namespace::from(std::os::fd::OwnedFd::from(file)))
+}
+
+#[cfg(target_os = "linux")]
+fn routes_localnet(namespace: &Namespace) -> io::Result<bool> {
+    let value = namespace.run(|| fs::read_to_string(ROUTE_LOCALNET))?;
+    Ok(value.trim() == "1")
+}
+
+/// Deletes the redirected flows that lead elsewhere than to `router`. A client that reuses its
+/// socket, such as nginx, would otherwise keep the old translation for as long as it sends queries.
+#[cfg(target_os = "linux")]
+fn delete_outdated_flows(router: Option<Ipv4Addr>) -> io::Result<()> {
+    let mut netlink = Netlink::open()?;
+    for entry in conntrack::list(&mut netlink, EntryFilter::All)? {
+        if Some(*entry.backend_addr.ip()) != router {
+            conntrack::delete(&mut netlink, &entry)?;
+        }
+    }
+    Ok(())
+}
+
 /// Replaces the rules in the network namespace at `path`.
 #[cfg(target_os = "linux")]
 async fn install(path: &Path, rules: &Rules) -> io::Result<()> {
-    use peer_linux::namespace::Namespace;
-    use peer_linux::tool::run_in;
-    use std::fs;
-
-    const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
-    let namespace = Namespace::from(std::os::fd::OwnedFd::from(fs::File::open(path)?));
+    let namespace = open_namespace(path)?;
+    let was_redirected = routes_localnet(&namespace)?;
 
     // The setting comes first, because a redirect without it drops all queries.
-    let is_redirected = rules.redirect.is_some();
-    if is_redirected {
+    let router = rules.redirect.map(|redirect| redirect.router);
+    if router.is_some() {
         namespace.run(|| fs::write(ROUTE_LOCALNET, "1"))?;
     }
-    let result = run_in(Some(&namespace), "nft", &["-f", "-"], &rules.dns_script()).await;
-    if !is_redirected || result.is_err() {
+    let script = rules.dns_script(conntrack::MARK);
+    let result = run_in(Some(&namespace), "nft", &["-f", "-"], &script).await;
+
+    // A script that fails leaves the earlier rules in place.
+    let is_redirected = if result.is_ok() {
+        router.is_some()
+    } else {
+        was_redirected
+    };
+    if !is_redirected {
         namespace.run(|| fs::write(ROUTE_LOCALNET, "0"))?;
     }
     result.map_err(io::Error::other)?;
+
+    if was_redirected && let Err(error) = namespace.run(|| delete_outdated_flows(router)) {
+        tracing::debug!(%error, "cannot delete a container's outdated DNS flows");
+    }
 
     let statistics = namespace.run(|| fs::read_to_string("/proc/thread-self/net/dev"))?;
     let devices: Vec<&str> = statistics
@@ -266,4 +370,10 @@ async fn install(path: &Path, rules: &Rules) -> io::Result<()> {
 #[cfg(not(target_os = "linux"))]
 async fn install(_: &Path, _: &Rules) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Does nothing, because other systems have no network namespaces.
+#[cfg(not(target_os = "linux"))]
+async fn remove_leftovers(_: &Path) -> io::Result<()> {
+    Ok(())
 }

@@ -710,8 +710,8 @@ impl DockerEngine {
             // The removal below fails if the container is still connected.
             let _ = client.disconnect_network(&network.name, request).await;
 
-            if let Ok(Some(inspect)) = self.inspect(&container).await {
-                self.update_rules(owner, &inspect).await;
+            if let Err(error) = self.inspect_and_update_rules(owner, &container).await {
+                tracing::warn!(container, %error, "cannot update a container's rules");
             }
         }
 

@@ -328,7 +328,22 @@ pub fn container_that_joins_later_resolves_names(fixture: &Fixture) {
     };
     late.wait_resolves("tool", &fixture.container(1, "tool").resolve("tool"));
 
-    fixture.run(1, "docker rm -f late && peer service rm tool");
+    // Only the engine has the names of a local network. The next agent must remove the redirect.
+    fixture.lab.stop_agent(1).unwrap();
+    fixture.run(
+        1,
+        "docker network create own && docker network connect --alias me own late",
+    );
+    fixture.lab.start_agent(1, None).unwrap();
+    fixture.wait_ready(1, 3);
+    fixture.wait_until(1, "the local name resolves", || {
+        !late.resolve("me").is_empty()
+    });
+
+    fixture.run(
+        1,
+        "docker rm -f late && docker network rm own && peer service rm tool",
+    );
 }
 
 pub fn task_cannot_send_from_foreign_address(fixture: &Fixture) {
