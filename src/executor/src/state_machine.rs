@@ -118,6 +118,8 @@ pub(super) struct AttemptState {
     pub ended_during_outage: bool,
     /// The attempt was stopped because its permit expired.
     pub fenced: bool,
+    /// The container was paused before it was ready.
+    pub paused_while_starting: bool,
     /// The ports of the latest probe.
     pub tried_ports: BTreeSet<u16>,
     /// Those ports are not probed again before this time.
@@ -742,14 +744,22 @@ impl TaskMachine {
             self.enter_serve(ctx);
             return true;
         }
-        if self.end_attempt_if_container_failed(ctx) {
+
+        let mut health = match self.container_state(ctx.containers) {
+            Some(ContainerState::Running { health }) => Some(*health),
+            _ => None,
+        };
+        if health == Some(Health::Paused) {
+            self.attempt.paused_while_starting = true;
+        }
+
+        // After a pause, the engine ignores the check's start period. The deadline still applies.
+        if self.attempt.paused_while_starting && health == Some(Health::Unhealthy) {
+            health = Some(Health::Starting);
+        } else if self.end_attempt_if_container_failed(ctx) {
             return true;
         }
 
-        let health = match self.container_state(ctx.containers) {
-            Some(ContainerState::Running { health }) => Some(health),
-            _ => None,
-        };
         match health {
             Some(Health::Healthy) => self.enter_serve(ctx),
             // Without a health check, the ports show whether the container is ready.

@@ -244,3 +244,24 @@ fn paused_container_is_reported_and_keeps_its_attempt() {
         assert_eq!(status.is_paused, is_paused);
     }
 }
+
+#[test]
+fn container_paused_while_starting_keeps_its_start_period() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.health = Health::Starting;
+    harness.assign(assignment(1, DesiredState::Running, spec()));
+    harness.run(secs(3));
+    let name = harness.container_name(1, 0);
+
+    for (health, phase) in [
+        (Health::Paused, Starting),
+        (Health::Unhealthy, Starting),
+        (Health::Healthy, Running),
+    ] {
+        harness.engine.set_health(&name, health, harness.mono);
+        harness.run(secs(3));
+
+        let status = harness.status(1);
+        assert_eq!((status.attempt, status.phase), (0, phase));
+    }
+}
