@@ -10,6 +10,7 @@ use peer_model::engine::ContainerPlan;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::Ipv4Addr;
 
 /// Container label that holds the inherited servers, separated by spaces.
 pub const LABEL_SERVERS: &str = "peer.dns";
@@ -38,7 +39,17 @@ pub fn label(plan: &ContainerPlan) -> Option<String> {
     if is_on_default_network && servers == [SYSTEMD_STUB] {
         servers = servers_in(SYSTEMD_RESOLV_CONF);
     }
+    if is_on_default_network {
+        servers.retain(|server| is_usable_on_default_network(server));
+    }
     Some(servers.join(" "))
+}
+
+/// Returns false for a server that a container on the engine's default network cannot reach.
+fn is_usable_on_default_network(server: &str) -> bool {
+    server
+        .parse::<Ipv4Addr>()
+        .is_ok_and(|address| !address.is_loopback())
 }
 
 /// Returns a problem for each service that has a running container with an outdated server.
@@ -123,6 +134,14 @@ mod tests {
             LABEL_SERVERS: servers,
         });
         serde_json::from_value(json!({"State": state, "Labels": labels})).unwrap()
+    }
+
+    #[test]
+    fn ipv6_and_loopback_servers_are_not_inherited() {
+        assert!(is_usable_on_default_network("10.0.0.2"));
+        for server in ["2001:db8::1", "fe80::1%eth0", "127.0.0.1"] {
+            assert!(!is_usable_on_default_network(server), "{server}");
+        }
     }
 
     #[test]
