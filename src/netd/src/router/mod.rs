@@ -453,6 +453,15 @@ impl Router {
             let table = read(&self.table);
             let changes = virtual_ip_changes(&table, previous);
 
+            // A starting task that its peers no longer reach has flows like a removed backend.
+            let peer_routes = table.peer_routes();
+            let new_targets: BTreeSet<Ipv4Addr> = peer_routes.values().copied().collect();
+            let old_targets = self.balancer.as_ref().map(Balancer::peer_targets);
+            let old_targets = old_targets.unwrap_or_default();
+            for task in old_targets.difference(&new_targets) {
+                self.changed_backends.insert(*task, BackendChange::Removed);
+            }
+
             // Additions come last, so that a backend that moves between virtual IPs counts as
             // added.
             for backend in changes.iter().flat_map(VirtualIpChange::removed) {
@@ -461,6 +470,9 @@ impl Router {
             }
             for backend in changes.iter().flat_map(VirtualIpChange::added) {
                 self.changed_backends.insert(backend, BackendChange::Added);
+            }
+            for task in new_targets.difference(&old_targets) {
+                self.changed_backends.insert(*task, BackendChange::Added);
             }
 
             // If the script fails, `self.balancer` stays `None`, and the next call replaces all of
@@ -473,7 +485,7 @@ impl Router {
                 None => Balancer::replace(&table),
             };
 
-            script += &balancer.set_peer_routes(table.peer_routes());
+            script += &balancer.set_peer_routes(peer_routes);
             (balancer, script)
         };
 

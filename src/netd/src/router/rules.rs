@@ -254,6 +254,11 @@ table ip balance {{
         script.render()
     }
 
+    /// Returns the starting tasks that the installed peer routes lead to.
+    pub fn peer_targets(&self) -> BTreeSet<Ipv4Addr> {
+        self.peer_routes.values().copied().collect()
+    }
+
     /// Returns the script that installs the result of [`NetworkTable::peer_routes`]. It is empty if
     /// there is nothing to do.
     pub fn set_peer_routes(&mut self, routes: BTreeMap<(Ipv4Addr, Ipv4Addr), Ipv4Addr>) -> String {

@@ -11,7 +11,7 @@ use peer_linux::namespace::Namespace;
 use peer_linux::netlink::Netlink;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::network::bridge_name;
-use peer_network::table::{Name, Split, StartingTasks, Target, Transport};
+use peer_network::table::{DnsClient, Name, Split, StartingTasks, Target, Transport};
 use peer_network::{Change, NetworkEvent};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -401,6 +401,39 @@ fn waiting_backend_serves_open_port_and_refuses_no_connection() {
     node.apply([Change::Waiting(service, Some(tasks.clone()))]);
     let _serving = starting.serve();
     assert_eq!(client.get(service), "10.1.0.20 from 10.1.0.2");
+}
+
+#[test]
+fn udp_flow_of_peer_follows_replaced_starting_task() {
+    require_router_support();
+    let mut node = Node::new(1);
+    let service = ip(1, 100);
+    node.add_network(1);
+    let member = node.add_container(ip(1, 10));
+    let tasks = [ip(1, 20), ip(1, 21)].map(|address| node.add_container(address));
+    let client = DnsClient {
+        peer_group: Some("group".to_owned()),
+        ..DnsClient::default()
+    };
+    node.apply([
+        address(member.ip, Target::Container(client)),
+        address(service, Target::Virtual(Vec::new())),
+    ]);
+
+    let sender = member.udp(member.ip, 0, SILENCE);
+    for task in &tasks {
+        let receiver = task.udp(task.ip, 7946, SILENCE);
+        let starting = StartingTasks {
+            peer_group: "group".to_owned(),
+            addresses: vec![task.ip],
+        };
+        node.apply([Change::Waiting(service, Some(starting))]);
+
+        wait_until("the flow reaches the task", || {
+            sender.send_to(b"gossip", (service, 7946)).unwrap();
+            receiver.recv(&mut [0; 16]).is_ok()
+        });
+    }
 }
 
 #[test]
