@@ -26,7 +26,7 @@ pub use ipnet::Ipv4Net;
 use peer_api_types::{ClusterNetworkSettings, NetworkCreateRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 /// Name of the built-in network that carries the traffic of published ports between nodes.
@@ -89,6 +89,44 @@ pub fn is_node_local(spec_json: &str) -> bool {
 /// Returns true if the two prefixes have an address in common.
 pub fn overlaps(a: Ipv4Net, b: Ipv4Net) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
+}
+
+/// Returns true if a container with these settings may be a router, a VPN client or a transparent
+/// proxy. `sysctls` are the names of its sysctls.
+pub fn manages_own_network<'a>(
+    is_privileged: bool,
+    cap_add: &[String],
+    mut sysctls: impl Iterator<Item = &'a String>,
+) -> bool {
+    const ROUTING_SYSCTLS: [&str; 3] = ["forward", "nonlocal_bind", "route_localnet"];
+
+    let has_capability = cap_add.iter().any(|name| {
+        let name = name.to_ascii_uppercase();
+        name == "ALL" || name.ends_with("NET_ADMIN")
+    });
+    let has_sysctl = sysctls.any(|key| ROUTING_SYSCTLS.iter().any(|part| key.contains(part)));
+
+    is_privileged || has_capability || has_sysctl
+}
+
+/// Returns the addresses of a container's own DNS `servers`, if its node can query all of them in
+/// its place. It cannot query one inside the container, or on one of the container's `subnets`.
+pub fn outside_dns_servers(servers: &[String], subnets: &[Ipv4Net]) -> Option<Vec<IpAddr>> {
+    let mut addresses = Vec::new();
+    for server in servers {
+        let address = server.parse::<IpAddr>().ok()?.to_canonical();
+        if address.is_loopback() || address.is_unspecified() {
+            return None;
+        }
+        if let IpAddr::V4(address) = address
+            && subnets.iter().any(|subnet| subnet.contains(&address))
+        {
+            return None;
+        }
+
+        addresses.push(address);
+    }
+    Some(addresses)
 }
 
 /// Cluster-wide network settings. Operators write them.
@@ -561,6 +599,20 @@ pub struct OverlayAttachment {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dns_server_in_container_or_on_its_subnet_is_not_outside() {
+        let subnets: [Ipv4Net; 1] = ["10.0.1.0/24".parse().unwrap()];
+        let is_outside = |server: &str| {
+            let servers = ["9.9.9.9".to_owned(), server.to_owned()];
+            outside_dns_servers(&servers, &subnets).is_some()
+        };
+
+        assert!(is_outside("10.0.2.53") && is_outside("2001:db8::1"));
+        for server in ["10.0.1.53", "127.0.0.11", "::ffff:127.0.0.1", "0.0.0.0"] {
+            assert!(!is_outside(server), "{server}");
+        }
+    }
 
     fn parse(config: &str) -> Result<NetworkSpec, NetworkSpecError> {
         NetworkSpec::parse(&format!(

@@ -10,7 +10,7 @@ use peer_model::ids::ObjectId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 /// The time to live of every answer. It is short because a task is stopped only after the answers
@@ -42,7 +42,7 @@ pub enum Answer<'a> {
     Empty,
     /// Respond with NXDOMAIN.
     NotFound,
-    /// Forward the query to the node's DNS servers.
+    /// Forward the query to the client's [`own_servers`], or else to the node's DNS servers.
     Forward,
     /// Respond with REFUSED. The engine then tries the container's own DNS servers, if it has any.
     Refuse,
@@ -79,6 +79,11 @@ pub fn answer<'a>(
         // After a refusal, musl waits for its timeout, and does not try the next search domain.
         None => Answer::NotFound,
     }
+}
+
+/// Returns the servers that replace the node's for the container at `source`, if it has any.
+pub fn own_servers(table: &NetworkTable, source: Ipv4Addr) -> Vec<IpAddr> {
+    client_at(table, source).map_or_else(Vec::new, |client| client.servers.clone())
 }
 
 /// Returns a report if `name` has different meanings in several stacks, or inside and outside of a

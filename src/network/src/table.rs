@@ -13,7 +13,7 @@ use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{PublicKey, Subnet};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The state of the cluster network as one node needs it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -140,9 +140,11 @@ pub const MAX_STARTING_TASKS: usize = 8;
 pub struct DnsClient {
     /// The container's networks, in the order in which they are searched.
     pub networks: Vec<ObjectId>,
-    /// True if queries for outside names are forwarded. False if the container has its own DNS
-    /// servers, or only internal networks.
+    /// True if queries for outside names are forwarded. False if the container has only internal
+    /// networks, or its own DNS servers that only the engine can query.
     pub forwards: bool,
+    /// The servers that those queries are forwarded to. If empty, they go to the node's servers.
+    pub servers: Vec<IpAddr>,
     /// True if the container may have DNS servers of its own, which the engine tries next.
     pub has_own_servers: bool,
     /// The task's stack. See [`Scope::Stack`].

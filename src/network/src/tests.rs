@@ -152,6 +152,7 @@ fn set_task(
         dns: DnsClient {
             networks: vec![id(network)],
             forwards: true,
+            servers: Vec::new(),
             has_own_servers: false,
             stack: stack_of(name).map(str::to_owned),
             service: Some(service),

@@ -362,6 +362,7 @@ impl<'a> ExpectedTable<'a> {
                 Target::Container(DnsClient {
                     networks: networks.clone(),
                     forwards,
+                    servers: Vec::new(),
                     has_own_servers: false,
                     stack: None,
                     service: Some(task.service),

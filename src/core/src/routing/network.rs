@@ -29,6 +29,7 @@ use peer_model::canary::Canary;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::image::ImageRef;
 use peer_model::network::{Attachments, Ipv4Net, NetworkSpec, NodeBlocks, Subnet, overlaps};
+use peer_model::network::{manages_own_network, outside_dns_servers};
 use peer_model::probes;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::{Hlc, Key, RevisionId};
@@ -40,7 +41,7 @@ use peer_network::table::{AmbiguousName, DnsClient, Peer, Transport};
 use peer_network::{Change, NetworkTable};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The length of the id prefix that the engine uses as a container's default hostname.
 const SHORT_ID_LEN: usize = 12;
@@ -633,14 +634,47 @@ impl NetworkRoutes {
         let has_health_check = status.is_none_or(|status| status.open_ports.is_none());
 
         let has_own_servers = !container.dns.servers.is_empty();
+        let servers = self.forwardable_servers(spec, &networks, cluster);
         DnsClient {
             networks,
-            forwards: reaches_outside && !has_own_servers,
+            forwards: reaches_outside && (!has_own_servers || servers.is_some()),
+            servers: servers.unwrap_or_default(),
             has_own_servers,
             stack: stack_of(spec).map(str::to_owned),
             service: Some(task.service),
             peer_group: has_health_check.then(|| peer_group(spec)),
         }
+    }
+
+    /// Returns a task's own DNS servers, if the node reaches them as the task would. The engine
+    /// driver redirects a task's queries to the router under the same conditions.
+    fn forwardable_servers(
+        &self,
+        spec: &ServiceSpec,
+        overlays: &[ObjectId],
+        cluster: &ClusterState,
+    ) -> Option<Vec<IpAddr>> {
+        let container = &spec.task.container;
+        let is_privileged = container.hardware.privileged;
+        if manages_own_network(is_privileged, &container.cap_add, container.sysctls.keys()) {
+            return None;
+        }
+
+        let resolver = Resolver::new(cluster.id, &cluster.store);
+        let mut references = container.networks.iter();
+        if references.any(|reference| resolver.node_local_network(reference).is_some()) {
+            return None;
+        }
+
+        let mut servers = container.dns.servers.clone();
+        let mut prefixes = Vec::new();
+        for id in overlays {
+            if let Some(subnet) = self.table().networks.get(id) {
+                servers.retain(|server| *server != subnet.router.to_string());
+                prefixes.push(subnet.prefix);
+            }
+        }
+        outside_dns_servers(&servers, &prefixes)
     }
 
     /// Recomputes a service's names and virtual IPs.

@@ -13,9 +13,10 @@ use super::attachments::routed_id;
 use super::dns::EMBEDDED_RESOLVER;
 use super::networks::EngineNetwork;
 use super::{DockerEngine, observe, refused};
-use bollard::models::{ContainerInspectResponse, HostConfig};
+use bollard::models::ContainerInspectResponse;
 use peer_io_util::engine_config::engine_path;
-use peer_model::engine::{ContainerOwner, OpError};
+use peer_model::engine::{ContainerOwner, LABEL_TASK, OpError};
+use peer_model::network::{manages_own_network, outside_dns_servers};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
@@ -32,8 +33,6 @@ use {
 
 /// The engine's default network, on which it resolves no names.
 const DEFAULT_NETWORK: &str = "bridge";
-/// Parts of the names of the sysctls that show that a container uses foreign addresses.
-const ROUTING_SYSCTLS: [&str; 3] = ["forward", "nonlocal_bind", "route_localnet"];
 /// The delays before the further tries of a failed update, in seconds.
 const RETRY_DELAYS_S: [u64; 6] = [1, 2, 4, 15, 60, 240];
 /// The setting without which the kernel drops a redirected query.
@@ -157,12 +156,15 @@ impl Rules {
         networks: &[EngineNetwork],
     ) -> Option<Self> {
         let host = inspect.host_config.as_ref()?;
-        if manages_own_network(host) {
+        let cap_add = host.cap_add.as_deref().unwrap_or_default();
+        let sysctls = host.sysctls.iter().flat_map(|sysctls| sysctls.keys());
+        if manages_own_network(host.privileged == Some(true), cap_add, sysctls) {
             return None;
         }
 
         let mut sources = Vec::new();
         let mut redirects = Vec::new();
+        let mut subnets = Vec::new();
         let mut has_links = false;
         for (name, endpoint) in inspect.network_settings.as_ref()?.networks.as_ref()? {
             let source: Ipv4Addr = endpoint.ip_address.as_ref()?.parse().ok()?;
@@ -180,6 +182,7 @@ impl Rules {
             routed_id(network, owner)?;
             let router = network.router?;
             redirects.push((network.internal, Redirect { source, router }));
+            subnets.extend_from_slice(&network.subnets);
         }
         sources.sort_unstable();
 
@@ -187,14 +190,26 @@ impl Rules {
             let mut routers = redirects.iter().map(|(_, redirect)| redirect.router);
             routers.any(|router| router.to_string() == *server)
         };
-        let has_own_servers = !host.dns.iter().flatten().all(is_router);
+        let mut own_servers = host.dns.clone().unwrap_or_default();
+        own_servers.retain(|server| !is_router(server));
 
         // Until the router has the container's record, only a query from a network that is not
         // internal is forwarded to the outside.
-        let (_, redirect) = redirects
+        let (is_internal, redirect) = redirects
             .iter()
             .min_by_key(|(is_internal, redirect)| (*is_internal, redirect.router))?;
-        let needs_engine = has_own_servers || has_links;
+
+        // The router has the own servers only of a task that reaches the outside through overlays.
+        let config = inspect.config.as_ref();
+        let labels = config.and_then(|config| config.labels.as_ref());
+        let is_task = labels.is_some_and(|labels| labels.contains_key(LABEL_TASK));
+        let has_only_overlays = redirects.len() == sources.len();
+        let router_queries_own_servers = is_task
+            && has_only_overlays
+            && !*is_internal
+            && outside_dns_servers(&own_servers, &subnets).is_some();
+
+        let needs_engine = has_links || (!own_servers.is_empty() && !router_queries_own_servers);
         Some(Self {
             sources,
             redirect: (!needs_engine).then_some(*redirect),
@@ -265,18 +280,6 @@ impl Rules {
         }
         script
     }
-}
-
-/// Returns true if the container may be a router, a VPN client or a transparent proxy.
-fn manages_own_network(host: &HostConfig) -> bool {
-    let has_capability = host.cap_add.iter().flatten().any(|name| {
-        let name = name.to_ascii_uppercase();
-        name == "ALL" || name.ends_with("NET_ADMIN")
-    });
-    let mut sysctls = host.sysctls.iter().flat_map(|sysctls| sysctls.keys());
-    let has_sysctl = sysctls.any(|key| ROUTING_SYSCTLS.iter().any(|part| key.contains(part)));
-
-    host.privileged == Some(true) || has_capability || has_sysctl
 }
 
 /// Removes the redirect from the network namespace at `path`, if it has one. Any other namespace,

@@ -9,7 +9,7 @@
 //!
 //! The *router* is the network namespace that connects this node's containers to other nodes. The
 //! *table* is the network table, which has the names of the services and tasks. An *upstream*
-//! server is one of the node's own DNS servers.
+//! server is one of the node's or the container's own DNS servers.
 
 mod backlog;
 mod message;
@@ -27,7 +27,7 @@ use peer_io_util::engine_config::EngineDns;
 use peer_linux::namespace::Namespace;
 use peer_model::problem::MAX_PROBLEMS_PER_KIND;
 use peer_network::NetworkTable;
-use peer_network::dns::{Answer, QueryType, TTL, ambiguity, answer};
+use peer_network::dns::{Answer, QueryType, TTL, ambiguity, answer, own_servers};
 use peer_network::table::AmbiguousName;
 use rand::seq::IndexedRandom;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
@@ -219,7 +219,7 @@ fn answer_datagram(
                 let response = tokio::select! {
                     biased;
                     () = slot.evicted() => resolver.fail(&request),
-                    response = resolver.forward(&request) => response,
+                    response = resolver.forward(&request, *client.ip()) => response,
                 };
                 send_response(&socket, &response, client.into());
             });
@@ -268,7 +268,7 @@ async fn serve_connection(
         let response = match resolver.resolve(&query, client, Protocol::Tcp) {
             Action::Ignore => return Ok(()),
             Action::Respond(response) => response,
-            Action::Forward(request) => resolver.forward(&request).await,
+            Action::Forward(request) => resolver.forward(&request, client).await,
         };
         timeout(TCP_TIMEOUT, write_frame(&mut stream, &response)).await??;
     }
@@ -376,8 +376,13 @@ impl Resolver {
     }
 
     /// Returns the response of an upstream server, or SERVFAIL if none responds.
-    async fn forward(&self, request: &Request) -> Vec<u8> {
-        let Some(response) = self.upstream.forward(request).await else {
+    async fn forward(&self, request: &Request, client: Ipv4Addr) -> Vec<u8> {
+        let own = {
+            let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+            own_servers(&table, client)
+        };
+
+        let Some(response) = self.upstream.forward(request, &own).await else {
             return self.fail(request);
         };
         self.counters.forwarded.fetch_add(1, Ordering::Relaxed);

@@ -7,7 +7,7 @@ use hickory_proto::rr::{RData, Record, RecordType};
 use peer_model::ids::ObjectId;
 use peer_model::network::Subnet;
 use peer_model::time::WallTime;
-use peer_network::table::{Address, Name, Target};
+use peer_network::table::{Address, DnsClient, Name, Target};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -457,9 +457,43 @@ async fn engine_dns_setting_replaces_resolv_conf() {
 
     let bytes = query("example.org.", RecordType::A).to_vec().unwrap();
     let request = Request::parse(&bytes, Protocol::Udp).unwrap();
-    let response = upstream.forward(&request).await.unwrap();
+    let response = upstream.forward(&request, &[]).await.unwrap();
     assert_eq!(
         records(&Message::from_vec(&response).unwrap()),
         ["192.0.2.3"]
     );
+}
+
+#[tokio::test]
+async fn own_servers_replace_the_nodes_for_their_client_only() {
+    let fixture = Fixture::new(&[2]).await;
+    fixture
+        .start_upstream(2, |query| vec![outside_response(query, 2)])
+        .await;
+    fixture
+        .start_upstream(3, |query| vec![outside_response(query, 3)])
+        .await;
+
+    let source = Ipv4Addr::new(127, 9, 0, 11);
+    let address = Address {
+        network: ObjectId::from_u128(1),
+        name: None,
+        target: Target::Container(DnsClient {
+            forwards: true,
+            servers: vec![fixture.upstream_address(3).ip()],
+            ..DnsClient::default()
+        }),
+    };
+    let table = &fixture.server.resolver.table;
+    table
+        .write()
+        .unwrap()
+        .addresses
+        .insert(source.into(), address);
+
+    let outside = query("example.org.", RecordType::A);
+    for (client, expected) in [(source, "192.0.2.3"), (CLIENT, "192.0.2.2")] {
+        let response = fixture.udp_from(client, &outside).await;
+        assert_eq!(records(&response), [expected]);
+    }
 }

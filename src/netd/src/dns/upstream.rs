@@ -1,6 +1,7 @@
-//! Forwarding of queries to the node's own DNS servers.
+//! Forwarding of queries to other DNS servers.
 //!
-//! They are those of the engine's `dns` setting, or else those in `resolv.conf`.
+//! They are the container's own, or else those of the engine's `dns` setting, or else those in
+//! `resolv.conf`.
 //!
 //! Every query tries the servers in their configured order, even after a failure, because the
 //! first server may have private names that the others lack. Every exchange uses a random id and a
@@ -57,10 +58,19 @@ impl Upstream {
     }
 
     /// Returns the first useful response, or else the last error response. Returns `None` if no
-    /// server responds in time.
-    pub(super) async fn forward(&self, request: &Request) -> Option<Vec<u8>> {
+    /// server responds in time. The client's `own` servers, if it has any, replace the node's.
+    pub(super) async fn forward(&self, request: &Request, own: &[IpAddr]) -> Option<Vec<u8>> {
+        let mut servers: Vec<SocketAddr> = own
+            .iter()
+            .take(MAX_SERVERS)
+            .map(|address| SocketAddr::new(*address, self.port))
+            .collect();
+        if servers.is_empty() {
+            servers = self.servers();
+        }
+
         let deadline = Instant::now() + TIMEOUT;
-        let mut servers = self.servers().into_iter();
+        let mut servers = servers.into_iter();
         let mut exchanges = FuturesUnordered::new();
         let mut error_response = None;
 

@@ -151,9 +151,8 @@ pub fn outside_names_resolve_except_on_internal_network(fixture: &Fixture) {
     let rules = format!(
         "table ip lab_dns {{ \
          chain node {{ type nat hook output priority -100; \
+             ip daddr 192.0.2.53 udp dport 53 dnat to {user_server}; \
              udp dport 53 dnat to {node_server}; }}; \
-         chain user {{ type nat hook prerouting priority -100; \
-             ip daddr 192.0.2.53 udp dport 53 dnat to {user_server}; }}; \
          chain source {{ type nat hook postrouting priority 100; \
              oifname eth0 ip saddr 127.0.0.0/8 masquerade; }}; }}"
     );
@@ -289,12 +288,9 @@ pub fn names_resolve_with_any_dns_option(fixture: &Fixture) {
 
 pub fn own_stack_and_service_name_win_over_local_hostname(fixture: &Fixture) {
     // All tasks are on one node, whose engine knows both hostnames.
-    for stack in ["prod", "test"] {
-        deploy(
-            fixture,
-            stack,
-            "  sql: {<<: *task, hostname: sql}\n  app: {<<: *task}\n",
-        );
+    for (stack, dns) in [("prod", ""), ("test", ", dns: [192.0.2.53]")] {
+        let services = format!("  sql: {{<<: *task, hostname: sql}}\n  app: {{<<: *task{dns}}}\n");
+        deploy(fixture, stack, &services);
     }
     let outsider = fixture.container(2, "web");
 
