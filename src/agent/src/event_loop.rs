@@ -466,9 +466,9 @@ impl EventLoop {
     fn on_seed(&mut self, report: SeedReport) {
         match report {
             SeedReport::Event(event) => self.handle_event(*event),
-            SeedReport::Used(host) => {
+            SeedReport::Used(content) => {
                 let file = peer_identity::data_dir::SEED;
-                if let Err(error) = self.drivers.dir.write_private(file, host.as_bytes()) {
+                if let Err(error) = self.drivers.dir.write_private(file, content.as_bytes()) {
                     tracing::warn!(%error, "cannot save the address of --join");
                 }
             }

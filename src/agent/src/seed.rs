@@ -6,7 +6,8 @@
 //! passes `--join` at every start, and its address may have been given to another machine.
 //!
 //! Only a value that the node has not used before *vouches* that the seed is a full node. With an
-//! old value, a worker that took over that address would gain control of this node.
+//! old value, a worker that took over that address would gain control of this node. The node
+//! therefore remembers all values: a unit's value is still old after a manual start with another.
 
 use crate::{AgentConfig, bootstrap};
 use peer_api::agent_handle::AgentHandle;
@@ -27,6 +28,9 @@ use tokio_util::sync::CancellationToken;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause while there is a leader, but some members are missing.
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a worker tries the full nodes that it knows before it trusts the seed. It reaches none
+/// of them at its start, even in a healthy cluster.
+const VOUCH_DELAY: Duration = Duration::from_secs(3);
 /// How many of a name's addresses are tried.
 const MAX_ADDRESSES: usize = 16;
 
@@ -34,8 +38,29 @@ const MAX_ADDRESSES: usize = 16;
 pub enum SeedReport {
     /// An event for the core.
     Event(Box<Event>),
-    /// This value of `--join` must be saved as used.
+    /// The new content of the file [`SEED`], which must be saved.
     Used(String),
+}
+
+/// The values of `--join` that this node has used, one per line.
+struct UsedSeeds(String);
+
+impl UsedSeeds {
+    fn read(dir: &DataDir) -> anyhow::Result<Self> {
+        let bytes = dir.read_private(SEED)?.unwrap_or_default();
+        Ok(Self(String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    fn contains(&self, host: &str) -> bool {
+        self.0.lines().any(|line| line == host)
+    }
+
+    /// Returns the content of the file with `host` added.
+    fn with(&self, host: &str) -> String {
+        let mut lines: Vec<&str> = self.0.lines().collect();
+        lines.push(host);
+        lines.join("\n")
+    }
 }
 
 /// How much of its cluster this node reaches.
@@ -61,6 +86,8 @@ impl Reach {
 /// The task that connects to the seed.
 struct SeedDialer {
     host: String,
+    used: UsedSeeds,
+    started_at: Instant,
     /// True until the value is saved as used.
     is_new: bool,
     /// True if a new value vouches for the seed. A node that has just joined needs no repair.
@@ -86,10 +113,12 @@ pub fn start(
         return Ok(receiver);
     };
 
-    let used = dir.read_private(SEED)?;
+    let used = UsedSeeds::read(dir)?;
     let dialer = SeedDialer {
         host: host.clone(),
-        is_new: used.as_deref() != Some(host.as_bytes()),
+        is_new: !used.contains(host),
+        used,
+        started_at: Instant::now(),
         may_vouch: is_restart,
         agent,
         net,
@@ -116,11 +145,12 @@ impl SeedDialer {
 
             if self.is_new && !lacks_full_node {
                 self.is_new = false;
-                let used = SeedReport::Used(self.host.clone());
+                let used = SeedReport::Used(self.used.with(&self.host));
                 self.reports.send(used).await.ok()?;
             }
 
-            let is_retry_due = !has_leader || attempted_at.elapsed() >= SLOW_RETRY_INTERVAL;
+            let is_settled = has_leader && !self.is_new;
+            let is_retry_due = !is_settled || attempted_at.elapsed() >= SLOW_RETRY_INTERVAL;
             if is_first_attempt_due || (is_incomplete && is_retry_due) {
                 is_first_attempt_due = false;
                 self.attempt().await?;
@@ -128,7 +158,6 @@ impl SeedDialer {
             }
 
             // An idle agent should rarely wake up.
-            let is_settled = has_leader && !self.is_new;
             let pause = if is_settled {
                 SLOW_RETRY_INTERVAL
             } else {
@@ -140,7 +169,7 @@ impl SeedDialer {
 
     /// Connects to the seed once, and reports the result. Returns `None` if the loop has ended.
     async fn attempt(&mut self) -> Option<()> {
-        let is_vouched = self.is_new && self.may_vouch;
+        let is_vouched = self.is_new && self.may_vouch && self.started_at.elapsed() >= VOUCH_DELAY;
         let result = self.find_member(is_vouched).await;
         self.report_error(result.as_ref().err().cloned());
 
@@ -203,5 +232,25 @@ impl SeedDialer {
         let problems = self.agent.condition().problems();
         problems.set(ConditionKind::JoinOtherCluster, problem);
         self.last_error = error;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seed_stays_used_after_a_start_with_another() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = DataDir::open(temp.path()).unwrap();
+
+        for host in ["10.0.0.10", "10.0.0.5"] {
+            let content = UsedSeeds::read(&dir).unwrap().with(host);
+            dir.write_private(SEED, content.as_bytes()).unwrap();
+        }
+
+        let used = UsedSeeds::read(&dir).unwrap();
+        assert!(used.contains("10.0.0.10") && used.contains("10.0.0.5"));
+        assert!(!used.contains("10.0.0.1"));
     }
 }

@@ -51,7 +51,7 @@ pub const RESTORED_FROM: &str = "restored-from";
 pub const ADDR: &str = "addr";
 /// The settings from `docker swarm init` or `join`. Removed with the identity.
 pub const MEMBER: &str = "member.json";
-/// The last value of `--join` with which the node reached a full node. Removed with the identity.
+/// The values of `--join` with which the node reached a full node. Removed with the identity.
 pub const SEED: &str = "seed";
 
 const VERSION: u64 = 2;
