@@ -20,7 +20,7 @@ use peer_model::trust::NodeKeys;
 use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
 use peer_model::wire::version::VersionRange;
-use quinn::{Connection, Endpoint};
+use quinn::{Connection, ConnectionError, Endpoint};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long a join is repeated while the leader is busy.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a join is repeated while there is no leader.
+/// How long a join is repeated while there is no leader, or the node no longer responds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The average pause before the first repetition. It doubles up to [`MAX_RETRY_DELAY`], so that
 /// waiting nodes do not overload the next leader.
@@ -283,8 +283,8 @@ impl Attempts {
 ///
 /// # Errors
 /// An unreachable address is skipped, and is reported only if it is the last. The join is repeated
-/// for a minute if the leader is busy, and for 15 s if there is none. Any other error is returned
-/// immediately. If any attempt may have admitted the node, the error is
+/// for a minute if the leader is busy, and for 15 s if there is none or the node stops responding.
+/// Any other error is returned immediately. If any attempt may have admitted the node, the error is
 /// [`JoinError::OutcomeUnknown`].
 pub async fn join(
     addrs: &[SocketAddr],
@@ -326,6 +326,11 @@ async fn join_with_retries(
             Err(error) => error,
         };
 
+        // A node that has responded is probably overloaded. One that never has may not exist.
+        let has_responded = busy_since.is_some()
+            || unavailable_since.is_some()
+            || attempts.may_be_admitted.load(Ordering::Relaxed);
+
         let (waiting_since, time_limit) = match error {
             JoinError::Busy { .. } => {
                 unavailable_since = None;
@@ -333,6 +338,9 @@ async fn join_with_retries(
                 (&mut busy_since, BUSY_TIMEOUT)
             }
             JoinError::Unavailable { .. } => (&mut unavailable_since, ELECTION_TIMEOUT),
+            JoinError::Unreachable { .. } if has_responded => {
+                (&mut unavailable_since, ELECTION_TIMEOUT)
+            }
             _ => return Err(error),
         };
 
@@ -548,6 +556,12 @@ fn to_outcome(
 /// Returns the error for a failed operation on `conn`.
 fn connection_lost(addr: SocketAddr, conn: &Connection) -> JoinError {
     let failure = match conn.close_reason() {
+        // The server's time limit for the exchange has expired before this node's.
+        Some(ConnectionError::ApplicationClosed(close))
+            if close.error_code == close_reason::JOIN_FINISHED =>
+        {
+            ConnectFailure::Unreachable("the exchange timed out".into())
+        }
         Some(error) => close_reason::classify(&error),
         None => ConnectFailure::Unreachable("the connection was interrupted".into()),
     };

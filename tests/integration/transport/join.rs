@@ -214,6 +214,29 @@ async fn refusal_after_unknown_outcome_reports_possible_admission() {
 }
 
 #[tokio::test]
+async fn timed_out_join_is_repeated_with_the_same_keys() {
+    let identity = founder();
+    let token = Token::generate(identity.cluster()).unwrap().0;
+    let first_node = Arc::new(Mutex::new(None));
+    let service: JoinService = Arc::new(move |attempt: JoinAttempt| {
+        let earlier = first_node.lock().unwrap().replace(attempt.node);
+        let is_same_node = earlier == Some(attempt.node);
+        Box::pin(async move {
+            if !is_same_node {
+                std::future::pending::<()>().await;
+            }
+            Err(JoinRejection::Other("second attempt".to_owned()))
+        })
+    });
+    let server = start_with(&identity, |_| {}, service);
+
+    let params = JoinParams::new(&token, "box");
+    let error = join(&[server.addr], params, wall()).await.unwrap_err();
+
+    assert!(error.to_string().contains("second attempt"), "{error}");
+}
+
+#[tokio::test]
 async fn repeated_wrong_tokens_block_even_correct_token() {
     let server = start_join_server();
     let wrong_token = Token::generate(server.token.cluster()).unwrap().0;
