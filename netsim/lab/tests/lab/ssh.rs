@@ -464,4 +464,13 @@ fn upgrade_stops_at_failure_and_resumes(machines: &Fixture) {
         "{output}"
     );
     assert_eq!(upgraded(machines), [true; 3]);
+
+    // A power loss before the commit leaves the new binary and this marker.
+    machines.run(
+        3,
+        "mkdir -p /var/lib/peer-install && touch /var/lib/peer-install/replaced",
+    );
+    let output = machines.run(WORKSTATION, &format!("{PEER} cluster upgrade next/peer*"));
+    assert!(output.contains("node3 was upg"), "{output}");
+    machines.run(3, "test ! -e /var/lib/peer-install.unfinished");
 }

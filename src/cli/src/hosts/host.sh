@@ -13,6 +13,8 @@ export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=
 
 # Holds the uploaded files, and the markers that record what `undo` must do.
 work=/var/lib/peer-install
+# Exists if an upgrade has replaced the binary, but was neither committed nor undone.
+unfinished=/var/lib/peer-install.unfinished
 data=/var/lib/peer
 drop_in=/run/systemd/system/peer.service.d/node-add.conf
 unlock_key=
@@ -204,10 +206,11 @@ undo_start() {
 
 # Steps of `peer cluster upgrade`
 
-# Prints "current" if the agent already runs the staged binary.
+# Prints "current" if the agent already runs the staged binary, and its upgrade was completed.
 compare() {
     pid=$(unit MainPID)
     [ "$pid" != 0 ] || fail "the agent does not run as the systemd unit peer.service"
+    [ ! -e "$unfinished" ] || return 0
     if cmp -s "$work/new-binary" "/proc/$pid/exe" && cmp -s "$work/new-binary" "$(unit_binary)"; then echo current; fi
 }
 
@@ -225,6 +228,7 @@ replace_binary() {
 try_new_binary() {
     cp "/proc/$(unit MainPID)/exe" "$work/previous-binary"
     touch "$work/replaced"
+    sync "$work"
     replace_binary "$work/new-binary"
     restart_agent
 }
@@ -232,7 +236,9 @@ try_new_binary() {
 # Installs the rest of the release: the unit, the man pages and the package's records.
 commit_upgrade() {
     run_installer
-    rm "$work/replaced"
+    # The marker must not disappear before the installed files are on the disk.
+    sync --file-system "$(unit_binary)"
+    rm -f "$work/replaced" "$unfinished"
 }
 
 undo_upgrade() {
@@ -265,6 +271,8 @@ undo() {
 [ -d /run/systemd/system ] || fail "systemd is not running"
 exec 9>/run/peer-install.lock
 flock --wait 10 9 || fail "another peer node add or peer cluster upgrade is using this host"
+# Only a power loss or a killed script leaves this marker.
+[ ! -e "$work/replaced" ] || touch "$unfinished"
 rm -rf "$work"
 mkdir -m 700 "$work" || fail "cannot create $work"
 trap 'step undo; rm -rf "$work"' EXIT
