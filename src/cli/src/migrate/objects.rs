@@ -9,6 +9,7 @@
 //! constraint to keep the tasks with that data, and the data is on several nodes, those nodes get
 //! the service's *data label*. [`crate::migrate`] defines *machine* and *unmoved*.
 
+use super::cluster_client::{ClusterClient, POLL_INTERVAL};
 use super::nodes::{Machine, ROLE_LABEL};
 use super::plan::{Plan, find_by_name};
 use super::{Migration, secret_reader};
@@ -20,9 +21,13 @@ use peer_api_types::{
     CompareResponse, Network, NetworkCreateRequest, NodeSpec, ObjectSpec, Scope, StringMap,
     omit_empty,
 };
+use peer_model::network::OVERLAY;
+use std::time::{Duration, Instant};
 
 /// Swarm adds this option to every overlay.
 const VXLAN_ID_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+/// How long the leader may take to allocate the subnets of the copied networks.
+const SUBNET_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Copies everything that peer does not have yet.
 pub async fn copy(migration: &Migration, console: &mut Console) -> Result<(), CliError> {
@@ -38,6 +43,7 @@ pub async fn copy(migration: &Migration, console: &mut Console) -> Result<(), Cl
         peer.write("/networks/create", &network_request(network), None)
             .await?;
     }
+    check_subnets(plan, peer).await?;
 
     // Swarm's API returns the content of configs, so the plan has already compared those that exist
     // in both clusters.
@@ -49,6 +55,30 @@ pub async fn copy(migration: &Migration, console: &mut Console) -> Result<(), Cl
     }
 
     Ok(())
+}
+
+/// Fails if a copied network has received a subnet that overlaps one of Swarm's. The plan cannot
+/// check that, because only the leader chooses subnets.
+pub async fn check_subnets(plan: &Plan, peer: &ClusterClient) -> Result<(), CliError> {
+    let started = Instant::now();
+    let mut networks: Vec<Network> = peer.get("/networks").await?;
+    while networks.iter().any(awaits_subnet) && started.elapsed() < SUBNET_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        networks = peer.get("/networks").await?;
+    }
+
+    let problems = plan.subnet_problems(&networks);
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::new(problems.join("\n")).hint("then run this command again"))
+}
+
+/// Returns true if the leader has yet to allocate the subnet of `network`.
+fn awaits_subnet(network: &Network) -> bool {
+    let mut configs = network.ipam.config.iter().flatten();
+    let has_subnet = configs.any(|config| config.subnet.is_some());
+    network.driver == OVERLAY && !has_subnet && network.peer_subnet_error.is_none()
 }
 
 /// Copies the labels and the availability of each machine's Swarm node to its peer node.

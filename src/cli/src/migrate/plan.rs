@@ -230,10 +230,10 @@ fn add_to_groups(groups: &mut Vec<Group>, service: ServicePlan) {
     groups.push(Group { services });
 }
 
-/// Returns each IPv4 subnet of a cluster's overlay networks, with its network.
-fn overlay_subnets(cluster: &Inventory) -> Vec<(&Network, Ipv4Net)> {
+/// Returns each IPv4 subnet of the overlays among `networks`, with its network.
+fn overlay_subnets(networks: &[Network]) -> Vec<(&Network, Ipv4Net)> {
     let mut subnets = Vec::new();
-    for network in &cluster.networks {
+    for network in networks {
         if network.driver != OVERLAY {
             continue;
         }
@@ -385,7 +385,7 @@ impl Plan {
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.node_problems();
         problems.extend(self.object_problems());
-        problems.extend(self.subnet_problems());
+        problems.extend(self.subnet_problems(&self.peer.networks));
         for group in self.pending_groups() {
             problems.extend(group.problems(self));
         }
@@ -482,11 +482,11 @@ impl Plan {
 
     /// Reports peer's networks whose subnets overlap one of Swarm's overlays. An engine cannot have
     /// both networks, so their tasks would fail. peer's ingress network is not in the engine.
-    fn subnet_problems(&self) -> Vec<String> {
+    pub fn subnet_problems(&self, on_peer: &[Network]) -> Vec<String> {
         let mut problems = Vec::new();
 
-        for (ours, our_subnet) in overlay_subnets(&self.peer) {
-            for (theirs, their_subnet) in overlay_subnets(&self.swarm) {
+        for (ours, our_subnet) in overlay_subnets(on_peer) {
+            for (theirs, their_subnet) in overlay_subnets(&self.swarm.networks) {
                 let overlaps =
                     our_subnet.contains(&their_subnet) || their_subnet.contains(&our_subnet);
                 if overlaps && !ours.ingress {

@@ -1,11 +1,12 @@
 //! Tests of the plan and the journal. The lab test `migrate` runs the steps against a real Swarm.
 
-use super::cluster_client::Inventory;
+use super::cluster_client::{ClusterClient, Inventory};
 use super::journal::{self, Journal, Phase};
 use super::nodes::NodeMap;
+use super::objects::check_subnets;
 use super::plan::{Group, Plan, Progress};
 use super::service::ServicePlan;
-use crate::testing::from_json;
+use crate::testing::{FakeAgent, from_json};
 use peer_api_types::{Node, Service};
 use serde_json::{Value, json};
 
@@ -341,4 +342,27 @@ fn overlapping_subnets_of_the_two_clusters_prevent_the_migration() {
         let problem = problems(subnet);
         assert!(problem.contains("overlaps 10.0.1.0/24"), "{problem}");
     }
+}
+
+#[tokio::test]
+async fn copied_network_with_an_overlapping_subnet_ends_the_migration() {
+    let overlay = |config: Value| {
+        let ipam = json!({"Config": config});
+        json!([{"Name": "front", "Driver": "overlay", "IPAM": ipam}])
+    };
+    let mut swarm = swarm();
+    swarm.networks = from_json(overlay(json!([{"Subnet": "10.192.1.0/24"}])));
+    let plan = plan(swarm);
+
+    // The first response has no subnet yet.
+    let mut config = json!([]);
+    let agent = FakeAgent::start(move |_| {
+        let current = std::mem::replace(&mut config, json!([{"Subnet": "10.192.0.0/20"}]));
+        (200, overlay(current))
+    });
+
+    let peer = ClusterClient::peer(agent.client());
+    let error = check_subnets(&plan, &peer).await.unwrap_err();
+
+    assert!(error.message().contains("overlaps 10.192.1.0/24"));
 }
