@@ -108,7 +108,7 @@ use peer_model::rebalance::{Moves, Rebalance};
 use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::service::Service;
-use peer_model::spec::{ServiceSpec, UpdateConfig};
+use peer_model::spec::{RestartCondition, ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volume::VolumeBinding;
