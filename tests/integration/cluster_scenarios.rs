@@ -328,7 +328,8 @@ async fn service_survives_scale_update_rollback_and_drain() {
             core.query().tasks().iter().any(|t| {
                 t.status
                     .as_ref()
-                    .is_some_and(|s| s.error.contains("non-zero exit (1)"))
+                    .and_then(|status| status.latest_error())
+                    .is_some_and(|error| error.contains("non-zero exit (1)"))
             })
         })
         .await;
