@@ -2,7 +2,7 @@
 //! engine, including events caused on other nodes.
 
 use crate::support::cli::{CliCommand, peer};
-use crate::support::cluster::{deploy, start_cluster, wait_for_core};
+use crate::support::cluster::{deploy, deploy_with_monitor, start_cluster, wait_for_core};
 use crate::support::http::{self, ResponseStream};
 use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
@@ -12,7 +12,7 @@ use peer_model::node::Availability;
 use peer_model::record::Key;
 use serde_json::{Value, json};
 use std::path::Path;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::timeout;
 
 struct EventStream {
@@ -480,7 +480,13 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
 #[tokio::test(flavor = "multi_thread")]
 async fn task_failure_event_precedes_rollout_pause_event() {
     let demo = start_cluster(1).await;
-    let id = deploy(&demo, 2).await.parse().unwrap();
+
+    // The failure must fall into the monitor period even on a busy machine.
+    let monitor = Duration::from_secs(30);
+    let id = deploy_with_monitor(&demo, 2, monitor)
+        .await
+        .parse()
+        .unwrap();
     let service = demo
         .agent(0)
         .unwrap()
