@@ -289,16 +289,16 @@ mod tests {
         let first = founder();
         let promoted = admit(&first, Role::Worker);
         let successor = admit(&promoted, Role::Full);
-        let stranger = founder();
+        let outsider = founder();
         let mut roster = roster_of(&[&first, &promoted]);
         assert!(roster.authorize(successor.credential()).is_err());
 
-        for node in [&promoted, &successor, &stranger] {
+        for node in [&promoted, &successor, &outsider] {
             roster.vouch_for(node.credential());
         }
 
         assert_eq!(roster.authorize(successor.credential()), Ok(()));
-        assert!(roster.authorize(stranger.credential()).is_err());
+        assert!(roster.authorize(outsider.credential()).is_err());
         assert!(!roster.is_full(promoted.node()));
     }
 

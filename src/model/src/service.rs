@@ -56,7 +56,7 @@ pub struct RestoredRun {
     pub revision: RevisionId,
     /// The slots that have completed.
     pub completed: BTreeSet<JobSlot>,
-    /// The slots that have failed for good, or whose last allowed attempt had begun.
+    /// The slots that have failed permanently, or whose last allowed attempt had begun.
     pub failed: BTreeSet<JobSlot>,
 }
 

@@ -163,7 +163,7 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether the task is on a lost node and must not run again. It counts as failed until
     /// its node returns.
-    fn is_lost_for_good(&self, id: TaskId, soft_state: &SoftState) -> bool {
+    fn is_permanently_lost(&self, id: TaskId, soft_state: &SoftState) -> bool {
         let task = &self.tasks[id];
         self.is_on_lost_node(task, soft_state) && self.must_not_run_again(task)
     }
@@ -192,7 +192,7 @@ impl ServiceReconciler<'_> {
                 let has_stopped = self.has_stopped(id, soft_state);
                 let may_still_run = self.may_run_until(&self.tasks[id], soft_state).is_some();
                 state.stopping |= !has_stopped || may_still_run;
-            } else if self.will_not_restart(id) || self.is_lost_for_good(id, soft_state) {
+            } else if self.will_not_restart(id) || self.is_permanently_lost(id, soft_state) {
                 state.failed = true;
             } else {
                 state.active.push(id);

@@ -1,4 +1,4 @@
-//! What this node knows about its volumes, in a file of the agent's data directory.
+//! The ledger of this node's volumes, in a file of the agent's data directory.
 //!
 //! The engine cannot store these facts. A prune removes any container or volume that would mark
 //! them, and creating such a marker needs space on a disk that a failed copy may have filled.

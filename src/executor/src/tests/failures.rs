@@ -456,7 +456,7 @@ fn reboot_during_last_attempt(mode: Mode) -> (u32, bool) {
 }
 
 #[test]
-fn evicted_task_ends_for_good_in_every_step() {
+fn evicted_task_ends_permanently_in_every_step() {
     for ms in STEPS_MS {
         let mut once = spec();
         once.task.restart.condition = RestartCondition::None;
