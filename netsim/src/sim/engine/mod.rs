@@ -482,14 +482,7 @@ impl Engine {
     /// Kills all running containers.
     pub fn kill_all(&mut self, ctx: &mut Context, host: Host<'_>) {
         for (name, start_count) in self.running_containers() {
-            self.exit(
-                ctx,
-                host,
-                &name,
-                start_count,
-                SIGKILL_EXIT_CODE,
-                ExitCause::Fault,
-            );
+            self.kill_by_fault(ctx, host, &name, start_count);
         }
     }
 
@@ -497,14 +490,7 @@ impl Engine {
     pub fn kill_task(&mut self, ctx: &mut Context, host: Host<'_>, task: TaskId) {
         for (name, start_count) in self.running_containers() {
             if self.containers[&name].plan.task == task {
-                self.exit(
-                    ctx,
-                    host,
-                    &name,
-                    start_count,
-                    SIGKILL_EXIT_CODE,
-                    ExitCause::Fault,
-                );
+                self.kill_by_fault(ctx, host, &name, start_count);
             }
         }
     }
@@ -513,15 +499,19 @@ impl Engine {
     pub fn kill_nth(&mut self, ctx: &mut Context, host: Host<'_>, nth: usize) {
         let running = self.running_containers();
         if let Some((name, start_count)) = running.get(nth % running.len().max(1)) {
-            self.exit(
-                ctx,
-                host,
-                name,
-                *start_count,
-                SIGKILL_EXIT_CODE,
-                ExitCause::Fault,
-            );
+            self.kill_by_fault(ctx, host, name, *start_count);
         }
+    }
+
+    fn kill_by_fault(&mut self, ctx: &mut Context, host: Host<'_>, name: &str, start_count: u32) {
+        self.exit(
+            ctx,
+            host,
+            name,
+            start_count,
+            SIGKILL_EXIT_CODE,
+            ExitCause::Fault,
+        );
     }
 
     /// Returns the name and the start count of each running container.
