@@ -396,8 +396,8 @@ pub struct ChaosArgs {
     #[arg(long, env = "PEER_BIN")]
     peer: Option<PathBuf>,
     /// Save traces and logs in this directory if an invariant is violated
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[arg(long, default_value = "target/chaos")]
+    out: PathBuf,
 }
 
 /// Arguments of `lab faults`.
@@ -419,8 +419,8 @@ pub struct FaultsArgs {
     #[arg(long, env = "PEER_BIN")]
     peer: Option<PathBuf>,
     /// Save traces and logs in this directory if an invariant is violated
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[arg(long, default_value = "target/faults")]
+    out: PathBuf,
 }
 
 /// Arguments of `lab consistency`.

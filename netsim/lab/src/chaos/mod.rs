@@ -52,7 +52,7 @@ pub struct ChaosConfig {
     /// Seed for the fault plan and the operators' commands.
     pub seed: u64,
     /// Directory that receives traces and logs if the run fails or an engine hangs.
-    pub artifacts_dir: Option<PathBuf>,
+    pub artifacts_dir: PathBuf,
 }
 
 /// Result of a chaos run.
@@ -98,8 +98,8 @@ pub fn run(config: &ChaosConfig) -> Result<ChaosOutcome> {
         .as_ref()
         .is_ok_and(|outcome| outcome.violations.is_empty());
     let needs_analysis = !passed || !harness.hung_engines.is_empty();
-    if needs_analysis && let Some(artifacts_dir) = &config.artifacts_dir {
-        harness.save_artifacts(artifacts_dir)?;
+    if needs_analysis {
+        harness.save_artifacts(&config.artifacts_dir.join(format!("seed-{}", config.seed)))?;
     }
 
     drop(harness);

@@ -64,7 +64,7 @@ pub struct FaultsConfig {
     /// from `peer` to a copy that announces the next protocol version.
     pub old_binary: Option<PathBuf>,
     /// Directory that receives traces and logs if a scenario fails.
-    pub artifacts_dir: Option<PathBuf>,
+    pub artifacts_dir: PathBuf,
 }
 
 /// Result of one scenario.
@@ -160,8 +160,8 @@ fn run_scenario(config: &FaultsConfig, scenario: Scenario) -> Result<ScenarioRes
     let passed = result
         .as_ref()
         .is_ok_and(|result| result.violations.is_empty());
-    if !passed && let Some(artifacts_dir) = &config.artifacts_dir {
-        harness.save_artifacts(&artifacts_dir.join(scenario.name()))?;
+    if !passed {
+        harness.save_artifacts(&config.artifacts_dir.join(scenario.name()))?;
     }
 
     drop(harness);

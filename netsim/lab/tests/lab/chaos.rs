@@ -4,6 +4,7 @@
 
 use crate::support::LabSlot;
 use netsim_lab::chaos::{ChaosConfig, run};
+use std::path::Path;
 use std::time::Duration;
 
 #[test]
@@ -16,7 +17,7 @@ fn invariants_hold_with_fixed_seed() {
         nodes: 5,
         duration: Duration::from_secs(60),
         seed: 1,
-        artifacts_dir: None,
+        artifacts_dir: Path::new(env!("CARGO_TARGET_TMPDIR")).join("chaos"),
     };
 
     let outcome = run(&config).unwrap();

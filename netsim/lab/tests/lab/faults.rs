@@ -4,7 +4,7 @@ use crate::support::{Cluster, LabSlot, start_load};
 use netsim_lab::faults::{FaultsConfig, Scenario, run};
 use netsim_lab::image;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[test]
 fn update_continues_when_leader_is_killed() {
@@ -278,7 +278,7 @@ fn assert_scenario_passes(scenario: Scenario, old_binary: Option<PathBuf>) {
             seed: 1,
             times: 20,
             old_binary,
-            artifacts_dir: None,
+            artifacts_dir: Path::new(env!("CARGO_TARGET_TMPDIR")).join("faults"),
         },
         &[scenario],
     )

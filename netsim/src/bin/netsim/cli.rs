@@ -90,6 +90,9 @@ pub struct SweepArgs {
     /// Stop after this many failed runs
     #[arg(long, default_value_t = 10)]
     pub failures: u64,
+    /// Save the plan of each failed run in this directory
+    #[arg(long, default_value = "target/failed-plans")]
+    pub out: PathBuf,
     /// Fail if a coverage probe (a named rare code path) was not reached in any run
     #[arg(long)]
     pub probes: bool,

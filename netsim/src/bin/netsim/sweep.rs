@@ -10,8 +10,10 @@ use netsim::sim::generate::Profile;
 use netsim::sim::plan::Plan;
 use netsim::sim::run::{Outcome, TraceLevel, run};
 use std::collections::BTreeMap;
-use std::io::IsTerminal as _;
+use std::fs::{self, File};
+use std::io::{IsTerminal as _, Write as _};
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
@@ -169,6 +171,11 @@ impl Sweep<'_> {
                 summarize(&outcome),
                 replay_command(plan)
             );
+
+            match save_plan(plan, &self.args.out) {
+                Ok(path) => println!("its plan is in {}", path.display()),
+                Err(error) => eprintln!("warning: cannot save the plan of seed {seed}: {error:#}"),
+            }
         }
 
         let recheck_every = self.args.recheck_every;
@@ -199,6 +206,20 @@ impl Sweep<'_> {
             );
         }
     }
+}
+
+/// Writes a plan to a file in `dir`, and returns the file's path.
+///
+/// A seed generates another plan as soon as the generator changes. The file keeps the faults and
+/// the requests of the run.
+fn save_plan(plan: &Plan, dir: &Path) -> Result<PathBuf> {
+    let path = dir.join(format!("{}-{}.toml", plan.profile, plan.seed));
+    let text = plan.to_toml()?;
+
+    fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
+    let mut file = File::create(&path).with_context(|| path.display().to_string())?;
+    file.write_all(text.as_bytes())?;
+    Ok(path)
 }
 
 /// Returns the command that repeats the run of a generated plan.
