@@ -57,7 +57,7 @@ pub async fn start(
             node: identity.node(),
             accepts_ingress,
         };
-        RouterHandle::start(config, identity.derive("WireGuard key"), events, stop)
+        RouterHandle::start(config, identity.wireguard_key(), events, stop)
             .await
             .map_err(UnavailableReason::from)
     };

@@ -459,7 +459,14 @@ impl EventLoop {
 
         self.handle_event(Event::EncryptionKeyChanged(secrets));
         self.handle_event(Event::SigningKeyChanged(self.identity.roster_entry().key));
-        tracing::info!("replaced this node's signing key and encryption key");
+
+        if let Some(router) = &mut self.drivers.router {
+            router.set_private_key(self.identity.wireguard_key());
+            let public_key = router.public_key();
+            self.handle_event(Event::WireGuardKeyChanged(public_key));
+        }
+
+        tracing::info!("replaced this node's keys");
         Ok(())
     }
 

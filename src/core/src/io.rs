@@ -239,6 +239,8 @@ pub enum Event {
     SigningKeyChanged(PublicKey),
     /// This node has saved a new encryption key. The entropy is not used.
     EncryptionKeyChanged(NodeSecrets),
+    /// This node's router has a new WireGuard key, with this public half.
+    WireGuardKeyChanged([u8; 32]),
     /// An operator's request. The core responds with one [`Effect::Reply`].
     Request {
         /// The id that the reply will carry.

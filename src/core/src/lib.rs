@@ -317,6 +317,12 @@ impl Core {
                 self.description
                     .set_encryption_key(key, &mut self.cluster.store, now);
             }
+            Event::WireGuardKeyChanged(key) => {
+                self.description
+                    .set_wireguard_key(key, &mut self.cluster.store, now);
+                self.routes
+                    .node_changed(self.cluster.me(), &self.cluster.store);
+            }
             Event::SigningKeyChanged(key) => {
                 self.description
                     .set_signing_key(key, &mut self.cluster.store, now)

@@ -210,12 +210,21 @@ impl Identity {
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         let first_key = self.keys.earlier_encryption.first();
         let first_key = first_key.unwrap_or(&self.keys.encryption);
-        let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, first_key);
-
-        let mut secret = [0; 32];
-        secret.copy_from_slice(ring::hmac::sign(&key, purpose.as_bytes()).as_ref());
-        secret
+        derive_secret(first_key, purpose)
     }
+
+    /// Returns the private WireGuard key. It changes with every rotation.
+    pub fn wireguard_key(&self) -> [u8; 32] {
+        derive_secret(&self.keys.encryption, "WireGuard key")
+    }
+}
+
+fn derive_secret(key: &[u8; 32], purpose: &str) -> [u8; 32] {
+    let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key);
+
+    let mut secret = [0; 32];
+    secret.copy_from_slice(ring::hmac::sign(&key, purpose.as_bytes()).as_ref());
+    secret
 }
 
 impl fmt::Debug for Identity {

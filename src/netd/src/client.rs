@@ -123,6 +123,7 @@ pub(crate) enum Command {
     },
     Call(Call, oneshot::Sender<Reply>),
     Advertise(SocketAddr),
+    PrivateKey([u8; 32]),
 }
 
 /// The agent's handle to its router. Cheap to clone.
@@ -179,6 +180,16 @@ impl RouterHandle {
     /// Replaces the daemon with one that uses the node's new address.
     pub fn set_address(&self, advertise: SocketAddr) {
         self.send(Command::Advertise(advertise));
+    }
+
+    /// Replaces the daemon with one that uses a new WireGuard key. Other nodes drop this node's
+    /// packets until they have its new [`Self::public_key`].
+    pub fn set_private_key(&mut self, private_key: [u8; 32]) {
+        #[cfg(target_os = "linux")]
+        {
+            self.public_key = peer_tunnel::PrivateKey(private_key).public_key();
+        }
+        self.send(Command::PrivateKey(private_key));
     }
 
     /// Requests a [`NetworkEvent::Drained`] when no connection to `addresses` is active.

@@ -142,6 +142,10 @@ impl Replica {
                 settings.config.advertise = addr;
                 None
             }
+            Command::PrivateKey(key) => {
+                settings.private_key = key;
+                None
+            }
             Command::Update { version, changes } => Some(self.record_update(version, changes)),
             Command::AwaitDrained { task, addresses } => {
                 self.drains.insert(task, addresses.clone());
@@ -255,10 +259,10 @@ impl Supervisor {
             tokio::select! {
                 command = self.queue.recv() => {
                     // `command` is `None` once all handles are dropped, which ends the supervisor.
-                    // `record` returns `None` for a new address, which needs a new daemon.
+                    // `record` returns `None` for new settings, which need a new daemon.
                     match self.state.record(command?, &mut self.settings) {
                         Some(request) => send(request),
-                        None => return Some("uses this node's old address"),
+                        None => return Some("uses this node's old address or key"),
                     }
                 }
                 report = connection.incoming.recv() => {

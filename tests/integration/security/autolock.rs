@@ -240,7 +240,7 @@ async fn locked_disks_reveal_no_known_value() {
         for bytes in [
             signing_key,
             encryption_key,
-            identity.derive("WireGuard key"),
+            identity.wireguard_key(),
             *parsed_key.as_bytes(),
         ] {
             assert!(

@@ -62,6 +62,9 @@ async fn stolen_key_is_useless_after_rotation() {
     wait_for_keys(&[&node1, &node2], 1).await;
     node2.commit(create_config("after-rotation")).await;
 
+    let rotated = stolen.rotated(1).unwrap();
+    assert_ne!(rotated.wireguard_key(), stolen.wireguard_key());
+
     let node = node2.id();
     let stolen_key = peer_crypto::encryption_public_key(&stolen.secrets().unwrap().encryption_key);
     node1

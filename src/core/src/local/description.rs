@@ -186,6 +186,14 @@ impl LocalDescription {
         self.write(store, now);
     }
 
+    /// Records the node's new public WireGuard key.
+    pub fn set_wireguard_key(&mut self, key: [u8; 32], store: &mut Store, now: Now) {
+        if let NetworkSupport::Available(network) = &mut self.description.network {
+            network.public_key = key;
+            self.write(store, now);
+        }
+    }
+
     /// Records the node's own routes, which subnets must not overlap.
     pub fn set_routes(&mut self, mut routes: Vec<Ipv4Net>, store: &mut Store, now: Now) {
         if let NetworkSupport::Available(network) = &mut self.description.network {

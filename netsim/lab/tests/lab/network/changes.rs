@@ -64,4 +64,15 @@ pub fn no_request_between_services_fails(fixture: &Fixture) {
         fixture.restart_agent(node);
     }
     assert_no_failure("agent restarts");
+
+    // A daemon keeps its WireGuard key for life, so a new key needs a new daemon.
+    let old_daemons = NODES.map(|node| fixture.lab.network_daemon_pid(node));
+    fixture.peer(1, &["cluster", "rotate-keys"]);
+    for (node, old) in NODES.into_iter().zip(old_daemons) {
+        fixture.wait_until(node, "the daemon is replaced", || {
+            let current = fixture.lab.network_daemon_pid(node);
+            current.is_some() && current != old
+        });
+    }
+    assert_no_failure("key rotation");
 }
