@@ -11,7 +11,6 @@ use crate::address::{AdvertisedAddress, Host};
 use crate::autolock::KeyFileUpdater;
 use crate::duplicate::{self, RefusedAgent};
 use crate::inbox::Inbox;
-use crate::seed::SeedReport;
 use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
 use peer_api::agent_handle::{AgentCondition, Command};
@@ -103,7 +102,7 @@ pub struct Inputs {
     pub network: mpsc::Receiver<NetworkEvent>,
     pub attachments: mpsc::Receiver<Attachments>,
     pub disk_space: mpsc::Receiver<Option<peer_model::disk::DiskSpace>>,
-    pub seed: mpsc::Receiver<SeedReport>,
+    pub seed: mpsc::Receiver<Event>,
     pub commands: mpsc::Receiver<Command>,
 }
 
@@ -254,7 +253,7 @@ impl EventLoop {
                 Some(space) = inputs.disk_space.recv() => {
                     self.handle_event(Event::DiskSpace(space));
                 }
-                Some(report) = inputs.seed.recv() => self.on_seed(report),
+                Some(event) = inputs.seed.recv() => self.handle_event(event),
                 Some(command) = inputs.commands.recv(), if accepts_command => {
                     self.on_command(command);
                 }
@@ -468,18 +467,6 @@ impl EventLoop {
 
         tracing::info!("replaced this node's keys");
         Ok(())
-    }
-
-    fn on_seed(&mut self, report: SeedReport) {
-        match report {
-            SeedReport::Event(event) => self.handle_event(*event),
-            SeedReport::Used(content) => {
-                let file = peer_identity::data_dir::SEED;
-                if let Err(error) = self.drivers.dir.write_private(file, content.as_bytes()) {
-                    tracing::warn!(%error, "cannot save the address of --join");
-                }
-            }
-        }
     }
 
     fn on_disk(&mut self, event: DiskEvent) {

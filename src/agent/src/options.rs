@@ -40,6 +40,8 @@ pub struct AgentConfig {
     pub join: Option<JoinTarget>,
     /// The address in a member's `--join` that has no token, as `HOST` or `HOST:PORT`.
     pub seed: Option<String>,
+    /// True if the operator vouches that the member at the address in `--join` is a full node.
+    pub trusts_seed: bool,
     /// Whether a node without a cluster waits for `docker swarm init` or `join` instead of creating
     /// one.
     pub standby: bool,
@@ -136,7 +138,8 @@ impl EngineChoice {
 }
 
 /// Options from the command line. A field that is `None` falls back to the saved setting, then to
-/// the default. `join`, `seed`, `labels`, `availability` and `network` are never saved.
+/// the default. `join`, `seed`, `trusts_seed`, `labels`, `availability` and `network` are never
+/// saved.
 #[derive(Debug, Clone)]
 pub struct StartOptions {
     /// The directory that holds the node's identity, state and settings.
@@ -153,6 +156,8 @@ pub struct StartOptions {
     pub join: Option<JoinTarget>,
     /// The address in a member's `--join` that has no token.
     pub seed: Option<String>,
+    /// True if the operator vouches that the member at the address in `--join` is a full node.
+    pub trusts_seed: bool,
     /// Whether a node without a cluster waits for `docker swarm init` or `join`.
     pub standby: Option<bool>,
     /// The container engine.
@@ -420,6 +425,7 @@ impl StartOptions {
             advertise: settings.advertise,
             join: self.join.clone(),
             seed: self.seed.clone(),
+            trusts_seed: self.trusts_seed,
             standby: settings.standby,
             engine: settings
                 .engine
@@ -521,6 +527,7 @@ pub(super) mod tests {
             detects_advertise: false,
             join: None,
             seed: None,
+            trusts_seed: false,
             standby: None,
             engine: Some(EngineChoice::Demo),
             socket: None,

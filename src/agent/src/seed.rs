@@ -5,16 +5,13 @@
 //! that does not respond, or belongs to another cluster, never stops the agent: a systemd unit
 //! passes `--join` at every start, and its address may have been given to another machine.
 //!
-//! Only a value that the node has not used before *vouches* that the seed is a full node. With an
-//! old value, a worker that took over that address would gain control of this node. The node
-//! therefore remembers all values: a unit's value is still old after a manual start with another.
+//! A seed is not trusted, because any member may respond at its address. Only `--trust-join`
+//! *vouches* that it is a full node, and only until this worker first reaches a full node.
 
 use crate::{AgentConfig, bootstrap};
 use peer_api::agent_handle::AgentHandle;
 use peer_core::Core;
 use peer_core::io::Event;
-use peer_identity::DataDir;
-use peer_identity::data_dir::SEED;
 use peer_model::ids::NodeId;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_transport::{FindError, Net};
@@ -33,35 +30,6 @@ const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const VOUCH_DELAY: Duration = Duration::from_secs(3);
 /// How many of a name's addresses are tried.
 const MAX_ADDRESSES: usize = 16;
-
-/// A report to the event loop.
-pub enum SeedReport {
-    /// An event for the core.
-    Event(Box<Event>),
-    /// The new content of the file [`SEED`], which must be saved.
-    Used(String),
-}
-
-/// The values of `--join` that this node has used, one per line.
-struct UsedSeeds(String);
-
-impl UsedSeeds {
-    fn read(dir: &DataDir) -> anyhow::Result<Self> {
-        let bytes = dir.read_private(SEED)?.unwrap_or_default();
-        Ok(Self(String::from_utf8_lossy(&bytes).into_owned()))
-    }
-
-    fn contains(&self, host: &str) -> bool {
-        self.0.lines().any(|line| line == host)
-    }
-
-    /// Returns the content of the file with `host` added.
-    fn with(&self, host: &str) -> String {
-        let mut lines: Vec<&str> = self.0.lines().collect();
-        lines.push(host);
-        lines.join("\n")
-    }
-}
 
 /// How much of its cluster this node reaches.
 struct Reach {
@@ -86,47 +54,40 @@ impl Reach {
 /// The task that connects to the seed.
 struct SeedDialer {
     host: String,
-    used: UsedSeeds,
     started_at: Instant,
-    /// True until the value is saved as used.
-    is_new: bool,
-    /// True if a new value vouches for the seed. A node that has just joined needs no repair.
-    may_vouch: bool,
+    /// True while the operator's `--trust-join` applies.
+    is_trusted: bool,
     agent: AgentHandle,
     net: Net,
-    reports: mpsc::Sender<SeedReport>,
+    events: mpsc::Sender<Event>,
     last_error: Option<FindError>,
 }
 
-/// Starts to connect to the seed, if `config` has one.
+/// Starts to connect to the seed, if `config` has one. Returns the events for the core.
 pub fn start(
     config: &AgentConfig,
-    dir: &DataDir,
     is_restart: bool,
     agent: AgentHandle,
     net: Net,
     stop: CancellationToken,
-) -> anyhow::Result<mpsc::Receiver<SeedReport>> {
-    let (reports, receiver) = mpsc::channel(1);
+) -> mpsc::Receiver<Event> {
+    let (events, receiver) = mpsc::channel(1);
     let join_host = config.join.as_ref().map(|join| &join.host);
     let Some(host) = join_host.or(config.seed.as_ref()) else {
-        return Ok(receiver);
+        return receiver;
     };
 
-    let used = UsedSeeds::read(dir)?;
     let dialer = SeedDialer {
         host: host.clone(),
-        is_new: !used.contains(host),
-        used,
         started_at: Instant::now(),
-        may_vouch: is_restart,
+        is_trusted: config.trusts_seed,
         agent,
         net,
-        reports,
+        events,
         last_error: None,
     };
     tokio::spawn(stop.run_until_cancelled_owned(dialer.run(is_restart)));
-    Ok(receiver)
+    receiver
 }
 
 impl SeedDialer {
@@ -143,13 +104,11 @@ impl SeedDialer {
                 lacks_full_node,
             } = self.agent.query(Reach::of).await.ok()?;
 
-            if self.is_new && !lacks_full_node {
-                self.is_new = false;
-                let used = SeedReport::Used(self.used.with(&self.host));
-                self.reports.send(used).await.ok()?;
+            if !lacks_full_node {
+                self.is_trusted = false;
             }
 
-            let is_settled = has_leader && !self.is_new;
+            let is_settled = has_leader && !lacks_full_node;
             let is_retry_due = !is_settled || attempted_at.elapsed() >= SLOW_RETRY_INTERVAL;
             if is_first_attempt_due || (is_incomplete && is_retry_due) {
                 is_first_attempt_due = false;
@@ -169,7 +128,7 @@ impl SeedDialer {
 
     /// Connects to the seed once, and reports the result. Returns `None` if the loop has ended.
     async fn attempt(&mut self) -> Option<()> {
-        let is_vouched = self.is_new && self.may_vouch && self.started_at.elapsed() >= VOUCH_DELAY;
+        let is_vouched = self.is_trusted && self.started_at.elapsed() >= VOUCH_DELAY;
         let result = self.find_member(is_vouched).await;
         self.report_error(result.as_ref().err().cloned());
 
@@ -179,10 +138,7 @@ impl SeedDialer {
                 addr,
                 is_vouched,
             };
-            self.reports
-                .send(SeedReport::Event(Box::new(event)))
-                .await
-                .ok()?;
+            self.events.send(event).await.ok()?;
         }
         Some(())
     }
@@ -232,25 +188,5 @@ impl SeedDialer {
         let problems = self.agent.condition().problems();
         problems.set(ConditionKind::JoinOtherCluster, problem);
         self.last_error = error;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn seed_stays_used_after_a_start_with_another() {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = DataDir::open(temp.path()).unwrap();
-
-        for host in ["10.0.0.10", "10.0.0.5"] {
-            let content = UsedSeeds::read(&dir).unwrap().with(host);
-            dir.write_private(SEED, content.as_bytes()).unwrap();
-        }
-
-        let used = UsedSeeds::read(&dir).unwrap();
-        assert!(used.contains("10.0.0.10") && used.contains("10.0.0.5"));
-        assert!(!used.contains("10.0.0.1"));
     }
 }

@@ -493,12 +493,11 @@ impl Startup {
 
         let seed = seed::start(
             config,
-            &parts.dir,
             self.kind == StartKind::Restart,
             handle.clone(),
             net.clone(),
             stop.clone(),
-        )?;
+        );
 
         // The event loop takes over.
         let drivers = Drivers {

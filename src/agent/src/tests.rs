@@ -25,6 +25,7 @@ fn config(dir: &Path) -> AgentConfig {
         advertise: None,
         join: None,
         seed: None,
+        trusts_seed: false,
         standby: false,
         engine: EngineChoice::Demo,
         socket: dir.join("peer.sock"),

@@ -223,6 +223,7 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
         advertise: None,
         join: None,
         seed: None,
+        trusts_seed: false,
         standby: false,
         engine: EngineChoice::Demo,
         hostname: format!("node{number}"),

@@ -34,15 +34,7 @@ const REMOVAL_MARKER: &str = "forgetting";
 /// While it exists without an identity, the directory cannot be used to create or join a cluster.
 const LEFT: &str = "left-cluster";
 /// The files that belong to a membership, except for [`IDENTITY`].
-const MEMBER_FILES: [&str; 7] = [
-    NODE_KEYS,
-    STATE,
-    BOOTSTRAP,
-    RESTORED_FROM,
-    ADDR,
-    MEMBER,
-    SEED,
-];
+const MEMBER_FILES: [&str; 6] = [NODE_KEYS, STATE, BOOTSTRAP, RESTORED_FROM, ADDR, MEMBER];
 /// The agent's bootstrap file. Removed with the identity.
 pub const BOOTSTRAP: &str = "first.bin";
 /// The path of the backup from which this node created its cluster. Removed with the identity.
@@ -51,8 +43,6 @@ pub const RESTORED_FROM: &str = "restored-from";
 pub const ADDR: &str = "addr";
 /// The settings from `docker swarm init` or `join`. Removed with the identity.
 pub const MEMBER: &str = "member.json";
-/// The values of `--join` with which the node reached a full node. Removed with the identity.
-pub const SEED: &str = "seed";
 
 const VERSION: u64 = 2;
 /// Size limit for reads. Even the largest file, which lists the members, is far smaller.

@@ -9,6 +9,7 @@ use peer_model::node::Liveness;
 use peer_model::problem::ConditionKind;
 use peer_model::trust::Role;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 /// Stops an agent, and returns its configuration without `--join`.
 async fn stop(node: RunningAgent) -> AgentConfig {
@@ -146,8 +147,21 @@ async fn stranded_workers_follow_a_promoted_node_and_a_node_that_it_admitted() {
     let admitted = start(dir.path(), 5, Some(promoted.join_target().await)).await;
     wait_formed(&[&promoted, &admitted]).await;
 
-    let first = start_with_seed(first, promoted.agent.addr).await;
-    let second = start_with_seed(second, admitted.agent.addr).await;
+    // An address alone does not make the worker trust the member that responds there.
+    let untrusting = start_with_seed(first, promoted.agent.addr).await;
+    let following = untrusting.wait_until("the worker follows its seed", move |core| {
+        core.query().role(promoted_id) == Role::Full
+    });
+    let followed = tokio::time::timeout(Duration::from_secs(6), following).await;
+    assert!(followed.is_err());
+    let first = stop(untrusting).await;
+
+    let trusting = |config: AgentConfig| AgentConfig {
+        trusts_seed: true,
+        ..config
+    };
+    let first = start_with_seed(trusting(first), promoted.agent.addr).await;
+    let second = start_with_seed(trusting(second), admitted.agent.addr).await;
 
     wait_formed(&[&promoted, &admitted, &first, &second]).await;
 }

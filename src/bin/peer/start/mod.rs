@@ -54,6 +54,9 @@ pub struct StartArgs {
     /// Join the cluster through the node at this address; a member finds its cluster there
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
+    /// Let a worker that reaches no full node trust the member at --join as one (not saved)
+    #[arg(long, requires = "join")]
+    trust_join: bool,
     /// Join token, issued by `peer token` on any full node [env: PEER_TOKEN]
     #[arg(long, value_name = "TOKEN", conflicts_with = "token_file")]
     token: Option<String>,
@@ -304,6 +307,7 @@ impl StartArgs {
             detects_advertise: self.advertise_addr.as_deref() == Some(AUTO),
             join,
             seed,
+            trusts_seed: self.trust_join,
             standby,
             engine: parse_if_given(&self.engine, parse_engine)?,
             socket,

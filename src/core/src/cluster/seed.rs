@@ -59,7 +59,7 @@ impl ClusterState {
             ConditionKind::NoFullNode,
             "the worker reaches none of the full nodes that it knows, so it receives no changes",
             "start those nodes; if they have moved or were replaced, restart the worker's agent \
-             with `peer start --join ADDRESS` and the address of a current full node",
+             with `peer start --join ADDRESS`; add `--trust-join` if ADDRESS is a new full node",
         ))
     }
 }
