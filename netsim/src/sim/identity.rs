@@ -91,6 +91,7 @@ impl Identity {
         let admission = Admission {
             node,
             role,
+            has_changed_role: false,
             keys: self.keys(),
             hostname,
             admitted_by: founder,

@@ -398,6 +398,7 @@ fn founder_admission(boot: &Boot, now: Now) -> Admission {
     Admission {
         node: boot.node,
         role: Role::Full,
+        has_changed_role: false,
         keys: NodeKeys {
             signing: boot.signing_key,
             encryption: peer_crypto::encryption_public_key(&boot.secrets.encryption_key),

@@ -81,9 +81,11 @@ pub struct NodeKeys {
 pub struct Admission {
     /// The admitted node.
     pub node: NodeId,
-    /// The node's current role. Only this and the encryption key change.
+    /// The node's current role.
     pub role: Role,
-    /// The node's keys when it joined.
+    /// True if the node was ever promoted or demoted.
+    pub has_changed_role: bool,
+    /// The node's keys when it joined, except that a rotation replaces the encryption key.
     pub keys: NodeKeys,
     /// The hostname that the node reported when it joined.
     pub hostname: String,

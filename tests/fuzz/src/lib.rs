@@ -61,6 +61,7 @@ fn admission(number: u64) -> (Key, Value) {
     let admission = Admission {
         node: id(number),
         role: role(number),
+        has_changed_role: false,
         keys: NodeKeys {
             signing: PublicKey(key),
             encryption: encryption_public_key(&key),

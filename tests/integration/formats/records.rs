@@ -455,6 +455,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
     let admission = Admission {
         node: NODE,
         role: Role::Worker,
+        has_changed_role: true,
         keys: NodeKeys {
             signing: PublicKey([1; 32]),
             encryption: PublicKey([2; 32]),

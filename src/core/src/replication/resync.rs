@@ -36,7 +36,7 @@ use crate::outbox::Outbox;
 use crate::worker_filter::{Permission, permission};
 use peer_model::ids::NodeId;
 use peer_model::probes;
-use peer_model::record::{Key, LogId, Record};
+use peer_model::record::{Key, LogId, Record, Value};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::{Scope, VersionVector};
 use peer_store::{Delta, Snapshot, Store};
@@ -251,15 +251,23 @@ fn is_doubtful(record: &Record, cluster: &ClusterState) -> bool {
     if record.key.is_ordered() || author == cluster.me() {
         return false;
     }
-
-    // An admission changes with the role, so the author may have been promoted since.
-    let admission = cluster.store.record(&Key::Admission(author));
-    let predates_role = admission.is_some_and(|admission| record.stamp.hlc < admission.stamp.hlc);
-    if !cluster.is_worker(author) && !predates_role {
+    if !cluster.is_worker(author) && !may_predate_role(record, &cluster.store) {
         return false;
     }
 
     permission(record, &cluster.store) != Permission::Granted
+}
+
+/// Returns true if the author of `record` may have had another role when it wrote the record.
+fn may_predate_role(record: &Record, store: &Store) -> bool {
+    let Some(admission) = store.record(&Key::Admission(record.stamp.author)) else {
+        return false;
+    };
+
+    // A key rotation also rewrites the admission.
+    let has_changed_role =
+        matches!(&admission.value, Some(Value::Admission(value)) if value.has_changed_role);
+    has_changed_role && record.stamp.hlc < admission.stamp.hlc
 }
 
 /// Requests all records of the leader, if there is one.

@@ -129,6 +129,7 @@ pub fn admit(
     let admission = Admission {
         node,
         role: token.role,
+        has_changed_role: false,
         keys: candidate.keys,
         hostname: candidate.hostname,
         admitted_by: cluster.me(),

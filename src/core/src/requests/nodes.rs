@@ -118,6 +118,7 @@ pub fn with_role(
     };
     let admission = Admission {
         role,
+        has_changed_role: true,
         keys: cluster.current_keys(old),
         ..old.clone()
     };

@@ -134,3 +134,25 @@ fn replaced_encryption_key_opens_no_new_value_and_a_crash_loses_none() {
         );
     }
 }
+
+#[test]
+fn worker_requests_no_snapshot_after_a_key_rotation() {
+    let mut cluster = Cluster::new(&[Full, Worker]);
+    cluster.request(0, create_service("web")).unwrap();
+    cluster.run(Duration::from_secs(30));
+
+    cluster.loss = Some(|from, _, message| {
+        let is_snapshot = matches!(message, Message::DeltaRequest { nonce, .. } if *nonce != 0);
+        assert!(from != 1 || !is_snapshot, "the worker requests a snapshot");
+        false
+    });
+    let rotated = peer_crypto::NodeSecrets {
+        encryption_key: [77; 32],
+        earlier_keys: vec![secrets(0).encryption_key],
+        entropy: [78; 32],
+    };
+    cluster.handle(0, Event::EncryptionKeyChanged(rotated));
+    cluster.run(Duration::from_secs(90));
+
+    assert_eq!(cluster.cores[0].query().key_generation(), 2);
+}

@@ -135,6 +135,7 @@ fn worker_admission(worker: NodeId) -> Record {
     let admission = Admission {
         node: worker,
         role: Role::Worker,
+        has_changed_role: false,
         keys: NodeKeys {
             signing: key,
             encryption: key,
