@@ -8,6 +8,7 @@
 use super::route::Operation;
 use crate::Api;
 use crate::agent_handle::current_actor;
+use crate::render::raw_object::RawObject;
 use crate::request;
 use crate::response::ApiError;
 use axum::body::Body;
@@ -52,14 +53,6 @@ impl RecentReads {
     }
 }
 
-/// The field of `POST /containers/{id}/exec` that is audited.
-#[derive(serde::Deserialize)]
-struct ExecConfig {
-    /// A list of words, or one word.
-    #[serde(rename = "Cmd", default)]
-    cmd: Value,
-}
-
 /// Returns the program of an exec or the path of a copy, or an empty string. The request keeps its
 /// body.
 pub async fn read_detail(
@@ -86,7 +79,12 @@ pub async fn read_detail(
 
 /// Returns the first word of an exec's command. A client may send a whole command line by mistake.
 fn program(body: &str) -> Option<String> {
-    let ExecConfig { cmd } = request::json(body).ok()?;
+    // The engine ignores whatever follows the first JSON value.
+    let mut values = serde_json::Deserializer::from_str(body).into_iter::<RawObject>();
+    let config = values.next()?.ok()?;
+
+    // The command is a list of words, or one word.
+    let cmd: Value = serde_json::from_str(config.last("Cmd")?).ok()?;
     let first = cmd.get(0).unwrap_or(&cmd).as_str()?;
     first.split_whitespace().next().map(str::to_owned)
 }

@@ -27,6 +27,14 @@ impl RawObject {
             .filter(|text| *text != "null")
     }
 
+    /// Returns the JSON text of the last field that spells `key` in any case. The engine uses that
+    /// one if there are several.
+    pub fn last(&self, key: &str) -> Option<&str> {
+        let mut fields = self.0.iter();
+        let (_, raw) = fields.rfind(|(name, _)| name.eq_ignore_ascii_case(key))?;
+        Some(raw.get())
+    }
+
     fn position(&self, key: &str) -> Option<usize> {
         let exact = self.0.iter().position(|(name, _)| name == key);
         exact.or_else(|| {

@@ -211,6 +211,8 @@ async fn audit_has_program_and_path_but_no_arguments() {
     for body in [
         r#"{"Cmd": ["psql", "hunter2"]}"#,
         r#"{"cmd": "mysql -phunter2"}"#,
+        r#"{"Cmd": ["decoy"], "CMD": ["sh"]}"#,
+        r#"{"Cmd": ["bash"]} trailing"#,
     ] {
         server.call("POST", "/containers/web.2/exec", body).await;
     }
@@ -224,7 +226,7 @@ async fn audit_has_program_and_path_but_no_arguments() {
             details.push(detail.clone());
         }
     }
-    assert_eq!(details, ["psql", "mysql", "/etc/a?b"]);
+    assert_eq!(details, ["psql", "mysql", "sh", "bash", "/etc/a?b"]);
     server.stop().await;
 }
 
