@@ -152,6 +152,8 @@ string_enum! {
         ChangesDiscarded = "changes-discarded",
         /// A forced recovery discarded the admission of a node that still runs.
         JoinDiscarded = "join-discarded",
+        /// The issued token that admitted a removed node can still admit nodes.
+        TokenStillValid = "token-still-valid",
         /// A worker reaches none of the full nodes that it knows.
         NoFullNode = "no-full-node",
         /// A node of another cluster responds at the address of a member's `--join`.

@@ -86,6 +86,37 @@ fn revoked_and_rotated_tokens_admit_no_node() {
 }
 
 #[test]
+fn token_of_removed_node_is_reported_until_it_is_revoked() {
+    let mut node = SingleNode::new_leader();
+    let reported =
+        |node: &SingleNode| conditions::texts(&node.core, ConditionKind::TokenStillValid);
+    let unlimited = issue(&mut node, 1, Role::Worker, None);
+    let single_use = issue(&mut node, 2, Role::Worker, Some(1));
+    let standing = node.core.query().standing_token(Role::Worker).unwrap();
+    for (secret, number) in [(unlimited, 2), (single_use, 3), (standing, 4)] {
+        join(&mut node, secret, number).unwrap();
+    }
+    assert!(reported(&node).is_empty());
+
+    for number in 2..=4 {
+        let removal = Request::RemoveNode {
+            id: id(number),
+            force: true,
+        };
+        node.request(removal).unwrap();
+    }
+    let texts = reported(&node);
+    assert!(
+        matches!(&texts[..], [text] if text.contains("node2")),
+        "{texts:?}"
+    );
+
+    let id = unlimited.id(node.core.cluster.id);
+    node.request(Request::RevokeToken { id }).unwrap();
+    assert!(reported(&node).is_empty());
+}
+
+#[test]
 fn expired_token_is_refused_and_later_collected() {
     let mut node = SingleNode::new_leader();
     let secret = issue(&mut node, 1, Role::Full, None);

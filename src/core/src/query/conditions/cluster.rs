@@ -6,6 +6,7 @@ use crate::query::Query;
 use crate::query::nodes::START_GRACE;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::NodeId;
+use peer_model::trust::TokenState;
 use std::collections::BTreeMap;
 
 /// Adds the conditions of the quorum and of the list of members.
@@ -14,6 +15,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     conditions.extend(single_voter(query));
     conditions.extend(mixed_versions(query));
     discarded_joins(query, conditions);
+    tokens_of_removed_nodes(query, conditions);
 }
 
 /// Checks that the cluster has a quorum and a leader, and that it survives another failure.
@@ -162,6 +164,40 @@ fn lacks_admission(query: &Query<'_>, node: NodeId) -> bool {
     store
         .description(node)
         .is_some_and(|description| query.now.wall.since(description.joined) >= START_GRACE)
+}
+
+/// Adds the issued tokens with which a removed node could join again. A node counts until its
+/// admission is collected. Docker's standing tokens do not count, as on Swarm.
+fn tokens_of_removed_nodes(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+    let cluster = query.cluster;
+
+    let mut hostnames: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for admission in cluster.store.admissions() {
+        if cluster.members.is_removed(admission.node) {
+            let names = hostnames.entry(admission.token).or_default();
+            names.push(admission.hostname.clone());
+        }
+    }
+
+    for (token, state) in query.join_tokens() {
+        if state != TokenState::Valid {
+            continue;
+        }
+        let id = token.id();
+        let Some(names) = hostnames.remove(&Some(id)) else {
+            continue;
+        };
+
+        conditions.push(Condition::warning(
+            ConditionKind::TokenStillValid,
+            Subject::cluster(),
+            format!(
+                "the token {id} is still valid, although it admitted nodes that were removed: {}",
+                list(names)
+            ),
+            format!("run `peer token revoke {id}`, unless you still trust those machines"),
+        ));
+    }
 }
 
 /// Adds the networks for which the leader cannot allocate a subnet.
