@@ -186,13 +186,34 @@ async fn with_pinned_image(
         ApiError::invalid(format!("cannot read the service's spec: {error}"))
     })?;
 
-    let lookup = dashboard.images.lookup(&tagged).await;
+    let auth = stored_credentials(dashboard, view, &tagged).await?;
+    let lookup = dashboard.images.lookup(&tagged, auth.as_deref()).await;
     if let Err(unresolved) = image::pin(&mut spec, lookup) {
         warnings.push(unresolved.to_string());
     }
 
     // The text must be in canonical form, which `with_image` restores.
     Ok(spec::with_image(&json!(spec).to_string(), spec.image()))
+}
+
+/// Returns the service's registry credentials, unless `image` is in another registry.
+async fn stored_credentials(
+    dashboard: &DashboardState,
+    view: &ServiceView,
+    image: &str,
+) -> Result<Option<String>, ApiError> {
+    let current = ImageRef::parse(&view.spec.task.container.image);
+    if current.registry() != ImageRef::parse(image).registry() {
+        return Ok(None);
+    }
+
+    let service = view.service.id;
+    let revision = view.effective;
+    let auth = dashboard
+        .agent
+        .query(move |core| core.query().registry_auth(service, revision))
+        .await?;
+    Ok(auth)
 }
 
 async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {

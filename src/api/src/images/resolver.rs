@@ -26,15 +26,21 @@ impl ImageResolver {
         Self { images, engine }
     }
 
-    /// Returns the digest and the platforms of `image`, or `None` if it is not found.
-    pub async fn lookup(&self, image: &str) -> Option<DistributionInspect> {
+    /// Returns the digest and the platforms of `image`, or `None` if it is not found. `auth` is
+    /// the value of `X-Registry-Auth` for its registry.
+    pub async fn lookup(&self, image: &str, auth: Option<&str>) -> Option<DistributionInspect> {
         ImageRef::parse(image).validate().ok()?;
         if let Some(pushed) = self.images.inspect_pushed(image).await {
             return Some(pushed);
         }
 
         let engine = self.engine.as_ref()?;
-        let request = empty_request(Method::GET, &format!("/distribution/{image}/json"));
+        let mut request = empty_request(Method::GET, &format!("/distribution/{image}/json"));
+        if let Some(auth) = auth {
+            let value = auth.parse().ok()?;
+            request.headers_mut().insert("x-registry-auth", value);
+        }
+
         let body = engine.fetch_body(request, LOOKUP_TIMEOUT).await.ok()?;
         serde_json::from_slice(&body).ok()
     }

@@ -11,6 +11,7 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::image::ImageRef;
 use peer_model::node::{Availability, EngineState};
 use peer_model::pushed_image::{ImageVersion, PushedImage};
+use peer_model::record::RevisionId;
 use peer_model::task::{Task, TaskPhase};
 use peer_scheduler::rendezvous_hash;
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,7 +83,9 @@ impl Query<'_> {
                 spares.push(SpareImage {
                     image: image.to_owned(),
                     service: users.service.to_owned(),
-                    auth: users.authorized.and_then(|task| self.registry_auth(task)),
+                    auth: users
+                        .authorized
+                        .and_then(|task| self.registry_auth(task.service, task.revision)),
                     has_disk_pressure: self.has_disk_pressure(),
                 });
             }
@@ -90,12 +93,12 @@ impl Query<'_> {
         spares
     }
 
-    /// Returns the registry credentials of a task's revision.
-    fn registry_auth(&self, task: &Task) -> Option<String> {
-        let revision = self.cluster.store.revision(task.service, task.revision)?;
+    /// Returns the registry credentials of a revision, as the value of `X-Registry-Auth`.
+    pub fn registry_auth(&self, service: ServiceId, revision: RevisionId) -> Option<String> {
+        let revision = self.cluster.store.revision(service, revision)?;
         let sealed = revision.registry_auth.as_ref()?;
 
-        let context = sealing::auth_context(task.service);
+        let context = sealing::auth_context(service);
         let plaintext = self.cluster.keys.keyring().open(&context, &sealed.0).ok()?;
         sealing::into_text(plaintext).ok()
     }
