@@ -283,9 +283,9 @@ impl Attempts {
 ///
 /// # Errors
 /// An unreachable address is skipped, and is reported only if it is the last. The join is repeated
-/// for a minute if the leader is busy, and for 15 s if there is none or the node stops responding.
-/// Any other error is returned immediately. If any attempt may have admitted the node, the error is
-/// [`JoinError::OutcomeUnknown`].
+/// for a minute if the leader is busy, and for 15 s if there is none, if the node stops responding,
+/// or if the last address times out. Any other error is returned immediately. If any attempt may
+/// have admitted the node, the error is [`JoinError::OutcomeUnknown`].
 pub async fn join(
     addrs: &[SocketAddr],
     params: JoinParams<'_>,
@@ -299,7 +299,8 @@ pub async fn join(
 
     let mut last_error = JoinError::NoAddress;
     for addr in addrs {
-        match join_with_retries(*addr, params, &attempts).await {
+        let is_last = addrs.last() == Some(addr);
+        match join_with_retries(*addr, is_last, params, &attempts).await {
             Ok(grant) => return to_outcome(*addr, keys, *grant, now),
             Err(error @ JoinError::Unreachable { .. }) => last_error = error,
             Err(error) => return Err(attempts.final_error(error)),
@@ -310,9 +311,10 @@ pub async fn join(
 }
 
 /// Repeats the join while the cluster is busy or has no leader. Each of these two states has its
-/// own time limit.
+/// own time limit. `is_last` is true if there is no further address to try.
 async fn join_with_retries(
     addr: SocketAddr,
+    is_last: bool,
     params: JoinParams<'_>,
     attempts: &Attempts,
 ) -> Result<Box<JoinGrant>, JoinError> {
@@ -321,15 +323,19 @@ async fn join_with_retries(
     let mut delay = FIRST_RETRY_DELAY;
 
     loop {
+        let started = Instant::now();
         let error = match join_through(addr, params, attempts).await {
             Ok(grant) => return Ok(grant),
             Err(error) => error,
         };
 
-        // A node that has responded is probably overloaded. One that never has may not exist.
+        // A node that has responded is probably overloaded. One that never has may be overloaded
+        // or may not exist, so the other addresses come first.
         let has_responded = busy_since.is_some()
             || unavailable_since.is_some()
             || attempts.may_be_admitted.load(Ordering::Relaxed);
+        let has_timed_out = started.elapsed() >= CONNECT_TIMEOUT;
+        let may_be_overloaded = has_responded || (is_last && has_timed_out);
 
         let (waiting_since, time_limit) = match error {
             JoinError::Busy { .. } => {
@@ -338,7 +344,7 @@ async fn join_with_retries(
                 (&mut busy_since, BUSY_TIMEOUT)
             }
             JoinError::Unavailable { .. } => (&mut unavailable_since, ELECTION_TIMEOUT),
-            JoinError::Unreachable { .. } if has_responded => {
+            JoinError::Unreachable { .. } if may_be_overloaded => {
                 (&mut unavailable_since, ELECTION_TIMEOUT)
             }
             _ => return Err(error),

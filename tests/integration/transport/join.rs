@@ -257,24 +257,48 @@ async fn repeated_wrong_tokens_block_even_correct_token() {
     assert_eq!(server.attempts.lock().unwrap().len(), 5);
 }
 
+/// Starts a UDP relay to `server` for one client at a time, and returns its address. It drops the
+/// packets of the first handshake, as an overloaded node does.
+async fn start_relay_that_drops_first_handshake(server: SocketAddr) -> SocketAddr {
+    let socket = tokio::net::UdpSocket::bind(loopback()).await.unwrap();
+    let addr = socket.local_addr().unwrap();
+
+    tokio::spawn(async move {
+        let mut buffer = vec![0; 65_536];
+        let mut first_client = None;
+        let mut client = server;
+
+        while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
+            // The probe for a closed port has one byte, and comes from another socket.
+            if length == 1 || from == *first_client.get_or_insert(from) {
+                continue;
+            }
+
+            if from != server {
+                client = from;
+            }
+            let to = if from == server { client } else { server };
+            socket.send_to(&buffer[..length], to).await.unwrap();
+        }
+    });
+    addr
+}
+
 #[tokio::test]
-async fn unreachable_address_is_skipped_unless_it_is_the_last() {
+async fn silent_address_is_skipped_or_tried_again_if_it_is_the_last() {
     let server = start_join_server();
     let silent_socket = UdpSocket::bind(loopback()).unwrap();
     let silent_addr = silent_socket.local_addr().unwrap();
     let params = JoinParams::new(&server.token, "box");
     let addrs = [silent_addr, server.node.addr];
+    let overloaded = [start_relay_that_drops_first_handshake(server.node.addr).await];
 
     let (with_fallback, without_fallback) = tokio::join!(
         join(&addrs, params, wall()),
-        join(&addrs[..1], params, wall()),
+        join(&overloaded, params, wall()),
     );
     with_fallback.unwrap();
-    let error = without_fallback.unwrap_err();
-    assert!(
-        matches!(&error, JoinError::Unreachable { addr, .. } if *addr == silent_addr),
-        "{error}"
-    );
+    without_fallback.unwrap();
 
     drop(silent_socket);
     let closed_port_error = join(&addrs[..1], params, wall()).await.unwrap_err();
