@@ -135,6 +135,9 @@ impl Core {
                 detector.handle_members_part(from, part, now.mono);
             }
             Message::Leaving => detector.handle_leaving(from, now.mono),
+            Message::MemberLeaving { node, generation } => {
+                detector.handle_relayed_leaving(node, generation, now.mono)
+            }
 
             // Replication.
             Message::CompareHash { hash, log_hash } => {

@@ -404,6 +404,12 @@ impl Sim {
                 node.membership.handle_members_part(id(from), part, at);
             }
             Message::Leaving => node.membership.handle_leaving(id(from), at),
+            Message::MemberLeaving {
+                node: member,
+                generation,
+            } => node
+                .membership
+                .handle_relayed_leaving(member, generation, at),
             _ => unreachable!(),
         }
     }

@@ -501,6 +501,7 @@ impl Membership {
             return;
         }
 
+        self.relay_leaving(from);
         if let Some(change) = self.table.set_away(from, now + RESTART_GRACE, now) {
             self.report_change(change, None);
         }
@@ -511,6 +512,34 @@ impl Membership {
         let update = member.map(|member| FocaMember::down(member.id().clone()));
         let effects = self.swim.apply_without_gossip(Vec::from_iter(update));
         self.apply_effects(effects, SyncScope::Members(vec![from]), None);
+    }
+
+    /// Handles the graceful leave of `node`, which a full node has relayed.
+    pub fn handle_relayed_leaving(&mut self, node: NodeId, generation: u64, now: MonoTime) {
+        let known = self.table.get(node);
+        if known.is_some_and(|info| info.generation == generation) {
+            self.handle_leaving(node, now);
+        }
+    }
+
+    /// Passes the leave of `node` on to this node's neighbors and dependents. In a large cluster,
+    /// the member's agent may exit before it has connected to all members.
+    fn relay_leaving(&mut self, node: NodeId) {
+        if !self.is_large_cluster() || self.is_worker(self.me.node) {
+            return;
+        }
+        let Some(Identity { generation, .. }) = self.table.identity(node) else {
+            return;
+        };
+
+        let mut recipients = BTreeSet::from_iter(self.neighbors());
+        recipients.extend(self.dependents());
+        recipients.remove(&node);
+
+        for to in recipients {
+            let message = Message::MemberLeaving { node, generation };
+            self.send_message(to, message, Delivery::Stream);
+        }
     }
 
     /// Permanently removes a member on an operator's command. The member receives no more

@@ -171,6 +171,10 @@ fn messages() -> Vec<Message> {
             )]
             .into(),
         }),
+        Message::MemberLeaving {
+            node: NODE,
+            generation: 1_015,
+        },
     ]
 }
 

@@ -129,6 +129,33 @@ fn leave_message_goes_to_voters_first() {
 }
 
 #[test]
+fn leave_that_reaches_one_node_spreads_in_a_large_cluster() {
+    let mut sim = Sim::joined(50, 1);
+    sim.set_workers(10);
+    sim.run(10 * SEC);
+    let old_generation = sim.nodes[2].membership.me.generation;
+
+    sim.crash(2);
+    sim.with_node(0, |membership, now| membership.handle_leaving(id(2), now));
+    sim.run(20 * SEC);
+    for observer in (0..50).filter(|observer| *observer != 2) {
+        assert_eq!(
+            sim.liveness(observer, 2),
+            Some(Liveness::Away),
+            "node {observer}"
+        );
+    }
+
+    // A late copy does not apply to the restarted agent.
+    sim.restart(2);
+    assert!(sim.run_until(10 * SEC, Sim::all_alive));
+    sim.with_node(0, |membership, now| {
+        membership.handle_relayed_leaving(id(2), old_generation, now)
+    });
+    assert!(sim.all_alive());
+}
+
+#[test]
 fn removed_node_never_returns() {
     let mut sim = Sim::joined(5, 1);
     for observer in 0..3 {

@@ -229,6 +229,14 @@ pub enum Message {
     },
     /// Sent to the leader every second by a node that has carried traffic of a canary release.
     CanaryTraffic(TrafficReport),
+
+    /// A member's `Leaving`, which the full nodes of a large cluster relay to their neighbors.
+    MemberLeaving {
+        /// The member that is shutting down.
+        node: NodeId,
+        /// Its generation. The message does not apply to a later one.
+        generation: u64,
+    },
 }
 
 /// The traffic of one canary release that the sender has carried. The counts are cumulative.
@@ -264,7 +272,7 @@ pub struct PermitRequest {
 pub fn traffic_category(bytes: &[u8]) -> &'static str {
     // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
     match bytes.get(2) {
-        Some(0..=2 | 13 | 14) => "membership",
+        Some(0..=2 | 13 | 14 | 25) => "membership",
         Some(3 | 7..=12 | 15 | 16 | 22 | 23) => "records",
         Some(4 | 5 | 24) => "routing",
         Some(6 | 17 | 18 | 20 | 21) => "lease",
@@ -443,6 +451,13 @@ mod tests {
         for (message, expected) in [
             (Message::Gossip(Vec::new()), "membership"),
             (Message::Leaving, "membership"),
+            (
+                Message::MemberLeaving {
+                    node: author,
+                    generation: 1,
+                },
+                "membership",
+            ),
             (
                 Message::MemberHashes {
                     buckets: Vec::new(),
