@@ -54,6 +54,10 @@ pub async fn cut_over(
     wait_for_ports(migration, group, console).await?;
     let seconds = started.elapsed().as_secs_f64();
 
+    // A deploy to Swarm during the waits has started a service there again.
+    for service in group.unfinished() {
+        check_still_stopped(swarm, service).await?;
+    }
     for service in group.unfinished() {
         journal::set_phase(swarm, &service.name, Phase::Moved).await?;
     }

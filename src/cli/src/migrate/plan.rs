@@ -5,7 +5,7 @@
 //! *unmoved* and *binding*.
 
 use super::cluster_client::Inventory;
-use super::journal::Phase;
+use super::journal::{Phase, is_stopped};
 use super::nodes::{Machine, NodeMap, ROLE_LABEL, SWARM_NODE_LABEL, is_ready};
 use super::secret_reader::{READER, is_readable};
 use super::service::ServicePlan;
@@ -386,8 +386,32 @@ impl Plan {
         let mut problems = self.node_problems();
         problems.extend(self.object_problems());
         problems.extend(self.subnet_problems(&self.peer.networks));
+        problems.extend(self.restart_problems());
         for group in self.pending_groups() {
             problems.extend(group.problems(self));
+        }
+
+        problems
+    }
+
+    /// Reports the services that the migration has stopped, and that Swarm runs again.
+    fn restart_problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+
+        for service in self.groups.iter().flat_map(|group| &group.services) {
+            if !matches!(service.phase, Some(Phase::Stopped | Phase::Moved)) {
+                continue;
+            }
+
+            let mut on_swarm = self.swarm.services.iter();
+            let current = on_swarm.find(|current| current.name() == service.name);
+            if current.is_some_and(|current| !is_stopped(&current.spec)) {
+                problems.push(format!(
+                    "{}: it was started again in Swarm, and may run in both clusters: stop it in \
+                     Swarm, or run peer migrate revert {}",
+                    service.name, service.stack
+                ));
+            }
         }
 
         problems

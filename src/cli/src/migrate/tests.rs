@@ -326,6 +326,25 @@ fn journal_restores_the_spec_and_locates_the_data_of_a_stopped_service() {
 }
 
 #[test]
+fn moved_service_that_was_scaled_up_in_swarm_is_a_problem() {
+    let inventory = || {
+        let mut swarm = swarm();
+        add(&mut swarm, "shop_db", &["s2"], mount("volume", "data"));
+        swarm
+    };
+    let entry = Journal {
+        phase: Phase::Moved,
+        ..service(&plan(inventory()), "shop_db").journal.clone()
+    };
+
+    let mut scaled = inventory();
+    entry.write(&mut scaled.services[0].spec);
+
+    let problems = plan(scaled).problems().concat();
+    assert!(problems.contains("started again in Swarm"), "{problems}");
+}
+
+#[test]
 fn overlapping_subnets_of_the_two_clusters_prevent_the_migration() {
     let problems = |subnet_on_peer: &str| {
         let overlay = |name: &str, subnet: &str| json!([{"Name": name, "Driver": "overlay", "IPAM": {"Config": [{"Subnet": subnet}]}}]);
