@@ -352,11 +352,15 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
         );
         drop(command);
 
+        // The next command takes over the lock of the killed one, and releases it.
+        let locks = || machines.on_engine(2, "docker config ls -q -f name=peer-migrate-lock");
+        assert_ne!(locks(), "");
         assert!(
             machines
                 .migrate(2, "finalize", false)
                 .contains("not completely moved")
         );
+        assert_eq!(locks(), "");
         assert!(machines.migrate(2, "", true).contains("Resume shop"));
     });
 

@@ -1,5 +1,6 @@
 //! Client of Swarm or peer. Both serve the same API, so the migration drives them with one type.
 
+use super::lock::LOCK_CONFIG;
 use super::service::network_targets;
 use crate::client::{ApiError, Client, service_path, with_query};
 use crate::error::CliError;
@@ -125,13 +126,16 @@ impl ClusterClient {
             self.add_unlisted_networks(&services, &mut networks).await?;
         }
 
+        let mut configs: Vec<Object> = self.get("/configs").await?;
+        configs.retain(|config| config.name() != LOCK_CONFIG);
+
         Ok(Inventory {
             local_node: info.swarm.map(|swarm| swarm.node_id).unwrap_or_default(),
             nodes,
             services,
             tasks: self.get("/tasks").await?,
             networks,
-            configs: self.get("/configs").await?,
+            configs,
             secrets: self.get("/secrets").await?,
         })
     }
@@ -242,7 +246,8 @@ impl ClusterClient {
     }
 }
 
-fn with_filter(path: &str, key: &str, value: &str) -> String {
+/// Returns the path of a list with one filter.
+pub fn with_filter(path: &str, key: &str, value: &str) -> String {
     let filters = encode_filters(&[(key, value)]).unwrap_or_default();
     with_query(path, &[("filters", &filters)])
 }

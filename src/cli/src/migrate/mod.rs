@@ -10,7 +10,7 @@
 //! `cluster_client` is the client of either cluster, and `journal` records a service's progress in
 //! Swarm. `plan` and `service` decide what moves, with the node mapping from `nodes`. `objects`
 //! copies what services refer to, and `secret_reader` reads the secrets. `prepare` and `cutover`
-//! move one group of stacks, and `revert` moves it back.
+//! move one group of stacks, and `revert` moves it back. `lock` excludes commands on other managers.
 //!
 //! # Terms
 //!
@@ -34,6 +34,7 @@
 mod cluster_client;
 mod cutover;
 mod journal;
+mod lock;
 mod nodes;
 mod objects;
 mod plan;
@@ -50,11 +51,13 @@ use crate::error::CliError;
 use clap::{Args, Subcommand};
 use cluster_client::ClusterClient;
 use journal::Phase;
+use lock::SwarmLock;
+use peer_api_types::Node;
 use peer_model::units::Nanos;
 use plan::{Group, Plan, Progress};
 use service::ServicePlan;
 use std::fs::{File, TryLockError};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const EXAMPLES: &str = "\
@@ -130,6 +133,8 @@ struct Selection {
 struct Migration {
     swarm: ClusterClient,
     peer: ClusterClient,
+    /// `None` in a dry run.
+    lock: Option<SwarmLock>,
     plan: Plan,
     timeout: Duration,
     /// True if the credentials from `docker login` are sent with each service.
@@ -148,30 +153,63 @@ pub async fn run(
     }
 
     let socket = parse_socket_path("--swarm", &args.swarm)?;
-    let _lock = if args.dry_run { None } else { lock(&socket)? };
+    let _local_lock = if args.dry_run {
+        None
+    } else {
+        lock_manager(&socket)?
+    };
 
-    let swarm = ClusterClient::swarm(socket);
-    let peer = ClusterClient::peer(client.clone());
-    let swarm_inventory = swarm.inventory().await.map_err(|error| {
+    let swarm = ClusterClient::swarm(socket.clone());
+    check_is_swarm(&swarm, args).await?;
+    if args.dry_run {
+        return run_step(args, socket, client, None, console).await;
+    }
+
+    // A command that has lost the lock ends like a killed one. A revert would undo the work of the
+    // command that has taken over.
+    let lock = SwarmLock::acquire(&swarm).await?;
+    let result = tokio::select! {
+        result = run_step(args, socket, client, Some(lock.clone()), console) => result,
+        error = lock.keep(&swarm) => Err(error),
+    };
+
+    lock.release(&swarm).await;
+    result
+}
+
+/// Fails unless `--swarm` is the socket of a Swarm manager.
+async fn check_is_swarm(swarm: &ClusterClient, args: &MigrateArgs) -> Result<(), CliError> {
+    let nodes: Vec<Node> = swarm.get("/nodes").await.map_err(|error| {
         error.hint(
             "run this command as root on a manager of the Swarm; -H and PEER_HOST select only the \
              peer agent",
         )
     })?;
-    let peer_inventory = peer.inventory().await?;
 
     // Only peer's API returns `peer_status`.
-    if swarm_inventory
-        .nodes
-        .iter()
-        .any(|node| node.peer_status.is_some())
-    {
+    if nodes.iter().any(|node| node.peer_status.is_some()) {
         return Err(CliError::usage(format!(
             "--swarm {}: this is the socket of a peer agent",
             args.swarm
         ))
         .hint("specify the socket of the Docker Engine, such as unix:///var/run/docker.sock"));
     }
+
+    Ok(())
+}
+
+/// Makes the plan, and runs the selected step.
+async fn run_step(
+    args: &MigrateArgs,
+    socket: PathBuf,
+    client: &Client,
+    lock: Option<SwarmLock>,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let swarm = ClusterClient::swarm(socket);
+    let peer = ClusterClient::peer(client.clone());
+    let swarm_inventory = swarm.inventory().await?;
+    let peer_inventory = peer.inventory().await?;
 
     let selection = match &args.step {
         None => &args.selection,
@@ -182,6 +220,7 @@ pub async fn run(
     let migration = Migration {
         swarm,
         peer,
+        lock,
         plan,
         timeout,
         with_registry_auth: args.with_registry_auth,
@@ -194,8 +233,9 @@ pub async fn run(
     }
 }
 
-/// Excludes other commands on this manager by locking the directory of the engine's socket.
-fn lock(socket: &Path) -> Result<Option<File>, CliError> {
+/// Excludes other commands on this manager by locking the directory of the engine's socket. Unlike
+/// the [`SwarmLock`], this lock does not expire while a prompt is open.
+fn lock_manager(socket: &Path) -> Result<Option<File>, CliError> {
     // If the directory cannot be opened, the first request reports that.
     let Some(directory) = socket.parent().and_then(|parent| File::open(parent).ok()) else {
         return Ok(None);
@@ -212,20 +252,26 @@ fn lock(socket: &Path) -> Result<Option<File>, CliError> {
 }
 
 /// Returns false for a dry run. Otherwise prompts for confirmation, and fails if it is refused.
-fn may_proceed(
+async fn may_proceed(
+    migration: &Migration,
     args: &MigrateArgs,
     question: &str,
     console: &mut Console,
 ) -> Result<bool, CliError> {
-    if args.dry_run {
+    let Some(lock) = &migration.lock else {
         return Ok(false);
-    }
-
-    if args.yes || console.confirm(question)? {
+    };
+    if args.yes {
         return Ok(true);
     }
 
-    Err(CliError::new("cancelled; nothing was changed"))
+    if !console.confirm(question)? {
+        return Err(CliError::new("cancelled; nothing was changed"));
+    }
+
+    // The prompt blocks the renewals, so another command may have made the plan outdated.
+    lock.confirm(&migration.swarm).await?;
+    Ok(true)
 }
 
 /// Prints the plan, and moves the selected groups to peer one after the other.
@@ -249,7 +295,7 @@ async fn migrate(
             .line("\nThese stacks already run on peer. To finish, run: peer migrate finalize");
     }
 
-    if !may_proceed(args, "Start the migration?", console)? {
+    if !may_proceed(migration, args, "Start the migration?", console).await? {
         return Ok(());
     }
 
@@ -374,7 +420,7 @@ async fn revert(
         ))?;
     }
     let question = "Remove these services from peer, and start them in Swarm?";
-    if !may_proceed(args, question, console)? {
+    if !may_proceed(migration, args, question, console).await? {
         return Ok(());
     }
 
@@ -425,7 +471,7 @@ async fn finalize(
         ));
     }
     let question = "Remove these services from Swarm? This cannot be reverted.";
-    if !may_proceed(args, question, console)? {
+    if !may_proceed(migration, args, question, console).await? {
         return Ok(());
     }
 

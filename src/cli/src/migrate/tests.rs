@@ -2,6 +2,7 @@
 
 use super::cluster_client::{ClusterClient, Inventory};
 use super::journal::{self, Journal, Phase};
+use super::lock::{LOCK_CONFIG, SwarmLock};
 use super::nodes::NodeMap;
 use super::objects::check_subnets;
 use super::plan::{Group, Plan, Progress};
@@ -384,4 +385,28 @@ async fn copied_network_with_an_overlapping_subnet_ends_the_migration() {
     let error = check_subnets(&plan, &peer).await.unwrap_err();
 
     assert!(error.message().contains("overlaps 10.192.1.0/24"));
+}
+
+#[tokio::test]
+async fn lock_that_is_being_renewed_refuses_another_command() {
+    let mut version = 0;
+    let manager = FakeAgent::start(move |_| {
+        version += 1;
+        let spec = json!({"Name": LOCK_CONFIG});
+        (
+            200,
+            json!([{"ID": "a", "Version": {"Index": version}, "Spec": spec}]),
+        )
+    });
+
+    let swarm = ClusterClient::swarm(manager.socket());
+    let error = SwarmLock::acquire(&swarm).await.err().unwrap();
+
+    assert!(error.message().contains("another peer migrate command"));
+    assert!(
+        manager
+            .requests()
+            .iter()
+            .all(|request| request.starts_with("GET"))
+    );
 }
