@@ -14,7 +14,7 @@ use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::network::Addresses;
 use crate::record::RevisionId;
 use crate::rollout::Rollout;
-use crate::spec::{RestartCondition, RestartPolicy};
+use crate::spec::RestartPolicy;
 use crate::time::WallTime;
 use peer_api_types::TaskState;
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,7 @@ impl Task {
         if self.node.is_none() || self.desired == DesiredState::Ready {
             return false;
         }
-        if policy.condition == RestartCondition::None {
+        if policy.never_restarts() {
             return true;
         }
 

@@ -108,7 +108,7 @@ use peer_model::rebalance::{Moves, Rebalance};
 use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::service::Service;
-use peer_model::spec::{RestartCondition, ServiceSpec, UpdateConfig};
+use peer_model::spec::{ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volume::VolumeBinding;
@@ -540,7 +540,7 @@ impl<'a> ServiceReconciler<'a> {
         let never_restarts = self
             .specs
             .get(&task.revision)
-            .is_some_and(|spec| spec.task.restart.condition == RestartCondition::None);
+            .is_some_and(|spec| spec.task.restart.never_restarts());
         never_restarts && self.must_not_run_again(task)
     }
 

@@ -20,7 +20,7 @@ use peer_model::network::Addresses;
 use peer_model::node::Liveness;
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
-use peer_model::spec::{Mode, RestartCondition, ServiceSpec};
+use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
@@ -117,7 +117,7 @@ impl<'a> Vacancy<'a> {
         }
 
         // Without a leader, a node cannot tell whether a slot's only run has begun elsewhere.
-        if target_spec.task.restart.condition == RestartCondition::None {
+        if target_spec.task.restart.never_restarts() {
             return None;
         }
 

@@ -17,7 +17,7 @@ use peer_model::limits::MAX_REBALANCE_MOVES;
 use peer_model::node::Liveness;
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::service::Service;
-use peer_model::spec::{Mode, RestartCondition, ServiceSpec};
+use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use peer_scheduler::{NodeInfo, PlacementRequest, ReplacedTask, Scheduler};
@@ -164,7 +164,7 @@ impl<'a> Distribution<'a> {
             return Ok(distribution);
         }
 
-        if spec.task.restart.condition == RestartCondition::None {
+        if spec.task.restart.never_restarts() {
             return Err(RebalanceError::NeverRestarts);
         }
 

@@ -36,7 +36,7 @@ use peer_model::problem::NodeProblem;
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::sealed::DataKey;
 use peer_model::service::Service;
-use peer_model::spec::{Mode, PublishMode, RestartCondition, ServiceSpec};
+use peer_model::spec::{Mode, PublishMode, ServiceSpec};
 use peer_model::task::{DesiredState, Task, TaskStatus};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volume::VolumeBinding;
@@ -103,7 +103,7 @@ fn ends_with_drain(task: &Task, spec: &ServiceSpec, volumes: &[String], store: &
         return false;
     }
 
-    spec.task.restart.condition == RestartCondition::None
+    spec.task.restart.never_restarts()
 }
 
 impl LocalTasks {

@@ -345,6 +345,14 @@ pub struct RestartPolicy {
     pub window: Duration,
 }
 
+impl RestartPolicy {
+    /// Returns true if each slot runs only once for a spec. Its task is neither restarted nor
+    /// replaced, unless the service is updated.
+    pub fn never_restarts(&self) -> bool {
+        self.condition == RestartCondition::None
+    }
+}
+
 /// The exits that cause a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartCondition {

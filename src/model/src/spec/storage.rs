@@ -10,9 +10,7 @@
 
 use super::json_cursor::quoted;
 use super::template::{self, TemplateContext};
-use super::{
-    Mode, Mount, MountKind, NodeAttribute, Order, RestartCondition, ServiceSpec, SpecError,
-};
+use super::{Mode, Mount, MountKind, NodeAttribute, Order, ServiceSpec, SpecError};
 use crate::ids::{NodeId, PublicId, TaskId};
 use crate::image::ImageRef;
 use crate::task::Slot;
@@ -315,7 +313,7 @@ impl ServiceSpec {
         let Mode::Replicated(replicas @ 1..) = self.mode else {
             return targets;
         };
-        if self.task.restart.condition == RestartCondition::None {
+        if self.task.restart.never_restarts() {
             return targets;
         }
 

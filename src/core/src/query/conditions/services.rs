@@ -16,7 +16,7 @@ use peer_model::node::Availability;
 use peer_model::record::{Key, RevisionId};
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
-use peer_model::spec::{Mode, RestartCondition, ServiceSpec};
+use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -610,7 +610,7 @@ impl<'a> ServiceSurvey<'a> {
     /// Returns true if the restart policy keeps one of the service's tasks on `node`.
     fn has_unmovable_task(&self, node: NodeId) -> bool {
         // A limit on restarts holds back only the tasks of a job.
-        let never_restarts = self.spec.task.restart.condition == RestartCondition::None;
+        let never_restarts = self.spec.task.restart.never_restarts();
         if !never_restarts && !self.spec.mode.is_job() {
             return false;
         }
