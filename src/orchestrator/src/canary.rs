@@ -24,6 +24,7 @@
 //! a release is in progress.
 
 use super::ServiceReconciler;
+use super::progress::shorten_error;
 use super::rollout_status::start_timeout;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
@@ -43,8 +44,6 @@ use std::time::Duration;
 /// The minimum length of a timed step that a new leader has taken over. The nodes need this time to
 /// send it their counts.
 const MIN_INHERITED_STEP: Duration = Duration::from_secs(5);
-/// The maximum length of a task's error in the rollout's message.
-const MAX_ERROR_CHARS: usize = 200;
 
 /// The result of advancing one step of a release.
 enum StepProgress {
@@ -75,11 +74,7 @@ fn slot_count(steps: &[CanaryStep], step: u8, replicas: u32) -> usize {
 /// Describes the failure of a canary task with its most recent error.
 fn describe_crash(task: &Task, status: &TaskStatus) -> String {
     let cause = match status.latest_error() {
-        Some(error) => {
-            let error = error.trim_start_matches("task: ");
-            let shortened: String = error.chars().take(MAX_ERROR_CHARS).collect();
-            format!("({shortened})")
-        }
+        Some(error) => format!("({})", shorten_error(error)),
         None => "or early termination".to_owned(),
     };
 

@@ -39,6 +39,12 @@ pub(super) enum SlotVerdict {
     Unused,
 }
 
+/// Shortens a task's error for use in a cause or in a rollout's message.
+pub(super) fn shorten_error(error: &str) -> String {
+    let error = error.trim_start_matches("task: ");
+    error.chars().take(MAX_ERROR_CHARS).collect()
+}
+
 impl<'a> ServiceReconciler<'a> {
     /// Returns the service's record of verdicts, if it differs from the stored one. `spec` is that
     /// of the target revision.
@@ -160,9 +166,13 @@ impl<'a> ServiceReconciler<'a> {
             .map(|task| task.id)
             .collect();
 
-        old_tasks
-            .into_iter()
-            .all(|id| self.has_stopped(id, soft_state))
+        for id in old_tasks {
+            // The timer that this sets causes another visit, which then checks the other tasks.
+            if !self.has_stopped(id, soft_state) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns whether the task belongs to one node, on which it cannot run as it should now.
@@ -221,7 +231,7 @@ impl<'a> ServiceReconciler<'a> {
         let error = match self.input.records.status(task) {
             None => task.message.as_str(),
             Some(status) => match status.latest_error() {
-                Some(error) => error.trim_start_matches("task: "),
+                Some(error) => error,
                 None if status.phase == TaskPhase::Complete || status.attempt > 0 => {
                     "exited with code 0"
                 }
@@ -229,7 +239,7 @@ impl<'a> ServiceReconciler<'a> {
             },
         };
 
-        error.chars().take(MAX_ERROR_CHARS).collect()
+        shorten_error(error)
     }
 
     // ---- The service
