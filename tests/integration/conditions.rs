@@ -104,3 +104,18 @@ async fn drain_ends_replica_that_never_restarts_and_reports_it() {
     assert!(errors.contains("node is drained"), "{errors}");
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn global_task_that_never_restarts_stays_down_after_drain() {
+    let cli = CliHarness::start(PEER, 3).await;
+    let create = "service create --name once --mode global --restart-condition none demo/greeter:1";
+    cli.run(0, create).await;
+
+    cli.run(0, "node update --availability drain node2").await;
+    cli.run(0, "node update --availability active node2").await;
+
+    wait_for_conditions(&cli, 0, &["replicas-missing once"]).await;
+    let tasks = cli.run(0, "service ps --quiet once").await;
+    assert_eq!(tasks.lines().count(), 3, "{tasks}");
+    cli.demo.shutdown().await;
+}

@@ -208,6 +208,7 @@ fn task(number: u128, slot: u32) -> Task {
         in_rollout: true,
         is_provisional: false,
         is_canary: false,
+        is_evicted: false,
         message: String::new(),
         addresses: Default::default(),
     }

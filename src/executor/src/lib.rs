@@ -122,9 +122,6 @@ pub struct Assignment {
     /// If set, no container is started, and the task's status shows this reason. A container that
     /// is already running continues.
     pub start_blocked: Option<String>,
-    /// True if the task must end although its desired state is `Running`, because its node is
-    /// drained and no other task may take its slot.
-    pub is_evicted: bool,
     /// The status that this node last stored. It is read only when the task is first assigned in
     /// this generation of the agent.
     pub stored_status: Option<TaskStatus>,

@@ -79,7 +79,7 @@ pub(super) enum Step {
 
 impl Step {
     /// Returns true unless the attempt is being stopped or has ended.
-    fn is_before_stopping(self) -> bool {
+    pub(super) fn is_before_stopping(self) -> bool {
         !matches!(
             self,
             Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended | Step::Removed
@@ -118,6 +118,8 @@ pub(super) struct AttemptState {
     pub ended_during_outage: bool,
     /// The attempt was stopped because its permit expired.
     pub fenced: bool,
+    /// The reason for the task's eviction, once the attempt is being stopped for it.
+    pub eviction: Option<String>,
     /// The container was paused before it was ready.
     pub paused_while_starting: bool,
     /// The ports of the latest probe.
@@ -527,9 +529,9 @@ impl TaskMachine {
         if self.step.is_before_stopping() && self.should_stop() {
             return self.begin_stop(ctx);
         }
-        if self.must_evict(ctx) {
-            self.end_attempt(TaskPhase::Failed, "node is drained", ctx);
-            return true;
+        if let Some(reason) = self.pending_eviction(ctx) {
+            self.attempt.eviction = Some(reason);
+            return self.begin_stop(ctx);
         }
 
         match self.step {

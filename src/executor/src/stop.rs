@@ -21,8 +21,8 @@ use std::time::Duration;
 const STOP_SLACK: Duration = Duration::from_secs(30);
 
 impl TaskMachine {
-    /// Begins stopping a starting or running task whose desired state is `Shutdown` or `Remove`.
-    /// Returns false if that is not possible yet.
+    /// Begins stopping a starting or running task that is evicted, or whose desired state is
+    /// `Shutdown` or `Remove`. Returns false if that is not possible yet.
     pub(super) fn begin_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         match self.step {
             // The listing shows whether there is a container to stop.
@@ -53,25 +53,20 @@ impl TaskMachine {
         true
     }
 
-    /// Returns whether the attempt of an evicted task must end now.
-    pub(super) fn must_evict(&self, ctx: &TaskContext<'_>) -> bool {
-        let is_evicted = self
-            .assignment
-            .as_ref()
-            .is_some_and(|assignment| assignment.is_evicted);
-        if !is_evicted {
-            return false;
+    /// Returns the reason for the task's eviction, if its attempt has yet to be stopped.
+    pub(super) fn pending_eviction(&self, ctx: &TaskContext<'_>) -> Option<String> {
+        let task = &self.assignment.as_ref()?.task;
+        if !task.is_evicted || !self.step.is_before_stopping() {
+            return None;
         }
 
-        match self.step {
-            // A start that may have reached the engine must finish first.
-            Step::Start => !self.attempt.maybe_started,
-            // A container that has exited keeps its own result.
-            Step::Starting { .. } | Step::Probe { .. } | Step::Serve => {
-                self.is_listed_as_running(ctx)
-            }
-            _ => false,
+        // A container that has exited keeps its own result.
+        let state = self.container_state(ctx.containers);
+        if matches!(state, Some(ContainerState::Exited { .. })) {
+            return None;
         }
+
+        Some(task.message.clone())
     }
 
     /// Returns true if a published port, a virtual IP or a DNS name can lead to the task.
@@ -219,7 +214,12 @@ impl TaskMachine {
     /// Completes a requested stop. A container that exited by itself during the shutdown also
     /// counts as shut down.
     fn finish_stop(&mut self, ctx: &TaskContext<'_>) {
-        self.set_terminal_phase(TaskPhase::Shutdown, "", ctx);
+        // The leader would fill the slot of an evicted task that is reported as shut down.
+        match self.attempt.eviction.take() {
+            Some(reason) => self.set_terminal_phase(TaskPhase::Failed, &reason, ctx),
+            None => self.set_terminal_phase(TaskPhase::Shutdown, "", ctx),
+        }
+
         self.record_exit_code(ctx);
         self.failed_tries = 0;
         self.backoff_until = None;

@@ -71,6 +71,9 @@ pub struct Task {
     pub is_provisional: bool,
     /// True if the task was created for a canary release. The promotion clears the flag.
     pub is_canary: bool,
+    /// True if the task must leave its node, and its restart policy allows no replacement. It is
+    /// deregistered and stopped, and then fails with `message`. It stays live, to keep its slot.
+    pub is_evicted: bool,
     /// Human-readable reason why the task has no node or why it must stop.
     pub message: String,
     /// The task's address on each of its networks, and on the ingress network if its service
@@ -86,6 +89,11 @@ impl Task {
             Slot::Replica(number) => format!("{service_name}.{number}.{}", self.id),
             Slot::Node(node) => format!("{service_name}.{node}.{}", self.id),
         }
+    }
+
+    /// Returns true if the leader has ordered the task to stop, so that it gets no new traffic.
+    pub fn must_stop(&self) -> bool {
+        !self.desired.is_live() || self.is_evicted
     }
 
     /// Returns true if the task may have started, and `policy` allows no start after its current

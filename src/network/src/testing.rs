@@ -29,6 +29,7 @@ pub fn task(number: u128) -> Task {
         in_rollout: false,
         is_provisional: false,
         is_canary: false,
+        is_evicted: false,
         message: String::new(),
         addresses: Addresses::new(),
     }

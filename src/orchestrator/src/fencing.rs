@@ -259,6 +259,7 @@ mod tests {
             in_rollout: false,
             is_provisional: false,
             is_canary: false,
+            is_evicted: false,
             message: String::new(),
             addresses: Default::default(),
         }

@@ -180,6 +180,9 @@ impl<'a> ServiceReconciler<'a> {
         if !self.is_slot_of_unusable_node(task.slot) {
             return false;
         }
+        if task.is_evicted {
+            return true;
+        }
 
         // A paused node, for example, still runs a task that it already has.
         task.node.is_none() || self.is_outdated(task) || self.is_on_lost_node(task, soft_state)

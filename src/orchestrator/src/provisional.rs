@@ -72,6 +72,7 @@ pub fn provisional_tasks(
                 in_rollout: false,
                 is_provisional: true,
                 is_canary: false,
+                is_evicted: false,
                 message: String::new(),
                 addresses: Addresses::new(),
             });

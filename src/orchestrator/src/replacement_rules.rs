@@ -109,6 +109,45 @@ impl ServiceReconciler<'_> {
         self.cause_to_move(self.slot_spec(task.slot, spec), task, node)
     }
 
+    /// Returns the reason to evict `task`, if any. As in Swarm, a task that never restarts ends
+    /// without a replacement when it must leave its node.
+    pub(super) fn eviction_cause(
+        &self,
+        spec: &ServiceSpec,
+        task: &Task,
+    ) -> Option<ReplacementCause> {
+        if !self.must_not_move(task) || task.must_stop() || self.is_terminal(task.id) {
+            return None;
+        }
+
+        // An update of the placement replaces the task.
+        if self.violates_new_placement(task, spec) {
+            return None;
+        }
+
+        // A replica stays with its data until an operator moves that.
+        if matches!(task.slot, Slot::Replica(_)) && self.is_with_data(task) {
+            return None;
+        }
+
+        let node = self.nodes.get(&task.node?)?;
+        if node.spec.availability == Availability::Drain {
+            return Some(ReplacementCause::Drained);
+        }
+
+        // A lack of resources is no reason, because other tasks can leave the node instead.
+        let slot_spec = self.specs.get(&self.revision_for_new_tasks(task.slot))?;
+        if !node.is_ready() || node.meets_placement(slot_spec) {
+            return None;
+        }
+
+        let problem = self
+            .scheduler()
+            .check_running_task(node.id, slot_spec)
+            .err()?;
+        Some(ReplacementCause::NodeUnsuitable(problem.to_string()))
+    }
+
     /// Returns whether the task is outdated, and neither a pause nor a canary release holds its
     /// replacement back.
     pub(super) fn awaits_update(&self, task: &Task) -> bool {

@@ -52,6 +52,7 @@ impl ServiceReconciler<'_> {
         self.stop_tasks_after_leader_change();
         self.stop_tasks_with_port_conflict();
         self.stop_tasks_without_data();
+        self.evict_tasks(spec);
         self.drop_obsolete_moves(spec, soft_state);
 
         // Fill empty slots first, so that they count against the budget before any other task is
@@ -90,6 +91,24 @@ impl ServiceReconciler<'_> {
                     ..self.tasks[id].clone()
                 });
             }
+        }
+    }
+
+    /// Ends the tasks that must leave their node, but that no other task may replace.
+    fn evict_tasks(&mut self, spec: &ServiceSpec) {
+        let mut evicted = Vec::new();
+        for task in self.tasks.live() {
+            if let Some(cause) = self.eviction_cause(spec, task) {
+                evicted.push(Task {
+                    is_evicted: true,
+                    message: cause.message(),
+                    ..task.clone()
+                });
+            }
+        }
+
+        for task in evicted {
+            self.tasks.put(task);
         }
     }
 
@@ -236,6 +255,7 @@ impl ServiceReconciler<'_> {
             in_rollout,
             is_provisional: false,
             is_canary: self.is_canary_slot(slot),
+            is_evicted: false,
             message: String::new(),
             addresses: Addresses::new(),
         };

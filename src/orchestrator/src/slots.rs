@@ -286,10 +286,9 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // Without its slot, the task would run again when the node becomes active. A task that is
-        // still running ends with the drain, as every task of a global service does.
+        // Without its slot, the task would run again when the node becomes active.
         if info.spec.availability == Availability::Drain {
-            return self.will_not_restart(task.id);
+            return self.will_not_restart(task.id) || self.must_not_move(task);
         }
 
         // The task can run nowhere else, so it is kept and resumes when the node returns.

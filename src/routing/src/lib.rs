@@ -231,7 +231,7 @@ fn status_if_eligible<'s>(
     status: Option<&'s TaskStatus>,
     node: Liveness,
 ) -> Option<&'s TaskStatus> {
-    if !task.desired.is_live() || node == Liveness::Down {
+    if task.must_stop() || node == Liveness::Down {
         return None;
     }
     status.filter(|status| status.task == task.id && task.node == Some(status.node))

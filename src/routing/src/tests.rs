@@ -579,6 +579,7 @@ fn task_is_routable_when_desired_and_running_on_node_that_is_not_down() {
         in_rollout: false,
         is_provisional: false,
         is_canary: false,
+        is_evicted: false,
         message: String::new(),
         addresses: Default::default(),
     };

@@ -95,7 +95,7 @@ fn is_eligible(node: &NodeInfo, spec: &ServiceSpec) -> bool {
     if node.spec.removed || node.liveness == Liveness::Down {
         return false;
     }
-    node.spec.availability != Availability::Drain && filter::check_placement(node, spec).is_none()
+    node.spec.availability != Availability::Drain && node.meets_placement(spec)
 }
 
 /// Selects nodes for tasks and tracks the reservations on each node.

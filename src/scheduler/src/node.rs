@@ -2,7 +2,7 @@
 
 use peer_model::ids::NodeId;
 use peer_model::node::{Availability, EngineState, Liveness, NodeDescription, NodeSpec};
-use peer_model::spec::{Constraint, NodeAttribute, is_in_network};
+use peer_model::spec::{Constraint, NodeAttribute, ServiceSpec, is_in_network};
 use peer_model::trust::Role;
 use std::borrow::Cow;
 
@@ -52,6 +52,11 @@ impl NodeInfo {
     /// [`crate::Scheduler::check_running_task`] and [`crate::Scheduler::eligible_nodes`].
     pub fn is_ready(&self) -> bool {
         self.not_ready_reason().is_none()
+    }
+
+    /// Returns whether the node satisfies the constraints and the platforms of `spec`.
+    pub fn meets_placement(&self, spec: &ServiceSpec) -> bool {
+        crate::filter::check_placement(self, spec).is_none()
     }
 
     /// Like [`Self::is_ready`], but ignores a suspicion, which is usually brief.

@@ -360,6 +360,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         in_rollout: true,
         is_provisional: false,
         is_canary: false,
+        is_evicted: false,
         message: "replaced".into(),
         addresses: [(NETWORK, ip(50))].into(),
     };

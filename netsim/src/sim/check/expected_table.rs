@@ -152,7 +152,7 @@ impl<'a> ExpectedTable<'a> {
 
     fn is_ready(&self, task: &Task) -> bool {
         let status = self.core.inspect().store().status_of(task);
-        task.desired.is_live()
+        !task.must_stop()
             && status.is_some_and(|status| status.phase == TaskPhase::Running)
             && task.node.is_some_and(|node| self.is_up(node))
     }
@@ -373,7 +373,8 @@ impl<'a> ExpectedTable<'a> {
             };
             self.add_address(*network, (*ip).into(), Some(&name), target);
 
-            if task.desired == DesiredState::Running || self.is_ready(task) {
+            let is_wanted = task.desired == DesiredState::Running && !task.must_stop();
+            if is_wanted || self.is_ready(task) {
                 self.add_name(*network, &name, &[*ip]);
                 if let Some(short_id) = short_id {
                     self.add_name(*network, short_id, &[*ip]);

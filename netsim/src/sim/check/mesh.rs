@@ -151,7 +151,7 @@ fn records_allow_route(node: &Node, backend: &Backend, kind: RouteKind) -> bool 
     let Some(task) = core.inspect().store().task(backend.task) else {
         return false;
     };
-    task.desired.is_live() && is_reported_running(core, task.id) && may_route(core, task, kind)
+    !task.must_stop() && is_reported_running(core, task.id) && may_route(core, task, kind)
 }
 
 /// Checks E1 for a client request that failed.

@@ -50,10 +50,11 @@ impl BudgetChecker {
         }
 
         // The checks apply only to the stops that a leader has ordered.
-        if task.desired.is_live() {
+        if !task.must_stop() {
             return;
         }
-        if !is_replaced(task) {
+        let is_replacement = is_replaced(task) && !task.is_evicted;
+        if !is_replacement {
             self.budgets.mark_not_replaced(task);
         }
 
@@ -65,7 +66,7 @@ impl BudgetChecker {
         check_deregistered(ctx, nodes, n, task);
         super::network::check_deregistered(ctx, nodes, n, container);
 
-        if is_replaced(task) && store.service(task.service).is_some() {
+        if is_replacement && store.service(task.service).is_some() {
             self.check_budget(ctx, nodes, core, task);
         }
     }

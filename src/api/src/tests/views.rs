@@ -271,6 +271,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
             in_rollout: false,
             is_provisional: false,
             is_canary: false,
+            is_evicted: false,
             message: String::new(),
             addresses: Default::default(),
         },

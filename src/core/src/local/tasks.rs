@@ -30,14 +30,13 @@ use peer_executor::{Assignment, Executor};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::node::Availability;
 use peer_model::object::{ResolvedFile, ResolvedNetwork};
 use peer_model::problem::NodeProblem;
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::sealed::DataKey;
 use peer_model::service::Service;
-use peer_model::spec::{Mode, PublishMode, ServiceSpec};
-use peer_model::task::{DesiredState, Task, TaskStatus};
+use peer_model::spec::{PublishMode, ServiceSpec};
+use peer_model::task::{Task, TaskStatus};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volume::VolumeBinding;
 use peer_store::Store;
@@ -89,21 +88,6 @@ struct ContainerConfig {
     networks: Vec<ResolvedNetwork>,
     /// Why the sealed values cannot be opened, so that no container can be created.
     create_blocked: Option<String>,
-}
-
-/// Returns true if a drain ends the task without a replacement, as in Swarm. Its own node stops it,
-/// because the leader would fill the slot of a task that it has shut down.
-fn ends_with_drain(task: &Task, spec: &ServiceSpec, volumes: &[String], store: &Store) -> bool {
-    if task.desired != DesiredState::Running || !matches!(spec.mode, Mode::Replicated(_)) {
-        return false;
-    }
-
-    // A drain stops no task that has a bound volume.
-    if volumes.iter().any(|name| store.volume(name).is_some()) {
-        return false;
-    }
-
-    spec.task.restart.never_restarts()
 }
 
 impl LocalTasks {
@@ -303,11 +287,6 @@ impl LocalTasks {
             inputs.extend([Key::Task(writer.id), Key::Service(writer.service)]);
             start_blocked = Some("waiting for the task of a removed service to stop".to_owned());
         }
-
-        let is_evictable = spec.is_some_and(|spec| ends_with_drain(task, spec, &volumes, store));
-        if is_evictable {
-            inputs.push(Key::NodeSpec(self.me));
-        }
         self.set_inputs(task.id, inputs);
 
         // The engine would create an empty volume together with the container.
@@ -331,22 +310,10 @@ impl LocalTasks {
             networks: config.networks,
             create_blocked: config.create_blocked.or(data_wait.clone()),
             start_blocked: data_wait.or(start_blocked),
-            is_evicted: is_evictable && self.was_drained_since(task, store),
             volumes: written,
             stored_status: stored_status.cloned(),
         };
         self.executor.assign(assignment, now);
-    }
-
-    /// Returns true if this node is drained, and `task` is older than that drain. A newer task can
-    /// arrive before the record that makes the node active again.
-    fn was_drained_since(&self, task: &Task, store: &Store) -> bool {
-        if store.node_spec(self.me).availability != Availability::Drain {
-            return false;
-        }
-
-        let changed = store.index(&Key::NodeSpec(self.me));
-        changed.is_some_and(|changed| changed.wall() >= task.created)
     }
 
     /// Resolves the references of a task's stored `spec`, and opens its sealed values.

@@ -455,26 +455,48 @@ fn reboot_during_last_attempt(mode: Mode) -> (u32, bool) {
     (status.attempt, status.will_not_restart)
 }
 
+fn never_restarting(mut spec: ServiceSpec) -> ServiceSpec {
+    spec.task.restart.condition = RestartCondition::None;
+    spec
+}
+
+fn evicted(spec: ServiceSpec) -> Assignment {
+    let mut evicted = assignment(1, DesiredState::Running, spec);
+    evicted.task.is_evicted = true;
+    evicted.task.message = "node is drained".to_owned();
+    evicted
+}
+
 #[test]
 fn evicted_task_ends_permanently_in_every_step() {
     for ms in STEPS_MS {
-        let mut once = spec();
-        once.task.restart.condition = RestartCondition::None;
-        let assigned = assignment(1, DesiredState::Running, once);
+        let once = never_restarting(spec());
         let mut harness = Harness::new();
-        harness.assign(assigned.clone());
+        harness.assign(assignment(1, DesiredState::Running, once.clone()));
         harness.run(Duration::from_millis(ms));
 
-        harness.assign(Assignment {
-            is_evicted: true,
-            ..assigned
-        });
+        harness.assign(evicted(once));
         harness.run(secs(60));
 
         let status = harness.status(1);
         assert_eq!(status.error, "node is drained", "after {ms} ms");
         assert!(status.will_not_restart && status.has_exited(), "{status:?}");
     }
+}
+
+#[test]
+fn evicted_task_is_signalled_only_after_deregistration() {
+    let once = never_restarting(publishing(80));
+    let mut harness = Harness::running(once.clone());
+    harness.auto_confirm_routing = false;
+
+    harness.assign(evicted(once));
+    harness.run(secs(1));
+    assert_eq!(harness.first_op_time("stop"), None);
+
+    harness.confirm_deregistered(1);
+    harness.confirm_drained(1);
+    assert_eq!(harness.first_op_time("stop"), Some(harness.mono));
 }
 
 #[test]

@@ -92,6 +92,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
             in_rollout: false,
             is_provisional: false,
             is_canary: false,
+            is_evicted: false,
             message: String::new(),
             addresses: Default::default(),
         },
@@ -105,7 +106,6 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         volumes: Vec::new(),
         create_blocked: None,
         start_blocked: None,
-        is_evicted: false,
         stored_status: None,
     }
 }
@@ -411,8 +411,8 @@ impl Harness {
                 })
             };
             assert!(
-                assignment.task.desired >= DesiredState::Shutdown,
-                "stopped although its desired state is live"
+                assignment.task.must_stop(),
+                "stopped although the leader has not ordered it"
             );
             assert!(
                 was_requested(&self.deregistrations) && was_requested(&self.drains),

@@ -107,7 +107,7 @@ impl TaskInput<'_> {
     fn name_rank(&self) -> Option<NameRank> {
         if self.is_routable && !self.is_withheld() {
             Some(NameRank::ReadyContainer)
-        } else if self.task.desired == DesiredState::Running {
+        } else if self.task.desired == DesiredState::Running && !self.task.must_stop() {
             Some(NameRank::StartingTask)
         } else {
             None

@@ -75,6 +75,44 @@ fn task_on_drained_or_removed_node_is_not_replaced() {
 }
 
 #[test]
+fn drain_evicts_task_of_service_but_not_of_job() {
+    for (mode, is_evicted) in modes().iter().zip([true, false, false, true]) {
+        let (mut harness, task, node) = start(mode, &never());
+        let before = task_ids(&harness);
+
+        harness.node(node).spec.availability = Availability::Drain;
+        harness.run_ticks(10);
+        harness.node(node).spec.availability = Availability::Active;
+        harness.run_ticks(10);
+
+        assert_eq!(harness.tasks[&task].is_evicted, is_evicted, "{mode}");
+        assert_eq!(task_ids(&harness), before, "{mode}");
+    }
+}
+
+#[test]
+fn replica_is_evicted_when_its_node_no_longer_meets_its_constraint() {
+    let template = json!({
+        "ContainerSpec": {"Image": "once:1"},
+        "RestartPolicy": never(),
+        "Placement": {"Constraints": ["node.labels.retired!=yes"]},
+    });
+    let text = json!({"Name": "once", "TaskTemplate": template});
+    let mut harness = Harness::with_spec(3, parse(&text.to_string()).unwrap());
+    harness.run_ticks(20);
+    let task = harness.serving()[0].clone();
+
+    let labels = &mut harness.node(task.node.unwrap()).spec.labels;
+    labels.insert("retired".to_owned(), "yes".to_owned());
+    harness.run_ticks(10);
+
+    assert_eq!(task_ids(&harness), [task.id]);
+    let task = &harness.tasks[&task.id];
+    assert!(task.is_evicted);
+    assert!(task.message.contains("no longer suitable"), "{task:?}");
+}
+
+#[test]
 fn drain_moves_service_that_has_no_restarts_left() {
     let one_restart = json!({"Condition": "on-failure", "MaxAttempts": 1});
     let (mut harness, task, node) = start(&modes()[0], &one_restart);

@@ -198,6 +198,14 @@ impl<'a> ServiceSurvey<'a> {
             return;
         }
 
+        // The same holds for a drained node, on which an evicted task only keeps the slot.
+        if let Slot::Node(node) = slot
+            && self.query.cluster.store.node_spec(node).availability == Availability::Drain
+            && tasks.iter().all(|task| task.must_stop())
+        {
+            return;
+        }
+
         self.add_live_tasks(tasks);
     }
 
@@ -616,7 +624,9 @@ impl<'a> ServiceSurvey<'a> {
         }
 
         let mut tasks = self.query.cluster.store.tasks_of(self.service.id);
-        tasks.any(|task| task.node == Some(node) && self.query.is_irreplaceable(task))
+        tasks.any(|task| {
+            task.node == Some(node) && !task.is_evicted && self.query.is_irreplaceable(task)
+        })
     }
 
     /// Returns true if no task has changed for longer than the pauses of a replacement can explain.
