@@ -12,6 +12,7 @@
 use super::ServiceReconciler;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
+use peer_model::node::EngineState;
 use peer_model::progress::{Outcome, Progress, RolloutVerdict};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::spec::{Mode, ServiceSpec};
@@ -125,7 +126,8 @@ impl<'a> ServiceReconciler<'a> {
             return SlotVerdict::Skipped;
         }
 
-        let is_serving = is_up_to_date && self.is_serving(&newest);
+        // Without its engine, a node cannot report that the container has ended.
+        let is_serving = is_up_to_date && self.is_serving(&newest) && !self.lacks_engine(&newest);
         if !is_serving && !has_completed {
             return match self.slot_error(&newest, spec, soft_state) {
                 Some(error) => SlotVerdict::Failed(error),
@@ -155,6 +157,12 @@ impl<'a> ServiceReconciler<'a> {
     /// Returns whether the task is up to date. While a rollout is paused, every revision is.
     fn has_expected_revision(&self, task: &Task) -> bool {
         self.is_rollout_paused() || !self.is_outdated(task)
+    }
+
+    /// Returns whether the task's node cannot reach its engine.
+    fn lacks_engine(&self, task: &Task) -> bool {
+        let node = task.node.and_then(|node| self.nodes.get(&node));
+        node.is_some_and(|node| matches!(node.description.engine, EngineState::Unreachable(_)))
     }
 
     /// Returns whether the slot's tasks that should stop have done so. See [`Self::has_stopped`].
@@ -225,10 +233,15 @@ impl<'a> ServiceReconciler<'a> {
     /// Describes why a task is not running.
     pub(super) fn task_error(&self, task: &Task) -> String {
         if let Some(node) = task.node
-            && self.is_down(node)
             && !self.is_finished(task)
         {
-            return format!("lost with node {}", self.hostname(node));
+            let hostname = self.hostname(node);
+            if self.is_down(node) {
+                return format!("lost with node {hostname}");
+            }
+            if self.lacks_engine(task) {
+                return format!("the engine of node {hostname} is unreachable");
+            }
         }
 
         let error = match self.input.records.status(task) {

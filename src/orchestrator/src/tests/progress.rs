@@ -1,6 +1,7 @@
 //! Tests of the verdict on a service.
 
 use super::*;
+use peer_model::node::EngineState;
 use peer_model::task::ERROR_STOPPED_WHILE_OFFLINE;
 use serde_json::Value;
 
@@ -58,6 +59,26 @@ fn converged_service_stays_converged_under_new_leader() {
     let mut harness = converged(Deployment::default().spec());
     harness.change_leader();
     assert_eq!(harness.plan().progress, []);
+}
+
+#[test]
+fn service_is_not_converged_while_task_that_stays_has_no_engine() {
+    let mut harness = converged(spec("1", &replicated(1), "none", json!({})));
+    let node = harness.serving()[0].node.unwrap();
+
+    harness.node(node).description.engine = EngineState::Unreachable("refused".to_owned());
+    harness.run_ticks(1);
+    assert_eq!(harness.verdict(), RolloutVerdict::InProgress);
+
+    let verdict = harness.run_to_verdict();
+    assert!(
+        matches!(&verdict, RolloutVerdict::Failed(cause) if cause.ends_with("is unreachable")),
+        "{verdict:?}"
+    );
+
+    harness.node(node).description.engine = EngineState::Ready;
+    harness.run_ticks(1);
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
 }
 
 #[test]
