@@ -640,6 +640,9 @@ impl ServiceReconciler<'_> {
         if status.crash_count() > 0 || has_ended_early {
             return Some(describe_crash(task, status));
         }
+        if self.has_exited_in_place_of_server(task, spec.update.monitor, soft_state) {
+            return Some(describe_crash(task, status));
+        }
 
         if self.is_lost(node, soft_state) {
             // Such a task is not replaced, so the step could never end.

@@ -32,6 +32,8 @@ pub(super) enum SlotVerdict {
     Stable,
     /// The slot's task is up to date, and has completed.
     Completed,
+    /// Like `Completed`, but see [`ServiceReconciler::has_exited_in_place_of_server`].
+    ExitedEarly,
     /// The slot belongs to a node that cannot run the new task now.
     Skipped,
     /// The slot has failed with this error.
@@ -90,9 +92,13 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Records the verdict on a loaded slot in the index.
     pub(super) fn set_slot_verdict(&mut self, slot: Slot, verdict: SlotVerdict) {
+        let has_exited_early = verdict == SlotVerdict::ExitedEarly;
+        let has_completed = has_exited_early || verdict == SlotVerdict::Completed;
+
         let index = &mut *self.index;
         index.set(Mark::Pending, slot, verdict == SlotVerdict::Pending);
-        index.set(Mark::Completed, slot, verdict == SlotVerdict::Completed);
+        index.set(Mark::Completed, slot, has_completed);
+        index.set(Mark::ExitedEarly, slot, has_exited_early);
         index.set(Mark::Skipped, slot, verdict == SlotVerdict::Skipped);
 
         if let SlotVerdict::Failed(error) = verdict {
@@ -139,11 +145,15 @@ impl<'a> ServiceReconciler<'a> {
         if has_other_tasks || !have_old_tasks_stopped {
             return SlotVerdict::Pending;
         }
+
+        let monitor = self.update_config(spec).monitor;
+        if self.has_exited_in_place_of_server(&newest, monitor, soft_state) {
+            return SlotVerdict::ExitedEarly;
+        }
         if has_completed {
             return SlotVerdict::Completed;
         }
 
-        let monitor = self.update_config(spec).monitor;
         let since = soft_state.running_since(newest.id);
         if soft_state.was_stable_before_term(newest.id)
             || self.is_overdue(Some(slot), since, monitor)
@@ -372,6 +382,14 @@ impl<'a> ServiceReconciler<'a> {
                 "nodes that are down, paused, drained or short of disk space were skipped, and get \
                  the task when they accept it: {}",
                 self.skipped_nodes()
+            );
+        }
+
+        let exited_early = self.index.count(Mark::ExitedEarly);
+        if exited_early > 0 {
+            return format!(
+                "{exited_early} out of {slots} tasks exited with code 0 soon after the start, \
+                 although the tasks that they replaced had kept running"
             );
         }
 

@@ -33,8 +33,8 @@ use peer_model::node::Availability;
 use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
-use peer_model::spec::{FailureAction, ServiceSpec, UpdateConfig};
-use peer_model::task::{Slot, Task};
+use peer_model::spec::{FailureAction, Order, ServiceSpec, UpdateConfig};
+use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -463,7 +463,8 @@ impl ServiceReconciler<'_> {
         soft_state: &SoftState,
     ) -> bool {
         if self.has_completed(task) {
-            return false;
+            return self.can_protect_server(config)
+                && self.has_exited_in_place_of_server(task, config.monitor, soft_state);
         }
 
         // A task that was shut down or lost with its node has not failed by itself.
@@ -488,6 +489,52 @@ impl ServiceReconciler<'_> {
 
         let starting_since = soft_state.starting_since(task.id);
         self.is_overdue(Some(task.slot), starting_since, start_timeout(spec))
+    }
+
+    /// Returns whether the task has completed within the monitor period, although what it replaces
+    /// had run for longer. The specs of a broken server and of a one-shot task can be equal, so
+    /// only this tells them apart.
+    pub(super) fn has_exited_in_place_of_server(
+        &self,
+        task: &Task,
+        monitor: Duration,
+        soft_state: &SoftState,
+    ) -> bool {
+        if !self.has_completed(task) || soft_state.has_run_for(task.id, monitor, self.now.mono) {
+            return false;
+        }
+
+        let is_server = |old: TaskId| {
+            self.has_never_completed(old) && soft_state.has_run_for(old, monitor, self.now.mono)
+        };
+        if self.active_canary().is_some() && self.is_canary_slot(task.slot) {
+            let mut stable = self.tasks.live().filter(|other| !other.is_canary);
+            return stable.any(|other| is_server(other.id));
+        }
+        task.replaces.is_some_and(is_server)
+    }
+
+    /// Returns whether the task runs or has been shut down, and none of its attempts has completed.
+    fn has_never_completed(&self, id: TaskId) -> bool {
+        let Some(status) = self.tasks.status(id) else {
+            return false;
+        };
+
+        let mut past_attempts = status.past_attempts.iter();
+        matches!(status.phase, TaskPhase::Running | TaskPhase::Shutdown)
+            && past_attempts.all(|past| past.phase != TaskPhase::Complete)
+    }
+
+    /// Returns whether a failure of the rollout would keep or restore an old task. If not, it would
+    /// gain nothing, and could only reject the repair of a one-shot task that was stuck.
+    fn can_protect_server(&self, config: &UpdateConfig) -> bool {
+        let total = self.rollout.as_ref().map_or(0, |rollout| rollout.total);
+
+        match config.failure_action {
+            FailureAction::Rollback => true,
+            FailureAction::Pause => total > 1 || config.order == Some(Order::StartFirst),
+            FailureAction::Continue => false,
+        }
     }
 
     /// Returns whether the task has had no node for too long. Sets a timer for that timeout.

@@ -51,6 +51,8 @@ pub(super) enum Mark {
     Pending,
     /// The slot's task has completed successfully.
     Completed,
+    /// The slot is `Completed`, but its task has exited soon after it replaced a server.
+    ExitedEarly,
     /// The verdict on the service leaves the slot out, because its node cannot run the task now.
     Skipped,
     /// The job's slot counts against the number of concurrent tasks.

@@ -2,6 +2,7 @@
 
 use super::*;
 use peer_model::node::EngineState;
+use peer_model::spec::{FailureAction, Order, RestartCondition};
 use peer_model::task::ERROR_STOPPED_WHILE_OFFLINE;
 use serde_json::Value;
 
@@ -414,6 +415,70 @@ fn exit_with_zero_pauses_update_of_service_that_publishes_port() {
     assert_eq!(harness.serving_count(first), 2);
 }
 
+/// Updates a server without ports to a release that exits with 0. `edit` changes both specs.
+fn update_server_to_exit(replicas: u32, edit: impl Fn(&mut ServiceSpec)) -> Harness {
+    let [old, new] = ["1", "2"].map(|tag| {
+        let mut spec = spec(tag, &replicated(replicas), "on-failure", json!({}));
+        edit(&mut spec);
+        spec
+    });
+
+    let mut harness = converged(old);
+    harness.behavior = |tag| {
+        if tag == "1" {
+            Behavior::Serves
+        } else {
+            Behavior::CompletesAtOnce
+        }
+    };
+    harness.deploy_spec(new);
+    harness.run_to_verdict();
+    harness
+}
+
+#[test]
+fn exit_with_zero_pauses_update_of_server_with_several_replicas() {
+    let edits: [fn(&mut ServiceSpec); 3] = [
+        |_| {},
+        |spec| spec.task.restart.condition = RestartCondition::None,
+        |spec| {
+            spec.task.restart.condition = RestartCondition::Any;
+            spec.task.restart.delay = Duration::from_secs(60);
+        },
+    ];
+
+    for edit in edits {
+        let harness = update_server_to_exit(3, edit);
+
+        assert!(matches!(harness.verdict(), RolloutVerdict::Paused(_)));
+        assert_eq!(harness.serving().len(), 2);
+    }
+}
+
+#[test]
+fn exit_with_zero_keeps_only_server_if_update_policy_protects_it() {
+    let edits: [fn(&mut ServiceSpec); 2] = [
+        |spec| spec.update.order = Some(Order::StartFirst),
+        |spec| spec.update.failure_action = FailureAction::Rollback,
+    ];
+
+    for edit in edits {
+        let harness = update_server_to_exit(1, edit);
+
+        assert_ne!(harness.verdict(), RolloutVerdict::Converged);
+        assert_eq!(harness.serving().len(), 1);
+    }
+}
+
+#[test]
+fn exit_with_zero_in_place_of_only_running_task_converges_with_warning() {
+    let harness = update_server_to_exit(1, |_| {});
+
+    assert_eq!(harness.verdict(), RolloutVerdict::Converged);
+    assert!(progress(&harness).is_complete);
+    assert!(progress(&harness).warning.contains("exited with code 0"));
+}
+
 #[test]
 fn periodic_service_converges_and_stays_so_during_its_next_run() {
     let hourly = |tag| {
@@ -463,16 +528,37 @@ fn completed_task_runs_again_only_for_update_after_its_node_is_gone() {
     }
 }
 
+fn with_canary(tag: &str) -> ServiceSpec {
+    let task = json!({
+        "ContainerSpec": {"Image": format!("web:{tag}")},
+        "RestartPolicy": {"Condition": "on-failure"},
+    });
+    let text = json!({"Name": "web", "Labels": {"peer.canary": "50:1s"}, "TaskTemplate": task});
+    parse(&text.to_string()).unwrap()
+}
+
+#[test]
+fn canary_that_exits_with_zero_beside_running_tasks_is_rejected() {
+    let mut harness = converged(with_canary("1"));
+    harness.behavior = |tag| {
+        if tag == "1" {
+            Behavior::Serves
+        } else {
+            Behavior::Completes
+        }
+    };
+    harness.deploy_spec(with_canary("2"));
+
+    let verdict = harness.run_to_verdict();
+    assert!(
+        matches!(verdict, RolloutVerdict::RolledBack(_)),
+        "{verdict:?}"
+    );
+    assert_eq!(harness.serving().len(), 1);
+}
+
 #[test]
 fn canary_release_of_service_that_completes_is_promoted() {
-    let with_canary = |tag: &str| {
-        let task = json!({
-            "ContainerSpec": {"Image": format!("web:{tag}")},
-            "RestartPolicy": {"Condition": "on-failure"},
-        });
-        let text = json!({"Name": "web", "Labels": {"peer.canary": "50:1s"}, "TaskTemplate": task});
-        parse(&text.to_string()).unwrap()
-    };
     let mut harness = Harness::with_spec(3, with_canary("1"));
     harness.behavior = |_| Behavior::Completes;
     harness.run_to_verdict();
