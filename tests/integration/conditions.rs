@@ -119,3 +119,17 @@ async fn global_task_that_never_restarts_stays_down_after_drain() {
     assert_eq!(tasks.lines().count(), 3, "{tasks}");
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn periodic_task_counts_as_done_and_has_no_condition() {
+    let cli = CliHarness::start(PEER, 1).await;
+
+    let create = "service create --name hourly --restart-delay 1h demo/job:1";
+    let output = cli.run(0, create).await;
+
+    let mut overall = output.lines().filter(|line| line.contains(" out of "));
+    let last = overall.next_back().unwrap_or_default();
+    assert!(last.contains("1 out of 1"), "{output}");
+    wait_for_conditions(&cli, 0, &[]).await;
+    cli.demo.shutdown().await;
+}

@@ -4,7 +4,7 @@
 use super::display::{Bar, OVERALL_LINE, ProgressDisplay};
 use crate::{task_error, units};
 use jiff::Timestamp;
-use peer_api_types::{ModeKind, Node, Service, ServiceProgress, Task, TaskState};
+use peer_api_types::{ModeKind, Node, Service, ServiceProgress, Task, TaskState, VerdictState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ impl<'a> TaskCounts<'a> {
             .is_observed
             .then(|| slot_count(Some(progress.desired_tasks)));
 
-        match service.spec.mode_kind() {
+        let mut counts = match service.spec.mode_kind() {
             Some(ModeKind::Global) => Self::per_node(tasks, node_count, |task| {
                 is_alive(&task.node_id) && is_wanted(task)
             }),
@@ -73,7 +73,15 @@ impl<'a> TaskCounts<'a> {
                 Self::per_slot(tasks, slot_count(total), |_| true).into_job()
             }
             _ => Self::per_slot(tasks, slot_count(service.spec.replicas()), is_alive),
+        };
+
+        // Only the verdict shows that a periodic task has completed and awaits its next run.
+        if progress.rollout.state == VerdictState::Converged
+            && let Some(desired) = counts.desired
+        {
+            counts.running = desired;
         }
+        counts
     }
 
     /// Converts the counts for a job, which counts completed tasks instead of running tasks.
