@@ -34,7 +34,8 @@ pub fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
         .collect()
 }
 
-fn node_info(id: NodeId, cluster: &ClusterState) -> Option<NodeInfo> {
+/// Returns one entry of [`node_infos`].
+pub fn node_info(id: NodeId, cluster: &ClusterState) -> Option<NodeInfo> {
     Some(NodeInfo {
         id,
         description: cluster.store.description(id)?.clone(),

@@ -492,6 +492,34 @@ fn drain_is_stuck_between_attempts_to_replace_task() {
 }
 
 #[test]
+fn failed_move_is_reported_only_while_node_does_not_meet_constraint() {
+    for (labels, expected) in [
+        (&["yes"][..], Some(ConditionKind::RolloutStuck)),
+        (&["yes", "no"][..], None),
+    ] {
+        let constraint = r#""Placement": {"Constraints": ["node.labels.retired!=yes"]},"#;
+        let mut scenario = Scenario::new("", constraint);
+
+        for label in labels {
+            let relabel = Request::UpdateNode {
+                id: id(0),
+                version: None,
+                availability: None,
+                labels: Some([("retired".to_owned(), (*label).to_owned())].into()),
+                name: None,
+                role: None,
+            };
+            scenario.cluster.request(0, relabel).unwrap();
+            scenario.cluster.run(SEC);
+        }
+        scenario.reject_successor();
+
+        scenario.wait(15);
+        assert_eq!(kinds(scenario.core()), Vec::from_iter(expected));
+    }
+}
+
+#[test]
 fn reported_problems_reach_other_nodes_bounded_and_are_cleared() {
     let kind = ConditionKind::LeftoverContainers;
     let report = |count| Event::Problems {

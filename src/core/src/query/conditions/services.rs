@@ -8,6 +8,7 @@ use super::tasks::{
 };
 use super::{age, list};
 use crate::cluster::{ClusterState, StoreExt};
+use crate::planning::node_info;
 use crate::query::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::canary::CanaryOutcome;
@@ -124,6 +125,8 @@ struct ServiceSurvey<'a> {
     /// Why the last successor of a task has failed, by the node of that task. The slot has no live
     /// successor while the leader waits to try again.
     failed_successors: BTreeMap<NodeId, Obstacle>,
+    /// One of `failed_successors` whose node no longer meets the service's placement rules.
+    misplaced: Option<Obstacle>,
     /// The slots that only a task of an earlier revision fills.
     outdated: Tally,
     /// The nodes on which tasks are running.
@@ -149,6 +152,7 @@ impl<'a> ServiceSurvey<'a> {
             missing: Tally::default(),
             blocked_successors: BTreeMap::new(),
             failed_successors: BTreeMap::new(),
+            misplaced: None,
             outdated: Tally::default(),
             nodes: BTreeSet::new(),
             closed_ports: BTreeSet::new(),
@@ -283,9 +287,24 @@ impl<'a> ServiceSurvey<'a> {
             self.outdated.add(obstacle);
         }
 
-        if let (Some(node), Some(obstacle)) = (task.node, failure) {
-            self.failed_successors.insert(node, obstacle);
+        let (Some(node), Some(obstacle)) = (task.node, failure) else {
+            return;
+        };
+        if self.misplaced.is_none() && self.is_misplaced(task, node) {
+            self.misplaced = Some(obstacle.clone());
         }
+        self.failed_successors.insert(node, obstacle);
+    }
+
+    /// Returns true if the leader keeps trying to move an up-to-date task away from its `node`,
+    /// which no longer meets the placement rules. Failed successors alone do not show that, because
+    /// they stay in the history after the reason for a move has gone.
+    fn is_misplaced(&self, task: &Task, node: NodeId) -> bool {
+        let Some(node) = node_info(node, self.query.cluster) else {
+            return false;
+        };
+
+        self.is_up_to_date(task) && node.is_ready() && !node.meets_placement(self.spec)
     }
 
     fn is_up_to_date(&self, task: &Task) -> bool {
@@ -536,11 +555,14 @@ impl<'a> ServiceSurvey<'a> {
         let kind = ConditionKind::RolloutStuck;
         let active = self.rollout().filter(|rollout| rollout.state.is_active());
 
-        for (node, obstacle) in &self.blocked_successors {
-            if active.is_some() || !drained.contains(node) {
-                let summary = "its tasks cannot be replaced";
-                return Some(with_obstacle(kind, self.subject(), summary, obstacle));
-            }
+        let blocked = self
+            .blocked_successors
+            .iter()
+            .find(|(node, _)| active.is_some() || !drained.contains(*node))
+            .map(|(_, obstacle)| obstacle);
+        if let Some(obstacle) = blocked.or(self.misplaced.as_ref()) {
+            let summary = "its tasks cannot be replaced";
+            return Some(with_obstacle(kind, self.subject(), summary, obstacle));
         }
 
         // A step of a canary release changes no task while it lasts.
