@@ -389,6 +389,7 @@ async fn completed_jobs_do_not_run_again_after_restore() {
     let jobs = [
         "service create --name each --mode global-job demo/job:1",
         "service create --name twice --mode replicated-job --replicas 2 demo/job:1",
+        "service create --name once --restart-condition none demo/job:1",
     ];
     run_all(&first, &jobs).await;
     let key = new_key(new.path(), "key");
@@ -404,4 +405,7 @@ async fn completed_jobs_do_not_run_again_after_restore() {
     assert_eq!(restored.get("/tasks").await.as_array().unwrap().len(), 1);
     let list = restored.peer("service ls").run().await.expect_success();
     assert!(list.contains("2/2 completed"), "{list}");
+
+    let once = restored.get("/services/once?status=true").await;
+    assert_eq!(once["PeerProgress"]["IsComplete"], true, "{once}");
 }

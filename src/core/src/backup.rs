@@ -26,8 +26,8 @@ use peer_model::object::{Object, ObjectKind, parse_object_meta};
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::sealed::Sealed;
 use peer_model::service::{JobSlot, RestoredRun, Revision, Service};
-use peer_model::spec;
-use peer_model::task::{Slot, TaskPhase};
+use peer_model::spec::{self, Mode, ServiceSpec};
+use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use peer_model::volume::VolumeBinding;
 use std::cmp::Reverse;
@@ -157,10 +157,12 @@ fn capture_service(
     Ok(BackupService { service, revisions })
 }
 
-/// Returns the progress of a job's current run, or `None` for any other service.
+/// Returns the slots of a job or of a replicated service that must not run again.
 fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Option<RestoredRun> {
     let spec = cluster.specs.get(service.current)?;
-    if !spec.mode.is_job() {
+
+    // A global service's task prepares its node, and the restored cluster has new nodes.
+    if spec.mode == Mode::Global {
         return None;
     }
 
@@ -170,23 +172,53 @@ fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Opti
         failed: BTreeSet::new(),
     });
     for task in cluster.store.tasks_of(service.id) {
-        if task.revision != service.current {
-            continue;
-        }
-
         let slot = match task.slot {
             Slot::Replica(number) => JobSlot::Replica(number),
             Slot::Node(node) => JobSlot::Host(cluster.store.hostname(node)),
         };
         let status = cluster.store.status_of(task);
-        if status.is_some_and(|status| status.phase == TaskPhase::Complete) {
+
+        if has_completed(task, service.current, spec, cluster) {
             run.completed.insert(slot);
-        } else if task.desired.is_live() && task.is_on_last_attempt(status, &spec.task.restart, now)
+            continue;
+        }
+
+        // A server must start again, whatever its restart policy is.
+        let is_in_job = spec.mode.is_job() && task.revision == service.current;
+        if is_in_job
+            && task.desired.is_live()
+            && task.is_on_last_attempt(status, &spec.task.restart, now)
         {
             run.failed.insert(slot);
         }
     }
-    Some(run)
+
+    let is_empty = run.completed.is_empty() && run.failed.is_empty();
+    (!is_empty).then_some(run)
+}
+
+/// Returns true if `task` has finished the work of its slot for `revision`, which has this `spec`.
+fn has_completed(
+    task: &Task,
+    revision: RevisionId,
+    spec: &ServiceSpec,
+    cluster: &ClusterState,
+) -> bool {
+    let status = cluster.store.status_of(task);
+    if status.is_none_or(|status| status.phase != TaskPhase::Complete) {
+        return false;
+    }
+    if spec.mode.is_job() {
+        return task.revision == revision;
+    }
+
+    // A periodic task is not finished.
+    if !spec.may_complete() || !task.desired.is_live() || !task.is_finished(status) {
+        return false;
+    }
+
+    let own_spec = cluster.specs.get(task.revision);
+    own_spec.is_some_and(|own_spec| !spec.needs_replacement(own_spec))
 }
 
 /// Returns the revision that a service should run after a restore.

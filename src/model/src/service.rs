@@ -44,12 +44,13 @@ pub struct Service {
     /// service last converged. A rollback restores these numbers. No other service gets them until
     /// `current` has converged.
     pub retired_ports: Vec<PublishedPort>,
-    /// For a job that was restored from a backup, the part of its run that must not be repeated.
+    /// After a restore from a backup, the slots that must not run again.
     #[serde(default)]
     pub restored_run: Option<RestoredRun>,
 }
 
-/// The progress of a job's run at the time of a backup, which has no tasks.
+/// The progress of a job, or of a service that completes, at the time of a backup. A backup has no
+/// tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredRun {
     /// The revision of the run. The progress does not apply to any other.
@@ -63,7 +64,7 @@ pub struct RestoredRun {
 /// A slot of a job, in a form that stays valid when the nodes get new ids.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum JobSlot {
-    /// The slot of a replicated job with this number.
+    /// The slot of a replicated job or service with this number.
     Replica(u32),
     /// The slot of a global job on the node with this hostname.
     Host(String),
@@ -82,7 +83,7 @@ impl Service {
         self.id.public(self.created)
     }
 
-    /// Returns the progress from a backup, if it belongs to the current run of this job.
+    /// Returns the progress from a backup, if it belongs to the current revision.
     pub fn restored_progress(&self) -> Option<&RestoredRun> {
         self.restored_run
             .as_ref()

@@ -265,7 +265,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Records the verdicts on the slots that had ended before a restore. They have no tasks.
-    fn judge_restored_slots(&mut self) {
+    pub(super) fn judge_restored_slots(&mut self) {
         let service = self.service;
         let Some(run) = service.restored_progress() else {
             return;
@@ -292,7 +292,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns whether the slot had ended in the cluster from whose backup this one was restored.
-    fn ended_before_restore(&self, slot: Slot) -> bool {
+    pub(super) fn ended_before_restore(&self, slot: Slot) -> bool {
         let Some(run) = self.service.restored_progress() else {
             return false;
         };

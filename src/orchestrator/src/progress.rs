@@ -59,6 +59,9 @@ impl<'a> ServiceReconciler<'a> {
                 let verdict = self.slot_verdict(slot, spec, soft_state);
                 self.set_slot_verdict(slot, verdict);
             }
+            if self.has_all_slots {
+                self.judge_restored_slots();
+            }
         }
 
         let slots = self.awaited_slots(spec);
@@ -274,7 +277,7 @@ impl<'a> ServiceReconciler<'a> {
     fn awaited_slots(&self, spec: &ServiceSpec) -> usize {
         let index = &*self.index;
         match spec.mode {
-            Mode::Replicated(_) => index.count(Mark::Desired),
+            Mode::Replicated(_) => index.count(Mark::Desired) + self.restored_slot_count(),
             Mode::Global => index.count(Mark::Desired) - index.count(Mark::Skipped),
             Mode::ReplicatedJob { total, .. } => total as usize,
             Mode::GlobalJob => {

@@ -144,9 +144,10 @@ impl ServiceReconciler<'_> {
     // ---- Replicated services
 
     /// Returns `replicas` slots that are not canary slots. Scaling down keeps the best slots, and
-    /// scaling up uses the lowest free numbers.
+    /// scaling up uses the lowest free numbers. Slots that completed before a restore count, but
+    /// are not returned.
     fn replica_slots(&self, replicas: u32) -> BTreeSet<Slot> {
-        let replicas = replicas as usize;
+        let replicas = (replicas as usize).saturating_sub(self.restored_slot_count());
         let mut desired: BTreeSet<Slot> = self
             .tasks
             .live()
@@ -165,13 +166,19 @@ impl ServiceReconciler<'_> {
         let mut number = 1;
         while desired.len() < replicas {
             let slot = Slot::Replica(number);
-            if !self.is_canary_slot(slot) {
+            if !self.is_canary_slot(slot) && !self.ended_before_restore(slot) {
                 desired.insert(slot);
             }
             number += 1;
         }
 
         desired
+    }
+
+    /// Returns the number of slots that need no task, because they completed before a restore.
+    pub(super) fn restored_slot_count(&self) -> usize {
+        let run = self.service.restored_progress();
+        run.map_or(0, |run| run.completed.len())
     }
 
     /// Returns one rank for each of `slots`. Every slot must have a live task.
