@@ -95,6 +95,25 @@ async fn migration_completes_before_its_dependent_is_deployed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unchanged_migration_runs_again_only_if_it_has_failed() {
+    let cli = CliHarness::start(PEER, 1).await;
+
+    for (stack, image, runs) in [("good", "demo/job:1", 1), ("bad", "demo/greeter:bad", 3)] {
+        let services = [
+            format!("db: {{image: '{image}', {QUICK}}}"),
+            web_after_db("condition: service_completed_successfully"),
+        ];
+        for _ in 0..3 {
+            deploy(&cli, stack, "--timeout 20s", &services).await;
+        }
+
+        let tasks = cli.run(0, &format!("service ps --quiet {stack}_db")).await;
+        assert_eq!(tasks.lines().count(), runs, "{tasks}");
+    }
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn failed_dependency_ends_the_deploy_unless_optional() {
     let cli = CliHarness::start(PEER, 1).await;
     let crashing = "db: {image: 'demo/greeter:bad', deploy: {restart_policy: {delay: 10ms}}}";

@@ -215,7 +215,10 @@ impl Writer<'_> {
     /// The same spec keeps its stamp, so that a rollback of this deploy skips the service.
     fn stamp_for<'s>(&'s self, plan: &'s ServicePlan) -> &'s str {
         match (&plan.action, &plan.old) {
-            (ServiceAction::Retry | ServiceAction::SendCredentials, Some(old)) => old
+            (
+                ServiceAction::Retry | ServiceAction::Rerun | ServiceAction::SendCredentials,
+                Some(old),
+            ) => old
                 .spec
                 .label(DEPLOY_STAMP_LABEL)
                 .unwrap_or(self.stamp.as_str()),

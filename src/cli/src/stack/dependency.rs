@@ -122,7 +122,7 @@ impl DependencyWait {
 
     /// Returns whether the condition is met. Fails with the cause if the dependency has failed.
     async fn is_met(&mut self, target: &WaitTarget<'_>, client: &Client) -> Result<bool, CliError> {
-        let tasks = match up_to_date_tasks(target, client).await {
+        let tasks = match up_to_date_tasks(target.id, client).await {
             Ok(tasks) => tasks,
             Err(ApiError::Unreachable { .. })
                 if self.last_response.elapsed() < UNREACHABLE_TIMEOUT =>
@@ -211,15 +211,17 @@ impl DependencyWait {
     }
 }
 
-async fn up_to_date_tasks(target: &WaitTarget<'_>, client: &Client) -> Result<Vec<Task>, ApiError> {
-    let filters = [("_up-to-date", "true"), ("service", target.id)];
+/// Returns the tasks of the latest spec of the service with this id.
+pub async fn up_to_date_tasks(service: &str, client: &Client) -> Result<Vec<Task>, ApiError> {
+    let filters = [("_up-to-date", "true"), ("service", service)];
     let filters = encode_filters(&filters).unwrap_or_default();
     client
         .get(&with_query("/tasks", &[("filters", &filters)]))
         .await
 }
 
-fn has_failed(task: &Task) -> bool {
+/// Returns true if the task has failed, or could not be started.
+pub fn has_failed(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
 

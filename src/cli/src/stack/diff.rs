@@ -72,6 +72,11 @@ fn service_lines(plan: &Plan<'_>, console: &mut Console) -> Vec<String> {
             ServiceAction::Retry => {
                 lines.push(format!("~ service {name}: retries the paused update"));
             }
+            ServiceAction::Rerun => {
+                lines.push(format!(
+                    "~ service {name}: runs again, because it has failed"
+                ));
+            }
             ServiceAction::SendCredentials => {
                 console.note(&format!(
                     "service {name} gets the registry credentials again"

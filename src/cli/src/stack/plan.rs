@@ -1,6 +1,7 @@
 //! Decides what a deploy changes. `peer stack diff` prints the plan, and `peer stack deploy` applies
 //! it. Making a plan changes nothing.
 
+use super::dependency::{has_failed, up_to_date_tasks};
 use super::{ComposeArgs, ResolveImage, deployed_services, with_filter};
 use crate::client::{Client, no_such, with_query};
 use crate::console::Console;
@@ -12,10 +13,12 @@ use crate::table::natural_cmp;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
-    CompareResponse, Ipam, ModeKind, Network, NetworkCreateRequest, Object, ObjectSpec, Service,
-    ServiceSpec, UpdateState, VERSION_OF_LABEL, percent_encode,
+    CompareResponse, Ipam, ModeKind, Network, NetworkCreateRequest, Node, Object, ObjectSpec,
+    Service, ServiceSpec, Task, UpdateState, VERSION_OF_LABEL, percent_encode,
 };
-use peer_compose::{Content, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network};
+use peer_compose::{
+    Condition, Content, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network,
+};
 use peer_model::network::OVERLAY;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,6 +69,9 @@ pub enum ServiceAction {
     Update(Vec<Difference>),
     /// The spec is the same. Sending it again retries a paused update.
     Retry,
+    /// The spec is the same, but the service has failed, and another one needs it to complete. It
+    /// is sent as a forced update.
+    Rerun,
     /// The spec is the same. It is sent with the credentials, which cannot be compared.
     SendCredentials,
     Keep,
@@ -155,7 +161,14 @@ pub async fn plan<'a>(
             Some(old) => {
                 keep_force_update(&mut service.spec, old);
                 let changes = differences(&old.spec, &versions.spec_of(&service), &names);
-                update_action(old, changes, auth.is_some())
+
+                let may_rerun = changes.is_empty() && must_complete(&service, stack);
+                if may_rerun && has_failed_permanently(old, client).await? {
+                    *service.spec.task_mut().force_update.get_or_insert(0) += 1;
+                    ServiceAction::Rerun
+                } else {
+                    update_action(old, changes, auth.is_some())
+                }
             }
         };
         services.push(ServicePlan {
@@ -179,6 +192,34 @@ fn keep_force_update(spec: &mut ServiceSpec, old: &Service) {
     let old_task = old.spec.task_template.as_ref();
     let force_update = old_task.and_then(|task| task.force_update);
     spec.task_mut().force_update = Some(force_update.unwrap_or(0));
+}
+
+/// Returns true if a service of the stack waits for `service` to complete.
+fn must_complete(service: &peer_compose::Service, stack: &Stack) -> bool {
+    stack
+        .services
+        .iter()
+        .filter_map(|other| other.depends_on.get(&service.short_name))
+        .any(|dependency| dependency.condition == Condition::Completed)
+}
+
+/// Returns true if a task has failed and is not restarted, and all other tasks have ended too.
+async fn has_failed_permanently(service: &Service, client: &Client) -> Result<bool, CliError> {
+    let tasks = up_to_date_tasks(&service.id, client).await?;
+    let is_final_failure = |task: &Task| task.peer_restarts_exhausted && has_failed(task);
+    if !tasks.iter().any(is_final_failure) {
+        return Ok(false);
+    }
+
+    // A task that was lost with its node is shown as failed, but it may be running there.
+    let nodes: Vec<Node> = client.get("/nodes").await?;
+    let is_lost = |task: &Task| {
+        let node = nodes.iter().find(|node| node.id == task.node_id);
+        task.peer_restarts_exhausted && node.is_none_or(Node::is_down)
+    };
+    Ok(tasks
+        .iter()
+        .all(|task| task.status.state.is_terminal() && !is_lost(task)))
 }
 
 /// Returns the action for the deployed service `old`, given the `changes` of its spec.
