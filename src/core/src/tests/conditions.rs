@@ -43,6 +43,17 @@ fn create(spec_json: String) -> Request {
     }
 }
 
+fn drain(node: usize) -> Request {
+    Request::UpdateNode {
+        id: id(node),
+        version: None,
+        availability: Some(Availability::Drain),
+        labels: None,
+        name: None,
+        role: None,
+    }
+}
+
 const UNMET_CONSTRAINT: &str = r#""Placement": {"Constraints": ["node.labels.disk==ssd"]},"#;
 
 /// A single node with the service `web`, whose task statuses the test writes.
@@ -475,15 +486,7 @@ fn task_that_completed_update_could_not_replace_is_reported() {
 #[test]
 fn drain_is_stuck_between_attempts_to_replace_task() {
     let mut scenario = Scenario::new("", "");
-    let drain = Request::UpdateNode {
-        id: id(0),
-        version: None,
-        availability: Some(Availability::Drain),
-        labels: None,
-        name: None,
-        role: None,
-    };
-    scenario.cluster.request(0, drain).unwrap();
+    scenario.cluster.request(0, drain(0)).unwrap();
     scenario.cluster.run(SEC);
     scenario.reject_successor();
 
@@ -638,4 +641,60 @@ fn book_lists_every_kind() {
         .map(ConditionKind::as_str)
         .collect();
     assert_eq!(documented, all);
+}
+
+/// Returns a cluster whose nodes are all drained, and run `tasks` tasks that never restart.
+fn drained_cluster(nodes: usize, tasks: u32) -> Scenario {
+    let mut cluster = Cluster::new(&vec![Full; nodes]);
+    let policy = r#""RestartPolicy": {"Condition": "none"},"#;
+    cluster.request(0, create(spec_with("", policy))).unwrap();
+    cluster.run(SEC);
+    let template = cluster.store(0).tasks().next().unwrap().clone();
+
+    for node in 0..nodes {
+        cluster.request(0, drain(node)).unwrap();
+    }
+
+    // In this order, a search for a node's first task is as long as it can be.
+    let mut scenario = Scenario { cluster };
+    for number in 0..tasks {
+        let mut task = template.clone();
+        task.id = peer_model::ids::TaskId::from_u128(number.into());
+        task.slot = peer_model::task::Slot::Replica(number + 2);
+        let node = id(number as usize * nodes / tasks as usize);
+        task.node = Some(node);
+
+        let now = scenario.cluster.now();
+        let mut status = TaskStatus::new(task.id, node, now.wall);
+        status.phase = TaskPhase::Running;
+        let write = (Key::TaskStatus(task.id), Some(Value::TaskStatus(status)));
+        let store = &mut scenario.cluster.cores[0].cluster.store;
+        store.write(vec![write], Term::ZERO, now);
+        scenario.decide(Key::Task(task.id), Value::Task(task));
+    }
+
+    scenario.wait(15);
+    scenario
+}
+
+#[test]
+#[ignore = "large: for timing"]
+#[allow(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "the times are the benchmark's result"
+)]
+fn benchmark_conditions_of_up_to_ten_thousand_tasks() {
+    for (nodes, tasks) in [(4, 1_250), (8, 2_500), (16, 5_000), (32, 10_000)] {
+        let scenario = drained_cluster(nodes, tasks);
+
+        let mut fastest = Duration::MAX;
+        for _ in 0..10 {
+            let start = std::time::Instant::now();
+            let stuck = texts(scenario.core(), ConditionKind::DrainStuck);
+            fastest = fastest.min(start.elapsed());
+            assert_eq!(stuck.len(), nodes);
+        }
+        println!("{tasks} tasks on {nodes} drained nodes: {fastest:?}");
+    }
 }
