@@ -590,3 +590,49 @@ fn history_keeps_each_release_with_its_outcome() {
             .is_none()
     );
 }
+
+/// The baseline of the last step must include the streams that the stable revision began in the
+/// step before, because they are counted late.
+#[test]
+fn release_with_many_streams_passes_step_of_all_traffic() {
+    const STREAM_DELAY_SECS: usize = 10;
+    let mut release = Release::start(r#""peer.canary": "10:30s,100:30s""#);
+
+    // The canary's share in each second so far.
+    let mut shares: Vec<u64> = Vec::new();
+    let outcome = loop {
+        let store = release.cluster.store(HOST);
+        let rollout = store.rollout(release.service).unwrap();
+        let canary = rollout.canary.as_ref().unwrap();
+        if let Some(outcome) = canary.outcome {
+            break outcome;
+        }
+        assert!(shares.len() < 120, "{rollout:?}");
+
+        let share = u64::from(canary.percent);
+        shares.push(share);
+        let earlier_share = shares.iter().rev().nth(STREAM_DELAY_SECS);
+
+        let mut traffic = Vec::new();
+        for task in store.tasks_of(release.service) {
+            let rate = |share: u64| {
+                if canary.has_slot(task.slot) {
+                    10 * share
+                } else {
+                    10 * (100 - share)
+                }
+            };
+            let streams = earlier_share.map_or(0, |share| rate(*share));
+            let mut of_task = counts(rate(share) + streams, 0);
+            of_task.unfinished = streams;
+            traffic.push((task.id, of_task));
+        }
+
+        let event = Event::Mesh(MeshEvent::Traffic(traffic));
+        release.cluster.handle(HOST, event);
+        release.run(SEC);
+    };
+
+    assert_eq!(outcome, peer_model::canary::CanaryOutcome::Promoted);
+    assert!(shares.contains(&100));
+}
