@@ -6,7 +6,7 @@
 
 use super::image_ledger::DownloadedImage;
 use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
-use bollard::query_parameters::{ListContainersOptionsBuilder, RemoveImageOptionsBuilder};
+use bollard::query_parameters::RemoveImageOptionsBuilder;
 use peer_io_util::clock::wall;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::OpError;
@@ -153,12 +153,7 @@ impl DockerEngine {
 
     /// Returns the image ids of all containers, including stopped ones and those of users.
     async fn images_of_containers(&self) -> Result<BTreeSet<String>, OpError> {
-        let options = ListContainersOptionsBuilder::default().all(true).build();
-        let client = self.client(CALL_TIMEOUT)?;
-        let containers = client
-            .list_containers(Some(options))
-            .await
-            .map_err(|error| to_op_error(&error))?;
+        let containers = self.list_containers(&[]).await?;
 
         Ok(containers
             .into_iter()

@@ -1,24 +1,20 @@
 //! The calls with which the watchdog stops an at-most-once task. They need no state of the agent.
 
-use super::{CALL_TIMEOUT, DockerEngine, to_op_error};
-use bollard::query_parameters::ListContainersOptionsBuilder;
+use super::DockerEngine;
 use peer_model::engine::{LABEL_TASK, OpError};
 use peer_model::ids::TaskId;
-use std::collections::HashMap;
 use std::time::Duration;
 
 impl DockerEngine {
     /// Returns the ids of a task's running or paused containers.
     pub async fn running_containers_of(&self, task: TaskId) -> Result<Vec<String>, OpError> {
-        let filters = HashMap::from([("label", vec![format!("{LABEL_TASK}={task}")])]);
-        let options = ListContainersOptionsBuilder::default()
-            .filters(&filters)
-            .build();
-        let containers = self
-            .client(CALL_TIMEOUT)?
-            .list_containers(Some(options))
-            .await
-            .map_err(|error| to_op_error(&error))?;
+        let label = format!("{LABEL_TASK}={task}");
+        let filters = [
+            ("label", label.as_str()),
+            ("status", "running"),
+            ("status", "paused"),
+        ];
+        let containers = self.list_containers(&filters).await?;
 
         Ok(containers
             .into_iter()

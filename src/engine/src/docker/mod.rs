@@ -41,11 +41,13 @@ use super::readiness::{ProbeTarget, probe};
 use super::{ChangeStream, Engine, not_owned_error, owned_task, refused, truncate_message};
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::{ContainerInspectResponse, GenericResourcesInner, SystemInfo};
+use bollard::models::{
+    ContainerInspectResponse, ContainerSummary, GenericResourcesInner, SystemInfo,
+};
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, InspectContainerOptions, KillContainerOptionsBuilder,
-    RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
-    WaitContainerOptions,
+    ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, StartContainerOptions,
+    StopContainerOptionsBuilder, WaitContainerOptions,
 };
 use futures_util::StreamExt;
 use peer_io_util::problems::ProblemReporter;
@@ -54,7 +56,7 @@ use peer_model::engine::{
 };
 use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::limits::CREATE_TIMEOUT;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -382,6 +384,26 @@ impl DockerEngine {
 
         self.inner.cache.invalidate(&container.id);
         result
+    }
+
+    /// Lists the containers that pass Docker's `filters`, including stopped ones.
+    async fn list_containers(
+        &self,
+        filters: &[(&str, &str)],
+    ) -> Result<Vec<ContainerSummary>, OpError> {
+        let mut by_key: HashMap<&str, Vec<&str>> = HashMap::new();
+        for &(key, value) in filters {
+            by_key.entry(key).or_default().push(value);
+        }
+
+        let options = ListContainersOptionsBuilder::default()
+            .all(true)
+            .filters(&by_key)
+            .build();
+        self.client(CALL_TIMEOUT)?
+            .list_containers(Some(options))
+            .await
+            .map_err(|error| to_op_error(&error))
     }
 
     /// Stops a container and waits until the engine has finished its cleanup.

@@ -19,14 +19,13 @@ use bollard::models::{
 };
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, CreateImageOptionsBuilder, DownloadFromContainerOptionsBuilder,
-    ListContainersOptionsBuilder, ListVolumesOptions, RemoveContainerOptions, RemoveVolumeOptions,
-    RenameContainerOptionsBuilder, UploadToContainerOptionsBuilder,
+    ListVolumesOptions, RemoveContainerOptions, RemoveVolumeOptions, RenameContainerOptionsBuilder,
+    UploadToContainerOptionsBuilder,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
-use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -62,7 +61,7 @@ impl DockerEngine {
     ) -> Result<(), OpError> {
         for (name, mount) in named_mounts(plan) {
             let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
-                Ok(volume) => describe(owner, volume, &self.containers(Some(name)).await?),
+                Ok(volume) => describe(owner, volume, &self.containers_mounting(name).await?),
                 // The client cannot parse the status that some plugins add. If the volume is
                 // missing or its plugin fails, creating the container has the right outcome.
                 Err(Error::JsonDataError { .. } | Error::DockerResponseServerError { .. }) => {
@@ -88,7 +87,7 @@ impl DockerEngine {
             .list_volumes(None::<ListVolumesOptions>)
             .await
             .map_err(|error| to_op_error(&error))?;
-        let containers = self.containers(None).await?;
+        let containers = self.list_containers(&[]).await?;
 
         let volumes = listed.volumes.unwrap_or_default();
         Ok(volumes
@@ -109,7 +108,7 @@ impl DockerEngine {
             Err(error) => return Err(to_op_error(&error)),
         };
 
-        let containers = self.containers(Some(name)).await?;
+        let containers = self.containers_mounting(name).await?;
         Ok(Some(describe(owner, volume, &containers)))
     }
 
@@ -138,7 +137,7 @@ impl DockerEngine {
         owner: ContainerOwner,
         volume: &str,
     ) -> Result<Option<String>, OpError> {
-        for container in self.containers(Some(volume)).await? {
+        for container in self.containers_mounting(volume).await? {
             let label = |key: &str| container.labels.as_ref()?.get(key).map(String::as_str);
             if label(LABEL_TASK).is_none() || owned_task(owner, label).is_some() {
                 continue;
@@ -184,21 +183,8 @@ impl DockerEngine {
             .map_err(refused)
     }
 
-    /// Lists the containers that mount `volume`, or all containers.
-    async fn containers(&self, volume: Option<&str>) -> Result<Vec<ContainerSummary>, OpError> {
-        let mut filters = HashMap::new();
-        if let Some(name) = volume {
-            filters.insert("volume", vec![name]);
-        }
-
-        let options = ListContainersOptionsBuilder::default()
-            .all(true)
-            .filters(&filters)
-            .build();
-        self.client(CALL_TIMEOUT)?
-            .list_containers(Some(options))
-            .await
-            .map_err(|error| to_op_error(&error))
+    async fn containers_mounting(&self, volume: &str) -> Result<Vec<ContainerSummary>, OpError> {
+        self.list_containers(&[("volume", volume)]).await
     }
 
     /// Starts to read a volume. [`Self::close_volume`] must follow.
