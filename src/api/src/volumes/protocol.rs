@@ -219,6 +219,26 @@ impl MessageReader {
             Err(error) => Err(VolumeError::Connection(error.into())),
         }
     }
+
+    /// Passes an archive on to `writer`, whose receiver verifies it. Fails only if this side does.
+    ///
+    /// The progress is passed on too. The source may check its files for longer than
+    /// [`IDLE_TIMEOUT`] before it ends the archive.
+    pub async fn relay_archive(&mut self, writer: &mut MessageWriter) -> Result<(), VolumeError> {
+        loop {
+            let message = self.next().await?;
+            let is_last = match message {
+                Message::Data(_) | Message::Progress(_) => false,
+                Message::End(_) => true,
+                _ => return Err(unexpected_message()),
+            };
+
+            let sent = writer.send(message).await;
+            if is_last || sent.is_err() {
+                return Ok(());
+            }
+        }
+    }
 }
 
 /// Receives an archive and verifies its checksum.
@@ -307,6 +327,30 @@ mod tests {
         assert!(matches!(
             receive(async |_| {}).await,
             Err(VolumeError::Connection(_))
+        ));
+    }
+
+    #[tokio::test]
+    async fn relay_passes_on_the_progress_of_a_source_without_data() {
+        let pipe = || {
+            let (reader, writer) = tokio::io::duplex(1024);
+            Connection::new(reader, writer)
+        };
+        let mut source = pipe();
+        let mut destination = pipe();
+        source.writer.send(Message::Progress(0)).await.unwrap();
+        source.writer.send(end(b"")).await.unwrap();
+
+        let relayed = source.reader.relay_archive(&mut destination.writer).await;
+
+        assert!(relayed.is_ok());
+        assert!(matches!(
+            destination.reader.next().await,
+            Ok(Message::Progress(0))
+        ));
+        assert!(matches!(
+            destination.reader.next().await,
+            Ok(Message::End(_))
         ));
     }
 

@@ -816,21 +816,7 @@ async fn relay_archive(
     writer: &mut MessageWriter,
 ) -> Result<(), VolumeError> {
     let mut connection = source.send(&*api.deps.volumes, request).await?;
-    let mut archive = ArchiveReceiver::new(&mut connection.reader);
-
-    loop {
-        match archive.next().await? {
-            ArchiveItem::Part(part) => {
-                if writer.send(Message::Data(part.into())).await.is_err() {
-                    return Ok(());
-                }
-            }
-            ArchiveItem::End(checksum) => {
-                let _ = writer.send(Message::End(checksum)).await;
-                return Ok(());
-            }
-        }
-    }
+    connection.reader.relay_archive(writer).await
 }
 
 fn upload_stalled() -> VolumeError {
