@@ -10,7 +10,9 @@
 
 use super::TaskContext;
 use super::state_machine::{Step, TaskMachine};
+use peer_model::engine::ContainerState;
 use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
+use peer_model::time::WallTime;
 use std::time::Duration;
 
 impl TaskMachine {
@@ -29,12 +31,29 @@ impl TaskMachine {
         self.attempt.adopted = was_started || self.status.phase >= TaskPhase::Starting;
         self.attempt.maybe_started = was_started;
         self.attempt.has_unanswered_start = self.status.phase == TaskPhase::Starting;
+        self.attempt.exited_under_permit = self.has_exited_under_permit(ctx);
 
         // A permit from an earlier generation covers a container that is already running, but not
         // a new start.
         if !self.is_listed_as_running(ctx) {
             self.permit_expiry = None;
         }
+    }
+
+    /// Returns whether the container exited before the stored permit expired. A later exit may be
+    /// the response to the watchdog's stop signal, so it is no success, whatever its code.
+    fn has_exited_under_permit(&self, ctx: &TaskContext<'_>) -> bool {
+        let Some(ContainerState::Exited { at, .. }) = self.container_state(ctx.containers) else {
+            return false;
+        };
+
+        // The engine has not reported the time.
+        if *at == WallTime(0) {
+            return false;
+        }
+
+        self.permit_expiry
+            .is_some_and(|expiry| *at < ctx.now.wall_at(expiry))
     }
 
     fn choose_initial_step(&mut self, ctx: &TaskContext<'_>) {

@@ -167,6 +167,9 @@ impl TaskMachine {
         if self.disconnect_timeout().is_none() || self.has_valid_permit(ctx.now.mono) {
             return false;
         }
+        if self.attempt.exited_under_permit {
+            return false;
+        }
 
         match self.step {
             Step::Starting { .. }

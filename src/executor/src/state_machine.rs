@@ -120,6 +120,8 @@ pub(super) struct AttemptState {
     pub fenced: bool,
     /// The reason for the task's eviction, once the attempt is being stopped for it.
     pub eviction: Option<String>,
+    /// The container exited by itself, under the permit of an earlier generation.
+    pub exited_under_permit: bool,
     /// The container was paused before it was ready.
     pub paused_while_starting: bool,
     /// The ports of the latest probe.

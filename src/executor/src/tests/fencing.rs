@@ -1,7 +1,8 @@
 //! Tests of fencing: an at-most-once task runs only while it has a valid permit.
 
 use super::*;
-use peer_model::task::TaskPhase::{Ready, Running, Shutdown};
+use peer_model::engine::ContainerState;
+use peer_model::task::TaskPhase::{Complete, Failed, Ready, Running, Shutdown};
 use peer_model::wire::message::PermitRequest;
 
 fn at_most_once_spec() -> ServiceSpec {
@@ -158,4 +159,41 @@ fn fenced_task_with_restart_condition_none_stays_down() {
 
     let status = harness.status(1);
     assert_eq!((status.attempt, status.will_not_restart), (0, true));
+}
+
+#[test]
+fn job_that_exits_without_agent_completes_only_under_its_permit() {
+    assert_eq!(phase_after_exit_without_agent(secs(20)), Complete);
+
+    // The watchdog has sent the stop signal by then.
+    assert_eq!(phase_after_exit_without_agent(secs(31)), Failed);
+}
+
+/// Returns the result of a job that exits with 0, `delay` after the start of its permit of 30 s.
+/// The next agent starts a minute after that start.
+fn phase_after_exit_without_agent(delay: Duration) -> TaskPhase {
+    let mut job = at_most_once_spec();
+    job.mode = Mode::GlobalJob;
+    job.task.restart.condition = RestartCondition::None;
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, job));
+    harness.run(secs(1));
+    harness.grant_permit(1, secs(0));
+    let granted_at = harness.mono;
+    harness.run(secs(5));
+
+    let name = harness.container_name(1, 0);
+    harness.engine.containers.get_mut(&name).unwrap().state = ContainerState::Exited {
+        code: 0,
+        error: String::new(),
+        at: harness.now().wall_at(granted_at + delay),
+    };
+    harness.mono = granted_at + secs(60);
+    harness.restart_agent();
+    harness
+        .executor
+        .restore_permit(task_id(1), granted_at + secs(30), harness.now());
+    harness.run(secs(5));
+
+    harness.phase(1)
 }
