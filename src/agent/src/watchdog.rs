@@ -217,8 +217,8 @@ async fn receive_permits(socket: UnixDatagram, engine: DockerEngine) -> io::Resu
                 }
             });
 
-            let is_extension = permit.expires_us > guard.permit.borrow().expires_us;
-            if is_extension {
+            let is_current = permit.expires_us >= guard.permit.borrow().expires_us;
+            if is_current {
                 guard.permit.send_replace(permit);
             }
         }
@@ -233,7 +233,15 @@ async fn enforce(engine: DockerEngine, latest: watch::Receiver<RunPermit>) {
         sleep(CHECK_INTERVAL).await;
         let permit = *latest.borrow();
         let overdue = clock.now().mono.since(MonoTime(permit.expires_us));
-        if overdue < WATCHDOG_DELAY {
+
+        // Many programs quit at once on a second stop signal. If the agent has sent one, only the
+        // kill at the end of the grace period is left to enforce.
+        let (wait, grace) = if permit.is_stopping {
+            (WATCHDOG_DELAY + permit.stop_grace, Duration::ZERO)
+        } else {
+            (WATCHDOG_DELAY, permit.stop_grace)
+        };
+        if overdue < wait {
             continue;
         }
 
@@ -247,9 +255,7 @@ async fn enforce(engine: DockerEngine, latest: watch::Receiver<RunPermit>) {
             Ok(containers) if containers.is_empty() => return,
             Ok(containers) => {
                 // After a failure, the next round lists the container again.
-                let stops = containers
-                    .iter()
-                    .map(|id| engine.stop_container(id, permit.stop_grace));
+                let stops = containers.iter().map(|id| engine.stop_container(id, grace));
                 join_all(stops).await;
             }
             Err(_) if overdue >= ENGINE_TIMEOUT => return,

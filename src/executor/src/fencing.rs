@@ -11,6 +11,7 @@
 //! The [crate's documentation](crate#terms) defines *at-most-once*, *permit*, *fence*, *slot*,
 //! *generation* and *listing*.
 
+use super::engine_ops::OpKind;
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, NO_CONTAINERS, TaskContainers, TaskContext, is_running};
 use peer_model::ids::TaskId;
@@ -97,6 +98,15 @@ impl Executor {
             }
         }
         expiries
+    }
+
+    /// Returns whether the engine is stopping the task's container.
+    pub fn is_stopping(&self, task: TaskId) -> bool {
+        let pending = self
+            .tasks
+            .get(&task)
+            .and_then(|machine| machine.pending_op.as_ref());
+        pending.is_some_and(|op| matches!(op.kind, OpKind::Stop))
     }
 
     /// Restores a permit from an earlier generation of the agent. The machine must not have

@@ -2,7 +2,7 @@
 
 use crate::support::{Cluster, LabSlot, start_load};
 use netsim_lab::faults::{FaultsConfig, Scenario, run};
-use netsim_lab::image;
+use netsim_lab::{busybox_image, image};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -192,6 +192,18 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
     let others: Vec<usize> = (1..=3).filter(|node| *node != original_node).collect();
     let count = |node: usize| cluster.containers(node, "once").len();
 
+    // This task logs each stop signal, and runs until it is killed.
+    let script = "trap \"echo signal\" TERM; while true; do sleep 0.1; done";
+    cluster.run(
+        1,
+        &format!(
+            "peer service create -d --name slow --stop-after-disconnect 10s --stop-grace-period 4s \
+             --constraint node.hostname==node{original_node} {} sh -c '{script}'",
+            busybox_image()
+        ),
+    );
+    let slow = cluster.wait_container(original_node, "slow");
+
     cluster.lab.set_link(original_node, false).unwrap();
     let isolated_at = std::time::Instant::now();
     let mut stopped = None;
@@ -213,6 +225,14 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
         "stopped {:.1} s after the cut, ran elsewhere after {:.1} s",
         stopped.unwrap().as_secs_f64(),
         isolated_at.elapsed().as_secs_f64()
+    );
+
+    cluster.wait_until(others[0], "the slow task is killed", || {
+        cluster.containers(original_node, "slow").is_empty()
+    });
+    assert_eq!(
+        cluster.docker(original_node, &["logs", &slow]).trim(),
+        "signal"
     );
 
     cluster.lab.heal().unwrap();

@@ -246,6 +246,7 @@ impl<'a> Query<'a> {
                     task,
                     expires_us: expiry.0,
                     stop_grace: spec.task.container.stop_grace(),
+                    is_stopping: self.executor.is_stopping(task),
                 });
             }
         }

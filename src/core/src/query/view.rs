@@ -128,6 +128,9 @@ pub struct RunPermit {
     pub expires_us: u64,
     /// The time between the stop signal and the kill.
     pub stop_grace: std::time::Duration,
+    /// True while the engine is stopping the task's container for the agent.
+    #[serde(default)]
+    pub is_stopping: bool,
 }
 
 /// A task with its status and spec.
