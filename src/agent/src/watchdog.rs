@@ -24,16 +24,19 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
+use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The name of the socket in the data directory.
 const SOCKET_FILE: &str = "watchdog.sock";
 /// How often the agent repeats its permits, which also replaces a watchdog that was killed.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the crash of a watchdog is reported, although another one has been started.
+const CRASH_REPORT_TIME: Duration = Duration::from_secs(10);
 /// How often the watchdog reads the clock. A longer timer would not cover a suspend.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The watchdog exits after this long without a permit or a message.
@@ -56,8 +59,12 @@ impl WatchdogLink {
     pub fn start(config: &AgentConfig, problems: ProblemReporter) -> Self {
         let (permits, updates) = watch::channel(Vec::new());
         if let EngineChoice::Docker(engine) = &config.engine {
-            let sending = send_permits(updates, config.data_dir.clone(), engine.clone(), problems);
-            tokio::spawn(sending);
+            let sender = PermitSender {
+                data_dir: config.data_dir.clone(),
+                engine: engine.clone(),
+                last_crash: watch::Sender::new(None),
+            };
+            tokio::spawn(sender.run(updates, problems));
         }
 
         Self { permits }
@@ -72,71 +79,113 @@ impl WatchdogLink {
     }
 }
 
-/// Sends the permits after each change, and regularly, until the link is dropped.
-async fn send_permits(
-    mut updates: watch::Receiver<Vec<RunPermit>>,
-    data_dir: PathBuf,
-    engine: PathBuf,
-    problems: ProblemReporter,
-) {
-    loop {
-        let permits = updates.borrow_and_update().clone();
-        let result = permits
-            .chunks(PERMITS_PER_MESSAGE)
-            .try_for_each(|part| deliver(part, &data_dir, &engine));
-        problems.set(
-            ConditionKind::WatchdogFailed,
-            result.err().map(|error| problem(&error)),
-        );
+/// An unsuccessful exit of a watchdog.
+#[derive(Clone, Copy)]
+struct Crash {
+    at: Instant,
+    status: ExitStatus,
+}
 
-        tokio::select! {
-            changed = updates.changed() => {
-                if changed.is_err() {
-                    return;
+/// Sends the permits, and starts the watchdogs that receive them.
+struct PermitSender {
+    data_dir: PathBuf,
+    /// The socket of the engine.
+    engine: PathBuf,
+    last_crash: watch::Sender<Option<Crash>>,
+}
+
+impl PermitSender {
+    /// Sends the permits after each change, and regularly, until the link is dropped.
+    async fn run(self, mut updates: watch::Receiver<Vec<RunPermit>>, problems: ProblemReporter) {
+        loop {
+            let permits = updates.borrow_and_update().clone();
+            problems.set(ConditionKind::WatchdogFailed, self.send(&permits));
+
+            tokio::select! {
+                changed = updates.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
                 }
+                () = sleep(RESEND_INTERVAL), if !permits.is_empty() => {}
             }
-            () = sleep(RESEND_INTERVAL), if !permits.is_empty() => {}
         }
+    }
+
+    /// Sends `permits`. Returns a problem if a watchdog may not be enforcing them.
+    fn send(&self, permits: &[RunPermit]) -> Option<NodeProblem> {
+        if permits.is_empty() {
+            return None;
+        }
+
+        for part in permits.chunks(PERMITS_PER_MESSAGE) {
+            if let Err(error) = self.deliver(part) {
+                let fix = "check that the data directory is writable, and that `peer watchdog` is \
+                           not suspended";
+                return Some(problem(&error.to_string(), fix));
+            }
+        }
+
+        // A message to a new watchdog is accepted even if that process exits at once.
+        let crash = (*self.last_crash.borrow())?;
+        if crash.at.elapsed() >= CRASH_REPORT_TIME {
+            return None;
+        }
+        Some(problem(
+            &format!("the watchdog has ended with {}", crash.status),
+            "check in the system's log what ends `peer watchdog`, such as a lack of memory",
+        ))
+    }
+
+    /// Sends one message, and starts a watchdog first if none has the socket.
+    fn deliver(&self, permits: &[RunPermit]) -> io::Result<()> {
+        let message = serde_json::to_vec(permits)?;
+        let directory = File::open(&self.data_dir)?;
+        // The path of the data directory may be too long for a socket address.
+        let path = if cfg!(target_os = "linux") {
+            PathBuf::from(format!(
+                "/proc/self/fd/{}/{SOCKET_FILE}",
+                directory.as_raw_fd()
+            ))
+        } else {
+            self.data_dir.join(SOCKET_FILE)
+        };
+
+        let sender = UnixDatagram::unbound()?;
+        sender.set_nonblocking(true)?;
+        match sender.send_to(&message, &path) {
+            Ok(_) => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
+            Err(_) => {}
+        }
+
+        let watchdog = spawn_watchdog(&path, &self.engine)?;
+        tokio::spawn(record_crash(watchdog, self.last_crash.clone()));
+        sender.send_to(&message, &path)?;
+        Ok(())
     }
 }
 
-fn problem(error: &io::Error) -> NodeProblem {
+fn problem(reason: &str, fix: &str) -> NodeProblem {
     NodeProblem::warning(
         ConditionKind::WatchdogFailed,
-        format!("nothing would stop its at-most-once tasks if the agent died: {error}"),
-        "check that the data directory is writable, and that `peer watchdog` is not suspended",
+        format!("nothing would stop its at-most-once tasks if the agent died: {reason}"),
+        fix,
     )
 }
 
-/// Sends one message, and starts a watchdog first if none has the socket.
-fn deliver(permits: &[RunPermit], data_dir: &Path, engine: &Path) -> io::Result<()> {
-    let message = serde_json::to_vec(permits)?;
-    let directory = File::open(data_dir)?;
-    // The path of the data directory may be too long for a socket address.
-    let path = if cfg!(target_os = "linux") {
-        PathBuf::from(format!(
-            "/proc/self/fd/{}/{SOCKET_FILE}",
-            directory.as_raw_fd()
-        ))
-    } else {
-        data_dir.join(SOCKET_FILE)
-    };
-
-    let sender = UnixDatagram::unbound()?;
-    sender.set_nonblocking(true)?;
-    match sender.send_to(&message, &path) {
-        Ok(_) => return Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
-        Err(_) => {}
+/// Waits until `watchdog` exits, and records a failure.
+async fn record_crash(mut watchdog: Child, last_crash: watch::Sender<Option<Crash>>) {
+    if let Ok(status) = watchdog.wait().await
+        && !status.success()
+    {
+        let at = Instant::now();
+        last_crash.send_replace(Some(Crash { at, status }));
     }
-
-    spawn_watchdog(&path, engine)?;
-    sender.send_to(&message, &path)?;
-    Ok(())
 }
 
 /// Creates the socket, and starts a watchdog that has it as its standard input.
-fn spawn_watchdog(path: &Path, engine: &Path) -> io::Result<()> {
+fn spawn_watchdog(path: &Path, engine: &Path) -> io::Result<Child> {
     // The file usually does not exist.
     let _ = fs::remove_file(path);
     let socket = UnixDatagram::bind(path)?;
@@ -149,7 +198,6 @@ fn spawn_watchdog(path: &Path, engine: &Path) -> io::Result<()> {
         std::env::current_exe()?
     };
 
-    // The runtime reaps the process when it exits.
     tokio::process::Command::new(program)
         .arg0("peer")
         .arg("watchdog")
@@ -159,8 +207,7 @@ fn spawn_watchdog(path: &Path, engine: &Path) -> io::Result<()> {
         .stdin(OwnedFd::from(socket))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .spawn()?;
-    Ok(())
+        .spawn()
 }
 
 // ---- The watchdog's side

@@ -159,6 +159,18 @@ fn at_most_once_task_outlives_agent_restart_but_not_its_permit() {
     cluster.wait_running(1, "once", "1", 1);
     let container = cluster.containers(1, "once");
 
+    // A watchdog that keeps crashing is reported, until one has stayed up.
+    let is_reported = || {
+        let status = cluster.run(1, "peer status --format json || true");
+        status.contains("watchdog-failed")
+    };
+    cluster.wait_until(1, "the crashes are reported", || {
+        let pid = r"ss -xap | sed -n 's/.*watchdog.sock.*pid=\([0-9]*\),fd=0.*/\1/p'";
+        cluster.run(1, &format!("{pid} | xargs -r kill -KILL || true"));
+        is_reported()
+    });
+    cluster.wait_until(1, "the report ends", || !is_reported());
+
     // The next agent extends the permit that the watchdog has from the first one.
     cluster.lab.kill_agent(1).unwrap();
     let killed_at = std::time::Instant::now();
