@@ -152,6 +152,12 @@ impl NodeInfo {
         is_equal == constraint.equal
     }
 
+    /// Returns whether the node is a member that satisfies all constraints of `spec`.
+    pub fn satisfies_all(&self, spec: &ServiceSpec) -> bool {
+        let mut constraints = spec.task.placement.constraints.iter();
+        !self.spec.removed && constraints.all(|constraint| self.satisfies(constraint))
+    }
+
     /// Returns whether the node matches one of the (OS, architecture) pairs.
     ///
     /// An empty list matches every node. An empty OS or architecture, on either side, matches any

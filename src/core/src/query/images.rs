@@ -6,14 +6,16 @@
 use super::Query;
 use super::view::SpareImage;
 use crate::cluster::{ClusterState, StoreExt, sealing};
+use crate::planning::node_infos;
 use crate::requests::images;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::image::ImageRef;
 use peer_model::node::{Availability, EngineState};
 use peer_model::pushed_image::{ImageVersion, PushedImage};
 use peer_model::record::RevisionId;
+use peer_model::spec::ServiceSpec;
 use peer_model::task::{Task, TaskPhase};
-use peer_scheduler::rendezvous_hash;
+use peer_scheduler::{NodeInfo, rendezvous_hash};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of nodes that have each image in use.
@@ -21,11 +23,23 @@ const MIN_COPIES: usize = 2;
 
 /// The tasks that run one image.
 struct ImageUsers<'a> {
-    /// The name of one of their services.
-    service: &'a str,
+    /// The spec of one of the tasks.
+    spec: &'a ServiceSpec,
     /// One of the tasks whose revision has registry credentials.
     authorized: Option<&'a Task>,
     nodes: BTreeSet<NodeId>,
+}
+
+/// A node's rank as the holder of a spare copy. The lowest value is selected, and the fields are
+/// compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HolderRank {
+    needs_download: bool,
+    has_disk_pressure: bool,
+    is_drained: bool,
+    /// The service's constraints exclude the node, so it could only pass the image on.
+    is_excluded: bool,
+    hash: u64,
 }
 
 impl Query<'_> {
@@ -78,11 +92,12 @@ impl Query<'_> {
         }
 
         let mut spares = Vec::new();
+        let nodes = node_infos(self.cluster);
         for (image, users) in self.image_users() {
-            if self.spare_holders(image, &users.nodes).contains(&me) {
+            if self.spare_holders(image, &users, &nodes).contains(&me) {
                 spares.push(SpareImage {
                     image: image.to_owned(),
-                    service: users.service.to_owned(),
+                    service: users.spec.name.clone(),
                     auth: users
                         .authorized
                         .and_then(|task| self.registry_auth(task.service, task.revision)),
@@ -124,7 +139,7 @@ impl Query<'_> {
             if members.is_present(node) && self.has_pulled(task) {
                 let image = spec.task.container.image.as_str();
                 let users = by_image.entry(image).or_insert_with(|| ImageUsers {
-                    service: &spec.name,
+                    spec: spec.as_ref(),
                     authorized: None,
                     nodes: BTreeSet::new(),
                 });
@@ -140,39 +155,43 @@ impl Query<'_> {
     }
 
     /// Selects the nodes that hold `image` in addition to the `users`, which run it.
-    fn spare_holders(&self, image: &str, users: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    fn spare_holders(
+        &self,
+        image: &str,
+        users: &ImageUsers<'_>,
+        nodes: &BTreeMap<NodeId, NodeInfo>,
+    ) -> Vec<NodeId> {
         let cluster = self.cluster;
-        let lacks_full_node = users.iter().all(|node| cluster.is_worker(*node));
+        let lacks_full_node = users.nodes.iter().all(|node| cluster.is_worker(*node));
         let missing = MIN_COPIES
-            .saturating_sub(users.len())
+            .saturating_sub(users.nodes.len())
             .max(usize::from(lacks_full_node));
         if missing == 0 {
             return Vec::new();
         }
 
-        let mut candidates: Vec<NodeId> = cluster
-            .store
-            .nodes()
-            .into_iter()
-            .filter(|node| !users.contains(node) && self.can_hold_image_of(*node, users))
+        let mut candidates: Vec<&NodeInfo> = nodes
+            .values()
+            .filter(|node| !users.nodes.contains(&node.id))
+            .filter(|node| self.can_hold_image_of(node.id, &users.nodes))
             .collect();
 
         // The nodes of a push probably have the image already.
         let pushed = self.find_pushed_version(ImageRef::parse(image));
         let key = ServiceId::from_name(cluster.id, image);
-        candidates.sort_by_cached_key(|node| {
-            let needs_download = pushed.is_none_or(|version| !version.nodes.contains(node));
-            let has_disk_pressure = cluster.disk_pressure(*node).is_some();
-            let is_drained = cluster.store.node_spec(*node).availability == Availability::Drain;
-            (
-                needs_download,
-                has_disk_pressure,
-                is_drained,
-                rendezvous_hash(key, *node),
-            )
+        candidates.sort_by_cached_key(|node| HolderRank {
+            needs_download: pushed.is_none_or(|version| !version.nodes.contains(&node.id)),
+            has_disk_pressure: node.has_disk_pressure,
+            is_drained: node.spec.availability == Availability::Drain,
+            is_excluded: !node.satisfies_all(users.spec),
+            hash: rendezvous_hash(key, node.id),
         });
-        candidates.truncate(missing);
+
         candidates
+            .iter()
+            .take(missing)
+            .map(|node| node.id)
+            .collect()
     }
 
     /// Returns true if `node` is a working full node with the platform of one of the `users`.

@@ -2,6 +2,8 @@
 
 use super::*;
 use peer_model::pushed_image::ImageVersion;
+use peer_model::task::{Task, TaskStatus};
+use peer_model::trust::Role::{Full, Worker};
 
 fn id(digit: char) -> String {
     format!("sha256:{}", digit.to_string().repeat(64))
@@ -93,18 +95,18 @@ fn node_needs_only_the_images_of_its_tasks() {
     }
 }
 
-#[test]
-fn private_image_of_worker_gets_one_spare_copy_with_credentials() {
-    use peer_model::task::TaskStatus;
-    use peer_model::trust::Role::{Full, Worker};
+/// Returns a spec of `web` with one constraint.
+fn constrained(constraint: &str) -> String {
+    let placement =
+        format!(r#""TaskTemplate": {{"Placement": {{"Constraints": ["{constraint}"]}}, "#);
+    SPEC.replace(r#""TaskTemplate": {"#, &placement)
+}
 
-    let mut cluster = Cluster::new(&[Full, Full, Worker]);
-    let placement = r#""TaskTemplate": {"Placement": {"Constraints": ["node.role==worker"]}, "#;
-    let request = Request::CreateService {
-        spec_json: SPEC.replace(r#""TaskTemplate": {"#, placement),
-        auth: Some("hunter3".into()),
-    };
-    cluster.request(0, request).unwrap();
+/// Creates a service, and makes the full nodes see its task as running.
+fn start(cluster: &mut Cluster, spec_json: String, auth: Option<String>) -> Task {
+    cluster
+        .request(0, Request::CreateService { spec_json, auth })
+        .unwrap();
     cluster.run(Duration::from_secs(2));
 
     let now = cluster.now();
@@ -113,14 +115,44 @@ fn private_image_of_worker_gets_one_spare_copy_with_credentials() {
         phase: TaskPhase::Running,
         ..TaskStatus::new(task.id, task.node.unwrap(), now.wall)
     };
-    let mut spares = Vec::new();
-    for core in &mut cluster.cores[..2] {
+    for core in &mut cluster.cores {
+        if core.cluster.is_worker(core.cluster.me()) {
+            continue;
+        }
+
         let status = Value::TaskStatus(running.clone());
         let change = (Key::TaskStatus(task.id), Some(status));
         core.cluster.store.write(vec![change], Term::ZERO, now);
-        spares.extend(core.query().spare_images());
     }
+
+    task
+}
+
+#[test]
+fn private_image_of_worker_gets_one_spare_copy_with_credentials() {
+    let mut cluster = Cluster::new(&[Full, Full, Worker]);
+    start(
+        &mut cluster,
+        constrained("node.role==worker"),
+        Some("hunter3".into()),
+    );
+
+    let cores = cluster.cores.iter();
+    let spares = Vec::from_iter(cores.flat_map(|core| core.query().spare_images()));
 
     assert_eq!(spares.len(), 1, "{spares:?}");
     assert_eq!(spares[0].auth.as_deref(), Some("hunter3"));
+}
+
+#[test]
+fn spare_copy_prefers_node_that_can_run_the_service() {
+    for excluded in 0..3 {
+        let mut cluster = Cluster::new(&[Full, Full, Full]);
+        let constraint = format!("node.id!={}", super::cluster::id(excluded));
+        start(&mut cluster, constrained(&constraint), None);
+
+        let holds_spare = |core: &Core| !core.query().spare_images().is_empty();
+        assert!(cluster.cores.iter().any(holds_spare));
+        assert!(!holds_spare(&cluster.cores[excluded]));
+    }
 }
