@@ -7,6 +7,8 @@
 use super::Query;
 use crate::cluster::ClusterState;
 use peer_model::disk::DiskSpace;
+use peer_model::record::RevisionId;
+use peer_model::service::Service;
 use std::collections::BTreeSet;
 
 impl Query<'_> {
@@ -20,9 +22,9 @@ impl Query<'_> {
         self.cluster.disk_pressure(self.cluster.me()).is_some()
     }
 
-    /// Returns the references of the images that a cleanup must keep: the pushed images, and the
-    /// image of every revision that a service can roll back to. The revisions of a removed service
-    /// stay in the store for a while, but do not count.
+    /// Returns the references of the images that a cleanup must keep: the pushed images, and those
+    /// that a service may need on this node. The revisions of a removed service stay in the store
+    /// for a while, but do not count.
     pub fn images_in_use(&self) -> BTreeSet<String> {
         let ClusterState { store, specs, .. } = self.cluster;
         let mut images: BTreeSet<String> = store
@@ -31,13 +33,41 @@ impl Query<'_> {
             .collect();
 
         for (service, revision) in store.all_revisions() {
-            if let Some(service) = store.service(service)
-                && !service.is_revision_of_predecessor(revision)
-                && let Some(spec) = specs.get(revision)
-            {
-                images.insert(spec.task.container.image.clone());
+            let (Some(service), Some(spec)) = (store.service(service), specs.get(revision)) else {
+                continue;
+            };
+            if service.is_revision_of_predecessor(revision) {
+                continue;
+            }
+
+            // No registry has the earlier versions of a pushed image.
+            let image = &spec.task.container.image;
+            if self.keeps_image_of(service, revision) || self.pushed_version(image).is_some() {
+                images.insert(image.clone());
             }
         }
+
         images
+    }
+
+    /// Returns whether this node keeps the image of a revision. The nodes that run a service keep
+    /// all of them for a rollback. Other nodes would otherwise collect a spare copy of each.
+    fn keeps_image_of(&self, service: &Service, revision: RevisionId) -> bool {
+        if revision == service.current || Some(revision) == service.previous {
+            return true;
+        }
+
+        let mut runs_elsewhere = false;
+        for task in self.cluster.store.tasks_of(service.id) {
+            if task.node == Some(self.cluster.me()) {
+                return true;
+            }
+            if task.desired.is_live() && task.revision == revision {
+                return true;
+            }
+            runs_elsewhere |= task.node.is_some();
+        }
+
+        !runs_elsewhere
     }
 }

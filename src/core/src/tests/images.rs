@@ -156,3 +156,31 @@ fn spare_copy_prefers_node_that_can_run_the_service() {
         assert!(!holds_spare(&cluster.cores[excluded]));
     }
 }
+
+#[test]
+fn node_without_tasks_keeps_only_the_last_two_images_of_a_service() {
+    let mut cluster = Cluster::new(&[Full, Full]);
+    let pinned = constrained(&format!("node.id=={}", super::cluster::id(0)));
+    let spec = |image: &str| pinned.replace("nginx", image);
+    let create = Request::CreateService {
+        // No task of the first revision stays behind, because none is placed.
+        spec_json: constrained("node.labels.a==b").replace("nginx", "app:1"),
+        auth: None,
+    };
+    let id = cluster.request(0, create).unwrap().id.parse().unwrap();
+
+    for image in ["app:2", "app:3"] {
+        let update = Request::UpdateService {
+            id,
+            version: None,
+            spec_json: spec(image),
+            auth: None,
+        };
+        cluster.request(0, update).unwrap();
+    }
+    cluster.run(Duration::from_secs(5));
+
+    let kept = |node: usize| Vec::from_iter(cluster.cores[node].query().images_in_use());
+    assert_eq!(kept(0), ["app:1", "app:2", "app:3"]);
+    assert_eq!(kept(1), ["app:2", "app:3"]);
+}
