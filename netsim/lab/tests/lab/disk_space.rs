@@ -174,9 +174,30 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
         "the update must keep a task that it cannot replace"
     );
 
+    // Node 2 is the only node that could hold the spare copy, and has no room for it.
+    let is_at_risk = || {
+        let status = cluster.run(1, "peer status --format json || true");
+        status.contains("image-at-risk")
+    };
+    cluster.peer(
+        1,
+        &[
+            "service",
+            "create",
+            "--detach",
+            "--name",
+            "alone",
+            &busybox_image(),
+            "sleep",
+            "600",
+        ],
+    );
+    cluster.wait_until(1, "the missing spare copy is reported", is_at_risk);
+
     cluster.run(2, &format!("rm {root}/ballast"));
     cluster.wait_running(1, "late", "1", 1);
     cluster.wait_running(1, "web", "2", 1);
     cluster.wait_ready(1, 2);
+    cluster.wait_until(1, "the spare copy is downloaded", || !is_at_risk());
     cluster.tear_down();
 }
