@@ -342,12 +342,11 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     cli.demo.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn task_does_not_start_without_volume_after_killed_import() {
+/// Starts `db`, and kills the agent of node2 while an import replaces the data with `two.tar`.
+async fn start_after_killed_import() -> CliHarness {
     let mut cli = start_with_db(3, &["data"]).await;
     wait_for_three_voters(&cli).await;
     std::fs::write(cli.dir.path().join("two.tar"), archive(2)).unwrap();
-    std::fs::write(cli.dir.path().join("cut.tar"), &archive(2)[..1 << 20]).unwrap();
 
     cli.demo.engine.set_volume_reads_paused(true);
     let importing = cli
@@ -373,7 +372,29 @@ async fn task_does_not_start_without_volume_after_killed_import() {
         text.contains("on node2, the volume is an incomplete copy")
     })
     .await;
+    cli
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn release_after_killed_import_starts_task_on_new_volume() {
+    let cli = start_after_killed_import().await;
+    cli.run(
+        0,
+        "service update -d --constraint-add node.hostname==node2 db",
+    )
+    .await;
+
+    cli.run(0, "volume release data").await;
+
+    wait_for_db(&cli, 0, "node2").await;
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn task_does_not_start_without_volume_after_killed_import() {
+    let cli = start_after_killed_import().await;
+
+    std::fs::write(cli.dir.path().join("cut.tar"), &archive(2)[..1 << 20]).unwrap();
     cli.try_run(0, "volume import --replace data cut.tar")
         .await
         .expect_error("the tar archive is incomplete");

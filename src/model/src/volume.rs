@@ -53,13 +53,15 @@ impl DataLoss {
     /// Returns the problem that the node `host` reports for `volume`.
     pub fn to_problem(self, volume: &str, host: &str) -> NodeProblem {
         let restore = format!("`peer volume import --replace {volume} FILE`");
+        let restore_or_release = format!(
+            "restore a backup with {restore}, or start with an empty volume with `peer volume \
+             release {volume}`"
+        );
+
         let (cause, fix) = match self {
             Self::Missing => (
                 "the data is missing, because Docker no longer has the volume",
-                format!(
-                    "restore a backup with {restore}, or start with an empty volume with `peer \
-                     volume release {volume}`"
-                ),
+                restore_or_release,
             ),
             Self::Replaced => (
                 "the data is missing, because the volume was removed and created again",
@@ -68,10 +70,7 @@ impl DataLoss {
                      move --no-copy {volume} {host}`"
                 ),
             ),
-            Self::Incomplete => (
-                "the volume is an incomplete copy",
-                format!("restore a backup with {restore}"),
-            ),
+            Self::Incomplete => ("the volume is an incomplete copy", restore_or_release),
         };
 
         NodeProblem::error(ConditionKind::VolumeMissing, cause, fix).about(Subject::volume(volume))

@@ -40,6 +40,7 @@ impl VolumeService {
     /// Checks all volumes that are bound to this node, reports their losses, and returns them.
     pub(super) async fn check_bound_volumes(&self) -> Result<Losses, RequestError> {
         let bindings = self.local_bindings(None).await?;
+        self.remove_released_replacements(&bindings).await;
         self.volumes.forget_other_data(&bindings).await;
 
         // One check at a time, so that an older result never replaces a newer one.
@@ -106,6 +107,23 @@ impl VolumeService {
             .await
             .map_err(|error| OpError::Busy(error.to_string()))?;
         Ok(would_be_empty.then_some(DataLoss::Missing))
+    }
+
+    /// Removes the remains of interrupted imports whose volume the operator has since released.
+    async fn remove_released_replacements(&self, bindings: &[VolumeBinding]) {
+        for name in self.volumes.released_replacements(bindings).await {
+            let Some(_guard) = self.locks.lock(&name, Duration::ZERO).await else {
+                continue;
+            };
+
+            // Another import may have been completed in the meantime.
+            if !self.volumes.begun_copies().await.contains(&name) {
+                continue;
+            }
+            if let Err(error) = self.volumes.abandon_replacement(&name).await {
+                tracing::debug!(volume = name, %error, "cannot remove a copy; retrying later");
+            }
+        }
     }
 
     /// Removes the incomplete copies that no request is writing, if the disk is nearly full. This

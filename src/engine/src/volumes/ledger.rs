@@ -126,10 +126,26 @@ impl Entries {
         None
     }
 
+    /// Returns the volumes whose replacement was interrupted under a binding that has since ended.
+    pub fn released_replacements(&self, bindings: &[VolumeBinding]) -> Vec<String> {
+        let mut names = Vec::new();
+        for (name, copy) in &self.incomplete {
+            let is_still_bound = bindings
+                .iter()
+                .any(|binding| binding.name == *name && self.knows(binding));
+            if copy.replaced.is_some() && self.bound.contains_key(name) && !is_still_bound {
+                names.push(name.clone());
+            }
+        }
+        names
+    }
+
     /// Forgets the data of the volumes that are not among `bindings`.
     pub fn keep_only(&mut self, bindings: &[VolumeBinding]) {
-        self.bound
-            .retain(|name, _| bindings.iter().any(|binding| binding.name == *name));
+        let released = self.released_replacements(bindings);
+        self.bound.retain(|name, _| {
+            released.contains(name) || bindings.iter().any(|binding| binding.name == *name)
+        });
     }
 }
 

@@ -341,6 +341,26 @@ impl Volumes {
         ledger.try_save().await;
     }
 
+    /// Returns the volumes whose replacement was interrupted, and whose binding is no longer among
+    /// `bindings`.
+    pub async fn released_replacements(&self, bindings: &[VolumeBinding]) -> Vec<String> {
+        self.ledger
+            .lock()
+            .await
+            .entries
+            .released_replacements(bindings)
+    }
+
+    /// Removes what an interrupted replacement has left, so that a task can start on a new volume.
+    pub async fn abandon_replacement(&self, name: &str) -> Result<(), OpError> {
+        self.remove(name).await?;
+
+        self.change_ledger(|entries| {
+            entries.incomplete.remove(name);
+        })
+        .await
+    }
+
     /// Returns the identity of a volume, or `None` if it does not exist.
     async fn identify(&self, name: &str) -> Result<Option<Identity>, OpError> {
         match &self.engine {
