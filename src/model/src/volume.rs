@@ -47,6 +47,8 @@ pub enum DataLoss {
     Replaced,
     /// An import or a move has not finished writing the volume.
     Incomplete,
+    /// The engine lists the volume, but its directory is gone.
+    DirectoryDeleted,
 }
 
 impl DataLoss {
@@ -68,6 +70,13 @@ impl DataLoss {
                 format!(
                     "restore a backup with {restore}, or accept the new volume with `peer volume \
                      move --no-copy {volume} {host}`"
+                ),
+            ),
+            Self::DirectoryDeleted => (
+                "the data is missing, because the volume's directory was deleted",
+                format!(
+                    "remove the volume and its containers from Docker on {host}, and then \
+                     {restore_or_release}"
                 ),
             ),
             Self::Incomplete => ("the volume is an incomplete copy", restore_or_release),

@@ -2,7 +2,7 @@
 
 use crate::examples::build_images;
 use crate::support::{Cluster, KillOnDrop};
-use netsim_lab::{address, busybox_image, example_images};
+use netsim_lab::{address, busybox_image, example_images, image};
 use std::process::Stdio;
 use std::time::Instant;
 
@@ -404,6 +404,33 @@ fn volume_has_one_writer_and_is_never_lost_silently() {
     cluster.wait_container(2, "db");
 
     check_move_from_node_with_failing_disk(&cluster);
+    cluster.tear_down();
+}
+
+/// Starts a service with a volume of the same name on node 1, and removes that service again.
+fn leave_unused_volume(cluster: &Cluster, name: &str) {
+    let image = image("1");
+    cluster.run(
+        1,
+        &format!("peer service create -d --name {name} --mount src={name},dst=/d {image}"),
+    );
+    cluster.wait_container(1, name);
+
+    cluster.run(1, &format!("peer service rm {name}"));
+    cluster.wait_until(1, "the container is removed", || {
+        cluster.docker(1, &["ps", "-aq"]).is_empty()
+    });
+}
+
+#[test]
+fn removed_volume_is_missing_unless_removed_through_the_agent() {
+    let cluster = Cluster::up(1);
+
+    leave_unused_volume(&cluster, "deleted");
+    let directory = volume_dir(&cluster, 1, "deleted");
+    cluster.run(1, &format!("rm -r {directory}"));
+    wait_for_text(&cluster, "status", "the volume's directory was deleted");
+
     cluster.tear_down();
 }
 

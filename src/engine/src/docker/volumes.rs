@@ -8,8 +8,8 @@
 
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::volumes::{
-    ArchiveStream, CopyState, Identity, LocalVolume, RootDirectory, SERVICE_NAME_LABEL, Survey,
-    VolumeSettings, VolumeUser, named_mounts,
+    ArchiveStream, CopyState, FoundVolume, Identity, LocalVolume, RootDirectory,
+    SERVICE_NAME_LABEL, Survey, VolumeSettings, VolumeUser, named_mounts,
 };
 use crate::{owned_task, refused};
 use bollard::errors::Error;
@@ -113,22 +113,25 @@ impl DockerEngine {
     }
 
     /// Returns the identity of a volume, or `None` if it does not exist.
-    pub(crate) async fn identify_volume(&self, name: &str) -> Result<Option<Identity>, OpError> {
+    pub(crate) async fn identify_volume(&self, name: &str) -> Result<Option<FoundVolume>, OpError> {
         let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
             Ok(volume) => volume,
             Err(error) if status(&error) == Some(404) => return Ok(None),
             // The client cannot parse the status that some plugins add.
-            Err(Error::JsonDataError { .. }) => return Ok(Some(Identity::External)),
+            Err(Error::JsonDataError { .. }) => return Ok(Some(Identity::External.into())),
             Err(error) => return Err(to_op_error(&error)),
         };
 
         let settings = settings_of(&volume);
-        let mut created = None;
-        if settings.is_stored_by_engine() {
-            let reading = tokio::task::spawn_blocking(move || creation_time(&volume.mountpoint));
-            created = reading.await.map_err(refused)?;
+        if !settings.is_stored_by_engine() {
+            return Ok(Some(Identity::External.into()));
         }
-        Ok(Some(Identity::new(&settings, created)))
+
+        let reading = tokio::task::spawn_blocking(move || FoundVolume {
+            identity: Identity::new(&settings, creation_time(&volume.mountpoint)),
+            has_directory: has_directory(&volume.mountpoint),
+        });
+        reading.await.map(Some).map_err(refused)
     }
 
     /// Returns the name of a running container of another node's task that writes to a volume.
@@ -414,6 +417,17 @@ fn is_anonymous(name: &str) -> bool {
 fn creation_time(mountpoint: &str) -> Option<i64> {
     let metadata = std::fs::metadata(Path::new(mountpoint).parent()?).ok()?;
     Some(metadata.mtime())
+}
+
+/// Returns whether `mountpoint` exists, if the agent can access the directory of all volumes.
+fn has_directory(mountpoint: &str) -> Option<bool> {
+    let mountpoint = Path::new(mountpoint);
+    let all_volumes = mountpoint.parent()?.parent()?;
+    if !all_volumes.exists() {
+        return None;
+    }
+
+    mountpoint.try_exists().ok()
 }
 
 fn settings_of(volume: &Volume) -> VolumeSettings {

@@ -48,12 +48,32 @@ impl Identity {
     }
 }
 
+/// A volume that the engine has now.
+pub(crate) struct FoundVolume {
+    pub identity: Identity,
+    /// Whether the volume's directory exists. `None` if the agent cannot see that.
+    pub has_directory: Option<bool>,
+}
+
+impl From<Identity> for FoundVolume {
+    fn from(identity: Identity) -> Self {
+        Self {
+            identity,
+            has_directory: None,
+        }
+    }
+}
+
 /// The volume that this node first saw under a binding.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct BoundData {
     /// The [`VolumeBinding::since`] of that binding.
     since: WallTime,
     identity: Identity,
+    /// The agent saw the volume's directory. Otherwise the engine's paths may not be the agent's,
+    /// and a missing directory means nothing.
+    #[serde(default)]
+    had_directory: bool,
 }
 
 /// A volume whose writing has begun, but has not been completed.
@@ -98,14 +118,23 @@ impl Entries {
     }
 
     fn identity_of(&self, binding: &VolumeBinding) -> Option<&Identity> {
+        Some(&self.data_of(binding)?.identity)
+    }
+
+    fn data_of(&self, binding: &VolumeBinding) -> Option<&BoundData> {
         let data = self.bound.get(&binding.name)?;
-        (data.since == binding.since).then_some(&data.identity)
+        (data.since == binding.since).then_some(data)
     }
 
     /// Compares the engine's volume with the data of `binding`. The first complete volume that is
     /// found under a binding is recorded as its data.
-    pub fn check(&mut self, binding: &VolumeBinding, found: Option<Identity>) -> Option<DataLoss> {
-        if self.is_incomplete(&binding.name, found.as_ref()) {
+    pub fn check(
+        &mut self,
+        binding: &VolumeBinding,
+        found: Option<FoundVolume>,
+    ) -> Option<DataLoss> {
+        let identity = found.as_ref().map(|found| &found.identity);
+        if self.is_incomplete(&binding.name, identity) {
             return Some(DataLoss::Incomplete);
         }
 
@@ -114,13 +143,17 @@ impl Entries {
             return has_existed.then_some(DataLoss::Missing);
         };
 
-        if let Some(known) = self.identity_of(binding) {
-            return (!known.matches(&found)).then_some(DataLoss::Replaced);
+        if let Some(known) = self.data_of(binding) {
+            if known.had_directory && found.has_directory == Some(false) {
+                return Some(DataLoss::DirectoryDeleted);
+            }
+            return (!known.identity.matches(&found.identity)).then_some(DataLoss::Replaced);
         }
 
         let data = BoundData {
             since: binding.since,
-            identity: found,
+            identity: found.identity,
+            had_directory: found.has_directory == Some(true),
         };
         self.bound.insert(binding.name.clone(), data);
         None

@@ -13,7 +13,7 @@ mod survey;
 
 pub(crate) use archive::RootDirectory;
 pub use archive::{ArchiveError, check_archive_start};
-pub(crate) use ledger::Identity;
+pub(crate) use ledger::{FoundVolume, Identity};
 pub use survey::Survey;
 
 use crate::{AnyEngine, refused};
@@ -287,7 +287,7 @@ impl Volumes {
                 continue;
             }
 
-            let found = self.identify(name).await?;
+            let found = self.identify(name).await?.map(|found| found.identity);
             let ledger = self.ledger.lock().await;
             if ledger.entries.is_incomplete(name, found.as_ref()) {
                 return Err(incomplete_error(name, &plan.context.node_hostname));
@@ -362,10 +362,12 @@ impl Volumes {
     }
 
     /// Returns the identity of a volume, or `None` if it does not exist.
-    async fn identify(&self, name: &str) -> Result<Option<Identity>, OpError> {
+    async fn identify(&self, name: &str) -> Result<Option<FoundVolume>, OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => engine.identify_volume(name).await,
-            AnyEngine::Demo(engine) => engine.identify_volume(name).await,
+            AnyEngine::Demo(engine) => {
+                Ok(engine.identify_volume(name).await?.map(FoundVolume::from))
+            }
         }
     }
 
