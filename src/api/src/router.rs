@@ -109,6 +109,9 @@ async fn forward_to_engine(
             standalone::check_static_addresses(api, engine, reference).await?;
             attach::start_container(api, engine, reference, request).await
         }
+        ["volumes", name] if request.method() == Method::DELETE => {
+            volume::remove_from_engine(api, engine, name, request).await
+        }
         _ => engine.forward(request).await,
     }
 }

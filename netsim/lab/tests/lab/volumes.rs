@@ -431,6 +431,19 @@ fn removed_volume_is_missing_unless_removed_through_the_agent() {
     cluster.run(1, &format!("rm -r {directory}"));
     wait_for_text(&cluster, "status", "the volume's directory was deleted");
 
+    // Only a removal by name through the agent releases the binding.
+    let docker = format!("docker -H unix://{}", cluster.lab.socket(1).display());
+    leave_unused_volume(&cluster, "pruned");
+    cluster.run(1, &format!("{docker} volume rm deleted"));
+    cluster.run(1, &format!("{docker} volume prune -f"));
+    wait_for_text(
+        &cluster,
+        "status",
+        "volume pruned: on node1, the data is missing",
+    );
+    assert!(!cluster.run(1, "peer volume ls").contains("deleted"));
+    leave_unused_volume(&cluster, "deleted");
+
     cluster.tear_down();
 }
 

@@ -1,6 +1,7 @@
 //! Handlers for `/peer/volumes`. Docker's `/volumes` is forwarded to the local engine.
 
 use crate::backend::SnapshotScope;
+use crate::passthrough::EngineProxy;
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::volumes::transfer::{self, ExportItem, Transfer};
@@ -285,11 +286,54 @@ pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
         check_release(api, &snapshot, view).await?;
     }
 
-    let request = CoreRequest::UpdateVolumes {
-        volumes: vec![(name.to_owned(), Some(view.index))],
+    response::updated(api.backend.request(release_request(view)).await?)
+}
+
+fn release_request(view: &VolumeView) -> CoreRequest {
+    CoreRequest::UpdateVolumes {
+        volumes: vec![(view.binding.name.clone(), Some(view.index))],
         change: VolumeChange::Release,
+    }
+}
+
+/// Handles `DELETE /volumes/NAME`. An operator who removes an unused volume by its name gives up
+/// the data, so its binding is released too.
+pub async fn remove_from_engine(
+    api: &Api,
+    engine: &EngineProxy,
+    name: &str,
+    request: Request,
+) -> ApiResult {
+    let response = engine.forward(request).await?;
+    if !response.status().is_success() || api.backend.is_worker() {
+        return Ok(response);
+    }
+
+    // The removal has succeeded either way. A binding that stays is reported as missing.
+    if let Err(error) = release_if_unused(api, name).await {
+        tracing::info!(volume = name, ?error, "the removed volume stays bound");
+    }
+    Ok(response)
+}
+
+/// Releases a volume if it is bound to this node, and no service uses it.
+async fn release_if_unused(api: &Api, name: &str) -> Result<(), ApiError> {
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let Some(view) = snapshot.volume(name) else {
+        return Ok(());
     };
-    response::updated(api.backend.request(request).await?)
+    if view.binding.node != snapshot.cluster.node {
+        return Ok(());
+    }
+
+    // This includes a service that is scaled to zero.
+    if !view.services.is_empty() {
+        return Ok(());
+    }
+
+    check_release(api, &snapshot, view).await?;
+    api.backend.request(release_request(view)).await?;
+    Ok(())
 }
 
 /// Handles `GET /peer/nodes/ID/volume-moves`.
