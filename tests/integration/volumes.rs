@@ -624,6 +624,21 @@ async fn removed_volume_is_reported_and_task_waits_for_release() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn removed_volume_is_reported_although_node_has_lost_its_ledger() {
+    let mut cli = start_with_db(2, &["data"]).await;
+    stop_db(&cli).await;
+
+    cli.demo.stop(1).await;
+    std::fs::remove_file(cli.demo.dir().join("node2/volumes.json")).unwrap();
+    engine(&cli, 1).delete_volume("data");
+    cli.demo.restart(1).await.unwrap();
+
+    cli.wait_for_output(0, "volume ls", |text| text.contains("Missing"))
+        .await;
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn recreated_volume_is_used_only_on_request() {
     let cli = start_with_db(2, &["data"]).await;
     stop_db(&cli).await;

@@ -355,12 +355,12 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
     }
     for (name, node) in backup.volumes {
         // A backup has only the volume's node. It does not record whether the data was being copied
-        // (`hold`), or whether the leader wrote the binding by itself (`is_automatic`).
+        // (`hold`), or whether a task has run on it (`is_unused`).
         let binding = VolumeBinding {
             name: name.clone(),
             node,
             hold: None,
-            is_automatic: false,
+            is_unused: false,
             since: backup.created,
         };
         values.push((Key::Volume(name), Value::Volume(binding)));

@@ -30,9 +30,9 @@ pub struct VolumeBinding {
     pub node: NodeId,
     /// Set while the data is being copied. The volume's tasks are stopped during that time.
     pub hold: Option<VolumeHold>,
-    /// True if the leader bound the volume for a task, which may not have created it yet. An
-    /// operator binds only data that exists. A hold does not change this.
-    pub is_automatic: bool,
+    /// True if the leader bound the volume for a task, and has not seen a task run on it. The
+    /// volume may then not exist yet. An operator binds only data that exists.
+    pub is_unused: bool,
     /// When the volume was bound. A hold does not change it. The node remembers which of its
     /// engine's volumes it first saw under this value, and accepts no other.
     pub since: WallTime,

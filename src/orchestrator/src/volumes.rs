@@ -24,7 +24,7 @@ use peer_model::node::{Availability, EngineState, Liveness};
 use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::spec::VolumeClaim;
-use peer_model::task::{DesiredState, Slot, Task};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
 use peer_model::volume::{VOLUME_STOP_REASON, VolumeBinding, VolumeHold, waiting_reason};
@@ -50,11 +50,7 @@ impl VolumeTable {
 
         for binding in bindings {
             if binding.hold.is_some_and(|hold| is_abandoned(hold, nodes)) {
-                let resumed = VolumeBinding {
-                    hold: None,
-                    ..binding.clone()
-                };
-                table.changed.insert(binding.name.clone(), resumed);
+                table.edit(binding).hold = None;
             }
         }
 
@@ -67,10 +63,16 @@ impl VolumeTable {
             name: name.to_owned(),
             node,
             hold: None,
-            is_automatic: true,
+            is_unused: true,
             since: now,
         };
         self.changed.insert(name.to_owned(), binding);
+    }
+
+    /// Returns the new version of a stored binding, for a change.
+    fn edit(&mut self, stored: &VolumeBinding) -> &mut VolumeBinding {
+        let entry = self.changed.entry(stored.name.clone());
+        entry.or_insert_with(|| stored.clone())
     }
 
     /// Appends the changed bindings to `changes`.
@@ -402,6 +404,34 @@ impl ServiceReconciler<'_> {
                 self.volumes
                     .bind(&candidate.volume, candidate.node, self.now.wall);
             }
+        }
+
+        self.update_bindings();
+    }
+
+    /// Records in the stored bindings what the live tasks show about them.
+    fn update_bindings(&mut self) {
+        let records = self.input.records;
+
+        let mut used = Vec::new();
+        for task in self.tasks.live() {
+            for claim in self.claims(task) {
+                // The coordinator of a hold relies on the binding's version.
+                let binding = records.volume(&claim.name);
+                let Some(binding) = binding.filter(|binding| binding.hold.is_none()) else {
+                    continue;
+                };
+
+                let is_on_node = task.node == Some(binding.node);
+                if binding.is_unused && is_on_node && self.phase(task.id) == TaskPhase::Running {
+                    used.push(binding);
+                }
+            }
+        }
+
+        // The node then reports a missing volume even if it has lost its own record of it.
+        for binding in used {
+            self.volumes.edit(binding).is_unused = false;
         }
     }
 

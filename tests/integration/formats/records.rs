@@ -107,7 +107,7 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         name: "data".into(),
         node: NODE,
         hold: Some(hold),
-        is_automatic: true,
+        is_unused: true,
         since: wall(3_002),
     };
 

@@ -64,7 +64,7 @@ fn update_volume(
             name,
             node,
             hold: None,
-            is_automatic: false,
+            is_unused: false,
             since: now,
         };
         return Ok(write_binding(binding, None));

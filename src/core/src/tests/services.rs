@@ -572,7 +572,7 @@ fn scaling_service_with_bound_volume_to_two_replicas_warns() {
         name: name.clone(),
         node: me,
         hold: None,
-        is_automatic: true,
+        is_unused: true,
         since: WallTime(0),
     };
     node.commit(vec![(Key::Volume(name), Some(Value::Volume(binding)))]);

@@ -139,7 +139,7 @@ impl Entries {
         }
 
         let Some(found) = found else {
-            let has_existed = self.knows(binding) || !binding.is_automatic;
+            let has_existed = self.knows(binding) || !binding.is_unused;
             return has_existed.then_some(DataLoss::Missing);
         };
 

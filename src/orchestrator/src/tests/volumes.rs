@@ -226,7 +226,7 @@ fn job_runs_on_node_of_its_volume() {
             name: "data".into(),
             node,
             hold: None,
-            is_automatic: true,
+            is_unused: true,
             since: Default::default(),
         };
         harness.placement.volumes.insert("data".into(), binding);
