@@ -844,3 +844,79 @@ async fn removed_volume_is_error_only_while_service_uses_it() {
     .await;
     cli.demo.shutdown().await;
 }
+
+/// Deploys a stack whose services run one program on the volume `st_data`, each on its own node.
+async fn deploy_pinned_pair(cli: &CliHarness, first: &str, second: &str) {
+    let service = |host: &str| {
+        format!(
+            "{{image: 'demo/greeter:1', volumes: ['data:/data'], deploy: {{placement: \
+             {{constraints: [node.hostname=={host}]}}}}}}"
+        )
+    };
+    let services = format!("a: {}, b: {}", service(first), service(second));
+    cli.write_file(
+        "stack.yml",
+        &format!("services: {{{services}}}\nvolumes: {{data: {{}}}}\n"),
+    );
+    cli.run(0, "stack deploy -d --resolve-image never -c stack.yml st")
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn services_pinned_to_different_nodes_have_a_volume_each() {
+    let cli = CliHarness::start(PEER, 3).await;
+    deploy_pinned_pair(&cli, "node1", "node2").await;
+    cli.wait_for_running("st_a", 1).await;
+    cli.wait_for_running("st_b", 1).await;
+
+    // The same program in no stack is accepted too.
+    let create = "service create -d --name third --constraint node.hostname==node3 \
+                  --mount src=st_data,dst=/data demo/greeter:1";
+    let output = cli.try_run(0, create).await;
+    assert!(output.stderr.contains("they share no data"), "{output:?}");
+    let task = cli.wait_for_running("third", 1).await[0].task.id;
+    cli.try_run(
+        0,
+        "service update -d --constraint-rm node.hostname==node3 third",
+    )
+    .await
+    .expect_error("already runs the same program");
+
+    // The other services do not affect it, and they may swap their nodes.
+    cli.run(0, "stack rm st").await;
+    deploy_pinned_pair(&cli, "node2", "node1").await;
+    cli.wait_for_running("st_a", 1).await;
+    cli.wait_for_running("st_b", 1).await;
+    assert_eq!(cli.wait_for_running("third", 1).await[0].task.id, task);
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_that_shared_a_volume_waits_for_it_when_pinned_elsewhere() {
+    let cli = CliHarness::start(PEER, 2).await;
+    for name in ["app", "worker"] {
+        let create = format!(
+            "service create -d --name {name} --constraint node.hostname==node1 \
+             --mount src=data,dst=/{name} demo/greeter:1"
+        );
+        cli.run(0, &create).await;
+        cli.wait_for_running(name, 1).await;
+    }
+
+    cli.run(
+        0,
+        "service update -d --constraint-rm node.hostname==node1 \
+         --constraint-add node.hostname==node2 worker",
+    )
+    .await;
+    cli.wait_for_output(0, "service ps --no-trunc worker", |text| {
+        text.contains("peer volume move data")
+    })
+    .await;
+
+    // This write follows any change that the leader has planned for the binding.
+    cli.run(0, "node update --label-add a=b node2").await;
+    let volumes = cli.query(0, |core| core.query().volumes()).await;
+    assert!(volumes[0].binding.separate.is_empty());
+    cli.demo.shutdown().await;
+}

@@ -362,6 +362,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
             hold: None,
             is_unused: false,
             since: backup.created,
+            separate: Default::default(),
         };
         values.push((Key::Volume(name), Value::Volume(binding)));
     }

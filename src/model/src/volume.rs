@@ -10,10 +10,11 @@
 //! volume is to delete its binding. [`crate::record`] describes how the writes of operators are
 //! *ordered*.
 
-use crate::ids::NodeId;
+use crate::ids::{NodeId, ServiceId};
 use crate::problem::{ConditionKind, NodeProblem, Subject};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Maximum length of a volume's name in bytes. The name of a local volume is a directory name.
 pub const MAX_VOLUME_NAME_BYTES: usize = 255;
@@ -36,6 +37,16 @@ pub struct VolumeBinding {
     /// When the volume was bound. A hold does not change it. The node remembers which of its
     /// engine's volumes it first saw under this value, and accepts no other.
     pub since: WallTime,
+    /// The services that have another volume of this name, because their constraints keep them
+    /// apart from this one's writer. The binding does not apply to them.
+    pub separate: BTreeSet<ServiceId>,
+}
+
+impl VolumeBinding {
+    /// Returns whether a mount of this name in `service` refers to the bound volume.
+    pub fn applies_to(&self, service: ServiceId) -> bool {
+        !self.separate.contains(&service)
+    }
 }
 
 /// The reason why a node no longer has the data of a volume that is bound to it.

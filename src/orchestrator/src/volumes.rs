@@ -8,6 +8,9 @@
 //! majority of the voters has it. To *release* a volume is to delete its binding. The
 //! [crate's documentation](crate#terms) defines *slot*, *live*, *prepared* and *lost*.
 //!
+//! Two services whose constraints keep them on different nodes have two volumes, even if the name
+//! is the same. The first one gets the binding, which lists the other service as *separate*.
+//!
 //! # Invariants
 //!
 //! - A task with claims is created with the desired state `Ready`. It starts only when its bindings
@@ -23,14 +26,14 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{Availability, EngineState, Liveness};
 use peer_model::probes;
 use peer_model::record::RevisionId;
-use peer_model::spec::VolumeClaim;
+use peer_model::spec::{ServiceSpec, VolumeClaim};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
 use peer_model::volume::{VOLUME_STOP_REASON, VolumeBinding, VolumeHold, waiting_reason};
-use peer_scheduler::{NodeInfo, UnsuitableNode};
+use peer_scheduler::{NodeInfo, UnsuitableNode, are_kept_apart};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The decisions about volumes during one plan.
 pub(super) struct VolumeTable {
@@ -65,6 +68,7 @@ impl VolumeTable {
             hold: None,
             is_unused: true,
             since: now,
+            separate: BTreeSet::new(),
         };
         self.changed.insert(name.to_owned(), binding);
     }
@@ -128,7 +132,7 @@ impl ServiceReconciler<'_> {
     /// Records which volumes the loaded slots depend on.
     pub(super) fn index_volumes(&mut self) {
         for task in self.tasks.all() {
-            for claim in self.claims(task) {
+            for claim in self.slot_volumes(task) {
                 self.index
                     .volumes
                     .entry(claim.name)
@@ -138,8 +142,18 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns the node-local volumes that belong to the task's slot alone.
+    /// Returns the volumes whose binding determines the task's node.
     pub(super) fn claims(&self, task: &Task) -> Vec<VolumeClaim> {
+        let mut claims = self.slot_volumes(task);
+        claims.retain(|claim| {
+            let binding = self.binding(&claim.name);
+            binding.is_none_or(|binding| binding.applies_to(task.service))
+        });
+        claims
+    }
+
+    /// Returns the node-local volumes that belong to the task's slot alone, even separate ones.
+    fn slot_volumes(&self, task: &Task) -> Vec<VolumeClaim> {
         let Some(task_spec) = self.specs.get(&task.revision) else {
             return Vec::new();
         };
@@ -412,27 +426,90 @@ impl ServiceReconciler<'_> {
     /// Records in the stored bindings what the live tasks show about them.
     fn update_bindings(&mut self) {
         let records = self.input.records;
+        let service = self.service.id;
 
-        let mut used = Vec::new();
-        for task in self.tasks.live() {
-            for claim in self.claims(task) {
+        let tasks: Vec<Task> = self
+            .tasks
+            .live()
+            .filter(|task| !self.slot_volumes(task).is_empty())
+            .cloned()
+            .collect();
+        for task in &tasks {
+            for claim in self.slot_volumes(task) {
                 // The coordinator of a hold relies on the binding's version.
                 let binding = records.volume(&claim.name);
                 let Some(binding) = binding.filter(|binding| binding.hold.is_none()) else {
                     continue;
                 };
 
-                let is_on_node = task.node == Some(binding.node);
-                if binding.is_unused && is_on_node && self.phase(task.id) == TaskPhase::Running {
-                    used.push(binding);
+                if task.node != Some(binding.node) {
+                    if binding.applies_to(service) && self.needs_separate_volume(task, binding) {
+                        let separate = &mut self.volumes.edit(binding).separate;
+                        separate.retain(|other| records.service(*other).is_some());
+                        separate.insert(service);
+                    }
+                    continue;
+                }
+
+                // The constraints have changed, and the task mounts the bound volume after all.
+                if !binding.applies_to(service) {
+                    self.volumes.edit(binding).separate.remove(&service);
+                }
+
+                // The node then reports a missing volume even if it has lost its own record of it.
+                if binding.is_unused && self.phase(task.id) == TaskPhase::Running {
+                    self.volumes.edit(binding).is_unused = false;
                 }
             }
         }
+    }
 
-        // The node then reports a missing volume even if it has lost its own record of it.
-        for binding in used {
-            self.volumes.edit(binding).is_unused = false;
+    /// Returns whether the data of `binding` is that of another service, which `task` cannot meet.
+    fn needs_separate_volume(&self, task: &Task, binding: &VolumeBinding) -> bool {
+        // A slot that has used the data waits for its move.
+        let mut history = self.tasks.in_slot(task.slot);
+        if history.any(|other| other.node == Some(binding.node)) {
+            return false;
         }
+
+        // A constraint that no node satisfies may be a mistake.
+        let Some(spec) = self.specs.get(&task.revision) else {
+            return false;
+        };
+        if !self.nodes.values().any(|node| node.satisfies_all(spec)) {
+            return false;
+        }
+
+        self.writers_of(binding, task.slot)
+            .into_iter()
+            .any(|writer| are_kept_apart(spec, writer, self.nodes))
+    }
+
+    /// Returns the services that may run on a volume's node, and write to the volume in `slot`.
+    fn writers_of(&self, binding: &VolumeBinding, slot: Slot) -> Vec<&ServiceSpec> {
+        let mut writers = Vec::new();
+        let Some(node) = self.nodes.get(&binding.node) else {
+            return writers;
+        };
+
+        for service in self.input.records.services() {
+            let Some(spec) = self.specs.get(&service.current) else {
+                continue;
+            };
+            if spec.task.container.mounts.is_empty() || !node.satisfies_all(spec) {
+                continue;
+            }
+
+            let claims = spec.volume_claims(spec, service.public_id(), slot);
+            if claims
+                .iter()
+                .any(|claim| claim.is_writable && claim.name == binding.name)
+            {
+                writers.push(spec.as_ref());
+            }
+        }
+
+        writers
     }
 
     /// Returns whether a volume may be bound to the node.

@@ -39,7 +39,7 @@ pub mod testing;
 mod tests;
 
 pub use filter::{NoSuitableNode, UnsuitableNode};
-pub use node::{NodeInfo, NotReadyReason};
+pub use node::{NodeInfo, NotReadyReason, are_kept_apart};
 pub use score::rendezvous_hash;
 
 use filter::FilterFailure;

@@ -5,6 +5,7 @@ use peer_model::node::{Availability, EngineState, Liveness, NodeDescription, Nod
 use peer_model::spec::{Constraint, NodeAttribute, ServiceSpec, is_in_network};
 use peer_model::trust::Role;
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 /// The information about a node that scheduling depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,6 +22,22 @@ pub struct NodeInfo {
     pub role: Option<Role>,
     /// Whether the node is short of disk space. It is still ready, but new tasks do not fit on it.
     pub has_disk_pressure: bool,
+}
+
+/// Returns whether the constraints of two services are different, and no node satisfies both.
+pub fn are_kept_apart(
+    first: &ServiceSpec,
+    second: &ServiceSpec,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
+) -> bool {
+    // Equal constraints that no node satisfies yet will select the same node.
+    if first.task.placement.constraints == second.task.placement.constraints {
+        return false;
+    }
+
+    !nodes
+        .values()
+        .any(|node| node.satisfies_all(first) && node.satisfies_all(second))
 }
 
 /// The reason why a node accepts no new tasks.

@@ -109,6 +109,7 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         hold: Some(hold),
         is_unused: true,
         since: wall(3_002),
+        separate: Default::default(),
     };
 
     let version = |id: &str, size| ImageVersion {

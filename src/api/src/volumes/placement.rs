@@ -104,7 +104,11 @@ fn volumes_by_slot(snapshot: &Snapshot) -> Vec<Vec<String>> {
         slots.insert(Slot::Replica(1));
 
         for slot in slots {
-            let claims = spec.volume_claims(spec, service.public_id(), slot);
+            let mut claims = spec.volume_claims(spec, service.public_id(), slot);
+            claims.retain(|claim| {
+                let view = snapshot.volume(&claim.name);
+                view.is_none_or(|view| view.binding.applies_to(service.id))
+            });
             mount_sets.push(claims.iter().map(|claim| claim.name.clone()).collect());
         }
     }

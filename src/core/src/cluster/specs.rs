@@ -77,8 +77,19 @@ impl SpecCache {
         }
     }
 
-    /// Returns the volumes that a task claims. See [`ServiceSpec::volume_claims`].
+    /// Returns the volumes whose binding determines a task's node.
     pub fn claims(&self, task: &Task, store: &Store) -> Vec<VolumeClaim> {
+        let mut claims = self.slot_volumes(task, store);
+        claims.retain(|claim| {
+            let binding = store.volume(&claim.name);
+            binding.is_none_or(|binding| binding.applies_to(task.service))
+        });
+        claims
+    }
+
+    /// Returns the volumes that belong to a task's slot alone, even if the binding of that name is
+    /// another service's. See [`ServiceSpec::volume_claims`].
+    pub fn slot_volumes(&self, task: &Task, store: &Store) -> Vec<VolumeClaim> {
         let Some(spec) = self.get(task.revision) else {
             return Vec::new();
         };

@@ -274,8 +274,9 @@ impl LocalTasks {
         }
 
         let claims = specs.claims(task, store);
-        let volumes: Vec<String> = claims.iter().map(|claim| claim.name.clone()).collect();
-        let written: Vec<String> = claims
+        let volumes: Vec<String> = claims.into_iter().map(|claim| claim.name).collect();
+        let written: Vec<String> = specs
+            .slot_volumes(task, store)
             .into_iter()
             .filter(|claim| claim.is_writable)
             .map(|claim| claim.name)
@@ -424,7 +425,7 @@ impl LocalTasks {
                 continue;
             }
 
-            let claims = specs.claims(other, store);
+            let claims = specs.slot_volumes(other, store);
             if claims
                 .iter()
                 .any(|claim| claim.is_writable && written.contains(&claim.name))

@@ -50,11 +50,11 @@ impl Query<'_> {
         bindings.filter(is_local).cloned().collect()
     }
 
-    /// Returns the volumes that a task claims, whether or not they are bound yet.
+    /// Returns the volumes that belong to a task's slot alone, whether or not they are bound.
     pub fn claims(&self, task: TaskId) -> Vec<VolumeClaim> {
         let ClusterState { store, specs, .. } = self.cluster;
         match store.task(task) {
-            Some(task) => specs.claims(task, store),
+            Some(task) => specs.slot_volumes(task, store),
             None => Vec::new(),
         }
     }
@@ -125,7 +125,9 @@ impl Query<'_> {
             };
 
             for claim in spec.volume_claims(spec, service.public_id(), Slot::Replica(1)) {
-                if let Some(view) = views.get_mut(claim.name.as_str()) {
+                if let Some(view) = views.get_mut(claim.name.as_str())
+                    && view.binding.applies_to(service.id)
+                {
                     view.services.insert(service.name.clone());
                 }
             }

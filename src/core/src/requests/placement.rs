@@ -60,8 +60,11 @@ fn update_volume(
 
     if let VolumeChange::Bind(node) = change {
         check_bind(&name, version, node, cluster)?;
+        let old = cluster.store.volume(&name);
+        let separate = old.map(|old| old.separate.clone()).unwrap_or_default();
         let binding = VolumeBinding {
             name,
+            separate,
             node,
             hold: None,
             is_unused: false,

@@ -27,8 +27,9 @@ use crate::cluster::sealing::{RevisionSealer, open_spec};
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt, dynamic_ports, reserved_ports};
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
+use crate::planning::node_infos;
 use peer_crypto::Keyring;
-use peer_model::ids::{ClusterId, ObjectId, PublicId, ServiceId};
+use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{FileRef, NetworkRef, Object, ObjectKind};
@@ -39,8 +40,9 @@ use peer_model::service::{Revision, Service};
 use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
 use peer_model::task::Slot;
 use peer_model::time::{Now, WallTime};
+use peer_scheduler::NodeInfo;
 use peer_store::Store;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Turns changes of services into writes.
@@ -51,6 +53,7 @@ pub struct ServiceValidator<'a> {
     specs: &'a SpecCache,
     members: &'a Members,
     keyring: &'a Keyring,
+    nodes: BTreeMap<NodeId, NodeInfo>,
 }
 
 /// A requested spec in the form in which it is stored, with a placeholder for the environment.
@@ -65,6 +68,7 @@ struct StoredSpec {
 impl<'a> ServiceValidator<'a> {
     /// Borrows what is needed to validate one request.
     pub fn new(cluster: &'a mut ClusterState) -> Self {
+        let nodes = node_infos(cluster);
         let ClusterState {
             id,
             store,
@@ -79,6 +83,7 @@ impl<'a> ServiceValidator<'a> {
             specs,
             members,
             keyring: keys.keyring(),
+            nodes,
         }
     }
 
@@ -108,6 +113,7 @@ impl<'a> ServiceValidator<'a> {
             self.store,
             self.specs,
             self.keyring,
+            &self.nodes,
         )?);
         let ports = self.assign_ports(id, &spec, &[])?;
         let new = self.seal(id, spec, spec_json, auth)?;
@@ -202,6 +208,7 @@ impl<'a> ServiceValidator<'a> {
             self.store,
             self.specs,
             self.keyring,
+            &self.nodes,
         )?);
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
         let binding_warning =
@@ -429,7 +436,14 @@ impl<'a> ServiceValidator<'a> {
             return Err(no_previous_spec(&service.name));
         };
         self.check_references(spec, old_spec, None)?;
-        check_writers(spec, old_spec, self.store, self.specs, self.keyring)?;
+        check_writers(
+            spec,
+            old_spec,
+            self.store,
+            self.specs,
+            self.keyring,
+            &self.nodes,
+        )?;
 
         let ports = self.assign_ports(id, spec, &self.own_ports(&service, effective))?;
         service.retired_ports = self.retired_ports(&service, effective, spec, &ports);

@@ -2,15 +2,18 @@
 //!
 //! Different programs often work on the same files, and a stack may run one program in several
 //! roles. Both share the volume, with a warning. Any other second instance of a program on one
-//! directory is refused.
+//! directory is refused. Services whose constraints keep them apart have a volume each.
 
 use crate::cluster::sealing::open_spec;
 use crate::cluster::{SpecCache, StoreExt};
 use crate::io::{RequestError, Warning, WarningCode};
 use peer_crypto::Keyring;
+use peer_model::ids::NodeId;
 use peer_model::service::Service;
 use peer_model::spec::{self, SHARED_LABEL, ServiceSpec};
+use peer_scheduler::{NodeInfo, are_kept_apart};
 use peer_store::Store;
+use std::collections::BTreeMap;
 
 const MOUNTS_FIELD: &str = "TaskTemplate.ContainerSpec.Mounts";
 
@@ -21,6 +24,7 @@ pub fn check_writers(
     store: &Store,
     specs: &SpecCache,
     keyring: &Keyring,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
 ) -> Result<Option<Warning>, RequestError> {
     if !new.binds_volumes() {
         return Ok(None);
@@ -38,11 +42,31 @@ pub fn check_writers(
         let Some(writer) = new.second_writer(other) else {
             continue;
         };
-        if old.and_then(|old| old.second_writer(other)).as_ref() == Some(&writer) {
+
+        let is_apart = are_kept_apart(new, other, nodes);
+        let was_reported = old.is_some_and(|old| {
+            old.second_writer(other).as_ref() == Some(&writer)
+                && are_kept_apart(old, other, nodes) == is_apart
+        });
+        if was_reported {
             continue;
         }
 
         let name = &service.name;
+        if is_apart {
+            let reason = format!(
+                "service {name} also has a volume {}, but on other nodes, so they share no data, \
+                 and only one of the volumes is bound: to bind both, use different names",
+                writer.volume
+            );
+            warning = Some(Warning::for_field(
+                WarningCode::General,
+                MOUNTS_FIELD,
+                &reason,
+            ));
+            continue;
+        }
+
         let opened = spec_with_env(service, store, keyring);
         if let Some(volume) = new.conflicting_volume(opened.as_ref().unwrap_or(other.as_ref())) {
             let reason = format!(

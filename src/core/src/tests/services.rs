@@ -574,6 +574,7 @@ fn scaling_service_with_bound_volume_to_two_replicas_warns() {
         hold: None,
         is_unused: true,
         since: WallTime(0),
+        separate: Default::default(),
     };
     node.commit(vec![(Key::Volume(name), Some(Value::Volume(binding)))]);
     for (replicas, warnings) in [(1, 0), (2, 1), (3, 0), (1, 0)] {

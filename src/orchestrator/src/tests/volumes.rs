@@ -228,6 +228,7 @@ fn job_runs_on_node_of_its_volume() {
             hold: None,
             is_unused: true,
             since: Default::default(),
+            separate: Default::default(),
         };
         harness.placement.volumes.insert("data".into(), binding);
         harness.run_ticks(20);
