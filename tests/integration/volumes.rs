@@ -768,6 +768,9 @@ async fn task_that_leaves_its_bind_mount_behind_is_reported() {
     )
     .await;
     assert!(!is_reported().await);
+
+    let removal = cli.try_run(0, "node rm --force node2").await;
+    assert!(removal.stderr.contains("stays on node2"), "{removal:?}");
     cli.demo.shutdown().await;
 }
 
@@ -918,5 +921,72 @@ async fn service_that_shared_a_volume_waits_for_it_when_pinned_elsewhere() {
     cli.run(0, "node update --label-add a=b node2").await;
     let volumes = cli.query(0, |core| core.query().volumes()).await;
     assert!(volumes[0].binding.separate.is_empty());
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_move_away_from_a_bind_mount_has_a_warning() {
+    let mut cli = CliHarness::start(PEER, 3).await;
+    wait_for_three_voters(&cli).await;
+    let assert_warns = async |cli: &CliHarness, args: &str, expected: &str| {
+        let output = cli.try_run(0, args).await;
+        assert!(
+            output.success() && output.stderr.contains(expected),
+            "{args}: {output:?}"
+        );
+    };
+    let wait_for_status = async |cli: &CliHarness, host: &str| {
+        let expected = format!("the data in /srv has stayed on {host}");
+        wait_until(&expected, async || {
+            cli.try_run(0, "status").await.text().contains(&expected)
+        })
+        .await;
+    };
+
+    // A service that can move has a warning from the start.
+    let can_move = "can start on another node without its data in /srv";
+    cli.write_file(
+        "stack.yml",
+        "services: {db: {image: 'demo/greeter:1', volumes: ['/srv:/data']}}",
+    );
+    assert_warns(
+        &cli,
+        "stack deploy -d --resolve-image never -c stack.yml st",
+        can_move,
+    )
+    .await;
+    cli.run(0, "stack rm st").await;
+    let create = "service create -d --mount type=bind,src=/srv,dst=/data --name";
+    assert_warns(&cli, &format!("{create} free demo/greeter:1"), can_move).await;
+    cli.run(0, "service scale -d free=0").await;
+    assert_warns(&cli, "service scale -d free=1", can_move).await;
+    cli.run(0, "service rm free").await;
+
+    cli.run(0, "node update --label-add db=yes node1").await;
+    let create = format!("{create} db --constraint node.labels.db==yes demo/greeter:1");
+    assert!(!cli.try_run(0, &create).await.stderr.contains("/srv"));
+    cli.wait_for_running("db", 1).await;
+
+    // A node loses the label.
+    cli.run(0, "node update --label-add db=yes node2").await;
+    assert_warns(&cli, "node update --label-rm db node1", "stays on node1").await;
+    wait_for_status(&cli, "node1").await;
+    cli.wait_for_running("db", 1).await;
+
+    // The constraints change.
+    cli.run(0, "node update --label-add db=yes node3").await;
+    let update = "service update -d --constraint-add node.hostname!=node2 db";
+    assert_warns(&cli, update, "stays on node2").await;
+    wait_for_status(&cli, "node2").await;
+    cli.wait_for_output(0, "service ps db", |text| {
+        text.lines()
+            .any(|row| row.contains("node3") && row.matches("Running").count() == 2)
+    })
+    .await;
+
+    // The node is lost.
+    cli.run(0, "node update --label-add db=yes node1").await;
+    cli.demo.kill(2).await;
+    wait_for_status(&cli, "node3").await;
     cli.demo.shutdown().await;
 }

@@ -26,6 +26,7 @@ mod ports;
 pub mod queue;
 mod services;
 mod start;
+mod unbound_data;
 mod versions;
 mod write;
 mod writers;

@@ -17,10 +17,11 @@
 //! - The write that removes or demotes a full node also replaces the cluster key. The write that
 //!   promotes a worker also grants it the key.
 
+use super::unbound_data;
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
-use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
+use crate::io::{RequestError, ResourceKind};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
@@ -28,9 +29,6 @@ use peer_model::node::{Availability, NodeSpec};
 use peer_model::record::{Hlc, Key, SwarmSettings, Value};
 use peer_model::trust::{Admission, Role};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The maximum number of services that the reply to a drain warns about.
-const MAX_DATA_WARNINGS: usize = 16;
 
 /// Validates a change of a node's availability or labels.
 pub fn update(
@@ -47,50 +45,14 @@ pub fn update(
     }
 
     let old = cluster.store.node_spec(id);
-    let starts_drain =
-        availability == Some(Availability::Drain) && old.availability != Availability::Drain;
     let node_spec = NodeSpec {
         availability: availability.unwrap_or(old.availability),
         labels: labels.unwrap_or_else(|| old.labels.clone()),
         ..old
     };
 
-    let write = ValidatedWrite::put(id, key, Value::NodeSpec(node_spec));
-    if starts_drain {
-        return Ok(write.warn(unbound_data_warnings(id, cluster)));
-    }
-    Ok(write)
-}
-
-/// Returns a warning for the first few services whose tasks would leave data behind on `node`.
-fn unbound_data_warnings(node: NodeId, cluster: &ClusterState) -> Vec<Warning> {
-    let ClusterState { store, specs, .. } = cluster;
-
-    let mut sources = BTreeMap::new();
-    for task in store.tasks_on(node) {
-        if !task.desired.is_live() || task.is_finished(store.status_of(task)) {
-            continue;
-        }
-        let Some(service) = store.service(task.service) else {
-            continue;
-        };
-
-        let spec = specs.get(store.effective_revision(service));
-        if let Some(source) = spec.and_then(|spec| spec.unbound_data()) {
-            sources.insert(&service.name, source);
-        }
-    }
-
-    let hostname = store.hostname(node);
-    let mut warnings = Vec::new();
-    for (service, source) in sources.into_iter().take(MAX_DATA_WARNINGS) {
-        let message = format!(
-            "service {service} moves without its data in {source}: if it needs that data, make \
-             {hostname} active again and add the constraint node.hostname=={hostname}"
-        );
-        warnings.push(Warning::new(WarningCode::General, message));
-    }
-    warnings
+    let warnings = unbound_data::check_node(id, &node_spec, cluster);
+    Ok(ValidatedWrite::put(id, key, Value::NodeSpec(node_spec)).warn(warnings))
 }
 
 /// Returns the change of a node's name, if it differs from the current one.
@@ -171,7 +133,12 @@ pub fn remove(
         });
     }
 
-    validate_removal(id, cluster)
+    let removed = NodeSpec {
+        removed: true,
+        ..cluster.store.node_spec(id)
+    };
+    let warnings = unbound_data::check_node(id, &removed, cluster);
+    Ok(validate_removal(id, cluster)?.warn(warnings))
 }
 
 /// Validates the rules that apply both to an operator's removal and to a node that leaves.

@@ -20,6 +20,7 @@
 
 use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
+use super::unbound_data;
 use super::write::ValidatedWrite;
 use super::writers::check_writers;
 use crate::cluster::references::Resolver;
@@ -115,6 +116,7 @@ impl<'a> ServiceValidator<'a> {
             self.keyring,
             &self.nodes,
         )?);
+        warnings.extend(unbound_data::check_spec(&spec, None, &self.nodes));
         let ports = self.assign_ports(id, &spec, &[])?;
         let new = self.seal(id, spec, spec_json, auth)?;
 
@@ -210,6 +212,14 @@ impl<'a> ServiceValidator<'a> {
             self.keyring,
             &self.nodes,
         )?);
+        warnings.extend(unbound_data::check_spec(&spec, old_spec, &self.nodes));
+        warnings.extend(unbound_data::check_constraints(
+            &spec,
+            self.store.tasks_of(id),
+            self.store,
+            self.specs,
+            &self.nodes,
+        ));
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
         let binding_warning =
             old_spec.and_then(|old| self.ignored_binding_warning(service.public_id(), old, &spec));

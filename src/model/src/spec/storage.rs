@@ -361,12 +361,11 @@ impl ServiceSpec {
     }
 
     /// Returns a volume's name or a host path where a replica keeps data that no binding protects.
-    /// A service that is pinned to one node has none, because the operator has chosen its node.
     pub fn unbound_data(&self) -> Option<&str> {
         let Mode::Replicated(replicas) = self.mode else {
             return None;
         };
-        if self.flag_label(STATELESS_LABEL) == Some(true) || self.is_pinned() {
+        if self.flag_label(STATELESS_LABEL) == Some(true) {
             return None;
         }
 
@@ -379,7 +378,7 @@ impl ServiceSpec {
     }
 
     /// Returns true if a constraint names the service's node.
-    fn is_pinned(&self) -> bool {
+    pub fn is_pinned(&self) -> bool {
         self.task.placement.constraints.iter().any(|constraint| {
             let names_node = matches!(
                 constraint.attribute,

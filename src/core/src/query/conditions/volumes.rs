@@ -96,7 +96,9 @@ pub fn data_left_behind(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let ClusterState { store, specs, .. } = query.cluster;
 
     for service in store.services() {
+        // The operator has chosen the node of a pinned service.
         let spec = specs.get(store.effective_revision(service));
+        let spec = spec.filter(|spec| !spec.is_pinned());
         let Some(source) = spec.and_then(|spec| spec.unbound_data()) else {
             continue;
         };
