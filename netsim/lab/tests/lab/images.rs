@@ -97,6 +97,7 @@ fn set_throttled(cluster: &Cluster, node: usize, is_throttled: bool) {
 fn images_reach_all_nodes_without_a_registry() {
     let cluster = Cluster::up(4);
     cluster.peer(1, &["node", "demote", "node4"]);
+    dashboard_pins_a_private_image_with_stored_credentials(&cluster);
     pinned_image_comes_from_a_node_when_the_registry_is_down(&cluster);
     pushed_image_runs_updates_and_rolls_back(&cluster);
     invalid_upload_changes_nothing(&cluster);
@@ -160,6 +161,35 @@ fn services_survive_the_loss_of_the_only_node_that_had_their_image() {
         get(1, 9000).is_ok_and(|body| body.starts_with("Hello from greeter 2 "))
     });
     cluster.tear_down();
+}
+
+/// Serves the lab's images with a password, creates a service with those credentials, and updates
+/// it through the dashboard. The password of `ann` is `secret`.
+const UPDATE_PRIVATE_IMAGE: &str = r#"
+set -e
+echo 'ann:$2y$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW' > htpasswd
+REGISTRY_HTTP_ADDR=127.0.0.1:5001 REGISTRY_AUTH=htpasswd REGISTRY_AUTH_HTPASSWD_REALM=lab \
+    REGISTRY_AUTH_HTPASSWD_PATH=htpasswd docker-registry serve config.yml > private.log 2>&1 &
+trap "kill $!" EXIT
+curl -sf -o /dev/null --retry 20 --retry-delay 1 --retry-connrefused -u ann:secret \
+    http://127.0.0.1:5001/v2/
+
+echo '{"auths": {"127.0.0.1:5001": {"auth": "YW5uOnNlY3JldA=="}}}' > config.json
+id=$(DOCKER_CONFIG=. peer service create -d --with-registry-auth --name private --replicas 0 \
+    127.0.0.1:5001/greeter:1)
+
+link=$(peer dashboard)
+curl -sf "${link%/#*}/actions" -H "Authorization: Bearer ${link#*token=}" \
+    -H 'Content-Type: application/json' \
+    -d '{"action": "update-image", "service": "'$id'", "image": "127.0.0.1:5001/greeter:2"}'
+peer service inspect -f '{{.Spec.TaskTemplate.ContainerSpec.Image}}' private
+peer service rm private
+"#;
+
+fn dashboard_pins_a_private_image_with_stored_credentials(cluster: &Cluster) {
+    let dir = cluster.lab.config.dir.join("registry");
+    let output = cluster.run(1, &format!("cd {}{UPDATE_PRIVATE_IMAGE}", dir.display()));
+    assert!(output.contains("/greeter:2@sha256:"), "{output}");
 }
 
 fn pinned_image_comes_from_a_node_when_the_registry_is_down(cluster: &Cluster) {
