@@ -186,16 +186,24 @@ fn lookup<'a>(
         .or_else(|| find(table, &client.networks, text, &Scope::Everyone))?;
 
     // The members of a cluster may need each other to become ready.
-    if let Some(service) = client.service
-        && let Some(starting) = table
-            .names
-            .get(&entry.name.in_scope(Scope::Members(service)))
+    if let Some(scope) = member_scope(client)
+        && let Some(starting) = table.names.get(&entry.name.in_scope(scope))
     {
         let all: BTreeSet<Ipv4Addr> = entry.addresses.iter().chain(starting).copied().collect();
         return Some(Cow::Owned(all.into_iter().collect()));
     }
 
     Some(Cow::Borrowed(entry.addresses))
+}
+
+/// Returns the scope in which a task finds the starting tasks of its own service.
+fn member_scope(client: &DnsClient) -> Option<Scope> {
+    let service = client.service?;
+    if client.is_ready {
+        Some(Scope::ReadyMembers(service))
+    } else {
+        Some(Scope::Members(service))
+    }
 }
 
 fn find_in_own_stack<'a>(

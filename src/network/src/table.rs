@@ -151,6 +151,8 @@ pub struct DnsClient {
     pub stack: Option<String>,
     /// The task's service. See [`Scope::Members`].
     pub service: Option<ServiceId>,
+    /// True if the task has become ready. See [`Scope::ReadyMembers`].
+    pub is_ready: bool,
     /// The peer group of a task that has a health check. See [`StartingTasks`].
     pub peer_group: Option<String>,
 }
@@ -163,9 +165,12 @@ pub enum Scope {
     /// The tasks of this stack. The entry has only the stack's own addresses, and replaces the
     /// entry for everyone.
     Stack(String),
-    /// The tasks of this service. The entry has the service's starting tasks, which are added to a
-    /// name that lists its tasks.
+    /// The tasks of this service that are not ready. The entry has the service's starting tasks,
+    /// which are added to a name that lists its tasks.
     Members(ServiceId),
+    /// The ready tasks of this service. The entry has only those first replicas that wait for their
+    /// health check. A task that an update adds would fail a ready task's requests.
+    ReadyMembers(ServiceId),
 }
 
 /// A DNS name on one network.

@@ -156,6 +156,7 @@ fn set_task(
             has_own_servers: false,
             stack: stack_of(name).map(str::to_owned),
             service: Some(service),
+            is_ready: replica.is_routable,
             peer_group: (name == "peer").then(|| PEER_GROUP.to_owned()),
         },
     };
@@ -389,26 +390,42 @@ fn replicas_that_await_health_check_are_listed_only_while_none_is_ready() {
 }
 
 #[test]
-fn member_finds_starting_members_beside_ready_ones() {
+fn starting_member_finds_all_members_and_ready_one_only_first_replicas() {
     let mut builder = builder();
-    let added = Replica {
+    let awaits_ports = Replica {
         is_routable: false,
         awaits_ports: true,
         created: 2,
         ..ready(12)
     };
-    let members = [ready(CLIENT), ready(10), unhealthy(11), added];
-    set_service(
-        &mut builder,
-        0,
-        FRONT,
-        &["db_node", "node"],
-        false,
-        &members,
-    );
+    let awaits_health = Replica {
+        created: 2,
+        ..unhealthy(13)
+    };
 
-    for name in ["db_node", "node", "tasks.node", "TASKS.node.front."] {
-        assert_eq!(resolve(&builder, name), [CLIENT, 10, 11, 12], "{name}");
+    for (client, expected) in [
+        (unhealthy(CLIENT), vec![CLIENT, 10, 11, 12, 13]),
+        (ready(CLIENT), vec![CLIENT, 10, 11]),
+    ] {
+        let members = [
+            client,
+            ready(10),
+            unhealthy(11),
+            awaits_ports,
+            awaits_health,
+        ];
+        set_service(
+            &mut builder,
+            0,
+            FRONT,
+            &["db_node", "node"],
+            false,
+            &members,
+        );
+
+        for name in ["db_node", "node", "tasks.node", "TASKS.node.front."] {
+            assert_eq!(resolve(&builder, name), expected, "{name}");
+        }
     }
 }
 

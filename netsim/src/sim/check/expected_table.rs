@@ -179,9 +179,9 @@ impl<'a> ExpectedTable<'a> {
         self.is_starting(task) && self.is_probed(task)
     }
 
-    /// Returns true if the task waits for its ports, and was not added beside a ready task.
+    /// Returns true if the task is starting, and was not added beside a ready task.
     fn is_first_replica(&self, task: &Task, all: &[&Task]) -> bool {
-        if !self.awaits_ports(task) {
+        if !self.is_starting(task) {
             return false;
         }
 
@@ -227,11 +227,16 @@ impl<'a> ExpectedTable<'a> {
 
         for (network, names) in self.service_names(service, &tasks) {
             let address = |task: &&Task| task.addresses.get(&network).copied();
-            let listed: Vec<Ipv4Addr> = tasks
-                .iter()
-                .filter(|task| self.is_ready(task) || self.is_first_replica(task, &tasks))
-                .filter_map(address)
-                .collect();
+            let mut listed = Vec::new();
+            let mut first_unhealthy = Vec::new();
+            for task in &tasks {
+                let is_first = self.is_first_replica(task, &tasks);
+                if self.is_ready(task) || (is_first && self.is_probed(task)) {
+                    listed.extend(address(task));
+                } else if is_first {
+                    first_unhealthy.extend(address(task));
+                }
+            }
 
             let mut starting: Vec<Ipv4Addr> = tasks
                 .iter()
@@ -245,7 +250,12 @@ impl<'a> ExpectedTable<'a> {
             for name in names {
                 self.add_name(network, &name, answer);
                 self.add_name(network, &format!("tasks.{name}"), &listed);
-                self.add_starting(service, Name::new(network, &name), &starting);
+                self.add_starting(
+                    service,
+                    Name::new(network, &name),
+                    &starting,
+                    &first_unhealthy,
+                );
             }
 
             if let Some(ip) = virtual_ip {
@@ -277,7 +287,14 @@ impl<'a> ExpectedTable<'a> {
     }
 
     /// Adds the entries that lead to the `starting` tasks of a service with this name or alias.
-    fn add_starting(&mut self, service: &ServiceView, name: Name, starting: &[Ipv4Addr]) {
+    /// `first_unhealthy` are the first replicas among them that wait for their health check.
+    fn add_starting(
+        &mut self,
+        service: &ServiceView,
+        name: Name,
+        starting: &[Ipv4Addr],
+        first_unhealthy: &[Ipv4Addr],
+    ) {
         if starting.is_empty() {
             return;
         }
@@ -287,8 +304,12 @@ impl<'a> ExpectedTable<'a> {
             lists.push(name);
         }
 
+        let id = service.service.id;
         for list in lists {
-            self.add_entry(list.in_scope(Scope::Members(service.service.id)), starting);
+            self.add_entry(list.in_scope(Scope::Members(id)), starting);
+            if !first_unhealthy.is_empty() {
+                self.add_entry(list.in_scope(Scope::ReadyMembers(id)), first_unhealthy);
+            }
             self.fallbacks.entry(list).or_default().extend(starting);
         }
     }
@@ -366,6 +387,7 @@ impl<'a> ExpectedTable<'a> {
                     has_own_servers: false,
                     stack: None,
                     service: Some(task.service),
+                    is_ready: status.is_some_and(|status| status.phase == TaskPhase::Running),
                     peer_group: spec
                         .filter(|_| !self.is_probed(task))
                         .map(|spec| peer_group(spec)),

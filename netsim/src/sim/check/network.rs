@@ -309,11 +309,15 @@ impl Resolver<'_> {
     /// its starting tasks.
     fn visible_addresses(&self, name: &Name) -> Vec<Ipv4Addr> {
         let mut all = self.table.names.get(name).cloned().unwrap_or_default();
-        if let Some(service) = self.client().and_then(|client| client.service) {
-            let starting = self
-                .table
-                .names
-                .get(&name.in_scope(Scope::Members(service)));
+        if let Some(client) = self.client()
+            && let Some(service) = client.service
+        {
+            let scope = if client.is_ready {
+                Scope::ReadyMembers(service)
+            } else {
+                Scope::Members(service)
+            };
+            let starting = self.table.names.get(&name.in_scope(scope));
             all.extend(starting.into_iter().flatten());
         }
 

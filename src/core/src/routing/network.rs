@@ -35,7 +35,7 @@ use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::{Hlc, Key, RevisionId};
 use peer_model::spec::ServiceSpec;
 use peer_model::spec::template::{self, TemplateContext};
-use peer_model::task::{DesiredState, Task, TaskStatus};
+use peer_model::task::{DesiredState, Task, TaskPhase, TaskStatus};
 use peer_network::builder::{ServiceInput, TableBuilder, TaskInput};
 use peer_network::table::{AmbiguousName, DnsClient, Peer, Transport};
 use peer_network::{Change, NetworkTable};
@@ -642,6 +642,7 @@ impl NetworkRoutes {
             has_own_servers,
             stack: stack_of(spec).map(str::to_owned),
             service: Some(task.service),
+            is_ready: status.is_some_and(|status| status.phase == TaskPhase::Running),
             peer_group: has_health_check.then(|| peer_group(spec)),
         }
     }

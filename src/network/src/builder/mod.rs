@@ -256,7 +256,6 @@ impl TableBuilder {
         let mut entries = Entries::default();
         for (network, replicas) in networks {
             let mut list_names = BTreeSet::new();
-            let mut starting_names = BTreeSet::new();
             replicas.virtual_ip = None;
             replicas.peer_group.clone_from(&service.peer_group);
 
@@ -266,15 +265,8 @@ impl TableBuilder {
                 let virtual_ip = service.virtual_ips.and_then(|all| all.get(network));
                 replicas.virtual_ip = virtual_ip.copied().filter(|ip| subnet.prefix.contains(ip));
                 list_names = entries.add_service(subnet, names, service.stack, replicas.virtual_ip);
-
-                let for_members = list_names
-                    .iter()
-                    .map(|name| name.in_scope(Scope::Members(id)));
-                starting_names.extend(for_members);
-                starting_names.extend(list_names.iter().cloned());
             }
-            replicas.set_list_names(list_names, &mut self.names);
-            replicas.set_starting_names(starting_names, &mut self.names);
+            replicas.set_list_names(id, list_names, &mut self.names);
         }
 
         self.dirty_services.insert(id);

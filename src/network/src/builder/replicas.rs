@@ -8,8 +8,8 @@
 //! scale-up adds beside ready tasks is not listed, because it would fail their clients' requests.
 //!
 //! Every *starting* task, which waits for its ports or its health check, has a weak claim on the
-//! list names. It takes effect if they list no other task. The task is also listed in the scope of
-//! its own service.
+//! list names. It takes effect if they list no other task. The task is also listed for the other
+//! starting tasks of its service. The ready ones find it only if it is a first replica.
 //!
 //! A *list name* is a DNS name that resolves to the replicas and not to a virtual IP, such as
 //! `tasks.web`. The *winners* of a [`RankedSet`] are its values with the lowest rank.
@@ -20,8 +20,8 @@
 use super::backends::{BackendRank, Backends};
 use super::names::{NameClaims, NameRank};
 use super::ranked_set::RankedSet;
-use crate::table::{MAX_STARTING_TASKS, Name, StartingTasks};
-use peer_model::ids::{ObjectId, TaskId};
+use crate::table::{MAX_STARTING_TASKS, Name, Scope, StartingTasks};
+use peer_model::ids::{ObjectId, ServiceId, TaskId};
 use peer_model::node::Liveness;
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ pub struct Replicas {
     tasks: BTreeMap<TaskId, Replica>,
     /// The creation times of the ready tasks.
     ready_created: RankedSet<WallTime, ()>,
-    /// The tasks that wait for their ports. DNS lists those up to [`Self::first_replica_limit`].
+    /// The starting tasks. Those up to [`Self::first_replica_limit`] are first replicas.
     waiting: BTreeSet<(Seniority, TaskId)>,
     networks: BTreeMap<ObjectId, NetworkReplicas>,
 }
@@ -87,56 +87,84 @@ pub struct NetworkReplicas {
     list_names: BTreeSet<Name>,
     /// The ready replicas, ranked by whether their node is suspect.
     ready: RankedSet<bool, Ipv4Addr>,
-    /// The first replicas that are not ready.
+    /// The first replicas that wait for their ports.
     first: RankedSet<(), Ipv4Addr>,
-    /// The names on which `starting` has a claim.
-    starting_names: BTreeSet<Name>,
+    /// The first replicas that wait for their health check.
+    first_unhealthy: StartingList,
     /// All replicas that are not ready.
-    starting: RankedSet<(), Ipv4Addr>,
+    starting: StartingList,
+}
+
+/// Starting replicas, and the names on which they have a weak claim.
+#[derive(Debug, Default)]
+struct StartingList {
+    names: BTreeSet<Name>,
+    addresses: RankedSet<(), Ipv4Addr>,
+}
+
+impl StartingList {
+    fn set_names(&mut self, new: BTreeSet<Name>, claims: &mut NameClaims) {
+        for name in self.names.symmetric_difference(&new) {
+            let is_added = new.contains(name);
+            for address in self.addresses.winners() {
+                claims.update(name, NameRank::StartingTask, Some(address), is_added);
+            }
+        }
+        self.names = new;
+    }
+
+    /// Adds or removes one replica.
+    fn update(&mut self, address: Ipv4Addr, is_added: bool, claims: &mut NameClaims) {
+        for (address, is_added) in self.addresses.update((), address, is_added) {
+            for name in &self.names {
+                claims.update(name, NameRank::StartingTask, Some(address), is_added);
+            }
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.addresses.best().is_none()
+    }
 }
 
 impl NetworkReplicas {
-    /// Replaces the names that list the replicas.
-    pub fn set_list_names(&mut self, new: BTreeSet<Name>, names: &mut NameClaims) {
+    /// Replaces the names that list the replicas of `service`.
+    pub fn set_list_names(
+        &mut self,
+        service: ServiceId,
+        new: BTreeSet<Name>,
+        names: &mut NameClaims,
+    ) {
         for name in self.list_names.symmetric_difference(&new) {
             let is_added = new.contains(name);
             for address in self.ready.winners().chain(self.first.winners()) {
                 names.update(name, NameRank::Service, Some(address), is_added);
             }
         }
+
+        let mut starting_names = new.clone();
+        let mut for_ready_members = BTreeSet::new();
+        for name in &new {
+            starting_names.insert(name.in_scope(Scope::Members(service)));
+            for_ready_members.insert(name.in_scope(Scope::ReadyMembers(service)));
+        }
+        self.starting.set_names(starting_names, names);
+        self.first_unhealthy.set_names(for_ready_members, names);
+
         self.list_names = new;
     }
 
     /// Returns the starting replicas, unless there are none or another replica is ready.
     pub fn starting_tasks(&self) -> Option<StartingTasks> {
-        if self.backends.has_ready() || self.starting.best().is_none() {
+        if self.backends.has_ready() || self.starting.is_empty() {
             return None;
         }
 
+        let addresses = self.starting.addresses.winners();
         Some(StartingTasks {
             peer_group: self.peer_group.clone(),
-            addresses: self.starting.winners().take(MAX_STARTING_TASKS).collect(),
+            addresses: addresses.take(MAX_STARTING_TASKS).collect(),
         })
-    }
-
-    /// Replaces the names on which the starting replicas have a claim.
-    pub fn set_starting_names(&mut self, new: BTreeSet<Name>, names: &mut NameClaims) {
-        for name in self.starting_names.symmetric_difference(&new) {
-            let is_added = new.contains(name);
-            for address in self.starting.winners() {
-                names.update(name, NameRank::StartingTask, Some(address), is_added);
-            }
-        }
-        self.starting_names = new;
-    }
-
-    /// Adds or removes the claims of a starting replica.
-    fn update_starting(&mut self, address: Ipv4Addr, is_added: bool, names: &mut NameClaims) {
-        for (address, is_added) in self.starting.update((), address, is_added) {
-            for name in &self.starting_names {
-                names.update(name, NameRank::StartingTask, Some(address), is_added);
-            }
-        }
     }
 
     /// Adds addresses to the names that list the replicas, or removes them.
@@ -149,7 +177,7 @@ impl NetworkReplicas {
     }
 
     fn is_empty(&self) -> bool {
-        self.list_names.is_empty() && self.ready.best().is_none() && self.starting.best().is_none()
+        self.list_names.is_empty() && self.ready.best().is_none() && self.starting.is_empty()
     }
 }
 
@@ -198,7 +226,7 @@ impl Replicas {
         self.move_limit(old_limit, limit, names);
 
         let Some(new) = new else { return };
-        if new.readiness == Readiness::AwaitsPorts {
+        if new.readiness != Readiness::Ready {
             self.waiting.insert((new.seniority, task));
             if new.seniority <= limit {
                 count_first(&mut self.networks, &new, true, names);
@@ -262,7 +290,7 @@ impl Replicas {
                 let changes = on_network.ready.update(is_suspect, *address, is_added);
                 on_network.update_list(changes, names);
             } else {
-                on_network.update_starting(*address, is_added, names);
+                on_network.starting.update(*address, is_added, names);
             }
         }
     }
@@ -294,7 +322,11 @@ fn count_first(
 ) {
     for (network, address) in &replica.addresses {
         let on_network = networks.entry(*network).or_default();
-        let changes = on_network.first.update((), *address, is_added);
-        on_network.update_list(changes, names);
+        if replica.readiness == Readiness::AwaitsHealth {
+            on_network.first_unhealthy.update(*address, is_added, names);
+        } else {
+            let changes = on_network.first.update((), *address, is_added);
+            on_network.update_list(changes, names);
+        }
     }
 }
