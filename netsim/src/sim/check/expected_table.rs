@@ -347,8 +347,8 @@ impl<'a> ExpectedTable<'a> {
         names
     }
 
-    /// Adds the addresses of a task. If it is running or about to, also adds its name and the short
-    /// id of its container.
+    /// Adds the addresses of a task. If it is running or about to, also adds its name, and the name
+    /// and the short id of its container.
     fn add_task(&mut self, task: &Task) {
         let Some(node) = task.node else { return };
         let inspector = self.core.inspect();
@@ -400,6 +400,9 @@ impl<'a> ExpectedTable<'a> {
                 self.add_name(*network, &name, &[*ip]);
                 if let Some(short_id) = short_id {
                     self.add_name(*network, short_id, &[*ip]);
+                }
+                if let Some(status) = status.filter(|status| status.attempt > 0) {
+                    self.add_name(*network, &format!("{name}.{}", status.attempt), &[*ip]);
                 }
             }
         }

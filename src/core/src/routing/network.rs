@@ -574,6 +574,7 @@ impl NetworkRoutes {
             node,
             name: String::new(),
             hostname: None,
+            container_names: Vec::new(),
             stack: None,
             is_routable,
             awaits_ports,
@@ -594,9 +595,10 @@ impl NetworkRoutes {
             .specs
             .service_name(task.service, task.revision, store);
         input.name = task.name(service_name.unwrap_or_default());
-        input.hostname = spec
-            .and_then(|spec| hostname(task, node, spec, store))
-            .or_else(|| default_hostname(status?));
+        input.hostname = spec.and_then(|spec| hostname(task, node, spec, store));
+        if let Some(status) = status {
+            input.container_names = container_names(&input.name, status);
+        }
         input.stack = spec.and_then(|spec| stack_of(spec)).map(str::to_owned);
 
         // Only local tasks send their queries to this node's DNS server.
@@ -847,10 +849,20 @@ fn within_blocks(attachments: &Attachments, blocks: Option<&NodeBlocks>) -> Atta
     confined
 }
 
-/// Returns the hostname that the engine gives a container whose spec sets none.
-fn default_hostname(status: &TaskStatus) -> Option<String> {
-    let container_id = status.container_id.as_deref()?;
-    Some(container_id.get(..SHORT_ID_LEN)?.to_owned())
+/// Returns the further names that the engine would resolve for a task's container.
+fn container_names(task_name: &str, status: &TaskStatus) -> Vec<String> {
+    let mut names = Vec::new();
+
+    let container_id = status.container_id.as_deref().unwrap_or_default();
+    if let Some(short_id) = container_id.get(..SHORT_ID_LEN) {
+        names.push(short_id.to_owned());
+    }
+
+    // The container of a restart has the attempt as a suffix.
+    if status.attempt > 0 {
+        names.push(format!("{task_name}.{}", status.attempt));
+    }
+    names
 }
 
 /// Returns the hostname that a task's spec sets, with its templates expanded.

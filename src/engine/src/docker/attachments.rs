@@ -34,6 +34,8 @@ const MAX_EVENTS_PER_SCAN: usize = 256;
 /// The maximum number of a container's further names on one network.
 const MAX_ALIASES: usize = 16;
 const MAX_NAME_BYTES: usize = 253;
+/// The length of the id prefix that the engine resolves as a name.
+const SHORT_ID_LEN: usize = 12;
 const EVENTS: [&str; 7] = [
     "create",
     "start",
@@ -412,13 +414,16 @@ impl From<ContainerInspectResponse> for Inspection {
             .trim_start_matches('/')
             .to_owned();
         let hostname = inspect.config.and_then(|config| config.hostname);
+        let id = inspect.id.unwrap_or_default();
+        let short_id = id.get(..SHORT_ID_LEN).map(str::to_owned);
 
         let networks = inspect
             .network_settings
             .and_then(|settings| settings.networks);
         let mut endpoints = BTreeMap::new();
         for (network, settings) in networks.unwrap_or_default() {
-            let candidates = hostname.iter().chain(settings.aliases.iter().flatten());
+            let aliases = settings.aliases.iter().flatten();
+            let candidates = hostname.iter().chain(aliases).chain(&short_id);
             let endpoint = Endpoint {
                 aliases: select_aliases(&name, candidates),
                 address: settings.ip_address.and_then(|address| address.parse().ok()),

@@ -54,8 +54,10 @@ pub struct TaskInput<'a> {
     pub node: NodeId,
     /// The task's name: `service.slot.task`.
     pub name: String,
-    /// The container's hostname, if it is known.
+    /// The hostname that the task's spec sets.
     pub hostname: Option<String>,
+    /// The container's short id, and its name if that differs from the task's.
+    pub container_names: Vec<String>,
     /// The task's stack.
     pub stack: Option<String>,
     /// True if the task is running, is not stopping, and its node is not down.
@@ -397,7 +399,9 @@ impl TableBuilder {
             let address = self.container_address(subnet, input.node, &input.name, &input.dns);
             entries.add_address(ip.into(), input.address_rank(), address);
             if let Some(rank) = input.name_rank() {
-                entries.add_name(Name::new(network, &input.name), rank, ip);
+                for text in input.container_names.iter().chain([&input.name]) {
+                    entries.add_name(Name::new(network, text), rank, ip);
+                }
                 if let Some(hostname) = &input.hostname {
                     for name in in_stack_too(network, hostname, input.stack.as_deref()) {
                         entries.add_name(name, rank, ip);

@@ -224,6 +224,7 @@ const DISCOVERY: &[Check] = checks![
     names::container_that_joins_later_resolves_names,
     names::own_stack_and_service_name_win_over_local_hostname,
     names::names_resolve_with_any_dns_option,
+    names::restarted_container_resolves_by_name_and_short_id,
     manual_changes::paused_task_leaves_routes_and_survives,
     names::members_find_each_other_before_they_are_ready,
 ];

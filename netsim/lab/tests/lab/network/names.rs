@@ -355,3 +355,22 @@ pub fn task_cannot_send_from_foreign_address(fixture: &Fixture) {
     ));
     assert!(!output.contains("reply from"), "{output}");
 }
+
+pub fn restarted_container_resolves_by_name_and_short_id(fixture: &Fixture) {
+    let flags = "--network front --hostname own --constraint node.hostname==node1";
+    fixture.create_service("again", flags);
+    let first = fixture.container(1, "again");
+    let expected = BTreeSet::from([first.address(FRONT)]);
+    fixture.docker(1, &["kill", &first.id]);
+    fixture.wait_until(1, "the task has restarted", || {
+        fixture.container(1, "again").id != first.id
+    });
+
+    let second = fixture.container(1, "again");
+    let name = fixture.docker(1, &["inspect", "--format", "{{.Name}}", &second.id]);
+    let client = fixture.container(2, "web");
+    client.wait_resolves(name.trim().trim_start_matches('/'), &expected);
+    client.wait_resolves(&second.id[..12], &expected);
+
+    fixture.peer(1, &["service", "rm", "again"]);
+}
