@@ -54,6 +54,7 @@ impl Standalone {
                 name: name.clone(),
                 networks,
                 forwards_dns: container.forwards_dns,
+                has_own_dns: false,
             })
         });
 

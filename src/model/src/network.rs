@@ -583,6 +583,8 @@ pub struct StandaloneContainer {
     /// True if the cluster's DNS server resolves outside names for this container. False if the
     /// container has its own DNS servers, or only internal networks.
     pub forwards_dns: bool,
+    /// True if the container has its own DNS servers, which the engine queries.
+    pub has_own_dns: bool,
 }
 
 /// How a container joins a network that spans the cluster.

@@ -433,6 +433,7 @@ fn network_samples() -> Vec<(Key, Value)> {
         name: "debug".into(),
         networks: [(NETWORK, (ip(33), vec!["shell".into()]))].into(),
         forwards_dns: true,
+        has_own_dns: false,
     };
     let attachments = Attachments {
         networks: [NETWORK].into(),

@@ -434,7 +434,7 @@ impl<'a> ExpectedTable<'a> {
                 Target::Container(DnsClient {
                     networks: vec![*network],
                     forwards: container.forwards_dns,
-                    has_own_servers: !container.forwards_dns,
+                    has_own_servers: container.has_own_dns,
                     ..DnsClient::default()
                 })
             } else {

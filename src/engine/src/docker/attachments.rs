@@ -480,6 +480,7 @@ impl Inspection {
             name: self.name.clone(),
             networks: addressed,
             forwards_dns: has_external_network && !has_own_dns,
+            has_own_dns,
         })
     }
 }
@@ -530,6 +531,7 @@ mod tests {
             name: "tool".to_owned(),
             networks,
             forwards_dns: true,
+            has_own_dns: false,
         };
         assert_eq!(
             record("running", &["10.0.9.254"], &["back", "local"]),
@@ -541,16 +543,11 @@ mod tests {
 
     #[test]
     fn queries_are_not_forwarded_with_own_server_or_internal_networks_only() {
-        assert!(
-            !record("running", &["10.0.9.254", "9.9.9.9"], &["back", "local"])
-                .unwrap()
-                .forwards_dns
-        );
-        assert!(
-            !record("running", &["10.0.9.254"], &["back"])
-                .unwrap()
-                .forwards_dns
-        );
+        let own = record("running", &["10.0.9.254", "9.9.9.9"], &["back", "local"]).unwrap();
+        assert!(!own.forwards_dns && own.has_own_dns);
+
+        let internal = record("running", &["10.0.9.254"], &["back"]).unwrap();
+        assert!(!internal.forwards_dns && !internal.has_own_dns);
     }
 
     #[tokio::test(start_paused = true)]

@@ -367,7 +367,7 @@ impl TableBuilder {
             let dns = DnsClient {
                 networks: container.networks.keys().copied().collect(),
                 forwards: container.forwards_dns,
-                has_own_servers: !container.forwards_dns,
+                has_own_servers: container.has_own_dns,
                 ..DnsClient::default()
             };
 
