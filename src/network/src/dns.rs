@@ -81,6 +81,12 @@ pub fn answer<'a>(
     }
 }
 
+/// Returns true if `source` is on one of the networks, but the table has no entry for it. It may be
+/// a standalone container that has just started, whose networks and servers are not known yet.
+pub fn is_unknown_client(table: &NetworkTable, source: Ipv4Addr) -> bool {
+    table.address(source).is_none() && client_at(table, source).is_some()
+}
+
 /// Returns the servers that replace the node's for the container at `source`, if it has any.
 pub fn own_servers(table: &NetworkTable, source: Ipv4Addr) -> Vec<IpAddr> {
     client_at(table, source).map_or_else(Vec::new, |client| client.servers.clone())

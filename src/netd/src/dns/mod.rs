@@ -27,7 +27,9 @@ use peer_io_util::engine_config::EngineDns;
 use peer_linux::namespace::Namespace;
 use peer_model::problem::MAX_PROBLEMS_PER_KIND;
 use peer_network::NetworkTable;
-use peer_network::dns::{Answer, QueryType, TTL, ambiguity, answer, own_servers};
+use peer_network::dns::{
+    Answer, QueryType, TTL, ambiguity, answer, is_unknown_client, own_servers,
+};
 use peer_network::table::AmbiguousName;
 use rand::seq::IndexedRandom;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
@@ -35,10 +37,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use upstream::Upstream;
 
@@ -57,6 +59,10 @@ const RECEIVE_BATCH_LEN: usize = 1_024;
 const ANSWER_BATCH_LEN: usize = 16;
 /// How long a client may use an answer. Caches count whole seconds, so they can exceed the TTL.
 const ANSWER_LIFETIME: Duration = TTL.saturating_add(Duration::from_secs(1));
+
+/// How long a query waits for the table to get its client. It is below the resolvers' timeouts.
+const UNKNOWN_CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
+const UNKNOWN_CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long an ambiguous name is reported after its last query.
 const AMBIGUITY_LIFETIME: Duration = Duration::from_secs(300);
@@ -310,6 +316,10 @@ impl Resolver {
         }
     }
 
+    fn table(&self) -> RwLockReadGuard<'_, NetworkTable> {
+        self.table.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn recent(&self) -> MutexGuard<'_, RecentAnswers> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -338,9 +348,33 @@ impl Resolver {
             }
         };
 
+        if self.depends_on_unknown_client(&request, client) {
+            return Action::Forward(Box::new(request));
+        }
+
+        match self.respond(&request, client) {
+            Some(response) => Action::Respond(response),
+            None => Action::Forward(Box::new(request)),
+        }
+    }
+
+    /// Returns true if the client is not in the table yet, and its network lacks the name. The name
+    /// may be on its other networks, or on its own servers.
+    fn depends_on_unknown_client(&self, request: &Request, client: Ipv4Addr) -> bool {
+        let table = self.table();
+        if !is_unknown_client(&table, client) {
+            return false;
+        }
+
+        let answer = answer(&table, client, &request.name(), request.query_type());
+        matches!(answer, Answer::Forward | Answer::Refuse)
+    }
+
+    /// Returns the response from the table, or `None` if an upstream server must respond.
+    fn respond(&self, request: &Request, client: Ipv4Addr) -> Option<Vec<u8>> {
         // The lock is held until the answer is recorded. An address that has been removed from the
         // table therefore has its final expiry time.
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table();
         let name = request.name();
         if request.query_type() == QueryType::A
             && let Some(ambiguous) = ambiguity(&table, client, &name)
@@ -364,7 +398,7 @@ impl Resolver {
             Answer::Empty => request.empty_response(ResponseCode::NoError),
             Answer::NotFound => request.empty_response(ResponseCode::NXDomain),
             Answer::Refuse => request.empty_response(ResponseCode::Refused),
-            Answer::Forward => return Action::Forward(Box::new(request)),
+            Answer::Forward => return None,
         };
 
         let counter = match answer {
@@ -372,16 +406,21 @@ impl Resolver {
             _ => &self.counters.answered,
         };
         counter.fetch_add(1, Ordering::Relaxed);
-        Action::Respond(response)
+        Some(response)
     }
 
-    /// Returns the response of an upstream server, or SERVFAIL if none responds.
+    /// Returns the response of an upstream server, or SERVFAIL if none responds. The query of an
+    /// unknown client first waits for that client's entry, and the table may then answer it.
     async fn forward(&self, request: &Request, client: Ipv4Addr) -> Vec<u8> {
-        let own = {
-            let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
-            own_servers(&table, client)
-        };
+        let deadline = Instant::now() + UNKNOWN_CLIENT_TIMEOUT;
+        while self.depends_on_unknown_client(request, client) && Instant::now() < deadline {
+            sleep(UNKNOWN_CLIENT_POLL_INTERVAL).await;
+        }
+        if let Some(response) = self.respond(request, client) {
+            return response;
+        }
 
+        let own = own_servers(&self.table(), client);
         let Some(response) = self.upstream.forward(request, &own).await else {
             return self.fail(request);
         };

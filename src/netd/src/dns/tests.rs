@@ -45,7 +45,23 @@ fn table() -> Arc<RwLock<NetworkTable>> {
         target: Target::Virtual(Vec::new()),
     };
     table.addresses.insert(VIRTUAL_IP.into(), address);
+    table.addresses.insert(CLIENT.into(), container(Vec::new()));
     Arc::new(RwLock::new(table))
+}
+
+/// Returns the entry of a local container with these DNS servers of its own.
+fn container(servers: Vec<std::net::IpAddr>) -> Address {
+    let network = ObjectId::from_u128(1);
+    Address {
+        network,
+        name: None,
+        target: Target::Container(DnsClient {
+            networks: vec![network],
+            forwards: true,
+            servers,
+            ..DnsClient::default()
+        }),
+    }
 }
 
 fn query(name: &str, record_type: RecordType) -> Message {
@@ -465,7 +481,7 @@ async fn engine_dns_setting_replaces_resolv_conf() {
 }
 
 #[tokio::test]
-async fn own_servers_replace_the_nodes_for_their_client_only() {
+async fn own_servers_replace_the_nodes_from_their_clients_first_query() {
     let fixture = Fixture::new(&[2]).await;
     fixture
         .start_upstream(2, |query| vec![outside_response(query, 2)])
@@ -474,26 +490,31 @@ async fn own_servers_replace_the_nodes_for_their_client_only() {
         .start_upstream(3, |query| vec![outside_response(query, 3)])
         .await;
 
+    // The first query of a new container arrives before the container's entry.
     let source = Ipv4Addr::new(127, 9, 0, 11);
-    let address = Address {
-        network: ObjectId::from_u128(1),
-        name: None,
-        target: Target::Container(DnsClient {
-            forwards: true,
-            servers: vec![fixture.upstream_address(3).ip()],
-            ..DnsClient::default()
-        }),
-    };
+    let outside = query("example.org.", RecordType::A);
+    let socket = fixture.client(source).await;
+    socket.send(&outside.to_vec().unwrap()).await.unwrap();
+
+    let response = fixture.udp_from(CLIENT, &outside).await;
+    assert_eq!(records(&response), ["192.0.2.2"]);
+
+    let entry = container(vec![fixture.upstream_address(3).ip()]);
     let table = &fixture.server.resolver.table;
     table
         .write()
         .unwrap()
         .addresses
-        .insert(source.into(), address);
+        .insert(source.into(), entry);
 
-    let outside = query("example.org.", RecordType::A);
-    for (client, expected) in [(source, "192.0.2.3"), (CLIENT, "192.0.2.2")] {
-        let response = fixture.udp_from(client, &outside).await;
-        assert_eq!(records(&response), [expected]);
-    }
+    let mut buffer = [0; 512];
+    let received = timeout(DEADLINE, socket.recv(&mut buffer)).await.unwrap();
+    let response = Message::from_vec(&buffer[..received.unwrap()]).unwrap();
+    assert_eq!(records(&response), ["192.0.2.3"]);
+
+    // A client that never gets an entry uses the node's servers.
+    let response = fixture
+        .udp_from(Ipv4Addr::new(127, 9, 0, 12), &outside)
+        .await;
+    assert_eq!(records(&response), ["192.0.2.2"]);
 }
