@@ -121,6 +121,7 @@ pub(super) async fn watch(
         reports,
         reported: None,
         containers: BTreeMap::new(),
+        has_missed_events: true,
     };
 
     loop {
@@ -137,6 +138,8 @@ struct Watcher {
     reported: Option<Attachments>,
     /// The engine's standalone containers by id, with their inspection if one was needed.
     containers: BTreeMap<String, Option<Inspection>>,
+    /// True until the first scan after connecting to the engine has ended.
+    has_missed_events: bool,
 }
 
 /// The parts of a container's inspection that affect the cluster network.
@@ -181,9 +184,10 @@ impl Watcher {
         let mut requests = self.engine.inner.requests.subscribe();
         let mut claims = self.engine.inner.claims.subscribe();
 
-        // Events may have been missed.
+        self.has_missed_events = true;
         self.containers.clear();
         self.scan(&BTreeSet::new()).await?;
+        self.has_missed_events = false;
 
         let mut rescan = std::pin::pin!(tokio::time::sleep(RESCAN_INTERVAL));
         loop {
@@ -338,10 +342,9 @@ impl Watcher {
             return Ok(cached);
         }
 
-        if self
-            .routed_ids(&network_names(container), networks)
-            .is_empty()
-        {
+        // A container that has left its last cluster network unnoticed still has its rules.
+        let routed = self.routed_ids(&network_names(container), networks);
+        if routed.is_empty() && !self.has_missed_events {
             return Ok(None);
         }
         self.inspect(id).await

@@ -324,11 +324,12 @@ pub fn container_that_joins_later_resolves_names(fixture: &Fixture) {
     };
     late.wait_resolves("tool", &fixture.container(1, "tool").resolve("tool"));
 
-    // Only the engine has the names of a local network. The next agent must remove the redirect.
+    // The container leaves the router's network, so the next agent must remove the redirect.
     fixture.lab.stop_agent(1).unwrap();
     fixture.run(
         1,
-        "docker network create own && docker network connect --alias me own late",
+        "docker network create own && docker network connect --alias me own late \
+         && docker network disconnect tools late",
     );
     fixture.lab.start_agent(1, None).unwrap();
     fixture.wait_ready(1, 3);
