@@ -200,6 +200,8 @@ string_enum! {
         NameAmbiguous = "name-ambiguous",
         /// Tasks use a DNS server that their node no longer uses.
         DnsServerOutdated = "dns-server-outdated",
+        /// A node cannot redirect the DNS queries of a container.
+        DnsRedirectFailed = "dns-redirect-failed",
 
         // Volumes.
         /// A node no longer has the data of a volume that is bound to it.

@@ -12,15 +12,17 @@
 use super::attachments::routed_id;
 use super::dns::EMBEDDED_RESOLVER;
 use super::networks::EngineNetwork;
-use super::{DockerEngine, observe, refused};
+use super::{DockerEngine, lock, observe, refused};
 use bollard::models::ContainerInspectResponse;
 use peer_io_util::engine_config::engine_path;
 use peer_model::engine::{ContainerOwner, LABEL_TASK, OpError};
 use peer_model::network::{manages_own_network, outside_dns_servers};
+use peer_model::problem::{ConditionKind, NodeProblem};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 #[cfg(target_os = "linux")]
 use {
@@ -33,8 +35,9 @@ use {
 
 /// The engine's default network, on which it resolves no names.
 const DEFAULT_NETWORK: &str = "bridge";
-/// The delays before the further tries of a failed update, in seconds.
-const RETRY_DELAYS_S: [u64; 6] = [1, 2, 4, 15, 60, 240];
+/// The delay before the first retry of a failed update. It doubles with each failure.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The setting without which the kernel drops a redirected query.
 #[cfg(target_os = "linux")]
 const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
@@ -42,6 +45,9 @@ const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
 /// The rules that were last installed, by the path of the namespace. A namespace without an entry
 /// may have rules from an earlier run of the agent, or from a failed update.
 pub(super) type InstalledRules = tokio::sync::Mutex<BTreeMap<PathBuf, Rules>>;
+
+/// The containers whose update is being retried, by id. Each has a problem once a retry has failed.
+pub(super) type Retries = Mutex<BTreeMap<String, Option<NodeProblem>>>;
 
 /// The rules of one container. The default value is no rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -75,23 +81,60 @@ impl DockerEngine {
         tokio::spawn(async move { engine.update_rules_with_retries(owner, &inspect).await });
     }
 
-    /// Updates the rules of an inspected container. No event would trigger another try.
+    /// Updates the rules of an inspected container, until that succeeds or the container has
+    /// stopped. No event would trigger another try.
     async fn update_rules_with_retries(
         &self,
         owner: ContainerOwner,
         inspect: &ContainerInspectResponse,
     ) {
-        let container = inspect.id.as_deref().unwrap_or_default();
-        let mut result = self.update_rules(owner, inspect).await;
+        let Err(error) = self.update_rules(owner, inspect).await else {
+            return;
+        };
 
-        for delay in RETRY_DELAYS_S {
-            let Err(error) = result else {
-                return;
-            };
-            tracing::warn!(container, %error, "cannot update a container's rules; will retry");
+        let id = inspect.id.as_deref().unwrap_or_default();
+        if !self.start_retries(id) {
+            return;
+        }
+        tracing::warn!(container = id, %error, "cannot update a container's rules; will retry");
 
-            tokio::time::sleep(Duration::from_secs(delay)).await;
-            result = self.inspect_and_update_rules(owner, container).await;
+        let mut delay = MIN_RETRY_DELAY;
+        loop {
+            tokio::time::sleep(delay).await;
+            match self.inspect_and_update_rules(owner, id).await {
+                Ok(()) => break,
+                Err(OpError::Refused(reason)) => {
+                    let problem = redirect_problem(inspect, &reason);
+                    lock(&self.inner.rule_retries).insert(id.to_owned(), Some(problem));
+                    self.report_rule_problems();
+                }
+                // An engine that does not respond has a condition of its own.
+                Err(_) => {}
+            }
+            delay = (delay * 2).min(MAX_RETRY_DELAY);
+        }
+
+        lock(&self.inner.rule_retries).remove(id);
+        self.report_rule_problems();
+    }
+
+    /// Records that the update of the container `id` is being retried. Returns false if it already
+    /// was.
+    fn start_retries(&self, id: &str) -> bool {
+        let mut retries = lock(&self.inner.rule_retries);
+        if retries.contains_key(id) {
+            return false;
+        }
+
+        retries.insert(id.to_owned(), None);
+        true
+    }
+
+    fn report_rule_problems(&self) {
+        if let Some(reporter) = self.inner.problems.get() {
+            let retries = lock(&self.inner.rule_retries);
+            let problems = retries.values().flatten().cloned();
+            reporter.set(ConditionKind::DnsRedirectFailed, problems);
         }
     }
 
@@ -146,6 +189,17 @@ impl DockerEngine {
             Err(error) => Err(refused(error.to_string())),
         }
     }
+}
+
+fn redirect_problem(inspect: &ContainerInspectResponse, reason: &str) -> NodeProblem {
+    let name = inspect.name.as_deref().unwrap_or_default();
+    let name = name.trim_start_matches('/');
+
+    NodeProblem::warning(
+        ConditionKind::DnsRedirectFailed,
+        format!("container {name} may resolve names wrongly: cannot update its rules: {reason}"),
+        "check that the agent can run `nft` in a container's network namespace",
+    )
 }
 
 impl Rules {
