@@ -82,6 +82,7 @@ pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
         host_ports: Vec::new(),
         files: Vec::new(),
         networks: Vec::new(),
+        hidden_hostnames: Default::default(),
         context: TemplateContext {
             service_id: PublicId::from_u128(7),
             service_name: "web".to_owned(),

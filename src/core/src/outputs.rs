@@ -13,7 +13,9 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{Effect, Notice, RequestId};
 use crate::outbox::Writes;
 use crate::requests::queue;
+use crate::routing::hostnames_on_networks;
 use crate::{Core, disk, entries, replication};
+use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::Liveness;
@@ -233,7 +235,12 @@ impl Core {
         use peer_executor::Output;
 
         match output {
-            Output::Engine { op, operation } => self.outbox.push(Effect::Engine { op, operation }),
+            Output::Engine { op, mut operation } => {
+                if let EngineOp::Create(plan) = &mut operation {
+                    plan.hidden_hostnames = hostnames_on_networks(plan, &self.cluster);
+                }
+                self.outbox.push(Effect::Engine { op, operation });
+            }
             Output::Status(status) => self.local.queue_status(status),
             Output::AddressChanged(task) => {
                 let has_address = self.local.executor.address(task).is_some();

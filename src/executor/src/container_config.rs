@@ -86,6 +86,8 @@ pub(super) fn build_container_config(
         host_ports: spec.host_ports().cloned().collect(),
         files: assignment.files.clone(),
         networks: assignment.networks.clone(),
+        // The core adds them, because they depend on other services.
+        hidden_hostnames: Default::default(),
         context,
     };
 

@@ -91,6 +91,7 @@ mod tests {
             host_ports: Vec::new(),
             files,
             networks: Vec::new(),
+            hidden_hostnames: Default::default(),
             context: TemplateContext {
                 service_id: PublicId::from_u128(1),
                 service_name: "web".to_owned(),

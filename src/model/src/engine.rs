@@ -117,6 +117,9 @@ pub struct ContainerPlan {
     pub files: Vec<ResolvedFile>,
     /// Networks to attach. If empty, the container uses the engine's default network.
     pub networks: Vec<ResolvedNetwork>,
+    /// Hostnames on the container's overlays that the engine's resolver must leave to the router.
+    /// The engine would answer with any local container, whatever its stack.
+    pub hidden_hostnames: BTreeSet<String>,
     /// Values for expanding the templates in `files`.
     pub context: TemplateContext,
 }

@@ -22,7 +22,7 @@ mod deregister;
 mod network;
 
 pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
-pub use network::ambiguous_name_problem;
+pub use network::{ambiguous_name_problem, hostnames_on_networks};
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Effect;

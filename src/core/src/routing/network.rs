@@ -26,6 +26,7 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::multiset::Multiset;
 use peer_model::canary::Canary;
+use peer_model::engine::ContainerPlan;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::image::ImageRef;
 use peer_model::network::{Attachments, Ipv4Net, NetworkSpec, NodeBlocks, Subnet, overlaps};
@@ -45,6 +46,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The length of the id prefix that the engine uses as a container's default hostname.
 const SHORT_ID_LEN: usize = 12;
+/// The maximum number of the [`hostnames_on_networks`].
+const MAX_HIDDEN_HOSTNAMES: usize = 256;
 /// The service label that holds the name of the stack.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
@@ -863,6 +866,62 @@ fn container_names(task_name: &str, status: &TaskStatus) -> Vec<String> {
         names.push(format!("{task_name}.{}", status.attempt));
     }
     names
+}
+
+/// Returns the hostnames that the local containers on the overlays of `plan` have, or may get.
+/// All names of a standalone container count as hostnames.
+pub fn hostnames_on_networks(plan: &ContainerPlan, cluster: &ClusterState) -> BTreeSet<String> {
+    let mut hostnames = BTreeSet::new();
+    let overlays: BTreeSet<ObjectId> = plan
+        .networks
+        .iter()
+        .filter(|network| network.overlay.is_some())
+        .map(|network| network.id)
+        .collect();
+    if overlays.is_empty() {
+        return hostnames;
+    }
+
+    let store = &cluster.store;
+    let me = cluster.me();
+    let resolver = Resolver::new(cluster.id, store);
+    for service in store.services() {
+        let Some(spec) = cluster.specs.get(store.effective_revision(service)) else {
+            continue;
+        };
+        let Some(text) = &spec.task.container.hostname else {
+            continue;
+        };
+        if !resolver
+            .overlay_ids(spec)
+            .iter()
+            .any(|id| overlays.contains(id))
+        {
+            continue;
+        }
+
+        if !text.contains("{{") {
+            hostnames.insert(text.clone());
+            continue;
+        }
+        for task in store.tasks_of(service.id) {
+            if task.node == Some(me) && task.desired.is_live() {
+                hostnames.extend(hostname(task, me, spec, store));
+            }
+        }
+    }
+
+    let attachments = store.attachments(me);
+    for container in attachments.iter().flat_map(|record| &record.containers) {
+        for (network, (_, aliases)) in &container.networks {
+            if overlays.contains(network) {
+                hostnames.insert(container.name.clone());
+                hostnames.extend(aliases.iter().cloned());
+            }
+        }
+    }
+
+    hostnames.into_iter().take(MAX_HIDDEN_HOSTNAMES).collect()
 }
 
 /// Returns the hostname that a task's spec sets, with its templates expanded.

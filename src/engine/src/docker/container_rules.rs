@@ -7,10 +7,11 @@
 //!   identifies a DNS client by that address. The table needs Linux 5.16.
 //!
 //! The engine has no hook before a container's process starts, so the rules follow shortly after.
-//! Without them, the engine's resolver forwards to the router.
+//! Without them, the engine's resolver forwards to the router. For a task, that includes the
+//! hostnames that were known when its container was created: see `dns::hiding_links`.
 
 use super::attachments::routed_id;
-use super::dns::EMBEDDED_RESOLVER;
+use super::dns::{EMBEDDED_RESOLVER, is_hiding_link};
 use super::networks::EngineNetwork;
 use super::{DockerEngine, lock, observe, refused};
 use bollard::models::ContainerInspectResponse;
@@ -223,10 +224,8 @@ impl Rules {
         for (name, endpoint) in inspect.network_settings.as_ref()?.networks.as_ref()? {
             let source: Ipv4Addr = endpoint.ip_address.as_ref()?.parse().ok()?;
             sources.push(source);
-            has_links |= endpoint
-                .links
-                .as_ref()
-                .is_some_and(|links| !links.is_empty());
+            let mut links = endpoint.links.iter().flatten();
+            has_links |= links.any(|link| !is_hiding_link(link));
             if name == DEFAULT_NETWORK {
                 continue;
             }

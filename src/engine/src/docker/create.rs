@@ -77,22 +77,28 @@ pub(super) fn has_mount_at(plan: &ContainerPlan, path: &str) -> bool {
 /// The others are connected before the container starts.
 fn networking(plan: &ContainerPlan) -> Option<NetworkingConfig> {
     let primary = primary_network(&plan.networks)?;
-    let endpoints = HashMap::from([(primary.name.clone(), endpoint(primary))]);
+    let endpoints = HashMap::from([(primary.name.clone(), endpoint(plan, primary))]);
     Some(NetworkingConfig {
         endpoints_config: Some(endpoints),
     })
 }
 
-/// Returns the settings for connecting a container to `network`.
-pub(super) fn endpoint(network: &ResolvedNetwork) -> EndpointSettings {
+/// Returns the settings for connecting the container of `plan` to `network`.
+pub(super) fn endpoint(plan: &ContainerPlan, network: &ResolvedNetwork) -> EndpointSettings {
     let address = network.overlay.as_ref().and_then(|overlay| overlay.address);
     let ipam_config = address.map(|address| EndpointIpamConfig {
         ipv4_address: Some(address.to_string()),
         ..Default::default()
     });
 
+    let links = match network.overlay {
+        Some(_) => super::dns::hiding_links(&plan.hidden_hostnames),
+        None => Vec::new(),
+    };
+
     EndpointSettings {
         ipam_config,
+        links: non_empty(links),
         aliases: non_empty(network.aliases.clone()),
         driver_opts: non_empty_map(&network.driver_options),
         ..Default::default()
@@ -481,6 +487,7 @@ mod tests {
             env: strings(&["A=1"]),
             host_ports: vec![host_port(8080), host_port(0)],
             files: Vec::new(),
+            hidden_hostnames: Default::default(),
             networks: vec![
                 network("front", &["web", "tasks.web"]),
                 network("back", &["web"]),
@@ -577,15 +584,32 @@ mod tests {
     }
 
     #[test]
+    fn valid_hostnames_are_hidden_on_overlays_only() {
+        use super::super::bridge_spec::tests::overlay;
+
+        let plan = ContainerPlan {
+            hidden_hostnames: strings(&["db", "a:b", ""]).into_iter().collect(),
+            ..full_plan()
+        };
+
+        let links = endpoint(&plan, &overlay("front", 2, false)).links;
+        assert_eq!(links, Some(strings(&["peer-router.invalid:db"])));
+        assert_eq!(endpoint(&plan, &network("local", &[])).links, None);
+    }
+
+    #[test]
     fn network_driver_options_reach_endpoint() {
         let options = BTreeMap::from([(
             "com.docker.network.endpoint.ifname".to_owned(),
             "front0".to_owned(),
         )]);
-        let settings = endpoint(&ResolvedNetwork {
-            driver_options: options.clone(),
-            ..network("front", &[])
-        });
+        let settings = endpoint(
+            &full_plan(),
+            &ResolvedNetwork {
+                driver_options: options.clone(),
+                ..network("front", &[])
+            },
+        );
         assert_eq!(json!(settings)["DriverOpts"], json!(options));
     }
 

@@ -16,6 +16,7 @@ use peer_model::engine::OpError;
 use peer_model::network::NetworkSpec;
 use peer_model::object::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
+use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -30,6 +31,28 @@ pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 pub(super) const EMBEDDED_RESOLVER: &str = "127.0.0.11";
 /// An option that restates a default. With no options, the engine would use those of the node.
 const NEUTRAL_OPTION: &str = "attempts:2";
+/// The target of the [`hiding_links`], which no container has as its name.
+const NO_CONTAINER: &str = "peer-router.invalid";
+
+/// Returns the links that make the engine's resolver forward the queries for `names` to the router.
+///
+/// The engine resolves the alias of a link only through the link's target, and forwards the query
+/// if that does not exist. Unlike a redirect, a link works before the container's process starts.
+pub(super) fn hiding_links(names: &BTreeSet<String>) -> Vec<String> {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+
+    // The engine does not start a container with a malformed link.
+    names
+        .iter()
+        .filter(|name| !name.is_empty() && name.chars().all(is_name_char))
+        .map(|name| format!("{NO_CONTAINER}:{name}"))
+        .collect()
+}
+
+/// Returns true for one of the [`hiding_links`].
+pub(super) fn is_hiding_link(link: &str) -> bool {
+    link.starts_with(NO_CONTAINER)
+}
 
 /// Returns the options for the engine in place of those of a container on the cluster network that
 /// has its own `resolv.conf`.

@@ -611,7 +611,7 @@ impl DockerEngine {
                 continue;
             }
 
-            let endpoint_config = Some(create::endpoint(network));
+            let endpoint_config = Some(create::endpoint(plan, network));
             let request = NetworkConnectRequest {
                 container: plan.name.clone(),
                 endpoint_config,
