@@ -320,6 +320,11 @@ NEEDS = [
         },
         set_up=check_namespaces,
     ),
+    Need(
+        "musl",
+        tests=["*/network::names_resolve_from_the_first_query"],
+        programs={"musl-gcc": "musl-tools", "pgrep": "procps"},
+    ),
     Need("IPv6", tests=["lab/mesh::*_mesh_balances_udp_*"], set_up=check_ipv6),
     Need(
         "the images of the examples",

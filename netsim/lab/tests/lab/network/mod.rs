@@ -229,6 +229,12 @@ const DISCOVERY: &[Check] = checks![
     names::members_find_each_other_before_they_are_ready,
 ];
 
+const FIRST_LOOKUPS: &[Check] = checks![
+    names::first_lookup_of_task_finds_own_stack_with_any_c_library,
+    names::first_lookup_of_standalone_container_uses_all_its_networks,
+    names::failed_redirect_is_reported_until_it_succeeds,
+];
+
 const FAULTS: &[Check] = checks![
     nodes::killed_network_daemon_is_replaced,
     nodes::crashed_container_keeps_address_without_leader,
@@ -265,6 +271,11 @@ fn tasks_reach_and_resolve_only_their_own_networks() {
 #[test]
 fn names_resolve_in_every_setting() {
     run(Cluster::up(3), DISCOVERY);
+}
+
+#[test]
+fn names_resolve_from_the_first_query() {
+    run(Cluster::up(3), FIRST_LOOKUPS);
 }
 
 #[test]

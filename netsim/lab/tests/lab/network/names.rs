@@ -1,9 +1,12 @@
 //! Checks of service discovery.
 
 use super::{BACK, FRONT, Fixture};
+use crate::support::KillOnDrop;
 use netsim_lab::{address, busybox_image};
 use std::collections::BTreeSet;
+use std::io::Write;
 use std::net::{Ipv4Addr, UdpSocket};
+use std::process::Stdio;
 use std::time::Duration;
 
 pub fn every_kind_of_name_resolves(fixture: &Fixture) {
@@ -374,4 +377,142 @@ pub fn restarted_container_resolves_by_name_and_short_id(fixture: &Fixture) {
     client.wait_resolves(&second.id[..12], &expected);
 
     fixture.peer(1, &["service", "rm", "again"]);
+}
+
+/// Runs a script whose docker CLI uses the agent of `node`, and returns its output.
+fn run_with_agent(fixture: &Fixture, node: usize, script: &str) -> String {
+    let socket = fixture.lab.socket(node);
+    let host = format!("unix://{}", socket.display());
+    fixture.run(node, &format!("export DOCKER_HOST={host}; {script}"))
+}
+
+/// Builds the programs `/resolve/musl` and `/resolve/glibc`. Returns the flag that mounts them.
+fn mount_resolvers(fixture: &Fixture) -> String {
+    let dir = fixture.lab.config.dir.join("resolve");
+    std::fs::create_dir_all(&dir).unwrap();
+    let source = include_str!("../../../images/resolve.c");
+    std::fs::write(dir.join("resolve.c"), source).unwrap();
+
+    let dir = dir.display();
+    let build = "musl-gcc -static -o musl resolve.c && cc -static -o glibc resolve.c";
+    fixture.run(1, &format!("cd {dir} && {build}"));
+    format!("--mount type=bind,src={dir},dst=/resolve")
+}
+
+pub fn first_lookup_of_task_finds_own_stack_with_any_c_library(fixture: &Fixture) {
+    let mount = mount_resolvers(fixture);
+    let image = busybox_image();
+    let create = |stack: &str, name: &str, flags: &str, command: &str| {
+        let common = format!("--mode global --init --label com.docker.stack.namespace={stack}");
+        let flags = format!("--name {stack}_{name} {common} {mount} {flags}");
+        let script = format!("peer service create -d {flags} {image} {command}");
+        fixture.run(1, &script);
+    };
+
+    // Every engine has the hostname `kv` in both stacks.
+    for stack in ["one", "two"] {
+        let networks = "--network name=front,alias=kv --network name=back,alias=kv";
+        create(stack, "kv", &format!("--hostname kv {networks}"), "");
+    }
+
+    let clients = [
+        ("plain", "web", "--network front"),
+        ("admin", "web", "--network front --cap-add NET_ADMIN"),
+        (
+            "dns",
+            "web",
+            "--network front --dns 192.0.2.53 --dns-option ndots:2 --dns-search .",
+        ),
+        (
+            "search",
+            "db",
+            "--network back --dns-search corp.test --dns-option ndots:5",
+        ),
+    ];
+    for (name, neighbor, flags) in clients {
+        for node in [1, 2] {
+            fixture.container(node, "one_kv");
+            fixture.container(node, "two_kv");
+        }
+
+        let lookups = "sh -c '/resolve/musl kv; /resolve/glibc kv; echo done; exec sleep 600'";
+        create("one", name, flags, lookups);
+
+        for node in [1, 2] {
+            let client = fixture.container(node, &format!("one_{name}"));
+            client.wait_logged("done");
+
+            let virtual_ip = fixture.container(node, neighbor).resolve("one_kv");
+            let virtual_ip = virtual_ip.first().unwrap();
+            let expected = format!("{virtual_ip}\n{virtual_ip}\ndone");
+            assert_eq!(client.log().trim(), expected, "{name} on node {node}");
+
+            let later = "/resolve/musl kv; RES_OPTIONS=use-vc /resolve/glibc kv; echo done";
+            assert_eq!(client.run(later), expected, "{name} on node {node}");
+        }
+    }
+
+    fixture.peer(1, &["stack", "rm", "one", "two"]);
+}
+
+pub fn first_lookup_of_standalone_container_uses_all_its_networks(fixture: &Fixture) {
+    let mount = mount_resolvers(fixture);
+    let image = busybox_image();
+    fixture.run(1, "peer network create --attachable outer");
+    fixture.run(1, "peer network create --attachable --internal inner");
+    fixture.create_service("vault", "--network inner --constraint node.hostname==node1");
+    let virtual_ip = fixture.container(1, "vault").resolve("vault");
+    let expected = virtual_ip.first().unwrap().to_string();
+
+    let lookup = format!("{mount} {image} /resolve/musl vault");
+    let on_two_networks = format!(
+        "docker create --rm --name both --network outer {lookup} >/dev/null \
+         && docker network connect inner both && docker start -a both"
+    );
+    let with_search_domain = format!(
+        "docker run --rm --network inner --dns-search corp.test --dns-option ndots:5 {lookup}"
+    );
+    for script in [on_two_networks, with_search_domain] {
+        assert_eq!(
+            run_with_agent(fixture, 2, &script).trim(),
+            expected,
+            "{script}"
+        );
+    }
+
+    fixture.peer(1, &["service", "rm", "vault"]);
+}
+
+pub fn failed_redirect_is_reported_until_it_succeeds(fixture: &Fixture) {
+    let image = busybox_image();
+    let program = format!("sleep 9{}", std::process::id());
+    fixture.run(1, "peer network create --attachable guarded");
+    fixture.run(1, &format!("docker run -d --name locked {image} {program}"));
+
+    // Only the process that owns a table can replace it. The table ends with that process.
+    let enter = format!("nsenter -n -t $(pgrep -xf '{program}')");
+    let shell = ["bash", "-c", &format!("exec {enter} nft -i")].map(str::to_owned);
+    let mut command = fixture.lab.command(1, &shell);
+    command.stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut owner = KillOnDrop(command.spawn().unwrap());
+    let mut input = owner.0.stdin.take().unwrap();
+    writeln!(input, "add table ip peer-dns {{ flags owner; }}").unwrap();
+    fixture.wait_until(1, "the table has an owner", || {
+        let tables = fixture.run(1, &format!("{enter} nft list tables"));
+        tables.contains("peer-dns")
+    });
+
+    let cause = "container locked may resolve names wrongly";
+    run_with_agent(fixture, 1, "docker network connect guarded locked");
+    wait_status_contains(fixture, cause);
+
+    drop(input);
+    fixture.wait_until(1, "the condition has ended", || {
+        let status = fixture.run(1, "peer status 2>&1 || true");
+        !status.contains(cause)
+    });
+    let rules = fixture.run(1, &format!("{enter} nft list table ip peer-dns"));
+    assert!(rules.contains("dnat"), "{rules}");
+
+    fixture.run(1, "docker rm -f locked");
 }
