@@ -627,9 +627,8 @@ impl Rules {
     /// A probe of the node's address goes back to the router, and any other goes to its replica.
     fn probe_rules(&self, subnet: Ipv4Net) -> Vec<String> {
         let is_probe = format!(
-            "ip saddr {subnet} ip ttl {} tcp dport {}",
-            forwarding_probe::TTL,
-            forwarding_probe::PORT
+            "ip saddr {subnet} ip ttl {} meta l4proto tcp",
+            forwarding_probe::TTL
         );
         let mark = set_mark();
         let mut rules = vec![format!(
@@ -752,6 +751,10 @@ impl Rules {
             "ct mark & {:#x} != {MARK:#x} return",
             MARK | JUDGED
         ));
+        if let Some(subnet) = self.subnets.ingress {
+            // These are probes, or connections that the sending node counts.
+            watching.push(format!("ct original ip daddr {subnet} return"));
+        }
         for CountedGroup { port, group, names } in self.counted_groups() {
             let matches = self.match_group(port, group);
             watching.push(format!("{matches} goto judge_connection"));

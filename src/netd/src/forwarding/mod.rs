@@ -8,12 +8,14 @@
 //!   connection to a published port, and forwards it back to the router. It needs no container.
 //! - A probe of a local container goes across its bridge, or through its ingress address.
 //!
+//! A probe that fails is repeated on other [`ports`], because a firewall may allow only some.
 //! [`engine_rules`] covers the containers' access to the outside.
 //!
 //! A fault is reported after [`MAX_FAILURES`] consecutive rounds. Counting rounds instead of time
 //! keeps a stalled process from causing an alarm, and lets the other repairs finish first.
 
 mod engine_rules;
+mod ports;
 mod probe;
 
 pub use engine_rules::uninstall;
@@ -26,6 +28,8 @@ use peer_linux::namespace::Namespace;
 use peer_model::network::bridge_name;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_network::table::Target;
+use ports::Candidates;
+use probe::Destination;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -40,6 +44,8 @@ const FAILING_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_FAILURES: u32 = 5;
 /// The number of containers that one round probes. The rounds take turns over the others.
 const ADDRESSES_PER_ROUND: usize = 16;
+/// How long the ports that a search has found are used. A container may listen on others later.
+const MAX_PORT_AGE: Duration = Duration::from_secs(60);
 const DEFAULT_BRIDGE: &str = "docker0";
 const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
 
@@ -57,10 +63,10 @@ enum Check {
 impl Check {
     fn problem(&self) -> NodeProblem {
         let restart = "restart Docker on the node: `systemctl restart docker`".to_owned();
-        let find_rule = format!(
-            "on the node, look for a rule that drops forwarded packets with `iptables -S` and `nft \
-             list ruleset`; a deliberate rule must let the probes on TCP port {PORT} pass"
-        );
+        let find_rule = "on the node, look for a rule that drops forwarded packets with `iptables \
+                         -S` and `nft list ruleset`; a list of allowed ports must have those on \
+                         which the containers listen"
+            .to_owned();
 
         let (cause, fix) = match self {
             Self::EngineRules => (
@@ -106,6 +112,8 @@ pub fn start(
         had_default_route: false,
         last_probed: Ipv4Addr::UNSPECIFIED,
         failures: BTreeMap::new(),
+        ports: BTreeMap::new(),
+        ports_cleared_at: Instant::now(),
     };
     let (sender, problems) = watch::channel(None);
     tokio::spawn(monitor.run(sender));
@@ -123,6 +131,9 @@ struct Monitor {
     last_probed: Ipv4Addr,
     /// The checks that failed in the last round, each with its number of consecutive failures.
     failures: BTreeMap<Check, u32>,
+    /// The port on which each check has passed after it failed on another. The default is [`PORT`].
+    ports: BTreeMap<Check, u16>,
+    ports_cleared_at: Instant,
 }
 
 impl Monitor {
@@ -198,29 +209,67 @@ impl Monitor {
 
     /// Probes the loop and some containers, and returns the probes that failed.
     async fn probe(&mut self) -> io::Result<Vec<Check>> {
-        let ingress = read(&self.table).ingress.filter(|_| self.accepts_ingress);
-        let addresses = self.next_addresses();
-        let mut sockets = probe::open_sockets(&self.router, addresses.len() + 1)?;
-        let mut failed = Vec::new();
-
-        if let Some(socket) = sockets.pop()
-            && let Some(ingress) = ingress
-            && probe::loop_fails(socket, ingress.host).await
-        {
-            failed.push(Check::Loop);
+        if self.ports_cleared_at.elapsed() >= MAX_PORT_AGE {
+            self.ports.clear();
+            self.ports_cleared_at = Instant::now();
         }
 
-        let probes = sockets
-            .into_iter()
-            .zip(addresses.clone())
-            .map(|(socket, address)| probe::container_fails(socket, address));
+        let mut destinations = BTreeMap::new();
+        let ingress = read(&self.table).ingress.filter(|_| self.accepts_ingress);
+        if let Some(ingress) = ingress {
+            destinations.insert(Check::Loop, Destination::Loop(ingress.host));
+        }
+        for address in self.next_addresses() {
+            destinations.insert(Check::Container(address), Destination::Container(address));
+        }
+
+        let sockets = probe::open_sockets(&self.router, destinations.len())?;
+        let mut probes = Vec::new();
+        for (socket, (check, destination)) in sockets.into_iter().zip(&destinations) {
+            let port = self.ports.get(check).copied().unwrap_or(PORT);
+            probes.push(probe::fails(socket, *destination, port));
+        }
         let results = join_all(probes).await;
-        for (address, has_failed) in addresses.into_iter().zip(results) {
+
+        let mut failed = BTreeMap::new();
+        for ((check, destination), has_failed) in destinations.into_iter().zip(results) {
             if has_failed {
-                failed.push(Check::Container(address));
+                failed.insert(check, destination);
             }
         }
-        Ok(failed)
+
+        self.try_other_ports(&mut failed).await;
+        Ok(failed.into_keys().collect())
+    }
+
+    /// Removes the `failed` checks that pass on another port, and keeps that port for later rounds.
+    async fn try_other_ports(&mut self, failed: &mut BTreeMap<Check, Destination>) {
+        // A search is expensive. It follows the second failure, and then every fifth.
+        let mut due = Vec::new();
+        for (check, destination) in failed.iter() {
+            let count = self.failures.get(check).copied().unwrap_or_default();
+            if count % MAX_FAILURES == 1 {
+                due.push((check.clone(), *destination));
+            }
+        }
+        if due.is_empty() {
+            return;
+        }
+
+        let candidates = Candidates::read().await;
+        let mut searches = Vec::new();
+        for (_, destination) in &due {
+            let search = probe::find_forwarded_port(&self.router, *destination, &candidates);
+            searches.push(search);
+        }
+        let results = join_all(searches).await;
+
+        for ((check, _), port) in due.into_iter().zip(results) {
+            if let Some(port) = port {
+                failed.remove(&check);
+                self.ports.insert(check, port);
+            }
+        }
     }
 
     /// Returns the containers' addresses for this round: those that failed, and the next others.

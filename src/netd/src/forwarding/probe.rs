@@ -1,6 +1,8 @@
 //! TCP probes that cross the node's own namespace as the containers' packets do.
 
+use super::ports::Candidates;
 use crate::Context;
+use futures_util::future::join_all;
 use peer_linux::forwarding_probe::{PORT, TTL};
 use peer_linux::namespace::Namespace;
 use socket2::SockRef;
@@ -41,6 +43,15 @@ pub fn start_listener(router: &Namespace) -> io::Result<()> {
     Ok(())
 }
 
+/// Where a probe goes.
+#[derive(Debug, Clone, Copy)]
+pub enum Destination {
+    /// The node's ingress address, from which the probe must come back to the router.
+    Loop(Ipv4Addr),
+    /// An address of a local container.
+    Container(Ipv4Addr),
+}
+
 /// Opens `count` sockets in the router.
 pub fn open_sockets(router: &Namespace, count: usize) -> io::Result<Vec<TcpSocket>> {
     router
@@ -50,36 +61,95 @@ pub fn open_sockets(router: &Namespace, count: usize) -> io::Result<Vec<TcpSocke
 
 fn open_socket() -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
-    SockRef::from(&socket).set_ttl_v4(TTL)?;
+    let options = SockRef::from(&socket);
+    options.set_ttl_v4(TTL)?;
 
-    // A reset leaves no socket in `TIME_WAIT`.
-    SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
+    // A reset leaves no socket in `TIME_WAIT`. It is sent before the delayed last segment of the
+    // handshake, so an application that listens on the port sees no connection.
+    options.set_linger(Some(Duration::ZERO))?;
+    options.set_tcp_quickack(false)?;
     Ok(socket)
 }
 
-/// Returns true if the node does not send a connection to its ingress address `host` back to the
-/// router. A refusal is a failure too, because a firewall can reject packets.
-pub async fn loop_fails(socket: TcpSocket, host: Ipv4Addr) -> bool {
-    connect(socket, host).await != Answer::Accepted
-}
-
-/// Returns true if the container at `address` answers the node itself, but not the router.
-///
-/// The node's own packets are not forwarded. If they get no answer either, the container has not
-/// started yet or has a firewall of its own, which is not a fault of the node.
-pub async fn container_fails(socket: TcpSocket, address: Ipv4Addr) -> bool {
-    if connect(socket, address).await != Answer::Lost {
+/// Returns true if the node is known not to forward a probe from the router's `socket`.
+pub async fn fails(socket: TcpSocket, destination: Destination, port: u16) -> bool {
+    if is_forwarded(socket, destination, port).await {
         return false;
     }
 
-    let Ok(control) = open_socket() else {
-        return false;
-    };
-    connect(control, address).await != Answer::Lost
+    // The node's own packets are not forwarded. If they get no answer either, the container has not
+    // started yet or has a firewall of its own, which is not a fault of the node.
+    match destination {
+        Destination::Loop(_) => true,
+        Destination::Container(address) => connect_from_node(address, port).await != Answer::Lost,
+    }
 }
 
-async fn connect(socket: TcpSocket, address: Ipv4Addr) -> Answer {
-    let connecting = socket.connect(SocketAddr::from((address, PORT)));
+/// Returns a port that the node forwards to `destination`. If a container listens on any ports, it
+/// is one of those.
+pub async fn find_forwarded_port(
+    router: &Namespace,
+    destination: Destination,
+    candidates: &Candidates,
+) -> Option<u16> {
+    let mut ports = match destination {
+        Destination::Loop(_) => Vec::new(),
+        Destination::Container(address) => open_ports(address, &candidates.listening).await,
+    };
+    if ports.is_empty() {
+        ports.clone_from(&candidates.named);
+    }
+
+    // The last probe may have used another port, which a changed firewall no longer allows.
+    ports.push(PORT);
+
+    let mut probes = Vec::new();
+    for (socket, port) in open_sockets(router, ports.len())
+        .ok()?
+        .into_iter()
+        .zip(ports)
+    {
+        probes.push(async move {
+            let has_passed = is_forwarded(socket, destination, port).await;
+            has_passed.then_some(port)
+        });
+    }
+    join_all(probes).await.into_iter().flatten().next()
+}
+
+/// Returns those of `ports` on which the container at `address` accepts the node's connections.
+async fn open_ports(address: Ipv4Addr, ports: &[u16]) -> Vec<u16> {
+    let mut probes = Vec::new();
+    for &port in ports {
+        probes.push(async move {
+            let answer = connect_from_node(address, port).await;
+            (answer == Answer::Accepted).then_some(port)
+        });
+    }
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
+async fn is_forwarded(socket: TcpSocket, destination: Destination, port: u16) -> bool {
+    match destination {
+        // The router listens on this port, so a refusal comes from a firewall.
+        Destination::Loop(host) if port == PORT => {
+            connect(socket, host, port).await == Answer::Accepted
+        }
+        Destination::Loop(address) | Destination::Container(address) => {
+            connect(socket, address, port).await != Answer::Lost
+        }
+    }
+}
+
+async fn connect_from_node(address: Ipv4Addr, port: u16) -> Answer {
+    match open_socket() {
+        Ok(socket) => connect(socket, address, port).await,
+        Err(_) => Answer::Lost,
+    }
+}
+
+async fn connect(socket: TcpSocket, address: Ipv4Addr, port: u16) -> Answer {
+    let connecting = socket.connect(SocketAddr::from((address, port)));
     match timeout(PROBE_TIMEOUT, connecting).await {
         Ok(Ok(_)) => Answer::Accepted,
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Answer::Refused,

@@ -12,7 +12,6 @@
 
 use super::links::INGRESS_LINK;
 use peer_linux::conntrack::MARK;
-use peer_linux::forwarding_probe::PORT as PROBE_PORT;
 use peer_linux::nft_share::match_share;
 use peer_model::network::{BRIDGE_PREFIX, Subnet, bridge_name};
 use peer_network::NetworkTable;
@@ -58,8 +57,8 @@ pub fn host_guard() -> String {
 /// A packet passes only if its source, its destination and its link belong to one network. Every
 /// node has the same gateway and router addresses, so those are never used between nodes.
 ///
-/// A refusal of a forwarding probe is dropped if it comes from the node's firewall, because it
-/// would look like the container's answer.
+/// The forwarding probes and their answers can have any TCP port. A refusal is dropped if it comes
+/// from the node's firewall, because it would look like the container's answer.
 pub fn router_guard<'a>(
     networks: impl Iterator<Item = &'a Subnet>,
     ingress: Option<Ingress>,
@@ -122,10 +121,10 @@ table ip guard {{{chains}
         udp dport 53 update @dns_clients {{ ip saddr limit rate over {DNS_RATE_LIMIT} }} drop
         iifname "{BRIDGE_PREFIX}*" meta l4proto {{ tcp, udp }} th dport 53 accept
         iifname "{INGRESS_LINK}" ip ttl {NODE_TTL} icmp type destination-unreachable drop
-        iifname "{INGRESS_LINK}" ip ttl {NODE_TTL} tcp sport {PROBE_PORT} drop
+        iifname "{INGRESS_LINK}" ip ttl {NODE_TTL} meta l4proto tcp drop
         meta l4proto icmp accept
-        iifname "{INGRESS_LINK}" tcp dport {PROBE_PORT} accept
-        tcp sport {PROBE_PORT} tcp flags & ack == ack accept
+        iifname "{INGRESS_LINK}" tcp dport != 53 accept
+        tcp flags & ack == ack accept
     }}
     chain forward {{
         type filter hook forward priority mangle;

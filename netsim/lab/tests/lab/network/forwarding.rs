@@ -8,6 +8,7 @@ use netsim_lab::address;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 /// Waits until the network check on node 1 reports that node 2 does not forward, for `cause`.
 fn wait_named(fixture: &Fixture, cause: &str) {
@@ -85,6 +86,42 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
         fixture.run(2, &delete_rule);
         wait_healthy(fixture);
     }
+}
+
+/// Fails if a node reports a fault within the time that the checks need to confirm one.
+fn assert_stays_healthy(fixture: &Fixture) {
+    let started = Instant::now();
+    fixture.wait_until(1, "the checks have had time to fail", || {
+        let text = output_text(&fixture.try_peer(1, &["network", "check"]));
+        assert!(!text.contains("Forwarding fails"), "{text}");
+        started.elapsed() > Duration::from_secs(12)
+    });
+}
+
+pub fn list_of_allowed_ports_is_a_fault_only_without_the_tasks_port(fixture: &Fixture) {
+    const TASKS_PORT: &str = "DOCKER-USER -p tcp --dport 5000 -j RETURN";
+    const OTHERS: [&str; 3] = [
+        "DOCKER-USER -m conntrack --ctstate ESTABLISHED,RELATED -j RETURN",
+        "DOCKER-USER -p tcp -m multiport --dports 80,443 -j RETURN",
+        "DOCKER-USER -p tcp -j DROP",
+    ];
+
+    for rule in OTHERS.iter().rev() {
+        fixture.run(2, &format!("iptables -w -I {rule}"));
+    }
+    wait_named(fixture, "to its containers");
+
+    fixture.run(2, &format!("iptables -w -I {TASKS_PORT}"));
+    wait_healthy(fixture);
+    assert_stays_healthy(fixture);
+
+    fixture.run(2, &format!("iptables -w -D {TASKS_PORT}"));
+    wait_named(fixture, "to its containers");
+
+    for rule in OTHERS {
+        fixture.run(2, &format!("iptables -w -D {rule}"));
+    }
+    wait_healthy(fixture);
 }
 
 pub fn devices_routes_and_settings_are_repaired(fixture: &Fixture) {

@@ -254,6 +254,7 @@ const MANUAL_CHANGES: &[Check] = checks![
 
 const FORWARDING: &[Check] = checks![
     forwarding::node_that_drops_packets_is_named_and_avoided,
+    forwarding::list_of_allowed_ports_is_a_fault_only_without_the_tasks_port,
     forwarding::devices_routes_and_settings_are_repaired,
     forwarding::flushed_rules_are_replaced_and_reported,
     forwarding::killed_agent_resets_proxied_connections,
