@@ -33,14 +33,7 @@ pub struct EngineDns {
 impl EngineDns {
     /// Reads the current settings. Those that cannot be read count as not set.
     pub fn read() -> Self {
-        let command_line = engine_process()
-            .and_then(|process| fs::read_to_string(process.join("cmdline")).ok())
-            .unwrap_or_default();
-        let arguments: Vec<&str> = command_line.split('\0').collect();
-
-        let file = flag_values(&arguments, "--config-file").pop();
-        let file = engine_path(file.as_deref().unwrap_or(DEFAULT_CONFIG_FILE));
-        Self::parse(&arguments, &fs::read(file).unwrap_or_default())
+        read_settings(Self::parse)
     }
 
     /// Combines the flags and the file. The engine refuses to start if both have one setting.
@@ -51,6 +44,66 @@ impl EngineDns {
         dns.options.extend(flag_values(arguments, "--dns-opt"));
         dns
     }
+}
+
+/// The iptables rules that the engine is configured to install.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct EngineFirewall {
+    /// False if the engine installs no rules.
+    pub iptables: bool,
+    /// False if it installs no `MASQUERADE` rule for its default bridge.
+    #[serde(rename = "ip-masq")]
+    pub ip_masq: bool,
+}
+
+impl Default for EngineFirewall {
+    fn default() -> Self {
+        Self {
+            iptables: true,
+            ip_masq: true,
+        }
+    }
+}
+
+impl EngineFirewall {
+    /// Reads the current settings. Those that cannot be read have the engine's defaults.
+    pub fn read() -> Self {
+        read_settings(Self::parse)
+    }
+
+    fn parse(arguments: &[&str], file: &[u8]) -> Self {
+        let from_file: Self = serde_json::from_slice(file).unwrap_or_default();
+        Self {
+            iptables: from_file.iptables && !is_flag_false(arguments, "--iptables"),
+            ip_masq: from_file.ip_masq && !is_flag_false(arguments, "--ip-masq"),
+        }
+    }
+}
+
+/// Calls `parse` with the engine's arguments and the content of its configuration file.
+fn read_settings<T>(parse: fn(&[&str], &[u8]) -> T) -> T {
+    let command_line = engine_process()
+        .and_then(|process| fs::read_to_string(process.join("cmdline")).ok())
+        .unwrap_or_default();
+    let arguments: Vec<&str> = command_line.split('\0').collect();
+
+    let file = flag_values(&arguments, "--config-file").pop();
+    let file = engine_path(file.as_deref().unwrap_or(DEFAULT_CONFIG_FILE));
+    parse(&arguments, &fs::read(file).unwrap_or_default())
+}
+
+/// Returns a text that changes when the engine or the machine restarts, or `None` if the engine's
+/// process is not visible.
+pub fn engine_instance() -> Option<String> {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(format!("{} {}", boot.trim(), engine_process()?.display()))
+}
+
+/// Returns true if the last value of a boolean flag is one that Go parses as false.
+fn is_flag_false(arguments: &[&str], flag: &str) -> bool {
+    let value = flag_values(arguments, flag).pop().unwrap_or_default();
+    matches!(value.to_lowercase().as_str(), "false" | "f" | "0")
 }
 
 /// Returns the path under which the caller finds the engine's file `path`. The engine may have a
@@ -124,6 +177,19 @@ fn is_engine(process: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn firewall_settings_come_from_flags_and_file() {
+        let settings = |iptables, ip_masq| EngineFirewall { iptables, ip_masq };
+        let parse = EngineFirewall::parse;
+
+        assert_eq!(
+            parse(&["--iptables", "--ip-masq=true"], b""),
+            settings(true, true)
+        );
+        assert_eq!(parse(&["--iptables=false"], b"{}"), settings(false, true));
+        assert_eq!(parse(&[], br#"{"ip-masq": false}"#), settings(true, false));
+    }
 
     #[test]
     fn dns_settings_come_from_flags_and_file() {

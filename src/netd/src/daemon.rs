@@ -338,8 +338,7 @@ impl Daemon {
         let prober = probe::Prober::start(namespace, targets).context("cannot start the probes")?;
         let connections = connections::start(namespace, table.clone(), prober.reports())
             .context("cannot access the connection tracking table")?;
-        let accepts_ingress = settings.config.accepts_ingress;
-        let forwarding = forwarding::start(namespace, table.clone(), accepts_ingress)
+        let forwarding = forwarding::start(namespace, table.clone(), &settings.config)
             .context("cannot start the forwarding checks")?;
 
         // No agent is connected yet, so reports go to a closed channel.

@@ -387,5 +387,8 @@ pub async fn uninstall(data_dir: &Path) -> io::Result<()> {
     if let Some(_lock) = take_lock().await? {
         router::uninstall().await?;
     }
+
+    // The daemon may never have written this file.
+    let _ = fs::remove_file(data_dir.join(crate::forwarding::RULES_FILE));
     fs::remove_file(data_dir.join(SOCKET_FILE))
 }

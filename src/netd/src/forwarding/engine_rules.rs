@@ -2,21 +2,27 @@
 //! restarts.
 //!
 //! No probe can show that containers have lost their way to the outside, because an operator may
-//! block it on purpose. A rule counts as missing only if this daemon has seen it before, so an
-//! engine that does not manage iptables causes no alarm.
+//! block it on purpose. A rule counts as missing only if the engine is configured to install it,
+//! and if it has existed since the engine started. A file keeps those rules for the next daemon.
 //!
 //! A flush leaves the policy `DROP` of the `FORWARD` chain, which also stops the cluster network
 //! and the published ports. Until the engine's rules are back, the *fallback* rules let those pass.
 //! They are appended, so every rule of the operator comes first.
 
+use super::DEFAULT_BRIDGE;
+use peer_io_util::engine_config::{EngineFirewall, engine_instance};
 use peer_linux::netlink::Netlink;
 use peer_linux::tool::{ToolError, run};
 use peer_model::network::BRIDGE_PREFIX;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 use tokio::time::Instant;
 
+/// The file in the data directory that has the [`KnownRules`].
+pub const RULES_FILE: &str = "engine-rules";
 /// How long a listing is reused. A change with iptables-legacy does not show in the generation.
 const MAX_LISTING_AGE: Duration = Duration::from_secs(15);
 /// The routing mesh keeps its own rule directly behind this one.
@@ -34,13 +40,42 @@ pub struct Bridge {
 }
 
 /// One of the engine's rules. Its exact text depends on the engine's version.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Rule {
     Jump,
     /// Accepts the packets from this bridge.
     Accept(String),
     /// Translates the source address of the packets that leave this bridge's subnet.
     Masquerade(String),
+}
+
+/// The rules that have existed while one process of the engine was running.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct KnownRules {
+    /// The result of [`engine_instance`]. It is empty until the engine's process has been visible.
+    engine: String,
+    rules: BTreeSet<Rule>,
+}
+
+impl KnownRules {
+    /// Returns the rules that are saved for `engine`. A damaged file has none.
+    fn load(path: &Path, engine: String) -> Self {
+        let bytes = fs::read(path).unwrap_or_default();
+        let config = bincode::config::standard().with_limit::<{ 1 << 20 }>();
+
+        match bincode::serde::decode_from_slice::<Self, _>(&bytes, config) {
+            Ok((saved, _)) if saved.engine == engine => saved,
+            _ => Self {
+                engine,
+                rules: BTreeSet::new(),
+            },
+        }
+    }
+
+    fn save(&self, path: &Path) -> io::Result<()> {
+        let bytes = bincode::serde::encode_to_vec(self, bincode::config::standard());
+        fs::write(path, bytes.map_err(io::Error::other)?)
+    }
 }
 
 /// The output of `iptables -S` for two tables.
@@ -136,20 +171,25 @@ pub struct EngineRules {
     generation: Option<u32>,
     bridges: Vec<Bridge>,
     listed_at: Option<Instant>,
-    seen: BTreeSet<Rule>,
-    /// The rules in `seen` that the last listing lacked.
+    /// The engine's settings when its process was last visible.
+    settings: EngineFirewall,
+    file: PathBuf,
+    known: KnownRules,
+    /// The known rules that the last listing lacked.
     missing: BTreeSet<Rule>,
 }
 
 impl EngineRules {
     /// Watches the rules of the calling thread's namespace.
-    pub fn open() -> io::Result<Self> {
+    pub fn open(data_dir: &Path) -> io::Result<Self> {
         Ok(Self {
             netlink: Netlink::open()?,
             generation: None,
             bridges: Vec::new(),
             listed_at: None,
-            seen: BTreeSet::new(),
+            settings: EngineFirewall::read(),
+            file: data_dir.join(RULES_FILE),
+            known: KnownRules::default(),
             missing: BTreeSet::new(),
         })
     }
@@ -176,14 +216,38 @@ impl EngineRules {
         !self.missing.is_empty()
     }
 
+    /// Reads the engine's settings, and forgets the rules of an earlier process of the engine.
+    fn follow_engine(&mut self) {
+        let Some(engine) = engine_instance() else {
+            return;
+        };
+
+        self.settings = EngineFirewall::read();
+        if engine != self.known.engine {
+            self.known = KnownRules::load(&self.file, engine);
+        }
+    }
+
     async fn refresh(&mut self) -> Result<(), ToolError> {
         let listing = Listing::read().await?;
+        self.follow_engine();
+
+        let known_before = self.known.rules.clone();
         let missing_before = std::mem::take(&mut self.missing);
-        self.missing = update_seen(&mut self.seen, &self.bridges, &listing);
+        let expected = expected_rules(self.settings, &self.bridges);
+        self.missing = update_known(&mut self.known.rules, expected, &listing);
 
         if !self.missing.is_empty() && engine_uses_nftables().await {
-            self.seen.clear();
+            self.known.rules.clear();
             self.missing.clear();
+        }
+
+        let is_engine_known = !self.known.engine.is_empty();
+        if is_engine_known
+            && self.known.rules != known_before
+            && let Err(error) = self.known.save(&self.file)
+        {
+            tracing::debug!(%error, "cannot save the list of the engine's iptables rules");
         }
 
         if self.missing.is_empty() {
@@ -211,27 +275,41 @@ async fn engine_uses_nftables() -> bool {
     run("nft", &arguments, "").await.is_ok()
 }
 
-/// Adds the rules in `listing` to `seen`, and forgets those of other bridges. Returns the rules
-/// that were seen before and are not listed.
-fn update_seen(seen: &mut BTreeSet<Rule>, bridges: &[Bridge], listing: &Listing) -> BTreeSet<Rule> {
-    let mut candidates = vec![Rule::Jump];
-    for bridge in bridges {
-        candidates.push(Rule::Accept(bridge.name.clone()));
-        if !bridge.is_internal {
-            candidates.push(Rule::Masquerade(bridge.name.clone()));
-        }
+/// Returns the rules that an engine with these `settings` may have for `bridges`.
+fn expected_rules(settings: EngineFirewall, bridges: &[Bridge]) -> Vec<Rule> {
+    if !settings.iptables {
+        return Vec::new();
     }
 
-    let seen_before = std::mem::take(seen);
+    let mut rules = vec![Rule::Jump];
+    for bridge in bridges {
+        rules.push(Rule::Accept(bridge.name.clone()));
+
+        let is_masquerade_off = bridge.name == DEFAULT_BRIDGE && !settings.ip_masq;
+        if !bridge.is_internal && !is_masquerade_off {
+            rules.push(Rule::Masquerade(bridge.name.clone()));
+        }
+    }
+    rules
+}
+
+/// Adds the `expected` rules in `listing` to `known`, and forgets the rules that are not expected.
+/// Returns the known rules that are not listed.
+fn update_known(
+    known: &mut BTreeSet<Rule>,
+    expected: Vec<Rule>,
+    listing: &Listing,
+) -> BTreeSet<Rule> {
+    let known_before = std::mem::take(known);
     let mut missing = BTreeSet::new();
-    for rule in candidates {
-        // The fallback rule shows that an earlier daemon has seen the bridges' rules.
+    for rule in expected {
+        // The fallback rule shows that the bridges' rules have existed.
         let is_replaced = listing.has_fallback() && matches!(rule, Rule::Accept(_));
 
         if listing.contains(&rule) {
-            seen.insert(rule);
-        } else if is_replaced || seen_before.contains(&rule) {
-            seen.insert(rule.clone());
+            known.insert(rule);
+        } else if is_replaced || known_before.contains(&rule) {
+            known.insert(rule.clone());
             missing.insert(rule);
         }
     }
@@ -252,21 +330,60 @@ mod tests {
         }
     }
 
-    #[test]
-    fn rule_is_missing_only_if_it_was_seen_and_its_bridge_exists() {
-        let bridges = [Bridge {
-            name: "pb-a".to_owned(),
+    fn bridge(name: &str) -> Bridge {
+        Bridge {
+            name: name.to_owned(),
             is_internal: false,
-        }];
-        let mut seen = BTreeSet::new();
+        }
+    }
 
-        assert!(update_seen(&mut seen, &bridges, &Listing::default()).is_empty());
-        assert!(update_seen(&mut seen, &bridges, &listing(ACCEPT, MASQUERADE)).is_empty());
+    #[test]
+    fn rule_is_missing_only_if_it_has_existed_and_its_bridge_exists() {
+        let bridges = [bridge("pb-a")];
+        let mut known = BTreeSet::new();
+        let mut missing = |bridges: &[Bridge], listing: Listing| {
+            let expected = expected_rules(EngineFirewall::default(), bridges);
+            update_known(&mut known, expected, &listing)
+        };
+
+        assert!(missing(&bridges, Listing::default()).is_empty());
+        assert!(missing(&bridges, listing(ACCEPT, MASQUERADE)).is_empty());
         assert_eq!(
-            update_seen(&mut seen, &bridges, &listing(ACCEPT, "")),
+            missing(&bridges, listing(ACCEPT, "")),
             BTreeSet::from([Rule::Masquerade("pb-a".to_owned())])
         );
-        assert!(update_seen(&mut seen, &[], &Listing::default()).is_empty());
+        assert!(missing(&[], Listing::default()).is_empty());
+    }
+
+    #[test]
+    fn rule_is_not_expected_if_the_engine_has_it_turned_off() {
+        let bridges = [bridge(DEFAULT_BRIDGE), bridge("pb-a")];
+        let expected =
+            |iptables, ip_masq| expected_rules(EngineFirewall { iptables, ip_masq }, &bridges);
+        let masquerade = |name: &str| Rule::Masquerade(name.to_owned());
+
+        assert!(expected(false, true).is_empty());
+        assert!(expected(true, true).contains(&masquerade(DEFAULT_BRIDGE)));
+        assert!(!expected(true, false).contains(&masquerade(DEFAULT_BRIDGE)));
+        assert!(expected(true, false).contains(&masquerade("pb-a")));
+    }
+
+    #[test]
+    fn saved_rules_apply_only_to_the_same_engine_process() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(RULES_FILE);
+        let known = KnownRules {
+            engine: "first".to_owned(),
+            rules: BTreeSet::from([Rule::Jump]),
+        };
+        known.save(&path).unwrap();
+
+        assert_eq!(KnownRules::load(&path, "first".to_owned()), known);
+        assert!(
+            KnownRules::load(&path, "second".to_owned())
+                .rules
+                .is_empty()
+        );
     }
 
     #[test]

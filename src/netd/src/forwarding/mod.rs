@@ -18,9 +18,9 @@ mod engine_rules;
 mod ports;
 mod probe;
 
-pub use engine_rules::uninstall;
+pub use engine_rules::{RULES_FILE, uninstall};
 
-use crate::{SharedTable, read};
+use crate::{RouterConfig, SharedTable, read};
 use engine_rules::{Bridge, EngineRules};
 use futures_util::future::join_all;
 use peer_linux::forwarding_probe::PORT;
@@ -95,20 +95,18 @@ impl Check {
 }
 
 /// Starts the checks for the router in `namespace`. Returns the current problem.
-///
-/// `accepts_ingress` is [`crate::RouterConfig::accepts_ingress`].
 pub fn start(
     namespace: &Namespace,
     table: SharedTable,
-    accepts_ingress: bool,
+    config: &RouterConfig,
 ) -> io::Result<watch::Receiver<Option<NodeProblem>>> {
     probe::start_listener(namespace)?;
 
     let monitor = Monitor {
         router: namespace.clone(),
         table,
-        accepts_ingress,
-        engine_rules: EngineRules::open()?,
+        accepts_ingress: config.accepts_ingress,
+        engine_rules: EngineRules::open(&config.data_dir)?,
         had_default_route: false,
         last_probed: Ipv4Addr::UNSPECIFIED,
         failures: BTreeMap::new(),

@@ -165,6 +165,25 @@ pub fn flushed_rules_are_replaced_and_reported(fixture: &Fixture) {
     }
 }
 
+pub fn missing_rule_stays_reported_by_a_new_daemon(fixture: &Fixture) {
+    const DAEMON: &str = "pgrep --ns $$ --nslist net -x peer-net";
+
+    fixture.run(2, "iptables -w -t nat -F POSTROUTING");
+    wait_named(fixture, "restart Docker");
+
+    // A new daemon starts without a problem, and then confirms it again.
+    fixture.run(2, &format!("kill -KILL $({DAEMON})"));
+    let killed = Instant::now();
+    fixture.wait_until(1, "the new daemon reports the rule", || {
+        let text = output_text(&fixture.try_peer(1, &["network", "check"]));
+        text.contains("restart Docker") && killed.elapsed() > Duration::from_secs(8)
+    });
+
+    fixture.lab.stop_engine(2).unwrap();
+    fixture.lab.start_engine(2).unwrap();
+    wait_healthy(fixture);
+}
+
 pub fn killed_agent_resets_proxied_connections(fixture: &Fixture) {
     let port = "published=9001,target=5000,protocol=http";
     fixture.peer(

@@ -257,6 +257,7 @@ const FORWARDING: &[Check] = checks![
     forwarding::list_of_allowed_ports_is_a_fault_only_without_the_tasks_port,
     forwarding::devices_routes_and_settings_are_repaired,
     forwarding::flushed_rules_are_replaced_and_reported,
+    forwarding::missing_rule_stays_reported_by_a_new_daemon,
     forwarding::killed_agent_resets_proxied_connections,
 ];
 
