@@ -46,7 +46,7 @@ pub fn networks_label(networks: &[ResolvedNetwork]) -> String {
 #[derive(Default)]
 pub(super) struct DriftTracker {
     histories: Mutex<BTreeMap<String, ContainerHistory>>,
-    links: Mutex<LinkTracker>,
+    pub(super) links: Mutex<LinkTracker>,
 }
 
 #[derive(Default)]

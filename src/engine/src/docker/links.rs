@@ -4,11 +4,17 @@
 //! A link is broken if its cluster network's bridge has no route, or if the container has stopped
 //! answering ARP requests. Its kernel answers them, so neither load, nor a pause, nor a firewall in
 //! the container looks like a broken link.
+//!
+//! The node's ARP entry lasts up to a minute, and a container may never have answered. The devices
+//! inside the container therefore count too: a deleted veth device disappears there at once.
 
 use super::drift::LABEL_NETWORKS;
 use super::routes;
-use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as ListState};
-use peer_model::network::{BRIDGE_PREFIX, Ipv4Net};
+use bollard::models::{
+    ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum as ListState,
+};
+use peer_io_util::engine_config::engine_path;
+use peer_model::network::{BRIDGE_PREFIX, Ipv4Net, manages_own_network};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
@@ -22,6 +28,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const DISCARD_PORT: u16 = 9;
 /// The flags of an entry in `/proc/net/arp` whose requests have no answer.
 const UNRESOLVED: &str = "0x0";
+/// The devices that the kernel creates in every network namespace, if their modules are loaded.
+const BUILT_IN_DEVICES: [&str; 10] = [
+    "lo", "erspan0", "gre0", "gretap0", "ip6_vti0", "ip6gre0", "ip6tnl0", "ip_vti0", "sit0",
+    "tunl0",
+];
 
 /// One address of a running container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,16 +48,59 @@ struct LinkHistory {
     broken_since: Option<Instant>,
 }
 
+/// The main process of a container that cannot change its own devices.
+struct Process {
+    pid: i64,
+    /// The highest number of devices that an inspection has found in its namespace.
+    initial_devices: usize,
+}
+
+/// Whether a container has a device for each of its links.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Devices {
+    /// It has them, or that is not known.
+    Present,
+    /// It has lacked one since its first inspection. So does the process of a sandbox like gVisor.
+    Absent,
+    /// It has had them all, and lacks one now.
+    Lost,
+}
+
+impl Process {
+    fn devices(&self, required: usize) -> Devices {
+        if count_devices(self.pid).is_none_or(|count| count >= required) {
+            Devices::Present
+        } else if self.initial_devices >= required {
+            Devices::Lost
+        } else {
+            Devices::Absent
+        }
+    }
+}
+
+/// Returns the number of network devices of the engine's process `pid`, unless it has exited.
+fn count_devices(pid: i64) -> Option<usize> {
+    let table = std::fs::read_to_string(engine_path(&format!("/proc/{pid}/net/dev"))).ok()?;
+    let names = routes::device_names(&table);
+    Some(
+        names
+            .filter(|name| !BUILT_IN_DEVICES.contains(name))
+            .count(),
+    )
+}
+
 /// What the node's kernel knows about the containers' addresses.
 struct KernelState {
     /// The subnets that are routed to the bridge of a cluster network, or to the default bridge.
     subnets: Vec<Ipv4Net>,
     /// Whether each address in the ARP table answers.
     neighbors: BTreeMap<Ipv4Addr, bool>,
+    /// The devices of the containers whose process is known, by container id.
+    devices: BTreeMap<String, Devices>,
 }
 
 impl KernelState {
-    fn read() -> std::io::Result<Self> {
+    fn read(devices: BTreeMap<String, Devices>) -> std::io::Result<Self> {
         let mut subnets = Vec::new();
         for (subnet, device) in routes::list()? {
             if device.starts_with(BRIDGE_PREFIX) || device == "docker0" {
@@ -65,7 +119,11 @@ impl KernelState {
             }
         }
 
-        Ok(Self { subnets, neighbors })
+        Ok(Self {
+            subnets,
+            neighbors,
+            devices,
+        })
     }
 
     fn has_route(&self, address: Ipv4Addr) -> bool {
@@ -77,18 +135,40 @@ impl KernelState {
 #[derive(Default)]
 pub(super) struct LinkTracker {
     histories: BTreeMap<Link, LinkHistory>,
+    /// The processes of the inspected containers, by container id.
+    processes: BTreeMap<String, Process>,
     checked_at: Option<Instant>,
     /// The ids of the containers that the last check found with a broken link.
     broken: BTreeSet<String>,
 }
 
 impl LinkTracker {
+    /// Records the process of an inspected container.
+    pub fn record_process(&mut self, inspect: &ContainerInspectResponse) {
+        let (Some(id), Some(pid)) = (&inspect.id, confined_pid(inspect)) else {
+            return;
+        };
+
+        let mut initial_devices = count_devices(pid).unwrap_or_default();
+        if let Some(known) = self.processes.get(id)
+            && known.pid == pid
+        {
+            initial_devices = initial_devices.max(known.initial_devices);
+        }
+
+        let process = Process {
+            pid,
+            initial_devices,
+        };
+        self.processes.insert(id.clone(), process);
+    }
+
     /// Returns the ids of the containers that have a broken link.
     pub fn check(&mut self, listed: &[ContainerSummary]) -> BTreeSet<String> {
         let now = Instant::now();
         let is_due = self.checked_at.is_none_or(|at| now - at >= CHECK_INTERVAL);
 
-        if is_due && let Ok(kernel) = KernelState::read() {
+        if is_due && let Ok(kernel) = KernelState::read(self.check_devices(listed)) {
             self.checked_at = Some(now);
             self.update(listed.iter().flat_map(links_of).collect(), &kernel, now);
             self.refresh_neighbors(&kernel);
@@ -97,16 +177,45 @@ impl LinkTracker {
         self.broken.clone()
     }
 
+    /// Returns the devices of the `listed` containers, and forgets the processes of all others.
+    fn check_devices(&mut self, listed: &[ContainerSummary]) -> BTreeMap<String, Devices> {
+        let mut previous = std::mem::take(&mut self.processes);
+        let mut devices = BTreeMap::new();
+
+        for summary in listed {
+            let entry = summary.id.as_ref().and_then(|id| previous.remove_entry(id));
+            let Some((id, process)) = entry else {
+                continue;
+            };
+
+            // A network that was connected by hand may be disconnected at any time.
+            let links = links_of(summary);
+            let on_cluster_networks = links.iter().filter(|link| link.is_on_cluster_network);
+            let required = on_cluster_networks.count().max(1);
+
+            devices.insert(id.clone(), process.devices(required));
+            self.processes.insert(id, process);
+        }
+        devices
+    }
+
     fn update(&mut self, links: Vec<Link>, kernel: &KernelState, now: Instant) {
         let mut previous = std::mem::take(&mut self.histories);
         self.broken.clear();
 
         for link in links {
+            let devices = kernel.devices.get(&link.container).copied();
+            if devices == Some(Devices::Lost) {
+                self.broken.insert(link.container.clone());
+            }
+
             let mut history = previous.remove(&link).unwrap_or_default();
             let is_broken = if kernel.has_route(link.address) {
                 let answers = kernel.neighbors.get(&link.address).copied();
                 history.has_answered |= answers == Some(true);
-                history.has_answered && answers == Some(false)
+
+                let should_answer = history.has_answered || devices == Some(Devices::Absent);
+                should_answer && answers == Some(false)
             } else {
                 link.is_on_cluster_network
             };
@@ -137,6 +246,18 @@ impl LinkTracker {
             }
         }
     }
+}
+
+/// Returns the process of a running container, unless it may move or delete its own devices.
+fn confined_pid(inspect: &ContainerInspectResponse) -> Option<i64> {
+    let host = inspect.host_config.as_ref()?;
+    let cap_add = host.cap_add.as_deref().unwrap_or_default();
+    let sysctls = host.sysctls.iter().flat_map(|sysctls| sysctls.keys());
+    if manages_own_network(host.privileged == Some(true), cap_add, sysctls) {
+        return None;
+    }
+
+    inspect.state.as_ref()?.pid.filter(|pid| *pid > 0)
 }
 
 /// Returns the links of a container, if it is running.
@@ -171,10 +292,21 @@ mod tests {
     use super::*;
 
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 5);
+    const WORKS: (bool, bool) = (true, true);
+    const SILENT: (bool, bool) = (true, false);
+    const NO_BRIDGE: (bool, bool) = (false, false);
 
     /// Checks one link once for each state, and returns whether it was reported. A state says
     /// whether the bridge has a route, and whether the container answers.
     fn is_reported(is_on_cluster_network: bool, states: &[(bool, bool)]) -> bool {
+        is_reported_with(Devices::Present, is_on_cluster_network, states)
+    }
+
+    fn is_reported_with(
+        devices: Devices,
+        is_on_cluster_network: bool,
+        states: &[(bool, bool)],
+    ) -> bool {
         let mut tracker = LinkTracker::default();
         let mut now = Instant::now();
 
@@ -187,6 +319,7 @@ mod tests {
             let kernel = KernelState {
                 subnets: has_route.then_some(ADDRESS.into()).into_iter().collect(),
                 neighbors: BTreeMap::from([(ADDRESS, answers)]),
+                devices: BTreeMap::from([("a".to_owned(), devices)]),
             };
             tracker.update(vec![link], &kernel, now);
             now += MAX_DOWNTIME;
@@ -195,11 +328,14 @@ mod tests {
     }
 
     #[test]
-    fn link_is_reported_only_if_it_worked_and_stays_broken() {
-        const WORKS: (bool, bool) = (true, true);
-        const SILENT: (bool, bool) = (true, false);
-        const NO_BRIDGE: (bool, bool) = (false, false);
+    fn link_without_its_device_is_reported_unless_it_answers_from_a_sandbox() {
+        assert!(is_reported_with(Devices::Lost, true, &[WORKS]));
+        assert!(is_reported_with(Devices::Absent, true, &[SILENT, SILENT]));
+        assert!(!is_reported_with(Devices::Absent, true, &[WORKS, WORKS]));
+    }
 
+    #[test]
+    fn link_is_reported_only_if_it_worked_and_stays_broken() {
         assert!(is_reported(false, &[WORKS, SILENT, SILENT]));
         assert!(is_reported(true, &[NO_BRIDGE, NO_BRIDGE]));
 

@@ -316,6 +316,9 @@ async fn inspect_one(
     let inspected = engine.inspect(&id).await;
     if let Ok(Some(inspect)) = &inspected {
         engine.spawn_rule_update(owner, inspect);
+        if engine.router().is_some() {
+            lock(&engine.inner.drift.links).record_process(inspect);
+        }
     }
 
     let result = inspected.map(|found| found.and_then(|inspect| from_inspection(owner, &inspect)));

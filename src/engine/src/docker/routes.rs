@@ -20,8 +20,15 @@ pub fn lacks_device(name: &str) -> bool {
         return false;
     };
 
-    let mut names = devices.lines().filter_map(|line| line.split(':').next());
-    !names.any(|device| device.trim() == name)
+    let mut names = device_names(&devices);
+    !names.any(|device| device == name)
+}
+
+/// Iterates over the names in the text of `/proc/net/dev`.
+pub fn device_names(table: &str) -> impl Iterator<Item = &str> {
+    table
+        .lines()
+        .filter_map(|line| Some(line.split_once(':')?.0.trim()))
 }
 
 fn find_in(table: &str, subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {

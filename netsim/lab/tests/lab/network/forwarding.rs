@@ -205,6 +205,29 @@ pub fn killed_agent_resets_proxied_connections(fixture: &Fixture) {
     assert_eq!(result.unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
+/// Returns a shell expression for the veth device of the only container on `bridge`.
+fn veth_on(bridge: &str) -> String {
+    format!("$(ip -o link show master {bridge} | grep -o 'veth[0-9a-f]*')")
+}
+
+pub fn task_that_lost_its_device_without_an_agent_is_replaced(fixture: &Fixture) {
+    let bridge = front_bridge(fixture);
+    let container = fixture.wait_container(1, "web");
+
+    fixture.lab.kill_agent(1).unwrap();
+    let veth = veth_on(&bridge);
+    fixture.run(
+        1,
+        &format!("ip link del {veth}; ip neigh flush dev {bridge}"),
+    );
+    fixture.lab.start_agent(1, None).unwrap();
+
+    fixture.wait_until(2, "the task is replaced", || {
+        !fixture.containers(1, "web").contains(&container)
+    });
+    wait_healthy(fixture);
+}
+
 pub fn tasks_without_their_devices_are_replaced(fixture: &Fixture) {
     let bridge = front_bridge(fixture);
 
@@ -219,7 +242,7 @@ pub fn tasks_without_their_devices_are_replaced(fixture: &Fixture) {
     );
     fixture.run(1, &format!("docker network create {labels} unused"));
 
-    let veth = format!("$(ip -o link show master {bridge} | grep -o 'veth[0-9a-f]*')");
+    let veth = veth_on(&bridge);
     let mut old = Vec::new();
     for (node, device) in [(2, &bridge), (3, &veth)] {
         old.push((node, fixture.wait_container(node, "web")));

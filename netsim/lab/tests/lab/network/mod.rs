@@ -261,7 +261,10 @@ const FORWARDING: &[Check] = checks![
     forwarding::killed_agent_resets_proxied_connections,
 ];
 
-const LOST_DEVICES: &[Check] = checks![forwarding::tasks_without_their_devices_are_replaced];
+const LOST_DEVICES: &[Check] = checks![
+    forwarding::tasks_without_their_devices_are_replaced,
+    forwarding::task_that_lost_its_device_without_an_agent_is_replaced,
+];
 
 const PLANNED_CHANGES: &[Check] = checks![changes::no_request_between_services_fails];
 
