@@ -40,6 +40,10 @@ pub const TABLE: &str = "peer";
 pub const INGRESS_PORTS: &str = "ingress_ports";
 /// The engine's default bridge, to which a task without networks is attached.
 const DEFAULT_BRIDGE: &str = "docker0";
+/// The type of the set `refused_clients`, which has the sources of refused connections. An element
+/// lasts for the first retransmissions of a SYN.
+const REFUSED_CLIENTS_TYPE: &str =
+    "ipv4_addr . inet_service; size 65536; flags dynamic, timeout; timeout 5s";
 /// The type of a map from a published port to its chain.
 const PORT_VERDICT_TYPE: &str = "inet_proto . inet_service : verdict";
 
@@ -58,6 +62,9 @@ pub struct RuleConfig {
 pub struct Rules {
     /// The DNAT targets of each published port, in round-robin order.
     pub ports: BTreeMap<Port, Vec<SocketAddrV4>>,
+    /// The remote targets of the TCP ports that prefer a local replica. They receive only the
+    /// connections that a local replica has refused.
+    pub standby: BTreeMap<Port, Vec<SocketAddrV4>>,
     /// The groups of the ports that have a split. Together they have the port's targets.
     pub splits: BTreeMap<Port, Vec<Group>>,
     /// See [`RouteTable::ranges`]. Each range is in `ports`, even if it has no target.
@@ -208,6 +215,21 @@ fn preferred(backends: &Backends, options: PortOptions) -> Backends {
     local.cloned().collect()
 }
 
+/// Returns the value of [`Rules::standby`] for a port without a split. It may be empty.
+fn standby_targets(table: &RouteTable, port: Port, backends: &Backends) -> Vec<SocketAddrV4> {
+    let (protocol, _) = port;
+    if protocol != Protocol::Tcp || table.ranges.contains_key(&port) {
+        return Vec::new();
+    }
+
+    if !table.options(port).prefer_local || !backends.iter().any(is_local_backend) {
+        return Vec::new();
+    }
+
+    let remote = backends.iter().filter(|backend| !is_local_backend(backend));
+    remote.filter_map(dnat_target).collect()
+}
+
 fn is_local_backend(backend: &Backend) -> bool {
     matches!(backend.address, BackendAddress::Local(_))
 }
@@ -226,6 +248,7 @@ impl Rules {
 
         let mut ports = BTreeMap::new();
         let mut splits = BTreeMap::new();
+        let mut standby = BTreeMap::new();
         for (&port, backends) in &table.ports {
             let targets = forwarded_targets(table, port, backends, &host.open_ports, &usable_peers);
             let Some(mut targets) = targets else {
@@ -245,6 +268,12 @@ impl Rules {
                     rotate(&mut group.targets, config);
                 }
                 splits.insert(port, groups);
+            } else {
+                let mut remote = standby_targets(table, port, backends);
+                rotate(&mut remote, config);
+                if !remote.is_empty() {
+                    standby.insert(port, remote);
+                }
             }
 
             rotate(&mut targets, config);
@@ -265,6 +294,7 @@ impl Rules {
 
         Self {
             ports,
+            standby,
             splits,
             ranges: table.ranges.clone(),
             host_ports: host.host_ports,
@@ -292,6 +322,7 @@ impl Rules {
         let published = self
             .ports
             .iter()
+            .chain(&self.standby)
             .flat_map(|((protocol, _), addrs)| addrs.iter().map(|addr| (*protocol, *addr)));
         let ingress = self
             .ingress_targets
@@ -396,6 +427,10 @@ impl Rules {
             writeln!(out, "\tcounter {} {{}}", names.unfinished)?;
         }
 
+        if !self.standby.is_empty() {
+            write_collection(out, "set refused_clients", REFUSED_CLIENTS_TYPE, [""; 0])?;
+        }
+
         self.write_published_ports(out, config)?;
         if let Some(subnet) = self.subnets.ingress {
             self.write_ingress_targets(out, subnet)?;
@@ -411,8 +446,14 @@ impl Rules {
         writeln!(out, "}}")
     }
 
-    /// Returns the statements that select one of `targets` for a port or a range.
-    fn select_replica(&self, port: &Port, targets: &[SocketAddrV4]) -> Vec<String> {
+    /// Returns the statements that select one of `targets` for a port or a range. A connection that
+    /// was refused goes to one of `standby`, if there is any.
+    fn select_replica(
+        &self,
+        port: &Port,
+        targets: &[SocketAddrV4],
+        standby: &[SocketAddrV4],
+    ) -> Vec<String> {
         let mut statements = self.skip_host_ports(port);
 
         // A dropped packet leaves no conntrack entry, which would keep a UDP flow away from the
@@ -423,6 +464,11 @@ impl Rules {
         }
 
         statements.push(set_mark());
+        if !standby.is_empty() {
+            let select = self.round_robin(port, standby);
+            statements.push(format!("ip saddr . tcp sport @refused_clients {select}"));
+        }
+
         match self.splits.get(port) {
             Some(groups) => {
                 for group in groups {
@@ -547,7 +593,8 @@ impl Rules {
             rules.push(format!("ip saddr {{ {local_ips} }} return"));
         }
 
-        rules.extend(self.select_replica(port, targets));
+        let standby = self.standby.get(port).map(Vec::as_slice);
+        rules.extend(self.select_replica(port, targets, standby.unwrap_or_default()));
         write_chain(out, &port_chain(port), rules)
     }
 
@@ -576,7 +623,7 @@ impl Rules {
             local_targets.retain(|addr| self.is_local(addr.ip()));
             if !local_targets.is_empty() {
                 let chain = format!("direct_{}", port_chain(port));
-                write_chain(out, &chain, self.select_replica(port, &local_targets))?;
+                write_chain(out, &chain, self.select_replica(port, &local_targets, &[]))?;
                 verdicts.push(port_verdict(port, &chain));
             }
         }
@@ -713,6 +760,13 @@ impl Rules {
             write!(rule, " ct original ip daddr != {subnet}")?;
         }
 
+        let mut rules = vec!["type filter hook prerouting priority mangle".to_owned()];
+        if !self.standby.is_empty() {
+            // This is a rule of its own, because it ends early if the set is full.
+            let client = "ct original ip saddr . ct original proto-src";
+            rules.push(format!("{rule} add @refused_clients {{ {client} }}"));
+        }
+
         if self.has_counters() {
             self.write_count_refused(out)?;
             rule.push_str(" goto count_refused");
@@ -720,8 +774,8 @@ impl Rules {
             rule.push_str(" drop");
         }
 
-        let hook = "type filter hook prerouting priority mangle";
-        write_chain(out, "retry_refused", [hook, &rule])
+        rules.push(rule);
+        write_chain(out, "retry_refused", rules)
     }
 
     /// Returns the match for the connections of one group of `port`.
@@ -858,6 +912,7 @@ pub fn sample() -> Rules {
             ((Protocol::Tcp, 80), vec![addr, addr]),
             ((Protocol::Udp, 80), vec![addr]),
         ]),
+        standby: BTreeMap::from([((Protocol::Tcp, 80), vec![addr])]),
         splits: BTreeMap::from([(
             (Protocol::Tcp, 80),
             vec![group(true, Some(10)), group(false, None)],

@@ -86,7 +86,7 @@ fn merge_replicas(
             is_routable = true;
             counts = counts_by_addr.remove(&addr).unwrap_or_default();
         } else if let Some(addr) = dnat_target(&backend) {
-            // A remote replica has no rule while the port prefers a local one.
+            // A remote replica may have no rule while the port prefers a local one.
             is_routable = targets.contains(&addr) || is_standby(port, task);
             counts = counts_by_addr.get(&addr).copied().unwrap_or_default();
         } else {

@@ -30,23 +30,40 @@ fn half_closed_connection_outlives_the_default_conntrack_timeout() {
     agent.exit();
 }
 
+/// Returns a table in which [`WEB`] prefers local replicas.
+fn preferring(replicas: &[Ipv4Addr], sticky_source: bool) -> Arc<RouteTable> {
+    let options = peer_model::spec::PortOptions {
+        prefer_local: true,
+        sticky_source,
+        ..Default::default()
+    };
+
+    let mut routes = RouteTable::clone(&table(replicas));
+    routes.options.insert(WEB, options);
+    Arc::new(routes)
+}
+
+#[test]
+fn port_that_prefers_local_replicas_fails_over_while_they_refuse() {
+    let [node, one, _, _, other, client] = create_namespaces();
+    let _other = other.replica("other", 80);
+    let mut agent = node.run(Node::start);
+    agent.apply_table(1, preferring(&[ONE, OTHER], false));
+
+    assert_eq!(client.responders(1, NODE, WEB.1), ["other"]);
+    assert_eq!(node.responders(1, NODE, WEB.1), ["other"]);
+
+    let _one = one.replica("one", 80);
+    assert_eq!(client.responders(2, NODE, WEB.1), ["one", "one"]);
+    agent.exit();
+}
+
 #[test]
 fn port_that_prefers_local_replicas_keeps_the_client_address() {
     let [node, one, _, _, other, client] = create_namespaces();
     let _one = one.replica("one", 80);
     let _other = other.replica("other", 80);
     let mut agent = node.run(Node::start);
-
-    let preferring = |replicas: &[Ipv4Addr], sticky_source| {
-        let options = peer_model::spec::PortOptions {
-            prefer_local: true,
-            sticky_source,
-            ..Default::default()
-        };
-        let mut routes = RouteTable::clone(&table(replicas));
-        routes.options.insert(WEB, options);
-        Arc::new(routes)
-    };
 
     for (version, is_sticky) in [(1, false), (2, true)] {
         agent.apply_table(version, preferring(&[ONE, OTHER], is_sticky));
