@@ -196,6 +196,8 @@ string_enum! {
         DirectPortBlocked = "direct-port-blocked",
         /// A network has no subnet.
         SubnetMissing = "subnet-missing",
+        /// A task waits for an address that a task on a down node still has.
+        AddressesHeld = "addresses-held",
         /// A container has resolved a name that several stacks use.
         NameAmbiguous = "name-ambiguous",
         /// Tasks use a DNS server that their node no longer uses.

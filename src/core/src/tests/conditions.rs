@@ -698,3 +698,55 @@ fn benchmark_conditions_of_up_to_ten_thousand_tasks() {
         println!("{tasks} tasks on {nodes} drained nodes: {fastest:?}");
     }
 }
+
+fn create_network(name: &str, subnet: &str) -> Request {
+    Request::CreateObject {
+        kind: ObjectKind::Network,
+        spec_json: format!(
+            r#"{{"Name": "{name}", "IPAM": {{"Config": [{{"Subnet": "{subnet}"}}]}}}}"#
+        ),
+        data: Vec::new(),
+    }
+}
+
+#[test]
+fn full_network_names_the_down_node_until_it_is_removed() {
+    let mut cluster = Cluster::new(&[Full; 3]);
+    cluster
+        .request(0, create_network("small", "10.9.0.0/29"))
+        .unwrap();
+
+    // The virtual IP and three tasks fill the network.
+    let spec = spec_with(
+        r#""Mode": {"Replicated": {"Replicas": 3}},"#,
+        r#""Networks": [{"Target": "small"}],"#,
+    );
+    cluster.request(0, create(spec)).unwrap();
+    cluster.run(SEC);
+
+    let is_reported =
+        |cluster: &Cluster| !texts(&cluster.cores[0], ConditionKind::AddressesHeld).is_empty();
+    assert!(!is_reported(&cluster));
+
+    cluster.stopped.insert(2);
+    cluster.run_until(is_reported);
+    assert_reports(
+        &cluster.cores[0],
+        ConditionKind::AddressesHeld,
+        "`peer node rm node2`",
+    );
+
+    let removal = Request::RemoveNode {
+        id: id(2),
+        force: false,
+    };
+    cluster.request(0, removal).unwrap();
+    cluster.run_until(|cluster| {
+        let store = cluster.store(0);
+        let assigned = store
+            .tasks()
+            .filter(|task| task.desired.is_live() && task.node.is_some());
+        assigned.count() == 3
+    });
+    assert!(!is_reported(&cluster));
+}

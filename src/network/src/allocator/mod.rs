@@ -516,6 +516,12 @@ impl Usage {
     }
 }
 
+/// Returns the message of a task that waits for a free address in `subnet`.
+pub fn shortage_reason(subnet: &Subnet) -> String {
+    let Subnet { name, range, .. } = subnet;
+    format!("network {name} has no free address in {range}: use a larger subnet, or fewer tasks")
+}
+
 /// Keeps the subnet of a removed network until its last task has finished, so that stopping tasks
 /// stay connected. An operator's explicit request for that subnet takes precedence. Returns the
 /// networks whose subnets were kept.
@@ -851,10 +857,8 @@ impl Plan<'_> {
 
     /// Explains why a task cannot get an address on `network`.
     fn pending_reason(&self, network: ObjectId) -> String {
-        if let Some(Subnet { name, range, .. }) = self.usage.subnets.get(&network) {
-            return format!(
-                "network {name} has no free address in {range}: use a larger subnet, or fewer tasks"
-            );
+        if let Some(subnet) = self.usage.subnets.get(&network) {
+            return shortage_reason(subnet);
         }
 
         match self.usage.errors.get(&network) {

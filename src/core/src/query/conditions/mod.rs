@@ -45,6 +45,7 @@ impl Query<'_> {
         cluster::collect(self, &mut conditions);
         nodes::collect(self, &mut conditions);
         cluster::missing_subnets(self, &mut conditions);
+        cluster::held_addresses(self, &mut conditions);
         volumes::collect(self, &mut conditions);
         volumes::data_left_behind(self, &mut conditions);
         services::collect(self, &mut conditions);
