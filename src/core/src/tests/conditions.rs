@@ -750,3 +750,40 @@ fn full_network_names_the_down_node_until_it_is_removed() {
     });
     assert!(!is_reported(&cluster));
 }
+
+/// Two leaders can accept overlapping subnets. The older network keeps its subnet.
+#[test]
+fn network_without_a_subnet_is_reported_until_it_gets_one() {
+    let kind = ObjectKind::Network;
+    let mut node = SingleNode::new_leader();
+    let created = node.request(create_network("first", "10.9.0.0/24"));
+    let first: ObjectId = created.unwrap().id.parse().unwrap();
+    node.advance(SEC);
+    assert!(texts(&node.core, ConditionKind::SubnetMissing).is_empty());
+
+    let mut second = node.core.cluster.store.object(kind, first).unwrap().clone();
+    second.id = ObjectId::from_u128(7);
+    second.name = "second".to_owned();
+    second.created = WallTime(second.created.0 + 1);
+    node.commit(vec![(
+        Key::Object(kind, second.id),
+        Some(Value::Object(second)),
+    )]);
+    node.advance(SEC);
+
+    let text = texts(&node.core, ConditionKind::SubnetMissing).concat();
+    assert!(text.contains("second"), "{text}");
+    assert!(
+        text.contains("overlaps 10.9.0.0/24 of network first"),
+        "{text}"
+    );
+
+    let removal = Request::RemoveObject {
+        kind,
+        id: first,
+        created: None,
+    };
+    node.request(removal).unwrap();
+    node.advance(SEC);
+    assert!(texts(&node.core, ConditionKind::SubnetMissing).is_empty());
+}

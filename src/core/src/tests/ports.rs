@@ -188,6 +188,10 @@ fn service_with_port_conflict_gets_warning_and_stays_updatable() {
     );
     assert!(conflicts_of("a").is_empty());
 
+    let reported = conditions::texts(&node.core, ConditionKind::PortConflict);
+    assert_eq!(reported.len(), 1, "{reported:?}");
+    assert!(reported[0].contains("b is unreachable on that port"));
+
     let revision = node.core.cluster.store.service(later).unwrap().current;
     let spec = node
         .core
@@ -211,6 +215,7 @@ fn service_with_port_conflict_gets_warning_and_stays_updatable() {
         [io::Warning::new(io::WarningCode::PortConflict, warning)]
     );
     assert!(update(&spec.replace("9901", "9903")).warnings.is_empty());
+    assert!(conditions::texts(&node.core, ConditionKind::PortConflict).is_empty());
     assert!(
         node.core
             .routes
