@@ -53,11 +53,12 @@ pub async fn translate_events(api: &Api, lines: &str) -> String {
 }
 
 /// Returns the event as clients see it. A container's connection to a bridge is reported for the
-/// cluster network. All other events about a bridge are dropped.
+/// cluster network. All other events about a bridge are dropped. So is an event about a network
+/// that may be a bridge, because the engine does not list its networks.
 async fn translate_event(api: &Api, line: &str) -> Option<String> {
     let mut event = RawObject::parse(line).unwrap_or_default();
     let network = match (&api.deps.bridges, network_id(&event)) {
-        (Some(bridges), Some(id)) => bridges.network_of(&id).await,
+        (Some(bridges), Some(id)) => bridges.network_of(&id).await.ok()?,
         _ => None,
     };
     let Some(network) = network else {

@@ -1,5 +1,6 @@
 //! Tests of the whole API over a real unix socket, with a fake agent.
 
+mod bridges;
 mod containers;
 mod docker_cli;
 mod events;

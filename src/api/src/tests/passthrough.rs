@@ -99,7 +99,7 @@ async fn echo(mut stream: UnixStream) {
     stream.write_all(b"bye").await.unwrap();
 }
 
-async fn read_head(stream: &mut UnixStream) -> String {
+pub(super) async fn read_head(stream: &mut UnixStream) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         match stream.read_u8().await {

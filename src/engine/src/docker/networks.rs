@@ -71,6 +71,17 @@ pub(super) struct NetworkState {
     router: StdMutex<Option<Arc<Router>>>,
     /// The latest bridges that were removed, oldest first.
     removed: StdMutex<VecDeque<Bridge>>,
+    /// The ids of the engine's networks when [`Bridges::network_of`] last listed them. A bridge has
+    /// its cluster network, which never changes.
+    listed: StdMutex<HashMap<String, Option<ObjectId>>>,
+}
+
+impl NetworkState {
+    fn network_of_removed(&self, id: &str) -> Option<ObjectId> {
+        let removed = lock(&self.removed);
+        let bridge = removed.iter().find(|bridge| bridge.id == id)?;
+        Some(bridge.network)
+    }
 }
 
 /// A network of the engine that implements a cluster network.
@@ -191,14 +202,31 @@ impl Bridges {
     }
 
     /// Returns the cluster network of the current or recently removed bridge with the engine's `id`.
-    pub async fn network_of(&self, id: &str) -> Option<ObjectId> {
-        // A bridge is recorded before it is removed, so it is in at least one of the two lists.
-        let current = self.list().await.unwrap_or_default();
-        let removed = lock(&self.engine.inner.networks.removed);
+    ///
+    /// # Errors
+    /// Fails if `id` is new, and the engine does not list its networks.
+    pub async fn network_of(&self, id: &str) -> Result<Option<ObjectId>, OpError> {
+        let state = &self.engine.inner.networks;
+        let cached = lock(&state.listed).get(id).copied();
+        if let Some(network) = cached {
+            return Ok(network);
+        }
+        if let Some(network) = state.network_of_removed(id) {
+            return Ok(Some(network));
+        }
 
-        let mut bridges = current.iter().chain(removed.iter());
-        let found = bridges.find(|bridge| bridge.id == id);
-        found.map(|bridge| bridge.network)
+        let mut listed = HashMap::new();
+        for network in self.engine.list_networks().await? {
+            let cluster_network = network.bridge().map(|bridge| bridge.network);
+            listed.insert(network.id, cluster_network);
+        }
+
+        // A bridge is recorded before it is removed, so it is in at least one of the two lists.
+        let network = *listed
+            .entry(id.to_owned())
+            .or_insert_with(|| state.network_of_removed(id));
+        *lock(&state.listed) = listed;
+        Ok(network)
     }
 
     /// Removes the network if no local container uses it.
