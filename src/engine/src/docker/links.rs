@@ -5,8 +5,9 @@
 //! answering ARP requests. Its kernel answers them, so neither load, nor a pause, nor a firewall in
 //! the container looks like a broken link.
 //!
-//! The node's ARP entry lasts up to a minute, and a container may never have answered. The devices
-//! inside the container therefore count too: a deleted veth device disappears there at once.
+//! The network daemon makes the node's ARP entries expire within seconds, but a container may never
+//! have answered. The devices inside the container therefore count too: a deleted veth device
+//! disappears there at once.
 
 use super::drift::LABEL_NETWORKS;
 use super::routes;

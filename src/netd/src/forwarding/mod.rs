@@ -17,6 +17,7 @@
 mod engine_rules;
 mod ports;
 mod probe;
+mod settings;
 
 pub use engine_rules::{RULES_FILE, uninstall};
 
@@ -47,7 +48,6 @@ const ADDRESSES_PER_ROUND: usize = 16;
 /// How long the ports that a search has found are used. A container may listen on others later.
 const MAX_PORT_AGE: Duration = Duration::from_secs(60);
 const DEFAULT_BRIDGE: &str = "docker0";
-const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// One check. If several fail, the first in this order is reported.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,10 +180,10 @@ impl Monitor {
         // Without a bridge, the engine has not started yet. It makes the policy of `FORWARD` drop
         // packets only if it enables forwarding itself, so the node would become an open router.
         let bridges = self.bridges()?;
-        if bridges.is_empty() && is_off(IP_FORWARD_PATH) {
+        if bridges.is_empty() && settings::is_off(settings::IP_FORWARD) {
             return Ok(Vec::new());
         }
-        enable_ip_forwarding();
+        settings::repair(&bridges);
 
         let mut failed = self.probe().await?;
         let routes = fs::read_to_string("/proc/thread-self/net/route")?;
@@ -193,7 +193,7 @@ impl Monitor {
 
         // No probe enters through this interface. It is not repaired, because it is the operator's.
         if let Some(interface) = uplink(&routes)
-            && is_off(&format!("/proc/sys/net/ipv4/conf/{interface}/forwarding"))
+            && settings::is_off(&settings::forwarding_of(interface))
         {
             failed.push(Check::Uplink(interface.to_owned()));
         }
@@ -352,23 +352,6 @@ fn uplink(routes: &str) -> Option<&str> {
             _ => None,
         }
     })
-}
-
-/// Returns true if the kernel setting at `path` exists and is 0.
-fn is_off(path: &str) -> bool {
-    fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
-}
-
-/// Turns IPv4 forwarding on again, as the engine does when it starts. If that fails, so do the
-/// probes.
-fn enable_ip_forwarding() {
-    if !is_off(IP_FORWARD_PATH) {
-        return;
-    }
-
-    if fs::write(IP_FORWARD_PATH, "1").is_ok() {
-        tracing::warn!("net.ipv4.ip_forward was 0; set it to 1, because containers need it");
-    }
 }
 
 #[cfg(test)]

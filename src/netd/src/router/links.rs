@@ -54,6 +54,7 @@ pub struct Link {
     /// The index of the bridge of which the link is a port.
     bridge: Option<u32>,
     is_up: bool,
+    mtu: u32,
 }
 
 impl From<LinkMessage> for Link {
@@ -69,6 +70,7 @@ impl From<LinkMessage> for Link {
             match attribute {
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::IfAlias(alias) => link.alias = alias,
+                LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::Controller(index) => link.bridge = Some(index),
                 LinkAttribute::Stats64(stats) => {
                     link.sent_bytes = stats.tx_bytes;
@@ -276,7 +278,8 @@ impl Links {
         Ok(is_new)
     }
 
-    /// Makes sure that a veth pair exists and is up. Returns the node's end, and true if it is new.
+    /// Makes sure that a veth pair exists, is up and has its MTU. Returns the node's end, and true
+    /// if it is new.
     ///
     /// `inner` is the name of the end in the router, which gets `address` and `alias`. `outer` is
     /// the name of the node's end.
@@ -301,9 +304,11 @@ impl Links {
             }
         };
 
-        if !link.is_up {
+        // A bridge drops the packets that exceed a port's MTU, and sends no error.
+        let mtu = u32::from(NETWORK_MTU);
+        if !link.is_up || link.mtu != mtu {
             self.host
-                .set(LinkUnspec::new_with_index(link.index).up())
+                .set(LinkUnspec::new_with_index(link.index).up().mtu(mtu))
                 .await?;
         }
         Ok((link, is_new))

@@ -79,6 +79,34 @@ fn ip_forwarding_is_enabled_only_after_the_engine_has_a_bridge() {
 }
 
 #[test]
+fn settings_of_own_devices_are_restored() {
+    require_router_support();
+    let mut node = Node::new(1);
+    node.apply([
+        Change::Transport(Some(Transport::Vxlan)),
+        Change::Ingress(Some(node.ingress)),
+    ]);
+    node.add_network(1);
+
+    let bridge = bridge_name(network_id(1));
+    let port = bridge.replace("pb-", "pr-");
+    let settings = format!(
+        "cd /proc/sys/net/ipv4; set -- conf/{bridge}/forwarding conf/peer-ingress/forwarding"
+    );
+    let show = format!("{settings}; cat $@ neigh/{bridge}/base_reachable_time_ms");
+    let has_settings = || sh(&node.namespace, &show) == "1\n1\n2000\n";
+    wait_until("the settings are applied", has_settings);
+
+    sh(&node.namespace, &format!("{settings}; echo 0 | tee $@"));
+    wait_until("the settings are restored", has_settings);
+
+    sh(&node.namespace, &format!("ip link set {port} mtu 1000"));
+    wait_until("the MTU is restored", || {
+        sh(&node.namespace, &format!("ip link show {port}")).contains("mtu 1400")
+    });
+}
+
+#[test]
 fn traffic_between_nodes_keeps_its_source_on_both_transports() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::WireGuard);
