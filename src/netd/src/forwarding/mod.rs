@@ -9,7 +9,8 @@
 //! - A probe of a local container goes across its bridge, or through its ingress address.
 //!
 //! A probe that fails is repeated on other [`ports`], because a firewall may allow only some.
-//! [`engine_rules`] covers the containers' access to the outside.
+//! [`engine_rules`] covers the containers' access to the outside, and [`routes`] the foreign routes
+//! that hide containers.
 //!
 //! A fault is reported after [`MAX_FAILURES`] consecutive rounds. Counting rounds instead of time
 //! keeps a stalled process from causing an alarm, and lets the other repairs finish first.
@@ -17,6 +18,7 @@
 mod engine_rules;
 mod ports;
 mod probe;
+mod routes;
 mod settings;
 
 pub use engine_rules::{RULES_FILE, uninstall};
@@ -56,6 +58,8 @@ enum Check {
     DefaultBridge,
     /// Forwarding is enabled on this interface, which has the default route.
     Uplink(String),
+    /// The node routes the address of this container to its bridge.
+    Route(Ipv4Addr),
     Loop,
     Container(Ipv4Addr),
 }
@@ -78,6 +82,13 @@ impl Check {
             Self::Uplink(interface) => (
                 "the node does not forward packets from the interface of its default route",
                 format!("on the node, run `sysctl -w net/ipv4/conf/{interface}/forwarding=1`"),
+            ),
+            Self::Route(address) => (
+                "a route of the node, as of a VPN, hides the addresses of containers",
+                format!(
+                    "on the node, find it with `ip route get {address}` and `ip rule`, and remove \
+                     it or exclude that subnet from it"
+                ),
             ),
             Self::Loop => (
                 "the node does not forward connections to published ports",
@@ -190,6 +201,9 @@ impl Monitor {
         if self.has_lost_default_route(&bridges, &routes) {
             failed.push(Check::DefaultBridge);
         }
+
+        let hidden = routes::hidden_addresses(&read(&self.table), &bridges);
+        failed.extend(hidden.into_iter().map(Check::Route));
 
         // No probe enters through this interface. It is not repaired, because it is the operator's.
         if let Some(interface) = uplink(&routes)

@@ -42,7 +42,20 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
     const BRIDGED: &str = "DOCKER-USER -i pb-+ -o pb-+ -p tcp -j DROP";
     const INBOUND: &str = "DOCKER-USER -i peer-ingress ! -o peer-ingress -j REJECT";
     const UPLINK: &str = "/proc/sys/net/ipv4/conf/eth0/forwarding";
+    let server = fixture.container(2, "web").address(FRONT);
     let faults = [
+        (
+            format!("ip route add blackhole {server}"),
+            format!("ip route del blackhole {server}"),
+            "hides the addresses",
+        ),
+        (
+            format!(
+                "ip route add {FRONT}.0/24 dev eth0 table 52; ip rule add priority 100 lookup 52"
+            ),
+            "ip rule del priority 100; ip route flush table 52".to_owned(),
+            "hides the addresses",
+        ),
         (
             TABLE.to_owned(),
             "nft delete table inet other".to_owned(),
@@ -76,7 +89,7 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
         wait_named(fixture, cause);
 
         let doctor = output_text(&fixture.try_peer(1, &["doctor"]));
-        assert!(doctor.contains("does not forward"), "{doctor}");
+        assert!(doctor.contains("[forwarding-failed]"), "{doctor}");
 
         let responses: BTreeSet<String> = (0..6).map(|_| get(1, 9000).unwrap()).collect();
         assert_eq!(responses.len(), 2, "{responses:?}");
