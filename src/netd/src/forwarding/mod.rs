@@ -32,7 +32,7 @@ use peer_model::network::bridge_name;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_network::table::Target;
 use ports::Candidates;
-use probe::Destination;
+use probe::{Destination, RouterAddresses};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -67,9 +67,9 @@ enum Check {
 impl Check {
     fn problem(&self) -> NodeProblem {
         let restart = "restart Docker on the node: `systemctl restart docker`".to_owned();
-        let find_rule = "on the node, look for a rule that drops forwarded packets with `iptables \
-                         -S` and `nft list ruleset`; a list of allowed ports must have those on \
-                         which the containers listen"
+        let find_rule = "on the node, look for a rule that drops forwarded packets with \
+                         `iptables-save` and `nft list ruleset`; a list of allowed ports must have \
+                         those on which the containers listen"
             .to_owned();
 
         let (cause, fix) = match self {
@@ -196,7 +196,7 @@ impl Monitor {
         }
         settings::repair(&bridges);
 
-        let mut failed = self.probe().await?;
+        let mut failed = self.probe(&bridges).await?;
         let routes = fs::read_to_string("/proc/thread-self/net/route")?;
         if self.has_lost_default_route(&bridges, &routes) {
             failed.push(Check::DefaultBridge);
@@ -220,7 +220,7 @@ impl Monitor {
     }
 
     /// Probes the loop and some containers, and returns the probes that failed.
-    async fn probe(&mut self) -> io::Result<Vec<Check>> {
+    async fn probe(&mut self, bridges: &[Bridge]) -> io::Result<Vec<Check>> {
         if self.ports_cleared_at.elapsed() >= MAX_PORT_AGE {
             self.ports.clear();
             self.ports_cleared_at = Instant::now();
@@ -231,15 +231,29 @@ impl Monitor {
         if let Some(ingress) = ingress {
             destinations.insert(Check::Loop, Destination::Loop(ingress.host));
         }
+
+        let mut routers = BTreeMap::new();
         for address in self.next_addresses() {
             destinations.insert(Check::Container(address), Destination::Container(address));
+
+            let Some(on_bridge) = self.router_beside(address, bridges) else {
+                continue;
+            };
+            if let Some(ingress) = ingress {
+                let router = RouterAddresses {
+                    on_bridge,
+                    on_ingress: ingress.router,
+                };
+                routers.insert(Check::Container(address), router);
+            }
         }
 
         let sockets = probe::open_sockets(&self.router, destinations.len())?;
         let mut probes = Vec::new();
         for (socket, (check, destination)) in sockets.into_iter().zip(&destinations) {
             let port = self.ports.get(check).copied().unwrap_or(PORT);
-            probes.push(probe::fails(socket, *destination, port));
+            let router = routers.get(check).copied();
+            probes.push(probe::fails(socket, *destination, port, router));
         }
         let results = join_all(probes).await;
 
@@ -252,6 +266,16 @@ impl Monitor {
 
         self.try_other_ports(&mut failed).await;
         Ok(failed.into_keys().collect())
+    }
+
+    /// Returns the router's address on the bridge of `container`, if that is one of `bridges`.
+    fn router_beside(&self, container: Ipv4Addr, bridges: &[Bridge]) -> Option<Ipv4Addr> {
+        let table = read(&self.table);
+        let subnet = table.networks.get(&table.address(container)?.network)?;
+
+        let name = bridge_name(subnet.network);
+        let exists = bridges.iter().any(|bridge| bridge.name == name);
+        exists.then_some(subnet.router)
     }
 
     /// Removes the `failed` checks that pass on another port, and keeps that port for later rounds.

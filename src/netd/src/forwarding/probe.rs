@@ -25,7 +25,7 @@ enum Answer {
     Lost,
 }
 
-/// Accepts the probes that the node sends back to the router, until the daemon exits.
+/// Accepts the probes that the node sends or forwards to the router, until the daemon exits.
 pub fn start_listener(router: &Namespace) -> io::Result<()> {
     let listener = router.run(|| {
         let listener = std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
@@ -52,6 +52,15 @@ pub enum Destination {
     Container(Ipv4Addr),
 }
 
+/// Two addresses at which the node can connect to its router.
+#[derive(Debug, Clone, Copy)]
+pub struct RouterAddresses {
+    /// The address on the bridge of the probed container.
+    pub on_bridge: Ipv4Addr,
+    /// The address on the ingress link.
+    pub on_ingress: Ipv4Addr,
+}
+
 /// Opens `count` sockets in the router.
 pub fn open_sockets(router: &Namespace, count: usize) -> io::Result<Vec<TcpSocket>> {
     router
@@ -72,17 +81,40 @@ fn open_socket() -> io::Result<TcpSocket> {
 }
 
 /// Returns true if the node is known not to forward a probe from the router's `socket`.
-pub async fn fails(socket: TcpSocket, destination: Destination, port: u16) -> bool {
+pub async fn fails(
+    socket: TcpSocket,
+    destination: Destination,
+    port: u16,
+    router: Option<RouterAddresses>,
+) -> bool {
     if is_forwarded(socket, destination, port).await {
         return false;
     }
+    let Destination::Container(address) = destination else {
+        return true;
+    };
 
-    // The node's own packets are not forwarded. If they get no answer either, the container has not
-    // started yet or has a firewall of its own, which is not a fault of the node.
-    match destination {
-        Destination::Loop(_) => true,
-        Destination::Container(address) => connect_from_node(address, port).await != Answer::Lost,
+    // The node's own packets are not forwarded, so an answer to them proves the fault.
+    if connect_from_node(address, port).await != Answer::Lost {
+        return true;
     }
+
+    // The container may not have started yet, or may have a firewall of its own.
+    match router {
+        Some(router) => is_bridge_cut_off(router).await,
+        None => false,
+    }
+}
+
+/// Returns true if the node drops the packets of one bridge, whether it forwards them or not. The
+/// router stands in for the containers, because it always answers.
+async fn is_bridge_cut_off(router: RouterAddresses) -> bool {
+    if connect_from_node(router.on_bridge, PORT).await != Answer::Lost {
+        return false;
+    }
+
+    // A firewall that restricts all connections of the node itself does not affect containers.
+    connect_from_node(router.on_ingress, PORT).await == Answer::Accepted
 }
 
 /// Returns a port that the node forwards to `destination`. If a container listens on any ports, it

@@ -12,6 +12,7 @@
 
 use super::links::INGRESS_LINK;
 use peer_linux::conntrack::MARK;
+use peer_linux::forwarding_probe::{PORT as PROBE_PORT, TTL as PROBE_TTL};
 use peer_linux::nft_share::match_share;
 use peer_model::network::{BRIDGE_PREFIX, Subnet, bridge_name};
 use peer_network::NetworkTable;
@@ -81,6 +82,7 @@ pub fn router_guard<'a>(
             r#"
     chain {link} {{
         ip saddr != {prefix} drop
+        iifname "{link}" ip daddr {router} tcp dport {PROBE_PORT} accept
         ip saddr {gateway} drop
         iifname "{link}" accept
         iifname "{TUNNEL}" ip daddr != {gateway} ip daddr != {router} accept
@@ -120,6 +122,7 @@ table ip guard {{{chains}
         type filter hook input priority filter; policy drop;
         udp dport 53 update @dns_clients {{ ip saddr limit rate over {DNS_RATE_LIMIT} }} drop
         iifname "{BRIDGE_PREFIX}*" meta l4proto {{ tcp, udp }} th dport 53 accept
+        iifname "{BRIDGE_PREFIX}*" ip ttl {PROBE_TTL} tcp dport {PROBE_PORT} accept
         iifname "{INGRESS_LINK}" ip ttl {NODE_TTL} icmp type destination-unreachable drop
         iifname "{INGRESS_LINK}" ip ttl {NODE_TTL} meta l4proto tcp drop
         meta l4proto icmp accept

@@ -43,7 +43,13 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
     const INBOUND: &str = "DOCKER-USER -i peer-ingress ! -o peer-ingress -j REJECT";
     const UPLINK: &str = "/proc/sys/net/ipv4/conf/eth0/forwarding";
     let server = fixture.container(2, "web").address(FRONT);
+    let early_drop = format!("PREROUTING -t raw -i {} -j DROP", front_bridge(fixture));
     let faults = [
+        (
+            format!("iptables -w -I {early_drop}"),
+            format!("iptables -w -D {early_drop}"),
+            "to its containers",
+        ),
         (
             format!("ip route add blackhole {server}"),
             format!("ip route del blackhole {server}"),
