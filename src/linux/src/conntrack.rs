@@ -195,6 +195,45 @@ pub fn list(netlink: &mut Netlink, filter: EntryFilter) -> io::Result<Vec<Conntr
     Ok(entries)
 }
 
+/// Returns true if a UDP flow has an entry, with or without the [`MARK`]. A flow gets its entry
+/// only after a datagram has passed all firewall rules.
+///
+/// # Errors
+/// Fails if the kernel rejects the request.
+pub fn has_udp_flow(
+    netlink: &mut Netlink,
+    source: SocketAddrV4,
+    destination: SocketAddrV4,
+) -> io::Result<bool> {
+    let addresses = nested(
+        CTA_TUPLE_IP,
+        &[
+            (CTA_IP_V4_SRC, &source.ip().octets()),
+            (CTA_IP_V4_DST, &destination.ip().octets()),
+        ],
+    );
+    let ports = nested(
+        CTA_TUPLE_PROTO,
+        &[
+            (CTA_PROTO_NUM, &[UDP]),
+            (CTA_PROTO_SRC_PORT, &source.port().to_be_bytes()),
+            (CTA_PROTO_DST_PORT, &destination.port().to_be_bytes()),
+        ],
+    );
+    let mut tuple = Vec::new();
+    put_attribute(
+        &mut tuple,
+        CTA_TUPLE_ORIG | NESTED,
+        &[addresses, ports].concat(),
+    );
+
+    match netlink.execute(CT_GET, AF_INET, &tuple) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 /// Returns the total number of entries in this network namespace, including those of other
 /// programs. Returns 0 if the count is unavailable.
 pub fn count() -> usize {

@@ -7,6 +7,7 @@
 //! - The *loop* goes to the node's ingress address. The routing mesh translates it like a
 //!   connection to a published port, and forwards it back to the router. It needs no container.
 //! - A probe of a local container goes across its bridge, or through its ingress address.
+//! - The [`dns_probe`] goes across a container's bridge too, but is a datagram.
 //!
 //! A probe that fails is repeated on other [`ports`], because a firewall may allow only some.
 //! [`engine_rules`] covers the containers' access to the outside, and [`routes`] the foreign routes
@@ -15,6 +16,7 @@
 //! A fault is reported after [`MAX_FAILURES`] consecutive rounds. Counting rounds instead of time
 //! keeps a stalled process from causing an alarm, and lets the other repairs finish first.
 
+mod dns_probe;
 mod engine_rules;
 mod ports;
 mod probe;
@@ -62,6 +64,8 @@ enum Check {
     Route(Ipv4Addr),
     Loop,
     Container(Ipv4Addr),
+    /// The node forwards DNS queries on the bridge of this container.
+    Dns(Ipv4Addr),
 }
 
 impl Check {
@@ -97,6 +101,12 @@ impl Check {
             Self::Container(_) => (
                 "the node does not forward packets to its containers",
                 find_rule,
+            ),
+            Self::Dns(_) => (
+                "the node does not forward the DNS queries of its containers",
+                "on the node, allow UDP port 53 within peer's bridges, for example with `iptables \
+                 -I DOCKER-USER -i pb-+ -o pb-+ -j RETURN`"
+                    .to_owned(),
             ),
         };
 
@@ -233,12 +243,15 @@ impl Monitor {
         }
 
         let mut routers = BTreeMap::new();
+        let mut on_bridges = Vec::new();
         for address in self.next_addresses() {
             destinations.insert(Check::Container(address), Destination::Container(address));
 
             let Some(on_bridge) = self.router_beside(address, bridges) else {
                 continue;
             };
+            on_bridges.push(address);
+
             if let Some(ingress) = ingress {
                 let router = RouterAddresses {
                     on_bridge,
@@ -255,7 +268,8 @@ impl Monitor {
             let router = routers.get(check).copied();
             probes.push(probe::fails(socket, *destination, port, router));
         }
-        let results = join_all(probes).await;
+        let dns_probes = dns_probe::failing(&self.router, &on_bridges);
+        let (results, without_dns) = tokio::join!(join_all(probes), dns_probes);
 
         let mut failed = BTreeMap::new();
         for ((check, destination), has_failed) in destinations.into_iter().zip(results) {
@@ -265,7 +279,9 @@ impl Monitor {
         }
 
         self.try_other_ports(&mut failed).await;
-        Ok(failed.into_keys().collect())
+
+        let dns_checks = without_dns?.into_iter().map(Check::Dns);
+        Ok(failed.into_keys().chain(dns_checks).collect())
     }
 
     /// Returns the router's address on the bridge of `container`, if that is one of `bridges`.
@@ -325,7 +341,7 @@ impl Monitor {
         let mut selected: BTreeSet<Ipv4Addr> = local
             .iter()
             .copied()
-            .filter(|address| self.failures.contains_key(&Check::Container(*address)))
+            .filter(|address| self.has_failed(*address))
             .collect();
 
         let next = local.partition_point(|address| *address <= self.last_probed);
@@ -338,6 +354,12 @@ impl Monitor {
             self.last_probed = address;
         }
         selected
+    }
+
+    /// Returns true if a probe of `container` failed in the last round.
+    fn has_failed(&self, container: Ipv4Addr) -> bool {
+        let checks = [Check::Container(container), Check::Dns(container)];
+        checks.iter().any(|check| self.failures.contains_key(check))
     }
 
     /// Returns the engine's default bridge and the bridges of the table's networks, if they exist.

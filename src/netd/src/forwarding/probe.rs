@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 /// The kernel answers a probe on this machine, usually before `connect` returns. No process has to
 /// run for that, so a busy CPU does not delay the answer.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of one connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -46,6 +46,11 @@ pub fn node_that_drops_packets_is_named_and_avoided(fixture: &Fixture) {
     let early_drop = format!("PREROUTING -t raw -i {} -j DROP", front_bridge(fixture));
     let faults = [
         (
+            "iptables -w -I DOCKER-USER -p udp -j DROP".to_owned(),
+            "iptables -w -D DOCKER-USER -p udp -j DROP".to_owned(),
+            "DNS queries",
+        ),
+        (
             format!("iptables -w -I {early_drop}"),
             format!("iptables -w -D {early_drop}"),
             "to its containers",
@@ -119,7 +124,8 @@ fn assert_stays_healthy(fixture: &Fixture) {
 
 pub fn list_of_allowed_ports_is_a_fault_only_without_the_tasks_port(fixture: &Fixture) {
     const TASKS_PORT: &str = "DOCKER-USER -p tcp --dport 5000 -j RETURN";
-    const OTHERS: [&str; 3] = [
+    const OTHERS: [&str; 4] = [
+        "DOCKER-USER -p icmp -j DROP",
         "DOCKER-USER -m conntrack --ctstate ESTABLISHED,RELATED -j RETURN",
         "DOCKER-USER -p tcp -m multiport --dports 80,443 -j RETURN",
         "DOCKER-USER -p tcp -j DROP",
