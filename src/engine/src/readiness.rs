@@ -5,9 +5,10 @@ use futures_util::future::join_all;
 use peer_model::engine::OpError;
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
@@ -20,8 +21,12 @@ const ATTEMPTS_PER_INSPECTION: u32 = 4;
 pub(super) enum ProbeTarget {
     /// The container has not started yet.
     NotStarted,
-    /// The container is running at this address.
-    Running(IpAddr),
+    /// The container is running.
+    Running {
+        ip: IpAddr,
+        /// The engine's path of the container's network namespace, if it has one.
+        sandbox: Option<String>,
+    },
     /// The container can never become ready, for this reason.
     Failed(String),
 }
@@ -49,9 +54,9 @@ where
                 return Err(OpError::PortsClosed(ports.clone()));
             }
             ProbeTarget::NotStarted => sleep(backoff).await,
-            ProbeTarget::Running(ip) => {
+            ProbeTarget::Running { ip, sandbox } => {
                 for _ in 0..ATTEMPTS_PER_INSPECTION {
-                    let closed = closed_ports(ip, ports).await;
+                    let closed = closed_ports(ip, sandbox.as_deref(), ports).await;
                     if closed.is_empty() {
                         return Ok(());
                     }
@@ -70,8 +75,11 @@ where
 }
 
 /// Tries all `ports` concurrently, and returns those that accept no connection.
-async fn closed_ports(ip: IpAddr, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
-    let results = join_all(ports.iter().map(|port| is_open(ip, *port))).await;
+async fn closed_ports(ip: IpAddr, sandbox: Option<&str>, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
+    let attempts = ports
+        .iter()
+        .map(|port| is_open(SocketAddr::new(ip, *port), sandbox));
+    let results = join_all(attempts).await;
 
     ports
         .iter()
@@ -81,7 +89,28 @@ async fn closed_ports(ip: IpAddr, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
         .collect()
 }
 
-async fn is_open(ip: IpAddr, port: u16) -> bool {
-    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await;
+async fn is_open(address: SocketAddr, sandbox: Option<&str>) -> bool {
+    if let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+        return connected.is_ok();
+    }
+
+    // A closed port refuses at once. The node's firewall may drop the node's own connections to
+    // containers and still forward those of clients, so repeat the attempt from inside.
+    let Some(Ok(socket)) = sandbox.map(socket_in) else {
+        return false;
+    };
+    let connected = timeout(CONNECT_TIMEOUT, socket.connect(address)).await;
     matches!(connected, Ok(Ok(_)))
+}
+
+/// Opens a socket in a container's network namespace.
+#[cfg(target_os = "linux")]
+fn socket_in(sandbox: &str) -> io::Result<TcpSocket> {
+    let path = peer_io_util::engine_config::engine_path(sandbox);
+    peer_linux::namespace::Namespace::open(&path)?.run(TcpSocket::new_v4)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn socket_in(_sandbox: &str) -> io::Result<TcpSocket> {
+    Err(io::ErrorKind::Unsupported.into())
 }

@@ -8,6 +8,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::sync::Arc;
 
 /// A handle to a network namespace. The namespace exists while any handle, process or socket refers
@@ -21,7 +22,15 @@ impl Namespace {
     /// # Errors
     /// Fails if `/proc` is not mounted.
     pub fn current() -> io::Result<Self> {
-        Ok(OwnedFd::from(File::open("/proc/thread-self/ns/net")?).into())
+        Self::open(Path::new("/proc/thread-self/ns/net"))
+    }
+
+    /// Returns the namespace that the file at `path` refers to.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        Ok(OwnedFd::from(File::open(path)?).into())
     }
 
     /// Creates an empty namespace.

@@ -182,7 +182,9 @@ impl DemoEngine {
                 (ContainerState::Exited { code, .. }, _) => {
                     ProbeTarget::Failed(format!("the container exited with {code}"))
                 }
-                (ContainerState::Running { .. }, Some(ip)) => ProbeTarget::Running(ip),
+                (ContainerState::Running { .. }, Some(ip)) => {
+                    ProbeTarget::Running { ip, sandbox: None }
+                }
                 _ => ProbeTarget::NotStarted,
             })
         })

@@ -339,7 +339,7 @@ impl Rules {
 /// such as the node's own, stays as it is.
 #[cfg(target_os = "linux")]
 async fn remove_leftovers(path: &Path) -> io::Result<()> {
-    let namespace = open_namespace(path)?;
+    let namespace = Namespace::open(path)?;
     if !routes_localnet(&namespace)? {
         return Ok(());
     }
@@ -349,12 +349,6 @@ async fn remove_leftovers(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     install(path, &Rules::default()).await
-}
-
-#[cfg(target_os = "linux")]
-fn open_namespace(path: &Path) -> io::Result<Namespace> {
-    let file = fs::File::open(path)?;
-    Ok(Namespace::from(std::os::fd::OwnedFd::from(file)))
 }
 
 #[cfg(target_os = "linux")]
@@ -379,7 +373,7 @@ fn delete_outdated_flows(router: Option<Ipv4Addr>) -> io::Result<()> {
 /// Replaces the rules in the network namespace at `path`.
 #[cfg(target_os = "linux")]
 async fn install(path: &Path, rules: &Rules) -> io::Result<()> {
-    let namespace = open_namespace(path)?;
+    let namespace = Namespace::open(path)?;
     let was_redirected = routes_localnet(&namespace)?;
 
     // The setting comes first, because a redirect without it drops all queries.

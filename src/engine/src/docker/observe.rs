@@ -591,7 +591,11 @@ pub(super) fn probe_target(inspect: &ContainerInspectResponse) -> ProbeTarget {
     match inspect.state.as_ref().map(state) {
         None | Some(ContainerState::Created) => ProbeTarget::NotStarted,
         Some(ContainerState::Running { .. }) => match address_of(inspect) {
-            Some(ip) => ProbeTarget::Running(ip),
+            Some(ip) => {
+                let settings = inspect.network_settings.as_ref();
+                let sandbox = settings.and_then(|settings| settings.sandbox_key.clone());
+                ProbeTarget::Running { ip, sandbox }
+            }
             None => ProbeTarget::Failed("the container has no address on this machine".to_owned()),
         },
         Some(ContainerState::Exited { code, error, .. }) if error.is_empty() => {

@@ -149,6 +149,17 @@ pub fn list_of_allowed_ports_is_a_fault_only_without_the_tasks_port(fixture: &Fi
     wait_healthy(fixture);
 }
 
+pub fn port_opens_although_the_node_cannot_connect_to_containers(fixture: &Fixture) {
+    const RULE: &str = "OUTPUT -o docker0 -j DROP";
+
+    fixture.run(2, &format!("iptables -w -I {RULE}"));
+    fixture.create_service("plain", "--constraint node.hostname==node2 -p 9002:5000");
+    fixture.wait_response(1, 9002);
+
+    fixture.run(2, &format!("iptables -w -D {RULE}"));
+    fixture.peer(1, &["service", "rm", "plain"]);
+}
+
 pub fn devices_routes_and_settings_are_repaired(fixture: &Fixture) {
     let bridge = front_bridge(fixture);
     let container = fixture.wait_container(2, "web");

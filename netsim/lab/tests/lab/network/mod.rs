@@ -255,6 +255,7 @@ const MANUAL_CHANGES: &[Check] = checks![
 const FORWARDING: &[Check] = checks![
     forwarding::node_that_drops_packets_is_named_and_avoided,
     forwarding::list_of_allowed_ports_is_a_fault_only_without_the_tasks_port,
+    forwarding::port_opens_although_the_node_cannot_connect_to_containers,
     forwarding::devices_routes_and_settings_are_repaired,
     forwarding::flushed_rules_are_replaced_and_reported,
     forwarding::missing_rule_stays_reported_by_a_new_daemon,
