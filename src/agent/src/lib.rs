@@ -42,6 +42,7 @@ mod duplicate;
 mod event_loop;
 mod inbox;
 mod leftovers;
+mod open_files;
 mod options;
 mod preflight;
 mod restore;

@@ -393,6 +393,10 @@ impl Startup {
             let watching = crate::leftovers::watch(docker.clone(), owner.node, handle.clone());
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
+
+        let watching = crate::open_files::watch(handle.condition().problems().clone());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+
         let node_stats = NodeStats::start(
             owner.node,
             handle.clone(),

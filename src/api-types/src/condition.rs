@@ -170,6 +170,8 @@ string_enum! {
         DiskPressure = "disk-pressure",
         /// The file system of an agent's data directory is nearly full.
         DataDiskLow = "data-disk-low",
+        /// An agent has reached its limit on open files.
+        OpenFilesExhausted = "open-files-exhausted",
         /// Two agents use the identity of one node.
         DuplicateNode = "duplicate-node",
         /// A machine no longer has the address that its node advertises.

@@ -4,6 +4,7 @@
 //! from transient errors and from floods of unauthenticated clients. [`log_names`] adds names to
 //! the ids in log lines. [`problems`] collects what is wrong with this node.
 //! [`engine_config`] reads the settings of the Docker Engine that its API does not show.
+//! [`descriptors`] keeps some file descriptors in reserve.
 
 #![allow(
     clippy::disallowed_methods,
@@ -14,6 +15,7 @@
 pub mod accept_loop;
 pub mod clock;
 pub mod conn_limit;
+pub mod descriptors;
 pub mod engine_config;
 pub mod log_names;
 pub mod log_throttle;

@@ -7,6 +7,7 @@
 
 use super::copy::{configure_socket, reset_on_close};
 use super::tunnel::{self, CONNECT_TIMEOUT, TUNNEL_TIMEOUT, TunnelKind, TunnelOpener};
+use peer_io_util::descriptors;
 use peer_routing::{Backend, BackendAddress};
 use peer_transport::{RecvStream, SendStream};
 use std::io;
@@ -68,12 +69,13 @@ impl Connector {
 }
 
 /// Connects to a replica on this node. See [`Connector::connect`] for `has_data`.
-async fn connect_local(addr: SocketAddr, has_data: bool) -> io::Result<TcpStream> {
+pub(super) async fn connect_local(addr: SocketAddr, has_data: bool) -> io::Result<TcpStream> {
     let socket = if addr.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
         TcpSocket::new_v6()?
     };
+    descriptors::check(&socket)?;
     configure_socket(&socket);
 
     if has_data {

@@ -9,7 +9,8 @@
 //!
 //! The [crate's documentation](crate#terms) defines *target*, *deregistered* and *drain*.
 
-use super::copy::{close_gracefully, configure_socket, copy, reset_on_close};
+use super::connector::connect_local;
+use super::copy::{close_gracefully, copy, reset_on_close};
 use super::routing::{RoutingState, TrackedConnection};
 use super::udp_framing;
 use peer_model::ids::{NodeId, TaskId};
@@ -22,7 +23,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -212,11 +212,10 @@ where
     S: AsyncWrite + Unpin,
     R: AsyncRead + Unpin,
 {
-    let Ok(Ok(mut replica)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await else {
+    let Ok(mut replica) = connect_local(address, false).await else {
         let _ = send.write_u8(STATUS_REFUSED).await;
         return Ok(());
     };
-    configure_socket(&replica);
     if send.write_u8(STATUS_CONNECTED).await.is_err() {
         return Ok(());
     }

@@ -6,6 +6,7 @@
 //! The [crate's documentation](crate#terms) defines *tunnel*, *flow* and *target*.
 
 use super::routing::TrackedConnection;
+use peer_io_util::descriptors;
 use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -34,6 +35,7 @@ pub async fn connect(target: SocketAddr) -> io::Result<UdpSocket> {
     };
 
     let socket = UdpSocket::bind((bind_ip, 0)).await?;
+    descriptors::check(&socket)?;
     socket.connect(target).await?;
     Ok(socket)
 }

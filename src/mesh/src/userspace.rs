@@ -23,6 +23,7 @@ use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, proxy_protocol, traffic, udp};
 use crate::traffic::{TaskCounters, WatchedReplica};
 use futures_util::future::BoxFuture;
+use peer_io_util::descriptors;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_PROXIED_RANGE;
 use peer_model::spec::{PortOptions, Protocol};
@@ -646,6 +647,11 @@ async fn accept_loop(
                 continue;
             }
         };
+
+        if descriptors::check(&client).is_err() {
+            reset_on_close(&client);
+            continue;
+        }
 
         let permits = tokio::select! {
             () = stop.cancelled() => return,

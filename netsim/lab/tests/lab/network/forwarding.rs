@@ -220,6 +220,31 @@ pub fn missing_rule_stays_reported_by_a_new_daemon(fixture: &Fixture) {
     wait_healthy(fixture);
 }
 
+pub fn idle_clients_leave_the_agent_some_open_files(fixture: &Fixture) {
+    const AGENT: &str = "$(pgrep --ns $$ --nslist net --oldest -x peer)";
+
+    let port = "published=9003,target=5000,protocol=http";
+    fixture.peer(
+        1,
+        &["service", "update", "-d", "--publish-add", port, "web"],
+    );
+    fixture.wait_response(3, 9003);
+
+    fixture.run(3, &format!("prlimit --pid {AGENT} --nofile=256:"));
+    let clients: Vec<_> = (0..300)
+        .map(|_| TcpStream::connect((address(3).as_str(), 9003)))
+        .collect();
+    fixture.wait_until(1, "the doctor reports the limit", || {
+        output_text(&fixture.try_peer(1, &["doctor"])).contains("[open-files-exhausted] on node3")
+    });
+
+    // The agent still accepts a client of its API, and connects to its engine.
+    fixture.run(3, "timeout 20 docker -H $PEER_HOST ps");
+
+    drop(clients);
+    fixture.wait_response(3, 9003);
+}
+
 pub fn killed_agent_resets_proxied_connections(fixture: &Fixture) {
     let port = "published=9001,target=5000,protocol=http";
     fixture.peer(

@@ -259,6 +259,7 @@ const FORWARDING: &[Check] = checks![
     forwarding::devices_routes_and_settings_are_repaired,
     forwarding::flushed_rules_are_replaced_and_reported,
     forwarding::missing_rule_stays_reported_by_a_new_daemon,
+    forwarding::idle_clients_leave_the_agent_some_open_files,
     forwarding::killed_agent_resets_proxied_connections,
 ];
 
