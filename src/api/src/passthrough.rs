@@ -43,7 +43,7 @@ impl UpgradeTracker {
 
 /// Timeout for the agent's own requests to the engine. A hung engine must not block `docker node
 /// ls`.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 const INPUT_BUFFER_BYTES: usize = 32 * 1024;
 

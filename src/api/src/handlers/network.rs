@@ -485,7 +485,13 @@ async fn local_bridge(api: &Api, view: &NetworkView) -> Option<Network> {
     }
 
     let name = match &api.deps.bridges {
-        Some(bridges) => bridges.engine_name(&view.object.name).await,
+        Some(bridges) => {
+            // A cluster network must be readable while the engine does not respond.
+            let lookup = bridges.engine_name(&view.object.name);
+            tokio::time::timeout(passthrough::REQUEST_TIMEOUT, lookup)
+                .await
+                .ok()?
+        }
         None => view.object.name.clone(),
     };
     let bridge: Network = engine.get_json(&format!("/networks/{name}")).await.ok()?;

@@ -266,6 +266,18 @@ pub fn killed_agent_resets_proxied_connections(fixture: &Fixture) {
     assert_eq!(result.unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
+pub fn network_is_inspected_while_the_engine_is_frozen(fixture: &Fixture) {
+    const ENGINE: &str = "$(pgrep --ns $$ --nslist net -x dockerd)";
+
+    let script = format!(
+        "kill -STOP {ENGINE}; timeout 10 peer network inspect front || true; kill -CONT {ENGINE}"
+    );
+    let network = fixture.run(2, &script);
+
+    assert!(network.contains(FRONT), "{network}");
+    wait_healthy(fixture);
+}
+
 /// Returns a shell expression for the veth device of the only container on `bridge`.
 fn veth_on(bridge: &str) -> String {
     format!("$(ip -o link show master {bridge} | grep -o 'veth[0-9a-f]*')")

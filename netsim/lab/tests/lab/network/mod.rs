@@ -261,6 +261,7 @@ const FORWARDING: &[Check] = checks![
     forwarding::missing_rule_stays_reported_by_a_new_daemon,
     forwarding::idle_clients_leave_the_agent_some_open_files,
     forwarding::killed_agent_resets_proxied_connections,
+    forwarding::network_is_inspected_while_the_engine_is_frozen,
 ];
 
 const LOST_DEVICES: &[Check] = checks![
