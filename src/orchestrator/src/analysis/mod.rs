@@ -28,7 +28,7 @@ use std::collections::VecDeque;
 const SIGNIFICANT: f64 = 5.0;
 /// The z-score from which a release is no longer reported as acceptable.
 const DOUBTFUL: f64 = 2.5;
-/// The requests or connections that each revision needs for any verdict.
+/// The requests or connections that each revision needs for a canary to be acceptable.
 const MIN_REQUESTS: u64 = 20;
 /// The requests that each revision needs for a test of the latency.
 const MIN_LATENCY_REQUESTS: u64 = 50;
@@ -53,6 +53,10 @@ pub struct Finding {
 impl Finding {
     /// Returns true if a revision has had too little traffic for any verdict.
     pub fn lacks_traffic(&self) -> bool {
+        if self.verdict.is_worse() {
+            return false;
+        }
+
         self.counts.stable.total().min(self.counts.canary.total()) < MIN_REQUESTS
     }
 }
@@ -207,14 +211,19 @@ impl Window<'_> {
 /// Returns the verdict and the summary for a step in which no window is worse. The verdict is
 /// either acceptable or inconclusive.
 fn verdict_without_degradation(total: &SplitCounts, thresholds: &Thresholds) -> (Verdict, String) {
-    let scores = Test::ALL.map(|test| (test, test.score(total, thresholds)));
-    if let Some((doubtful, _)) = scores.iter().find(|(_, score)| *score >= Some(DOUBTFUL)) {
+    let tests: Vec<Test> = Test::ALL
+        .into_iter()
+        .filter(|test| test.least_trials(total) >= MIN_REQUESTS)
+        .collect();
+
+    let is_doubtful = |test: &&Test| test.score(total, thresholds) >= Some(DOUBTFUL);
+    if let Some(doubtful) = tests.iter().find(is_doubtful) {
         let summary = format!("not yet certain: {}", doubtful.describe(total));
         return (Verdict::Inconclusive, summary);
     }
 
     // The summary describes the first test that has enough traffic.
-    let Some((test, _)) = scores.iter().find(|(_, score)| score.is_some()) else {
+    let Some(test) = tests.first() else {
         let canary = total.canary.total();
         let stable = total.stable.total();
         let summary = format!(
@@ -306,23 +315,30 @@ impl Test {
         Proportion::new(failed, self.trials(counts))
     }
 
+    /// Returns the number of trials of the revision that has fewer.
+    fn least_trials(self, counts: &SplitCounts) -> u64 {
+        self.trials(&counts.stable).min(self.trials(&counts.canary))
+    }
+
     /// Returns the z-score, or `None` if a revision has had too little traffic.
-    fn score(
-        self,
-        SplitCounts { stable, canary }: &SplitCounts,
-        thresholds: &Thresholds,
-    ) -> Option<f64> {
-        let trials = self.trials(stable).min(self.trials(canary));
+    ///
+    /// A test of failures needs no minimum, because few requests give a high score only if nearly
+    /// all of them have failed.
+    fn score(self, counts: &SplitCounts, thresholds: &Thresholds) -> Option<f64> {
+        let SplitCounts { stable, canary } = counts;
+        let trials = self.least_trials(counts);
         let Thresholds {
             max_error_increase: increase,
             max_latency_ratio: ratio,
         } = *thresholds;
 
         match self {
-            Self::Errors | Self::FailedConnections if trials >= MIN_REQUESTS => Some(
-                proportion_test(self.failures(stable), self.failures(canary), increase),
-            ),
-            Self::ClientErrors | Self::Unfinished if trials >= MIN_REQUESTS => {
+            Self::Errors | Self::FailedConnections if trials > 0 => Some(proportion_test(
+                self.failures(stable),
+                self.failures(canary),
+                increase,
+            )),
+            Self::ClientErrors | Self::Unfinished if trials > 0 => {
                 let tolerance = increase.max(AMBIGUOUS_TOLERANCE);
                 Some(proportion_test(
                     self.failures(stable),

@@ -237,6 +237,25 @@ fn release_with_errors_is_rejected_within_seconds() {
 }
 
 #[test]
+fn release_with_only_errors_is_rejected_despite_little_traffic() {
+    let broken = Behaviour {
+        error_rate: 1.0,
+        ..HEALTHY
+    };
+
+    // The canary receives 12 and 15 requests in these steps.
+    for step in [(10, 120), (50, 30)] {
+        let thresholds = Thresholds::default();
+        let behaviour = |_| [HEALTHY, broken];
+        let rejection = release(&[step], 1, thresholds, &mut Random(1), behaviour);
+
+        let (_, finding) = rejection.unwrap_or_else(|| panic!("{step:?} was accepted"));
+        assert_eq!(finding.verdict, Verdict::MoreErrors);
+        assert!(!finding.lacks_traffic());
+    }
+}
+
+#[test]
 fn five_times_slower_release_is_rejected_within_seconds() {
     for (median_ms, spread) in [(4.0, 0.0), (4.0, 0.15), (10.0, 0.15), (100.0, 0.5)] {
         let stable = Behaviour {
@@ -341,7 +360,7 @@ fn verdict_needs_a_minimum_of_traffic_and_states_its_numbers() {
             Some(&Thresholds::default()),
         )
     };
-    let verdicts = [(19, 19), (19, 0), (20, 3), (20, 0), (20, 20)]
+    let verdicts = [(2, 2), (19, 0), (20, 3), (20, 0), (20, 20)]
         .map(|(all, failed)| finding(all, failed).verdict);
     assert_eq!(verdicts[..3], [Verdict::Inconclusive; 3]);
     assert_eq!(
