@@ -274,32 +274,33 @@ impl ServiceReconciler<'_> {
     /// Returns the revision for a slot that has no placed task.
     pub(super) fn revision_for_empty_slot(&self, slot: Slot) -> RevisionId {
         let revision = self.revision_for_new_tasks(slot);
-        self.revision_after_failed_move(slot, revision)
-            .unwrap_or(revision)
+        self.revision_after_move(slot, revision).unwrap_or(revision)
     }
 
-    /// Returns the revision that ran on the volume's node before a hold, if the slot must return to
-    /// it because `new_revision` cannot run there.
+    /// Returns another revision for a slot that resumes after a hold, if `new_revision` cannot run
+    /// on the node that has the data.
     ///
     /// Before a move, an operator may change a constraint so that it excludes the volume's node. If
-    /// the move then fails, the service runs as before, and the update keeps waiting.
-    fn revision_after_failed_move(
-        &self,
-        slot: Slot,
-        new_revision: RevisionId,
-    ) -> Option<RevisionId> {
+    /// the move then fails, the service runs as before, and the update keeps waiting. If the move
+    /// succeeds, the slot is updated, even if the update has paused in the meantime.
+    fn revision_after_move(&self, slot: Slot, new_revision: RevisionId) -> Option<RevisionId> {
         let last = self.stopped_by_hold(slot)?;
-        if !self.is_with_data(last) {
-            return None;
-        }
+        let node = self.binding_of(last).ok().flatten()?.node;
+        let other_revision = if self.is_with_data(last) {
+            last.revision
+        } else {
+            self.slot_revision(slot)
+        };
 
-        let node = last.node?;
         let new_spec = self.specs.get(&new_revision)?;
-        let last_spec = self.specs.get(&last.revision)?;
+        let other_spec = self.specs.get(&other_revision)?;
         let new_fits = self.scheduler().check_running_task(node, new_spec).is_ok();
-        let last_fits = self.scheduler().check_running_task(node, last_spec).is_ok();
+        let other_fits = self
+            .scheduler()
+            .check_running_task(node, other_spec)
+            .is_ok();
 
-        (last_fits && !new_fits).then_some(last.revision)
+        (other_fits && !new_fits).then_some(other_revision)
     }
 
     /// Returns the node on which the slot last had a task, if the task would leave data there.

@@ -167,6 +167,48 @@ fn pinned_task_resumes_after_failed_move_and_is_updated_by_repeated_move() {
 }
 
 #[test]
+fn pinned_task_is_updated_by_move_after_its_update_has_paused() {
+    let pinned_to = |node| {
+        let placement = json!({"Placement": {"Constraints": [format!("node.id=={node}")]}});
+        spec_with(1, with_volume("data", "1"), placement)
+    };
+    let target = id(2);
+    let mut harness = Harness::with_spec(3, pinned_to(id(1)));
+    harness.run_ticks(20);
+
+    let revision = harness.deploy_spec(pinned_to(target));
+    harness.run_ticks(1_000);
+    assert_eq!(harness.rollout_state(), Some(RolloutState::Paused));
+
+    let hold = VolumeHold {
+        node: target,
+        boot_id: harness.nodes[&target].description.boot_id,
+        purpose: HoldPurpose::Move,
+    };
+    harness.placement.volumes.get_mut("data").unwrap().hold = Some(hold);
+
+    // The harness forbids stopping a serving task without a successor, which a hold must do.
+    for status in harness.status.values_mut() {
+        if status.phase == TaskPhase::Running {
+            status.phase = TaskPhase::Starting;
+        }
+    }
+    harness.run_ticks(50);
+
+    let binding = harness.placement.volumes.get_mut("data").unwrap();
+    binding.node = target;
+    binding.hold = None;
+    harness.run_ticks(1_000);
+
+    let serving: Vec<_> = harness
+        .serving()
+        .iter()
+        .map(|task| (task.node, task.revision))
+        .collect();
+    assert_eq!(serving, [(Some(target), revision)]);
+}
+
+#[test]
 fn slots_with_own_volumes_are_spread_and_scaled_down_from_highest() {
     let spec = |replicas| spec_with(replicas, with_volume("data-{{.Task.Slot}}", "1"), json!({}));
     let mut harness = Harness::with_spec(3, spec(3));
