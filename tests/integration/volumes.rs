@@ -556,6 +556,31 @@ async fn drain_with_move_volumes_moves_data_to_suitable_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn copy_is_refused_while_job_without_restarts_is_running() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let create = "service create -d --name once --mode replicated-job --restart-condition none";
+    cli.run(
+        0,
+        &format!("{create} --no-resolve-image --mount src=data,dst=/data demo/greeter:1"),
+    )
+    .await;
+    cli.wait_for_output(0, "service ps once", |text| text.contains("Running"))
+        .await;
+
+    for command in [
+        "volume export -o out.tar data",
+        "node update --availability drain --move-volumes node1",
+    ] {
+        cli.try_run(0, command)
+            .await
+            .expect_error("job once is running on volume data");
+    }
+
+    assert_eq!(cli.run(0, "service ps -q once").await.lines().count(), 1);
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn changed_volume_options_fail_deploy_and_name_node_and_volume() {
     let cli = CliHarness::start(PEER, 2).await;
     let deploy = async |device: &str| {

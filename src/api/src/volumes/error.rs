@@ -76,6 +76,11 @@ pub enum VolumeError {
         host: String,
         container: String,
     },
+    #[error(
+        "job {job} is running on volume {volume}, and its restart policy does not let it start \
+         again; wait until it has ended, or remove it with: peer service rm {job}"
+    )]
+    JobRunning { volume: String, job: String },
     #[error("another move, export or import is using volume {0}; try again when it has ended")]
     Busy(String),
     #[error(
@@ -238,6 +243,7 @@ impl From<VolumeError> for ApiError {
             | SourceRemoved { .. }
             | External { .. }
             | Mounted { .. }
+            | JobRunning { .. }
             | Lost(_)
             | Unreadable { .. }
             | NoSpace { .. }

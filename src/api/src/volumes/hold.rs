@@ -27,6 +27,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between attempts to take or end a hold.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Fails if a hold would stop a job that must not run twice.
+pub fn check_interruptible(view: &VolumeView) -> Result<(), VolumeError> {
+    match &view.uninterruptible_job {
+        Some(job) => Err(VolumeError::JobRunning {
+            volume: view.binding.name.clone(),
+            job: job.clone(),
+        }),
+        None => Ok(()),
+    }
+}
+
 /// The volumes that one transfer holds.
 pub struct Holds {
     api: Arc<Api>,
@@ -101,6 +112,7 @@ impl Holds {
             }
 
             let Some(view) = view else { return Ok(()) };
+            check_interruptible(view)?;
 
             let change = VolumeChange::Hold(purpose);
             match self.update(name, Some(view.index), change).await {

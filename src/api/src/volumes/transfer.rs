@@ -5,7 +5,7 @@
 
 use super::VolumeError;
 use super::guard::Losses;
-use super::hold::Holds;
+use super::hold::{Holds, check_interruptible};
 use super::placement::{PlannedTask, check_node, group, rank_nodes, services_of_all};
 use super::protocol::{
     ArchiveItem, ArchiveReceiver, Checksum, Connection, Endpoint, Hasher, IDLE_TIMEOUT, Message,
@@ -207,6 +207,9 @@ impl<'a> MovePlanner<'a> {
     ) -> Result<Transfer, VolumeError> {
         let name = &bound.binding.name;
         let volumes = group(self.snapshot, bound);
+        for view in &volumes {
+            check_interruptible(view)?;
+        }
 
         let mut last_error = VolumeError::NoDestination(name.clone());
         for destination in destinations {

@@ -229,6 +229,8 @@ pub struct VolumeView {
     /// The assigned tasks that claim the volume and have not finished. A copy may begin once the
     /// volume's own node has the hold and lists no such task.
     pub tasks: Vec<TaskId>,
+    /// The name of a job that runs on the volume, and whose restart policy allows no further start.
+    pub uninterruptible_job: Option<String>,
 }
 
 /// A cluster network with its addresses.

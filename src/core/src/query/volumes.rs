@@ -11,7 +11,7 @@ use peer_model::node::EngineState;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject, printable};
 use peer_model::record::Key;
 use peer_model::spec::VolumeClaim;
-use peer_model::task::{Slot, Task};
+use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::volume::{VolumeBinding, waiting_reason};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,6 +89,7 @@ impl Query<'_> {
             is_missing: self.data_loss(binding).is_some(),
             services: BTreeSet::new(),
             tasks: Vec::new(),
+            uninterruptible_job: None,
         }
     }
 
@@ -109,11 +110,29 @@ impl Query<'_> {
                 if task.node == Some(view.binding.node) {
                     view.tasks.push(task.id);
                 }
-                if let Some(service) = store.service(task.service) {
-                    view.services.insert(service.name.clone());
+
+                let Some(service) = store.service(task.service) else {
+                    continue;
+                };
+                view.services.insert(service.name.clone());
+                if view.is_available && self.is_last_attempt_of_job(task) {
+                    view.uninterruptible_job = Some(service.name.clone());
                 }
             }
         }
+    }
+
+    /// Returns true for a job's task that has started, and that must not start again.
+    fn is_last_attempt_of_job(&self, task: &Task) -> bool {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let is_job = specs
+            .get(task.revision)
+            .is_some_and(|spec| spec.mode.is_job());
+        let has_started = store
+            .status_of(task)
+            .is_some_and(|status| status.phase >= TaskPhase::Starting);
+
+        is_job && has_started && self.is_irreplaceable(task)
     }
 
     /// Adds each service to the volumes that its first replica claims, even if it has no task.
