@@ -133,3 +133,34 @@ async fn wait_follows_scaling_and_fails_when_another_update_overtakes_it() {
     );
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stack_rollback_after_automatic_rollback_keeps_earlier_deploy() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let deploy = async |api: &str, web: &str, monitor: &str| {
+        let file = format!(
+            "services:
+               api:
+                 image: demo/greeter:{api}
+                 deploy: {{update_config: {{monitor: 100ms}}}}
+               web:
+                 image: demo/greeter:{web}
+                 deploy:
+                   update_config: {{monitor: {monitor}, failure_action: rollback}}
+                   rollback_config: {{monitor: 100ms}}"
+        );
+        cli.write_file("c.yml", &file);
+        cli.try_run(0, "stack deploy --resolve-image never -c c.yml st")
+            .await
+    };
+    deploy("1", "1", "100ms").await.expect_success();
+    deploy("2", "2", "100ms").await.expect_success();
+    deploy("2", "bad", "30s").await.expect_error("rolled back");
+
+    let output = cli.try_run(0, "stack rollback st").await;
+
+    assert!(output.success(), "{output:?}");
+    assert!(output.text().contains("st_web was already rolled back"));
+    assert_eq!(cli.running_images("st_api", 1).await, ["demo/greeter:2"]);
+    cli.demo.shutdown().await;
+}

@@ -6,7 +6,7 @@ use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::progress::{self, Operation, WaitOptions, WaitTarget};
 use jiff::Timestamp;
-use peer_api_types::{Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode};
+use peer_api_types::{Revision, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode};
 use peer_compose::DEPLOY_STAMP_LABEL;
 use std::collections::BTreeMap;
 
@@ -58,9 +58,16 @@ pub async fn roll_back(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let services = deployed_services(&args.stack, client).await?;
+    let mut services = deployed_services(&args.stack, client).await?;
     if services.is_empty() {
         return Err(no_such_stack(&args.stack));
+    }
+
+    // Without the failed spec, the deploy before it would look like the latest one.
+    for service in services.values_mut() {
+        if let Some(spec) = automatically_reverted_spec(service, client).await? {
+            service.peer_rollback_spec = Some(spec);
+        }
     }
 
     let latest = services.values().flat_map(deploy_stamps).max().flatten();
@@ -71,6 +78,26 @@ pub async fn roll_back(
         Some(wait_options)
     };
     revert_deploy(&services, latest, wait, client, console).await
+}
+
+/// Returns the spec of the service's latest update, if the cluster has rolled that back by itself.
+/// As in Swarm, such a service has no previous spec.
+async fn automatically_reverted_spec(
+    service: &Service,
+    client: &Client,
+) -> Result<Option<ServiceSpec>, CliError> {
+    let is_rolled_back = service.update_state().is_some_and(UpdateState::is_rollback);
+    if !is_rolled_back || service.previous_spec.is_some() {
+        return Ok(None);
+    }
+
+    let path = format!("/peer/services/{}/history", percent_encode(&service.id));
+    let history: Vec<Revision> = client.get(&path).await?;
+    let reverted = history
+        .into_iter()
+        .filter(|revision| revision.rolled_back_from)
+        .max_by_key(|revision| revision.number);
+    Ok(reverted.map(|revision| revision.spec))
 }
 
 /// Rolls back the services that `deploy` changed, and no others. Waits for them to converge if
