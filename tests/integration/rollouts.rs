@@ -157,6 +157,9 @@ async fn stack_rollback_after_automatic_rollback_keeps_earlier_deploy() {
     deploy("2", "2", "100ms").await.expect_success();
     deploy("2", "bad", "30s").await.expect_error("rolled back");
 
+    let status = cli.try_run(0, "status").await.text();
+    assert!(status.contains("non-zero exit"), "{status}");
+
     let output = cli.try_run(0, "stack rollback st").await;
 
     assert!(output.success(), "{output:?}");

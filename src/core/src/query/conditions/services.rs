@@ -517,16 +517,21 @@ impl<'a> ServiceSurvey<'a> {
             return None;
         }
 
+        // A completed rollback replaces the rollout's message, so prefer the verdict's cause.
+        let progress = self.query.cluster.store.progress(self.service.id);
+        let cause = progress
+            .filter(|progress| progress.revision == self.service.current)
+            .and_then(|progress| progress.rollback_cause.clone())
+            .unwrap_or_else(|| self.rollout_failure(rollout));
+
+        let name = &self.service.name;
         Some(Condition::warning(
             ConditionKind::RolledBack,
             self.subject(),
+            format!("its last update failed, so it returns to the previous revision: {cause}"),
             format!(
-                "its last update failed, so it returns to the previous revision: {}",
-                self.rollout_failure(rollout)
-            ),
-            format!(
-                "see the failed tasks with `peer service ps {}`, and then update the service again",
-                self.service.name
+                "see the failed tasks with `peer service ps {name}`, and then deploy a fix, or keep \
+                 this revision with `peer service update {name}`"
             ),
         ))
     }
