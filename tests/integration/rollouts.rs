@@ -95,6 +95,24 @@ async fn wait_fails_when_tasks_fail_without_pausing_anything() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn update_without_change_fails_while_tasks_fail() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let create = "service create --timeout 20s --no-resolve-image --restart-condition none";
+
+    for (mode, error) in [
+        ("replicated", "did not converge"),
+        ("replicated-job", "job failed"),
+    ] {
+        let create = format!("{create} --mode {mode} --name {mode} demo/greeter:bad");
+        cli.try_run(0, &create).await.expect_error(error);
+
+        let update = format!("service update --timeout 20s {mode}");
+        cli.try_run(0, &update).await.expect_error(error);
+    }
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn wait_follows_scaling_and_fails_when_another_update_overtakes_it() {
     let cli = CliHarness::start(PEER, 1).await;
     cli.run(

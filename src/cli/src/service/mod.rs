@@ -294,19 +294,18 @@ async fn update(
     let is_retry = service
         .update_state()
         .is_some_and(|state| state.is_paused() || state.is_rollback());
+    // Every update runs a job again.
+    let is_job = service.job_status.is_some();
+
+    // The command still waits, because a repeated update must not succeed while its tasks fail.
     let is_unchanged = is_same_spec && image.auth.is_none();
-    if is_unchanged && !is_retry {
+    if is_unchanged && !is_retry && !is_job {
         console.note(&format!(
             "nothing to change: {} already matches the given flags",
             args.service
         ));
         for hint in args.publish_rm_hints(&service.spec) {
             console.note(&hint);
-        }
-
-        // There is something to wait for only if an earlier update is still in progress.
-        if service.update_state() != Some(&UpdateState::Updating) {
-            return Ok(());
         }
     }
 

@@ -901,16 +901,15 @@ async fn noop_update_prints_note_and_sends_unchanged_spec() {
         }
     });
     for flags in [&[][..], &["--env-rm", "NOPE"], &["--publish-rm", "7"]] {
-        // `-d` is not needed, because there is nothing to wait for.
         let (result, out, err) =
-            run_command(&agent, &[&["update"], flags, &["web"]].concat()).await;
-        assert_eq!((result, out.as_str()), (Ok(()), ""));
+            run_command(&agent, &[&["update", "-d"], flags, &["web"]].concat()).await;
+        assert_eq!((result, out.as_str()), (Ok(()), "web\n"));
         assert!(
             err.starts_with("nothing to change: ") && err.lines().count() == 1,
             "{flags:?}: {err}"
         );
     }
-    let (_, _, err) = run_command(&agent, &["update", "--publish-rm", "9000", "open"]).await;
+    let (_, _, err) = run_command(&agent, &["update", "-d", "--publish-rm", "9000", "open"]).await;
     assert!(
         err.contains("--publish-rm 5000 to remove published port 9000"),
         "{err}"
