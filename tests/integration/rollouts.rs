@@ -185,3 +185,24 @@ async fn stack_rollback_after_automatic_rollback_keeps_earlier_deploy() {
     assert_eq!(cli.running_images("st_api", 1).await, ["demo/greeter:2"]);
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dependency_without_eligible_node_fails_deploy() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let file = "services:
+          migrate:
+            image: demo/job:1
+            deploy: {mode: global-job, placement: {constraints: [node.labels.db==yes]}}
+          web:
+            image: demo/greeter:1
+            depends_on: {migrate: {condition: service_completed_successfully}}";
+    cli.write_file("c.yml", file);
+
+    let output = cli
+        .try_run(0, "stack deploy --timeout 20s -c c.yml st")
+        .await;
+
+    output.expect_error("st_migrate did not complete: no node meets its placement rules");
+    assert!(!cli.run(0, "service ls").await.contains("st_web"));
+    cli.demo.shutdown().await;
+}

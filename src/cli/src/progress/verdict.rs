@@ -20,7 +20,8 @@ pub enum Milestone {
 
 /// Returns whether the service has reached `milestone`. Polls once, and displays nothing.
 ///
-/// Fails if the service will never reach it, because its change has failed or was superseded.
+/// Fails if the service will never reach it, because its change has failed or was superseded, or
+/// because it has no tasks.
 pub async fn has_reached(
     target: &WaitTarget<'_>,
     milestone: Milestone,
@@ -32,6 +33,16 @@ pub async fn has_reached(
         VerdictState::InProgress => false,
         _ => return Err(poll.error(target, client).await),
     };
+
+    // A global service that no node satisfies converges without running anything.
+    if has_converged && poll.progress.desired_tasks == 0 {
+        let name = target.display_name;
+        return Err(
+            CliError::new("no node meets its placement rules").hint(format!(
+                "compare `peer service inspect --pretty {name}` with `peer node ls`"
+            )),
+        );
+    }
 
     Ok(match milestone {
         Milestone::Started => has_converged || poll.progress.has_started,
