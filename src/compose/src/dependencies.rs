@@ -104,7 +104,10 @@ pub fn resolve(
             let target = services.iter().find(|other| other.short_name == name);
             let spec = target.map(|target| &target.spec);
 
-            if let Some(obstacle) = obstacle(spec, dependency.condition) {
+            // A part of a stack is often turned off by scaling all of its services to 0.
+            if has_no_replicas(&services[index].spec) && spec.is_some_and(has_no_replicas) {
+                services[index].depends_on.remove(&name);
+            } else if let Some(obstacle) = obstacle(spec, dependency.condition) {
                 errors.extend(reject(&mut services[index], &name, obstacle, report).err());
             } else if dependency.condition == Condition::Healthy && lacks_health_check(spec) {
                 report.warn(
@@ -175,8 +178,7 @@ fn obstacle(spec: Option<&ServiceSpec>, condition: Condition) -> Option<Obstacle
         return Some(Obstacle::Undefined);
     };
 
-    let completions = spec.replicated_job().and_then(|job| job.total_completions);
-    if spec.replicas().or(completions) == Some(0) {
+    if has_no_replicas(spec) {
         return Some(Obstacle::NoReplicas);
     }
 
@@ -188,6 +190,11 @@ fn obstacle(spec: Option<&ServiceSpec>, condition: Condition) -> Option<Obstacle
         Condition::Completed if !can_complete(spec) => Some(Obstacle::AlwaysRestarted),
         _ => None,
     }
+}
+
+fn has_no_replicas(spec: &ServiceSpec) -> bool {
+    let completions = spec.replicated_job().and_then(|job| job.total_completions);
+    spec.replicas().or(completions) == Some(0)
 }
 
 fn restart_policy(spec: &ServiceSpec) -> Option<&RestartPolicy> {

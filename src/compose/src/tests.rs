@@ -718,6 +718,17 @@ fn impossible_condition_is_refused_unless_optional() {
 }
 
 #[test]
+fn service_without_replicas_may_depend_on_another_one() {
+    let file = "services:
+          a: {image: x, deploy: {replicas: 0}, depends_on: {b: {condition: service_healthy}}}
+          b: {image: x, deploy: {replicas: 0}}";
+
+    let stack = TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap();
+
+    assert!(stack.services[0].depends_on.is_empty());
+}
+
+#[test]
 fn service_that_must_complete_gets_the_restart_policy_of_compose() {
     for (keys, expected) in [
         ("restart: 'no'", json!("none")),
