@@ -24,7 +24,8 @@ use super::tasks;
 use applied::AppliedChanges;
 use clap::{Args, Subcommand, ValueEnum};
 use peer_api_types::{
-    EmptyResponse, ErrorCode, Network, Object, ResourceKind, Service, percent_encode,
+    EmptyResponse, ErrorCode, Network, Node, NodeState, Object, ResourceKind, Service, Task,
+    percent_encode,
 };
 use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
 use peer_model::units::Nanos;
@@ -224,11 +225,10 @@ impl DeployArgs {
 pub struct RmArgs {
     #[arg(value_name = "STACK", required = true, value_parser = parse_stack_name)]
     stacks: Vec<String>,
-    /// Accepted for docker compatibility; tasks always stop in the background
+    /// Exit immediately; with --detach=false, wait until the tasks have stopped
     #[arg(
         short,
         long,
-        hide = true,
         num_args = 0..=1,
         require_equals = true,
         default_missing_value = "true",
@@ -544,7 +544,43 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
 
     applied.is_complete = errors.len() == missing_stacks;
     applied.report(console);
+
+    if applied.is_complete && !args.detach {
+        for stack in &args.stacks {
+            wait_until_stopped(stack, client).await?;
+        }
+    }
     combine_errors(errors)
+}
+
+/// Waits until the tasks of a removed stack have ended. Fails if only tasks on nodes that are not
+/// ready remain, because those may never be reported as ended.
+async fn wait_until_stopped(stack: &str, client: &Client) -> Result<(), CliError> {
+    let path = with_stack_filter("/tasks", stack);
+    loop {
+        let mut tasks: Vec<Task> = client.get(&path).await?;
+        tasks.retain(|task| !task.status.state.is_terminal());
+        if tasks.is_empty() {
+            return Ok(());
+        }
+
+        let nodes: Vec<Node> = client.get("/nodes").await?;
+        if tasks.iter().all(|task| is_on_unready_node(task, &nodes)) {
+            let message = format!(
+                "stack {stack} was removed, but its tasks may still run on nodes that are not ready"
+            );
+            return Err(CliError::new(message)
+                .hint("they stop when these nodes return; list the nodes with: peer node ls"));
+        }
+
+        tokio::time::sleep(progress::POLL_INTERVAL).await;
+    }
+}
+
+fn is_on_unready_node(task: &Task, nodes: &[Node]) -> bool {
+    nodes
+        .iter()
+        .any(|node| node.id == task.node_id && node.status.state != NodeState::Ready)
 }
 
 /// Removes the objects of one stack, and returns false if it has none.
@@ -656,6 +692,46 @@ mod tests {
         assert_eq!(error.message(), "no quorum");
         assert_eq!(agent.requests().last().unwrap(), "DELETE /services/b");
         assert!(err.text().ends_with("took effect:\n  removed service a\n"));
+    }
+
+    #[tokio::test]
+    async fn attached_rm_waits_until_tasks_have_stopped() {
+        let mut states = ["running", "running", "shutdown"].into_iter();
+        let agent = FakeAgent::start(move |request| {
+            if request.path.starts_with("/tasks") {
+                return (200, json!([{ "Status": { "State": states.next() } }]));
+            }
+            match request.method.as_str() {
+                "GET" => (200, json!([{ "ID": "a" }])),
+                _ => (200, json!({})),
+            }
+        });
+        let args = RmArgs {
+            stacks: vec!["st".to_owned()],
+            detach: false,
+        };
+
+        let result = rm(&args, &agent.client(), &mut console(false).0).await;
+
+        let requests = agent.requests();
+        let polls = requests.iter().filter(|line| line.contains("/tasks"));
+        assert_eq!((result, polls.count()), (Ok(()), 3));
+    }
+
+    #[tokio::test]
+    async fn wait_for_task_on_down_node_fails() {
+        let agent = FakeAgent::start(|request| {
+            let task = json!({ "NodeID": "n", "Status": { "State": "running" } });
+            let node = json!({ "ID": "n", "Status": { "State": "down" } });
+            match request.path.as_str() {
+                "/nodes" => (200, json!([node])),
+                _ => (200, json!([task])),
+            }
+        });
+
+        let error = wait_until_stopped("st", &agent.client()).await.unwrap_err();
+
+        assert!(error.message().contains("may still run"));
     }
 
     #[tokio::test]
