@@ -122,6 +122,12 @@ impl TaskMachine {
 
     /// Schedules the next attempt, or records that there will be none.
     fn apply_restart_policy(&mut self, policy: &RestartPolicy, ctx: &TaskContext<'_>) {
+        let assignment = self.assignment.as_ref();
+        if assignment.is_some_and(|assignment| assignment.task.is_evicted) {
+            self.status.will_not_restart = true;
+            return;
+        }
+
         let now = ctx.now.mono;
 
         // An interruption is no failure, so a service continues after it. For a job, the limit also

@@ -73,6 +73,7 @@ mod disruption_budget;
 mod fencing;
 mod input;
 mod job;
+mod one_shot;
 mod orchestrator;
 mod placement;
 mod progress;
@@ -408,8 +409,14 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// Returns the revision that a slot should run now. It differs from the target revision only in
-    /// the stable slots of a canary release.
+    /// the stable slots of a canary release, and for a [`Self::kept_revision`] after a rollback.
     fn slot_revision(&self, slot: Slot) -> RevisionId {
+        if !self.is_rollout_paused()
+            && let Some(kept) = self.kept_revision(slot)
+        {
+            return kept;
+        }
+
         match self.stable_revision() {
             Some(stable) if !self.is_canary_slot(slot) => stable,
             _ => self.target_revision(),
@@ -431,6 +438,10 @@ impl<'a> ServiceReconciler<'a> {
     /// While a rollout is paused, this is the revision from before the rollout. A bad release
     /// therefore does not spread when nodes fail, as it does in Swarm.
     fn revision_for_new_tasks(&self, slot: Slot) -> RevisionId {
+        if let Some(kept) = self.kept_revision(slot) {
+            return kept;
+        }
+
         let mut pinned = None;
         if self.is_rollout_paused() && !is_injected(Bug::PausedUpdateUsesNewRevision) {
             pinned = self.rollout.as_ref().and_then(|rollout| rollout.from);

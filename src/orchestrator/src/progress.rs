@@ -128,6 +128,12 @@ impl<'a> ServiceReconciler<'a> {
             return SlotVerdict::Pending;
         };
         let newest = self.tasks[newest].clone();
+
+        // The slot had completed the revision that the rollback restores.
+        if self.is_kept_after_rollback(&newest) && self.is_finished(&newest) {
+            return SlotVerdict::Completed;
+        }
+
         let is_up_to_date = self.has_expected_revision(&newest);
         let has_completed = is_up_to_date && self.has_completed(&newest);
 

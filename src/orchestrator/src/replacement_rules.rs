@@ -43,6 +43,8 @@ pub(super) enum ReplacementCause {
     FailingRevision,
     /// The task keeps failing on its node, and another node is available.
     FailingOnNode,
+    /// The task is failing, and an automatic rollback has no task to put in its place.
+    RolledBack,
 }
 
 impl ReplacementCause {
@@ -58,6 +60,7 @@ impl ReplacementCause {
                 "replaced by the previous revision because the update is paused".to_owned()
             }
             ReplacementCause::FailingOnNode => "failed repeatedly on this node".to_owned(),
+            ReplacementCause::RolledBack => "the update was rolled back".to_owned(),
         }
     }
 }
@@ -93,7 +96,7 @@ impl ServiceReconciler<'_> {
         }
 
         // As in Swarm, such a task stays down until the spec changes.
-        if self.will_not_restart(task.id) {
+        if self.will_not_restart(task.id) || self.is_kept_after_rollback(task) {
             return None;
         }
 
@@ -116,6 +119,12 @@ impl ServiceReconciler<'_> {
         spec: &ServiceSpec,
         task: &Task,
     ) -> Option<ReplacementCause> {
+        // Otherwise the restart policy would keep running the rejected revision.
+        if self.is_kept_after_rollback(task) && self.has_ever_failed(task.id) {
+            let may_restart = !task.must_stop() && !self.will_not_restart(task.id);
+            return may_restart.then_some(ReplacementCause::RolledBack);
+        }
+
         if !self.must_not_move(task) || task.must_stop() || self.is_terminal(task.id) {
             return None;
         }

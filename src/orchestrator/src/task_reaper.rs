@@ -70,6 +70,10 @@ impl ServiceReconciler<'_> {
                 continue;
             }
 
+            if self.is_desired(task.slot) && self.has_completed_previous_revision(task) {
+                continue;
+            }
+
             if self.belongs_in_history(task) {
                 histories.entry(task.slot).or_default().push(HistoryEntry {
                     ended: soft_state.ended_since(task.id),

@@ -528,6 +528,76 @@ fn completed_task_runs_again_only_for_update_after_its_node_is_gone() {
     }
 }
 
+/// Returns a cluster in which the one-shot task of `spec` has completed.
+fn completed_migration(spec: ServiceSpec, behavior: fn(&str) -> Behavior) -> Harness {
+    let mut harness = Harness::with_spec(3, spec);
+    harness.behavior = behavior;
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+    harness
+}
+
+#[test]
+fn failed_updates_do_not_repeat_completed_revision() {
+    for action in ["pause", "rollback"] {
+        for order in ["stop-first", "start-first"] {
+            let update = json!({"FailureAction": action, "Order": order});
+            let migration = |tag: &str| spec(tag, &replicated(1), "none", update.clone());
+            let mut harness = completed_migration(migration("1"), |tag| match tag {
+                "1" => Behavior::Completes,
+                _ => Behavior::FailsPermanently,
+            });
+            let first = harness.service.current;
+            let completed = *harness.tasks.keys().next().unwrap();
+
+            // These are more failures than the task history holds.
+            for tag in 2..12 {
+                harness.deploy_spec(migration(&tag.to_string()));
+
+                // The core skips a revision that was rolled back, and the harness does not.
+                if action == "rollback" {
+                    harness.service.previous = Some(first);
+                }
+
+                assert_ne!(harness.run_to_verdict(), RolloutVerdict::Converged);
+                harness.run_for(MONITOR * 2);
+
+                let tasks = harness.tasks.values();
+                let runs = tasks.filter(|task| task.revision == first);
+                let runs: Vec<TaskId> = runs.map(|task| task.id).collect();
+                assert_eq!(runs, [completed], "{action}, {order}, {tag}");
+            }
+            assert_eq!(progress(&harness).is_complete, action == "rollback");
+
+            let fixed = harness.deploy_spec(migration("fixed"));
+            harness.behavior = |_| Behavior::Completes;
+            assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+            assert_eq!(completed_count(&harness, fixed), 1);
+        }
+    }
+}
+
+#[test]
+fn automatic_rollback_to_completed_revision_evicts_task_that_restarts() {
+    let update = json!({"FailureAction": "rollback"});
+    let migration = |tag: &str| spec(tag, &replicated(1), "on-failure", update.clone());
+    let mut harness = completed_migration(migration("1"), |tag| match tag {
+        "1" => Behavior::Completes,
+        _ => Behavior::Crashes,
+    });
+
+    let rejected = harness.deploy_spec(migration("2"));
+    let verdict = harness.run_to_verdict();
+    assert!(
+        matches!(verdict, RolloutVerdict::RolledBack(_)),
+        "{verdict:?}"
+    );
+
+    let mut live = harness.tasks.values().filter(|task| task.desired.is_live());
+    let task = live.next().unwrap();
+    assert!(task.revision == rejected && task.is_evicted, "{task:?}");
+    assert_eq!(harness.tasks.len(), 2);
+}
+
 fn with_canary(tag: &str) -> ServiceSpec {
     let task = json!({
         "ContainerSpec": {"Image": format!("web:{tag}")},
