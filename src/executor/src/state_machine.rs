@@ -19,6 +19,7 @@ use peer_model::engine::*;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{PORT_WAIT, PULL_TIMEOUT, START_TIMEOUT};
+use peer_model::object::ObjectKind;
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, Now};
@@ -840,6 +841,31 @@ impl TaskMachine {
         false
     }
 
+    /// Returns Swarm's error for an unhealthy container, followed by the output of its check.
+    fn unhealthy_error(&self, ctx: &TaskContext<'_>) -> String {
+        const ERROR: &str = "unhealthy container";
+
+        let container = self.current_container(ctx.containers);
+        let output = container.map_or("", |container| container.failed_check.as_str());
+        if output.is_empty() {
+            return ERROR.to_owned();
+        }
+
+        // The error is replicated to nodes that must not get the task's secrets.
+        let may_have_secrets = self.spec().is_none_or(|spec| {
+            let files = &spec.task.container.files;
+            files.iter().any(|file| file.kind == ObjectKind::Secret)
+        });
+        if may_have_secrets {
+            return format!(
+                "{ERROR}: the check's output may contain secrets, so only `docker inspect` on the \
+                 node shows it"
+            );
+        }
+
+        format!("{ERROR}: {output}")
+    }
+
     /// Ends the attempt and returns `true` if its container has exited, even successfully, or is
     /// unhealthy.
     pub(super) fn end_attempt_if_container_failed(&mut self, ctx: &mut TaskContext<'_>) -> bool {
@@ -848,7 +874,8 @@ impl TaskMachine {
             Some(ContainerState::Running {
                 health: Health::Unhealthy,
             }) => {
-                self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
+                let error = self.unhealthy_error(ctx);
+                self.end_attempt(TaskPhase::Failed, &error, ctx);
             }
             Some(ContainerState::Running {
                 health: Health::Disconnected,

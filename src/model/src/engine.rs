@@ -280,6 +280,9 @@ pub struct ObservedContainer {
     pub bound_ports: Vec<BoundPort>,
     /// The names of the volumes that the container may write to, sorted.
     pub written_volumes: Vec<String>,
+    /// The last line of output of an unhealthy container's check, shortened and without the values
+    /// of its environment. Empty for any other container.
+    pub failed_check: String,
 }
 
 /// A port of a container that the engine has bound on the node.

@@ -171,6 +171,7 @@ impl Container {
             named_resources: String::new(),
             bound_ports: Vec::new(),
             written_volumes: self.plan.written_volumes(),
+            failed_check: String::new(),
         }
     }
 

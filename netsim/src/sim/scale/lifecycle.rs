@@ -248,6 +248,7 @@ impl Node {
             named_resources: String::new(),
             bound_ports: Vec::new(),
             written_volumes: Vec::new(),
+            failed_check: String::new(),
         };
 
         let image = plan.spec.container.image.clone();

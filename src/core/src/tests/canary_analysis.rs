@@ -112,6 +112,7 @@ impl Release {
                             named_resources: String::new(),
                             bound_ports: Vec::new(),
                             written_volumes: Vec::new(),
+                            failed_check: String::new(),
                         };
                         self.containers.insert(plan.name, container);
                     }

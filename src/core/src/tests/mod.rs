@@ -205,6 +205,7 @@ impl SingleNode {
             named_resources: String::new(),
             bound_ports: Vec::new(),
             written_volumes: Vec::new(),
+            failed_check: String::new(),
         };
         self.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
         self.handle(Event::Engine(EngineEvent::Observed(vec![container])));

@@ -32,6 +32,7 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
                     named_resources: String::new(),
                     bound_ports: Vec::new(),
                     written_volumes: Vec::new(),
+                    failed_check: String::new(),
                 }),
                 EngineOp::Start { .. } => {
                     containers[0].state = ContainerState::Running {

@@ -497,6 +497,7 @@ impl Container {
             named_resources: named_resources.cloned().unwrap_or_default(),
             bound_ports: Vec::new(),
             written_volumes: plan.written_volumes(),
+            failed_check: String::new(),
         };
 
         Self {

@@ -10,6 +10,7 @@
 mod api_socket;
 mod attachments;
 mod bridge_spec;
+mod check_output;
 mod cleanup;
 mod container_rules;
 mod create;

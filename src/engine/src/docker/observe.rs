@@ -8,7 +8,7 @@
 //! only briefly for inspections of running containers. A late result triggers a change
 //! notification.
 
-use super::{DockerEngine, inherited_dns, lock, owned_task, to_op_error};
+use super::{DockerEngine, check_output, inherited_dns, lock, owned_task, to_op_error};
 use crate::readiness::ProbeTarget;
 use crate::truncate_message;
 use bollard::models::{
@@ -395,6 +395,7 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
         named_resources: named_resources(labels),
         bound_ports: Vec::new(),
         written_volumes: written_volumes(summary.mounts.as_deref()),
+        failed_check: String::new(),
     };
     Some(ListedContainer {
         list_status,
@@ -462,6 +463,7 @@ fn from_inspection(
         named_resources: named_resources(labels),
         bound_ports: bound_ports(inspect),
         written_volumes: written_volumes(inspect.mounts.as_deref()),
+        failed_check: check_output::of_unhealthy(inspect).unwrap_or_default(),
     })
 }
 
@@ -798,6 +800,7 @@ mod tests {
             named_resources: String::new(),
             bound_ports: Vec::new(),
             written_volumes: Vec::new(),
+            failed_check: String::new(),
         };
         let requested_at = cache.clock();
         cache.invalidate("1");

@@ -269,6 +269,23 @@ fn health_check_replaces_port_probe() {
 }
 
 #[test]
+fn error_of_unhealthy_task_ends_with_output_of_its_check() {
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, spec()));
+    harness.run(secs(3));
+
+    let name = harness.container_name(1, 0);
+    let container = harness.engine.containers.get_mut(&name).unwrap();
+    container.failed_check = "db refused".to_owned();
+    harness
+        .engine
+        .set_health(&name, Health::Unhealthy, harness.mono);
+    harness.run(secs(3));
+
+    assert_eq!(harness.status(1).error, "unhealthy container: db refused");
+}
+
+#[test]
 fn unhealthy_container_fails_and_is_stopped() {
     for initial_health in [Health::Starting, Health::Healthy] {
         let mut harness = Harness::new();
