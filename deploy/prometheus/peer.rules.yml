@@ -100,8 +100,8 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "Volume {{ $labels.volume }} is on {{ $labels.node }}, which is unavailable"
-          description: "Its task is waiting. Restore the node, or see `peer volume import --help` and `peer volume release --help`."
+          summary: "Volume {{ $labels.volume }} on {{ $labels.node }} is unavailable"
+          description: "Its node is down or its data is missing, so its task is waiting. `peer doctor` names the ways to recover."
       - alert: PeerEngineErrors
         expr: sum by (job, instance, call) (rate(peer_engine_call_errors_total[5m])) > 0.1
         for: 5m

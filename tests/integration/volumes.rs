@@ -475,6 +475,10 @@ async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
         "{metrics}"
     );
 
+    let status = cli.try_run(0, "status").await.text();
+    let restore = "restore a backup with `peer volume import --replace --node NODE data FILE`";
+    assert_eq!(status.matches(restore).count(), 2, "{status}");
+
     cli.try_run(0, "volume move data node3")
         .await
         .expect_error("node2");
@@ -507,18 +511,18 @@ async fn drain_names_bound_volume_and_release_starts_task_empty() {
         text.contains("peer volume move data")
     })
     .await;
-    assert!(
-        cli.try_run(0, "status")
-            .await
-            .text()
-            .contains("on node2, which is drained; move it")
-    );
+    assert!(cli.try_run(0, "status").await.text().contains(
+        "keeps running there; run `peer node update --availability drain --move-volumes node2`"
+    ));
 
     // The export stops the task, which must then resume on the drained node.
     cli.run(0, "volume export -o data.tar data").await;
     wait_for_db(&cli, 0, "node2").await;
 
-    assert_eq!(cli.run(0, "volume release data").await, "data\n");
+    let release = cli.try_run(0, "volume release data").await;
+    let undo = "`peer volume move --no-copy data node2`";
+    assert!(release.stderr.contains(undo), "{release:?}");
+    assert_eq!(release.expect_success(), "data\n");
     wait_for_db(&cli, 0, "node1").await;
     assert!(has_archive(&cli, 1, "data", 1) && !has_archive(&cli, 0, "data", 1));
 
@@ -631,9 +635,17 @@ async fn removed_volume_is_reported_and_task_waits_for_release() {
     })
     .await;
 
+    let link = cli.run(0, "dashboard").await;
+    let addr: std::net::SocketAddr = link.split('/').nth(2).unwrap().parse().unwrap();
+    wait_until("the metric reports the volume", async || {
+        let metrics = http::get("/metrics").send(addr).await.body;
+        metrics.contains("peer_volume_unavailable{volume=\"data\",node=\"node2\"} 1\n")
+    })
+    .await;
+
     cli.run(0, "service scale -d db=1").await;
     cli.wait_for_output(0, "service ps --no-trunc db", |text| {
-        text.contains("`peer volume release data`")
+        text.contains("`peer volume release data`") && text.contains("--no-copy data")
     })
     .await;
     cli.try_run(0, "volume move data node1")

@@ -282,6 +282,10 @@ async fn move_volume(args: &Move, client: &Client, console: &mut Console) -> Res
     let path = action_path(&args.volume, "move", &parameters);
     transfer(&path, None, client, console).await?;
 
+    if !args.no_copy {
+        console
+            .note("The previous node keeps an outdated copy. List the copies with: peer volume ls");
+    }
     console.line(&args.volume)
 }
 

@@ -67,8 +67,9 @@ impl DataLoss {
     pub fn to_problem(self, volume: &str, host: &str) -> NodeProblem {
         let restore = format!("`peer volume import --replace {volume} FILE`");
         let restore_or_release = format!(
-            "restore a backup with {restore}, or start with an empty volume with `peer volume \
-             release {volume}`"
+            "restore a backup with {restore}, {}, or start with an empty volume with `peer volume \
+             release {volume}`",
+            use_of_copy(volume)
         );
 
         let (cause, fix) = match self {
@@ -147,11 +148,32 @@ pub fn waiting_reason(volume: &str, hostname: &str, problem: &str, can_move: boo
     let advice = if can_move {
         format!("run `peer volume move {volume} NODE` to move the data")
     } else {
-        "wait for the node".to_owned()
+        format!("wait for the node, or {}", recovery_advice(volume))
     };
 
+    format!("volume {volume} is on {hostname} ({problem}): {advice}")
+}
+
+/// Names the ways to continue without the node of `volume`. The one that loses all data is last.
+pub fn recovery_advice(volume: &str) -> String {
     format!(
-        "volume {volume} is on {hostname} ({problem}): {advice}, \
-         or run `peer volume release {volume}` to start with an empty volume"
+        "restore a backup with `peer volume import --replace --node NODE {volume} FILE`, {}, or \
+         run `peer volume release {volume}` to start with an empty volume",
+        use_of_copy(volume)
+    )
+}
+
+fn use_of_copy(volume: &str) -> String {
+    format!(
+        "use an older copy, if `peer volume ls` lists one, with `peer volume move --no-copy \
+         {volume} NODE`"
+    )
+}
+
+/// Names the commands that move `volume` away from the drained node `hostname`.
+pub fn drain_advice(volume: &str, hostname: &str) -> String {
+    format!(
+        "run `peer node update --availability drain --move-volumes {hostname}`, or choose the \
+         node with `peer volume move {volume} NODE`"
     )
 }

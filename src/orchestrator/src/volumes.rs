@@ -30,7 +30,9 @@ use peer_model::spec::{ServiceSpec, VolumeClaim};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
-use peer_model::volume::{VOLUME_STOP_REASON, VolumeBinding, VolumeHold, waiting_reason};
+use peer_model::volume::{
+    VOLUME_STOP_REASON, VolumeBinding, VolumeHold, drain_advice, recovery_advice, waiting_reason,
+};
 use peer_scheduler::{NodeInfo, UnsuitableNode, are_kept_apart};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -331,19 +333,22 @@ impl ServiceReconciler<'_> {
         let name = &binding.name;
         let hostname = self.hostname(binding.node);
 
-        match self.nodes.get(&binding.node) {
-            Some(node) if !node.spec.removed => {
-                let can_move = node.liveness <= Liveness::Suspect
-                    && node.description.engine == EngineState::Ready;
-                waiting_reason(name, &hostname, &problem.to_string(), can_move)
-            }
-            _ => format!(
-                "volume {name} is on {hostname}, which is no longer in the cluster: \
-                 run `peer volume move --no-copy {name} NODE` if a node has the data, \
-                 `peer volume import --replace --node NODE {name} FILE` to load an archive, \
-                 or `peer volume release {name}` to start with an empty volume"
-            ),
+        let node = self.nodes.get(&binding.node);
+        let Some(node) = node.filter(|node| !node.spec.removed) else {
+            let advice = recovery_advice(name);
+            return format!(
+                "volume {name} is on {hostname}, which is no longer in the cluster: {advice}"
+            );
+        };
+
+        let can_move =
+            node.liveness <= Liveness::Suspect && node.description.engine == EngineState::Ready;
+        if can_move && self.is_drained(binding.node) {
+            let advice = drain_advice(name, &hostname);
+            return format!("volume {name} is on {hostname} ({problem}): {advice}");
         }
+
+        waiting_reason(name, &hostname, &problem.to_string(), can_move)
     }
 
     /// Returns the node's hostname, or its id if the node is unknown.

@@ -13,7 +13,10 @@ use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use futures_util::{StreamExt, stream};
-use peer_api_types::{TransferStage, Volume, VolumeCopy, VolumeList, VolumeProgress, VolumeState};
+use peer_api_types::{
+    TransferStage, Volume, VolumeCopy, VolumeList, VolumeProgress, VolumeState, Warning,
+    WarningCode,
+};
 use peer_core::io::{Request as CoreRequest, RequestError, ResourceKind, VolumeChange};
 use peer_core::view::{NodeView, VolumeView};
 use peer_engine::volumes::{CopyState, LocalVolume};
@@ -286,7 +289,28 @@ pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
         check_release(api, &snapshot, view).await?;
     }
 
-    response::updated(api.backend.request(release_request(view)).await?)
+    let mut receipt = api.backend.request(release_request(view)).await?;
+    let warning = Warning::new(WarningCode::General, release_warning(view));
+    receipt.warnings.push(warning);
+    response::updated(receipt)
+}
+
+/// Describes the effect of a release, and how to undo it.
+fn release_warning(view: &VolumeView) -> String {
+    let name = &view.binding.name;
+    let hostname = &view.hostname;
+    let effect = format!(
+        "a task may now get an empty volume {name}, and completed migrations do not run again by \
+         themselves"
+    );
+    if view.is_missing {
+        return effect;
+    }
+
+    format!(
+        "{effect}; the old data stays on {hostname}, and `peer volume move --no-copy {name} \
+         {hostname}` returns to it"
+    )
 }
 
 fn release_request(view: &VolumeView) -> CoreRequest {

@@ -282,8 +282,8 @@ fn bound_volume_warning(volume: &Volume) -> String {
     };
 
     format!(
-        "volume {name} is bound to {hostname}{effect}; move the data with \
-         `peer volume move {name} NODE`, or start without it with `peer volume release {name}`"
+        "volume {name} is bound to {hostname}{effect}; {}",
+        peer_model::volume::drain_advice(name, hostname)
     )
 }
 

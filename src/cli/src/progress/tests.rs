@@ -385,7 +385,7 @@ async fn stalled_rollback_shows_recovery_hint() {
 
 #[tokio::test]
 async fn update_that_waits_for_volume_shows_whole_advice_and_no_rollback() {
-    let error = peer_model::volume::waiting_reason("data", "node2", "node drained", true).leak();
+    let error = peer_model::volume::waiting_reason("data", "node2", "node down", false).leak();
     let waiting = PollState {
         fallback: 1,
         ..poll_state(&["pending"])
@@ -397,12 +397,10 @@ async fn update_that_waits_for_volume_shows_whole_advice_and_no_rollback() {
         Operation::Deploy,
     )
     .await;
+    assert!(out.contains("to recover: wait for the node\n"), "{out}");
+    assert!(out.contains("or: restore a backup with `peer"), "{out}");
     assert!(
-        out.contains("to recover: run `peer volume move data NODE` to move the data\n"),
-        "{out}"
-    );
-    assert!(
-        out.contains("or: run `peer volume release data`") && !out.contains("rollback"),
+        out.contains("`peer volume release data`") && !out.contains("rollback"),
         "{out}"
     );
 }

@@ -291,12 +291,12 @@ pub fn volumes(scrape: &mut Scrape, snapshot: &Snapshot) {
         .map(|view| {
             (
                 labels(&[("volume", &view.binding.name), ("node", &view.hostname)]),
-                u64::from(!view.is_available),
+                u64::from(!view.is_available || view.is_missing),
             )
         });
     scrape.gauges(
         "volume_unavailable",
-        "1 while a service's volume is on a node that is down or has no engine",
+        "1 while a service's volume is missing, or on a node that is down or has no engine",
         rows,
     );
 }

@@ -99,7 +99,8 @@ fn drain_keeps_task_serving_and_names_commands() {
     let message = waiting_message(&harness);
     assert!(
         message.contains("`peer volume move data NODE`")
-            && message.contains("`peer volume release data`"),
+            && message.contains("--move-volumes")
+            && !message.contains("release"),
         "{message}"
     );
 }

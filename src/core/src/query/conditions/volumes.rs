@@ -9,6 +9,7 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::Availability;
 use peer_model::spec::{SHARED_LABEL, STATELESS_LABEL, ServiceSpec};
 use peer_model::task::Task;
+use peer_model::volume::{drain_advice, recovery_advice};
 use peer_store::Store;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -148,27 +149,31 @@ fn previous_node(task: &Task, store: &Store) -> Option<NodeId> {
 fn unavailability(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
     let name = &view.binding.name;
     let node = view.binding.node;
+    let hostname = &view.hostname;
+    let kind = ConditionKind::VolumeUnavailable;
 
     let (state, fix) = if !query.cluster.is_member(node) {
-        let fix = "see the other copies with `peer volume ls`";
-        ("was removed", fix.to_owned())
+        ("was removed", recovery_advice(name))
     } else if !view.is_available {
-        let fix = "restore the node, or see the other copies with `peer volume ls`";
-        ("is unavailable", fix.to_owned())
-    } else if query.cluster.store.node_spec(node).availability == Availability::Drain {
-        let fix = format!("move it with `peer volume move {name} NODE`");
-        ("is drained", fix)
-    } else {
+        let fix = format!("wait for the node, or {}", recovery_advice(name));
+        ("is unavailable", fix)
+    } else if query.cluster.store.node_spec(node).availability != Availability::Drain {
         return None;
+    } else if view.tasks.is_empty() {
+        ("is drained", drain_advice(name, hostname))
+    } else {
+        return Some(Condition::warning(
+            kind,
+            Subject::volume(name),
+            format!("its data is on {hostname}, which is drained, so its task keeps running there"),
+            drain_advice(name, hostname),
+        ));
     };
 
     Some(Condition::error(
-        ConditionKind::VolumeUnavailable,
+        kind,
         Subject::volume(name),
-        format!(
-            "a task needs it, but its data is on {}, which {state}",
-            view.hostname
-        ),
+        format!("a task needs it, but its data is on {hostname}, which {state}"),
         fix,
     ))
 }
