@@ -215,8 +215,12 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
     cluster.run(3, "iptables -w -A INPUT -p udp --dport 7373 -j DROP");
     let expected = [
         (
-            "error node-down [node1,node2] the node is down",
+            "error node-down [node1] the node is down",
             "allow UDP port 7373",
+        ),
+        (
+            "error node-down [node2] the node is down",
+            "peer node rm node2",
         ),
         (
             "error quorum-lost [] the quorum is lost: 1 of 3",
@@ -228,7 +232,7 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
         ),
     ];
     let report = expect(&cluster, 3, &expected);
-    apply_fix(&cluster, 3, &report, 2);
+    apply_fix(&cluster, 3, &report, 3);
     expect(&cluster, 3, &[]);
 
     lab.set_path_mtu(2, 1_350).unwrap();

@@ -177,6 +177,7 @@ fn unschedulable_service_is_reported_on_every_node_after_grace() {
     for core in &cluster.cores {
         assert_eq!(core.query().conditions(), list);
         assert_reports(core, ConditionKind::ReplicasMissing, "no suitable node");
+        assert_reports(core, ConditionKind::ReplicasMissing, "`peer node inspect");
     }
 
     // The list needs no leader.
@@ -185,6 +186,7 @@ fn unschedulable_service_is_reported_on_every_node_after_grace() {
     for core in &cluster.cores[2..] {
         assert_reports(core, ConditionKind::QuorumLost, "node0, node1");
         assert_reports(core, ConditionKind::NodeDown, "node node0");
+        assert_reports(core, ConditionKind::NodeDown, "`peer node rm node0`");
         assert_reports(core, ConditionKind::ReplicasMissing, "service web");
     }
 }

@@ -62,6 +62,7 @@ fn waiting_voter(query: &Query<'_>) -> Option<NodeProblem> {
         return None;
     }
 
+    let commands = list(lost.iter().map(|name| format!("`peer node rm {name}`")));
     let names = list(lost);
     Some(NodeProblem::warning(
         ConditionKind::VoterWaiting,
@@ -69,8 +70,10 @@ fn waiting_voter(query: &Query<'_>) -> Option<NodeProblem> {
             "it does not vote after its restart until these nodes have responded, because its disk \
              may have been restored: {names}"
         ),
-        "start them; if they are permanently lost, remove them with `peer node rm NODE`; without \
-         a leader, first run `peer cluster recover` on the waiting node",
+        format!(
+            "start them; if they are permanently lost, remove them with {commands}; without a \
+             leader, first run `peer cluster recover` on the waiting node"
+        ),
     ))
 }
 

@@ -70,7 +70,7 @@ fn absence(node: &NodeView, hostname: &str) -> Option<Condition> {
                 "the node is down, locked or cut off",
                 format!(
                     "start it, allow {port} between the nodes, and run `peer doctor` there; if it \
-                     will not return, run `peer node rm NODE`, which needs a quorum"
+                     will not return, run `peer node rm {hostname}`, which needs a quorum"
                 ),
             ))
         }

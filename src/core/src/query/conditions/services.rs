@@ -4,7 +4,7 @@
 //! of the list does not depend on the number of replicas.
 
 use super::tasks::{
-    BLOCKED_GRACE, LiveTask, Obstacle, PROGRESS_GRACE, TaskHealth, replacement_pause,
+    BLOCKED_GRACE, LiveTask, Obstacle, PROGRESS_GRACE, TaskHealth, placement_fix, replacement_pause,
 };
 use super::{age, list};
 use crate::cluster::{ClusterState, StoreExt};
@@ -385,7 +385,7 @@ impl<'a> ServiceSurvey<'a> {
                 ConditionKind::ReplicasMissing,
                 self.subject(),
                 "it has no tasks, because no active node satisfies its placement",
-                format!("compare `peer service inspect --pretty {name}` with `peer node ls`"),
+                placement_fix(name),
             ));
         }
 
@@ -482,8 +482,8 @@ impl<'a> ServiceSurvey<'a> {
             self.subject(),
             self.rollout_failure(rollout),
             format!(
-                "see the failed tasks with `peer service ps {name}`, and then update the service \
-                 again or run `peer service rollback {name}`"
+                "see the failed tasks with `peer service ps --no-trunc {name}`, and then update \
+                 the service again or run `peer service rollback {name}`"
             ),
         ))
     }
@@ -524,14 +524,15 @@ impl<'a> ServiceSurvey<'a> {
             .and_then(|progress| progress.rollback_cause.clone())
             .unwrap_or_else(|| self.rollout_failure(rollout));
 
+        // A canary release can be rejected for its responses, without a failed task.
         let name = &self.service.name;
         Some(Condition::warning(
             ConditionKind::RolledBack,
             self.subject(),
-            format!("its last update failed, so it returns to the previous revision: {cause}"),
+            format!("its last update failed: {cause}"),
             format!(
-                "see the failed tasks with `peer service ps {name}`, and then deploy a fix, or keep \
-                 this revision with `peer service update {name}`"
+                "read the output of its tasks with `peer service logs {name}`, and then deploy a \
+                 fix, or end this warning with `peer service update {name}`"
             ),
         ))
     }

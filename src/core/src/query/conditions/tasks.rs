@@ -66,6 +66,14 @@ pub fn replacement_pause(spec: &ServiceSpec) -> Duration {
     delay.saturating_add(monitor).saturating_add(stop_grace)
 }
 
+/// Returns the commands that show what `service` requires, and the nodes' labels and resources.
+pub fn placement_fix(service: &str) -> String {
+    format!(
+        "compare `peer service inspect --pretty {service}` with `peer node inspect --pretty $(peer \
+         node ls -q)`, and update the service or a node"
+    )
+}
+
 /// One attempt that ended although its task should have continued.
 struct Failure<'a> {
     at: WallTime,
@@ -152,11 +160,7 @@ impl<'a> LiveTask<'a> {
             return TaskHealth::Blocked(obstacle);
         }
 
-        let fix = format!(
-            "compare `peer service inspect --pretty {}` with `peer node ls`, and update the \
-             service or a node",
-            self.service_name
-        );
+        let fix = placement_fix(self.service_name);
         TaskHealth::Blocked(self.waiting(&self.task.message, &fix))
     }
 
