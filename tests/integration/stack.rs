@@ -158,6 +158,12 @@ async fn renamed_service_is_pruned_before_its_successor_takes_the_volume() {
         .await
         .expect_error("would run the same program on volume st_data as st_postgres");
 
+    let label = "deploy: {labels: {peer.volume.shared: 'true'}}";
+    let shared = format!("third: {{image: 'demo/greeter:1', volumes: ['data:/data'], {label}}}");
+    deploy(&cli, "st", "--detach", &[shared])
+        .await
+        .expect_error("--prune, which removes the old service first and keeps the volume's data");
+
     let other_path = [greeter("third", "volumes: ['data:/backup']")];
     let kept = deploy(&cli, "st", "--detach", &other_path).await;
     assert!(

@@ -3,6 +3,7 @@
 //! Each object of a stack is a separate request, so a command can stop between two of them.
 
 use crate::console::Console;
+use crate::error::CliError;
 
 /// The changes that have taken effect, in order.
 #[derive(Debug, Default)]
@@ -18,12 +19,17 @@ impl AppliedChanges {
         self.descriptions.push(description);
     }
 
-    /// Prints what a command that has failed leaves behind, unless it made all its changes.
-    pub fn report(&self, console: &mut Console) {
+    /// Prints what a command leaves behind after `failure`, unless it made all its changes.
+    pub fn report(&self, failure: &CliError, console: &mut Console) {
         if self.is_complete {
             return;
         }
 
+        // After any other failure, the last request may still take effect.
+        if self.descriptions.is_empty() && failure.is_general_failure() {
+            console.note("Nothing was changed.");
+            return;
+        }
         if self.descriptions.is_empty() {
             console.note("The command stopped before any change was confirmed.");
             return;

@@ -2,6 +2,7 @@
 
 use super::DiffArgs;
 use super::plan::{self, ObjectAction, Plan, ServiceAction, ServicePlan};
+use super::sequence::check_kept_services;
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
@@ -13,6 +14,10 @@ use peer_compose::FileKind;
 pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.compose.load(console)?;
     let plan = plan::plan(&stack, &args.compose, client, console).await?;
+
+    if let Err(refusal) = check_kept_services(&plan) {
+        console.warn(&format!("a deploy without --prune is refused: {refusal}"));
+    }
 
     let mut lines = Vec::new();
     for network in &plan.networks {

@@ -368,7 +368,7 @@ async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Re
     let Err(failure) = apply_stack(args, &stack, now, &mut applied, client, console).await else {
         return Ok(());
     };
-    applied.report(console);
+    applied.report(&failure, console);
 
     if !args.rollback_on_failure || failure.is_interrupt() {
         return Err(failure);
@@ -429,7 +429,7 @@ async fn apply_stack(
     let wait_options = args.wait_options();
     let plan = plan::plan(stack, &args.compose, client, console).await?;
     if !args.prune {
-        sequence::check_renamed_writers(&plan)?;
+        sequence::check_kept_services(&plan)?;
         sequence::warn_about_kept_services(&plan, console);
     }
 
@@ -543,14 +543,17 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
     }
 
     applied.is_complete = errors.len() == missing_stacks;
-    applied.report(console);
+    let result = combine_errors(errors);
+    if let Err(failure) = &result {
+        applied.report(failure, console);
+    }
 
     if applied.is_complete && !args.detach {
         for stack in &args.stacks {
             wait_until_stopped(stack, client).await?;
         }
     }
-    combine_errors(errors)
+    result
 }
 
 /// Waits until the tasks of a removed stack have ended. Fails if only tasks on nodes that are not

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::progress::{Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
-use peer_api_types::{MountType, Service, ServiceSpec};
+use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
 use peer_compose::Dependency;
 use peer_model::spec::SHARED_LABEL;
 use std::collections::BTreeMap;
@@ -135,9 +135,40 @@ impl<'a> Sequence<'a> {
     }
 }
 
+/// Fails if a deploy without `--prune` cannot work, because it keeps a service that is in the way.
+pub fn check_kept_services(plan: &Plan<'_>) -> Result<(), CliError> {
+    check_renamed_writers(plan)?;
+
+    for obsolete in &plan.obsolete {
+        let taken = ingress_ports(&obsolete.spec);
+        for next in &plan.services {
+            let needed = ingress_ports(&next.service.spec);
+            if let Some(port) = needed.iter().find(|port| taken.contains(port)) {
+                let message = format!(
+                    "service {} needs port {port} of {}, which is no longer in the files",
+                    next.service.name,
+                    obsolete.name()
+                );
+                return Err(CliError::new(message).hint("deploy with --prune to remove it first"));
+            }
+        }
+    }
+
+    Ok(())
+}
+
+/// Returns the ports that a spec publishes on all nodes, such as `80/tcp`.
+fn ingress_ports(spec: &ServiceSpec) -> Vec<String> {
+    spec.ports()
+        .iter()
+        .filter(|port| port.published() != 0 && port.publish_mode != Some(PublishMode::Host))
+        .map(|port| format!("{}/{}", port.published(), port.protocol_name()))
+        .collect()
+}
+
 /// Fails if a deploy without `--prune` would run a renamed service beside the old one on its
 /// volume. The agent accepts that, because it cannot know that the files no longer declare both.
-pub fn check_renamed_writers(plan: &Plan<'_>) -> Result<(), CliError> {
+fn check_renamed_writers(plan: &Plan<'_>) -> Result<(), CliError> {
     let parse = |spec: &ServiceSpec| {
         let json = serde_json::to_string(spec).ok()?;
         peer_model::spec::parse(&json).ok()
@@ -154,17 +185,19 @@ pub fn check_renamed_writers(plan: &Plan<'_>) -> Result<(), CliError> {
             spec.container_mut().secrets = None;
             spec.container_mut().configs = None;
 
+            // Files that lack the old service cannot declare that both are meant to run.
+            spec.labels_mut().remove(SHARED_LABEL);
+
             let writer = parse(&spec).and_then(|new| new.second_writer(&old));
             if let Some(writer) = writer.filter(|writer| writer.is_same_program) {
                 let message = format!(
                     "service {} would run the same program on volume {} as {}, which is no longer \
-                     in the files",
+                     in the files, and that can corrupt the data",
                     next.service.name, writer.volume, old.name
                 );
-                return Err(CliError::new(message).hint(format!(
-                    "deploy with --prune to remove it first, or set the service label \
-                     {SHARED_LABEL}=true"
-                )));
+                let hint = "deploy with --prune, which removes the old service first and keeps \
+                            the volume's data";
+                return Err(CliError::new(message).hint(hint));
             }
         }
     }
