@@ -444,7 +444,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         .await;
     assert!(
         code != Some(0)
-            && stderr.contains("error: service update paused")
+            && stderr.contains("error: st_web: service update paused")
             && stderr.contains(" (non-zero exit ("),
         "{stderr}"
     );

@@ -102,6 +102,18 @@ impl CliError {
         }
     }
 
+    /// Puts `subject` before the message, unless the message already names it or is empty.
+    pub fn about(self, subject: &str) -> Self {
+        if self.message.is_empty() || self.message.contains(subject) {
+            return self;
+        }
+
+        Self {
+            message: format!("{subject}: {}", self.message),
+            ..self
+        }
+    }
+
     /// Returns the message, which is empty for a silent error.
     pub fn message(&self) -> &str {
         &self.message

@@ -95,6 +95,10 @@ impl CanaryProgress {
             (true, "inconclusive") => console.warn(&format!(
                 "{release} was promoted without a verdict: {verdict}"
             )),
+            // The step has only just begun.
+            (false, "inconclusive") if status.stable.total + status.canary.total == 0 => {
+                console.note(&format!("{release} has not measured any traffic yet"))
+            }
             _ => console.note(&format!("canary analysis of {service}: {verdict}")),
         }
 

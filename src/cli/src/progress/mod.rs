@@ -196,7 +196,7 @@ async fn watch_all(
     for service in services {
         match service.outcome {
             Some(Ok(())) => service.watcher.print_closing_lines(console),
-            Some(Err(error)) => errors.push(error),
+            Some(Err(error)) => errors.push(error.about(service.watcher.target.display_name)),
             None => {}
         }
     }
@@ -238,6 +238,8 @@ struct ServiceWatcher<'a> {
     stalled: bool,
     /// The error of a task that was not running at the last poll.
     task_error: Option<String>,
+    /// The latest value of `task_error`. A task that restarts has no error between its failures.
+    last_task_error: Option<String>,
     /// The advice of a task that waited for its volume at the last poll.
     volume_advice: Option<String>,
     /// When the last poll succeeded.
@@ -298,6 +300,7 @@ impl<'a> ServiceWatcher<'a> {
             poll_count: 0,
             stalled: false,
             task_error: None,
+            last_task_error: None,
             volume_advice: None,
             last_response: Instant::now(),
             warnings: Vec::new(),
@@ -322,6 +325,9 @@ impl<'a> ServiceWatcher<'a> {
         let summary = self.summary();
         if !summary.is_empty() {
             message.push_str(&format!(": {summary}"));
+        }
+        if let (None, Some(error)) = (&self.task_error, &self.last_task_error) {
+            message.push_str(&format!("; earlier error: {error}"));
         }
 
         CliError::new(message).hint(format!(
@@ -393,6 +399,9 @@ impl<'a> ServiceWatcher<'a> {
         match self.canary.active().cloned() {
             Some(release) => self.show_canary_tasks(&poll.service, &release).await?,
             None => self.show_tasks(&poll, console.now()).await?,
+        }
+        if self.task_error.is_some() {
+            self.last_task_error.clone_from(&self.task_error);
         }
         self.display.draw(console)?;
 

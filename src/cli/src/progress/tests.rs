@@ -251,6 +251,27 @@ async fn wait_fails_when_later_update_has_superseded_its_revision() {
     );
 }
 
+#[tokio::test]
+async fn timeout_between_two_failures_reports_earlier_error() {
+    let agent = scripted_agent(vec![
+        poll_state(&["running", "failed"]).with_error("task: non-zero exit (1)"),
+        poll_state(&["running", "starting"]).with_error(""),
+    ]);
+    let target = WaitTarget {
+        id: "abc",
+        display_name: "web",
+        revision: None,
+        operation: Operation::Deploy,
+        options: WaitOptions::new(true, Some("300ms".parse().unwrap())),
+        poll_interval: Duration::from_millis(1),
+    };
+
+    let result = super::wait(&target, &agent.client(), &mut console(false).0).await;
+
+    let error = result.unwrap_err();
+    assert!(error.message().contains("non-zero exit (1)"), "{error}");
+}
+
 /// The cluster never abandons a task that has not started yet. Without a timeout, a pipeline would
 /// wait forever.
 #[tokio::test]
