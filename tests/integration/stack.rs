@@ -90,6 +90,9 @@ async fn migration_completes_before_its_dependent_is_deployed() {
             .await;
         assert_eq!(states.lines().count(), release, "{states}");
         assert!(states.starts_with("Complete"), "{states}");
+
+        let list = cli.run(0, "service ls").await;
+        assert!(list.contains("0/1 (completed)"), "{list}");
     }
     cli.demo.shutdown().await;
 }
@@ -170,6 +173,88 @@ async fn renamed_service_is_pruned_before_its_successor_takes_the_volume() {
         kept.stderr
             .contains("still uses volume st_data, which st_third needs"),
         "{kept:?}"
+    );
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_requested_rollback_repeats_completed_migration() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let policy = "update_config: {monitor: 30s}, rollback_config: {monitor: 100ms}";
+    let one_shot = "restart_policy: {condition: none}";
+
+    for (stack, mode) in [("task", "replicated"), ("job", "replicated-job")] {
+        let policy = if stack == "job" { "" } else { policy };
+        let release = |image: &str| {
+            let keys = format!("mode: {mode}, {one_shot}, {policy}");
+            [format!("db: {{image: '{image}', deploy: {{{keys}}}}}")]
+        };
+        let old_runs = async || {
+            let list = format!("service ps --format {{{{.Image}}}} {stack}_db");
+            cli.run(0, &list).await.matches("demo/job:1").count()
+        };
+        let flags = "--timeout 20s --rollback-on-failure";
+        deploy(&cli, stack, flags, &release("demo/job:1"))
+            .await
+            .expect_success();
+
+        deploy(&cli, stack, flags, &release("demo/greeter:bad"))
+            .await
+            .expect_error(&format!("hint: not rolled back: {stack}_db (its earlier"));
+        assert_eq!(old_runs().await, 1);
+
+        let rollback = format!("stack rollback --timeout 20s {stack}");
+        let output = cli.try_run(0, &rollback).await;
+        assert!(
+            output.stderr.contains("earlier revision again"),
+            "{output:?}"
+        );
+        output.expect_success();
+        assert_eq!(old_runs().await, 2);
+    }
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_rename_reports_that_pruned_service_is_not_restored() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let volume = "volumes: ['data:/data']";
+    deploy(&cli, "st", "--timeout 20s", &[greeter("web", volume)])
+        .await
+        .expect_success();
+
+    let policy = "deploy: {restart_policy: {condition: none}}";
+    let renamed = format!("front: {{image: 'demo/greeter:bad', {volume}, {policy}}}");
+    let flags = "--quiet --timeout 20s --rollback-on-failure --prune";
+    let output = deploy(&cli, "st", flags, &[renamed]).await;
+
+    let stderr = &output.stderr;
+    assert_eq!(stderr.matches("did not converge").count(), 1, "{stderr}");
+    assert!(stderr.contains("--prune has removed: st_web;"), "{stderr}");
+    output.expect_error("hint: not rolled back: st_front (new);");
+
+    cli.try_run(0, "stack rollback st")
+        .await
+        .expect_error("no service was rolled back");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renamed_service_with_port_is_refused_before_any_change() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let server = |name: &str| [format!("{name}: {{{UNPLACED}, ports: ['18473:80']}}")];
+    deploy(&cli, "st", "--detach", &server("web"))
+        .await
+        .expect_success();
+
+    let refused = deploy(&cli, "st", "--detach", &server("front")).await;
+    assert!(refused.stdout.is_empty(), "{refused:?}");
+    refused.expect_error("Nothing was changed.\nerror: service st_front needs port 18473/tcp");
+
+    let diff = cli.try_run(0, "stack diff -c c.yml st").await;
+    assert!(
+        diff.stderr.contains("without --prune is refused"),
+        "{diff:?}"
     );
     cli.demo.shutdown().await;
 }

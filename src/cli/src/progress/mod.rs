@@ -101,8 +101,16 @@ pub enum Operation {
     Abort,
     /// The user requested a rollback, so a rollback is not a failure.
     Rollback,
+    /// Like `Rollback`, but the wait continues until the tasks have completed.
+    RollbackToCompletion,
     /// The service already had the desired spec. A rollback of an earlier update is not a failure.
     Unchanged,
+}
+
+impl Operation {
+    fn is_rollback(self) -> bool {
+        matches!(self, Self::Rollback | Self::RollbackToCompletion)
+    }
 }
 
 /// Waits until the service has converged.
@@ -428,7 +436,7 @@ impl<'a> ServiceWatcher<'a> {
             Operation::Scale | Operation::ScaleWhilePaused => {
                 poll.progress.tasks.state == VerdictState::Converged
             }
-            Operation::Abort | Operation::Rollback => false,
+            Operation::Abort | Operation::Rollback | Operation::RollbackToCompletion => false,
             Operation::Deploy | Operation::Unchanged => poll.waits_for_promotion(),
         }
     }
@@ -475,7 +483,7 @@ impl<'a> ServiceWatcher<'a> {
 
         // Until the leader has checked whether the running tasks may stay on their nodes, they would
         // wrongly count as done.
-        if self.target.operation == Operation::Rollback && !progress.is_observed {
+        if self.target.operation.is_rollback() && !progress.is_observed {
             self.display
                 .set(OVERALL_LINE, "waiting for the rollback to begin");
             return Ok(());
@@ -592,7 +600,7 @@ impl<'a> ServiceWatcher<'a> {
     }
 
     fn is_rollback_stalled(&self, counts: &TaskCounts<'_>) -> bool {
-        self.target.operation == Operation::Rollback
+        self.target.operation.is_rollback()
             && self.poll_count >= STALLED_ROLLBACK_POLLS
             && !counts.are_all_up()
     }

@@ -114,6 +114,7 @@ fn replicas_cell(service: &Service) -> String {
         Some(ModeKind::GlobalJob) => {
             cell.push_str(&format!(" ({completed}/{} completed)", desired + completed))
         }
+        _ if has_completed(service) => cell.push_str(" (completed)"),
         _ => {}
     }
 
@@ -130,6 +131,12 @@ fn replicas_cell(service: &Service) -> String {
     }
 
     cell
+}
+
+/// Returns true if the service has tasks, and all of them have exited successfully.
+fn has_completed(service: &Service) -> bool {
+    let progress = service.peer_progress.as_ref();
+    progress.is_some_and(|progress| progress.is_complete && progress.desired_tasks > 0)
 }
 
 /// A range of consecutive published ports. The target ports are either consecutive or all the same.

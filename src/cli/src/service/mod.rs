@@ -11,6 +11,7 @@ mod inspect;
 pub mod list;
 mod logs;
 mod mounts;
+pub mod one_shot;
 mod rebalance;
 mod references;
 mod revision_summary;
@@ -535,6 +536,8 @@ async fn roll_back(
     let was_rolled_back = current.update_state().is_some_and(UpdateState::is_rollback);
     let undoes_rollback = to.is_none() && was_rolled_back && !may_be_retry;
 
+    let repeats_work = to.is_none() && one_shot::is_repeated_by_rollback(&current, client).await?;
+
     let version = current.version.index.to_string();
     let mut parameters = vec![("version", version.as_str())];
     if let Some(to) = to {
@@ -549,6 +552,9 @@ async fn roll_back(
         .await
         .map_err(|error| rollback_error(error, service, to))?;
 
+    if repeats_work {
+        console.warn(&one_shot::repeat_warning(service));
+    }
     if undoes_rollback {
         let image = current.rollback_spec().map_or("", ServiceSpec::image);
         console.note(&format!(

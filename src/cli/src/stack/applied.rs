@@ -8,7 +8,10 @@ use crate::error::CliError;
 /// The changes that have taken effect, in order.
 #[derive(Debug, Default)]
 pub struct AppliedChanges {
-    descriptions: Vec<String>,
+    /// One clause for each change.
+    pub descriptions: Vec<String>,
+    /// The names of the services that `--prune` has removed.
+    pub pruned: Vec<String>,
     /// True if the command has no further change to make.
     pub is_complete: bool,
 }

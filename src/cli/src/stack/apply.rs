@@ -237,6 +237,7 @@ impl Writer<'_> {
         console.line(&format!("Removing service {name}"))?;
         let response: UpdateResponse = self.client.delete(&service_path(&service.id)).await?;
         self.applied.record(format!("removed service {name}"));
+        self.applied.pruned.push(name.to_owned());
         console.print_warnings(&response.warnings);
         Ok(())
     }

@@ -90,9 +90,9 @@ after_help = DIFF_EXAMPLES
     ///
     /// Each service changed by that deploy returns to its previous revision. Services that it added
     /// are kept, services removed by --prune are not restored, and services that were already
-    /// rolled back are skipped. In a pipeline, use `peer stack deploy --rollback-on-failure`
-    /// instead: if the failed deploy changed nothing, this command would revert the deploy before
-    /// it.
+    /// rolled back are skipped. A job or a completed task runs its earlier revision again. In a
+    /// pipeline, use `peer stack deploy --rollback-on-failure` instead: if the failed deploy
+    /// changed nothing, this command would revert the deploy before it.
     #[command(after_help = "Examples:\n  peer stack rollback shop\n  peer stack rollback -d shop")]
     Rollback(RollbackArgs),
     /// Remove one or more stacks with their services, secrets, configs and networks (volumes are
@@ -158,7 +158,7 @@ pub struct DeployArgs {
     /// Fail after waiting this long, such as 10m; the rollout continues in the cluster
     #[arg(long, value_name = "DURATION")]
     timeout: Option<Nanos>,
-    /// Roll back the changed services if the deploy fails; new services are kept
+    /// Roll back the changed services if the deploy fails, except new services and migrations
     #[arg(long, conflicts_with = "detach")]
     rollback_on_failure: bool,
 }
@@ -380,7 +380,10 @@ async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Re
         return Err(failure);
     }
 
-    roll_back_failed_deploy(args, now, failure, client, console).await
+    if applied.descriptions.is_empty() {
+        return Err(failure);
+    }
+    roll_back_failed_deploy(args, now, failure, &mut applied, client, console).await
 }
 
 /// Reverts the deploy that has the timestamp `stamp`. Always returns its `failure`, together with
@@ -389,31 +392,28 @@ async fn roll_back_failed_deploy(
     args: &DeployArgs,
     stamp: jiff::Timestamp,
     failure: CliError,
+    applied: &mut AppliedChanges,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let stack = &args.compose.stack;
-    console.note(&format!("the deploy failed: {}", failure.message()));
+    console.note("The deploy has failed. Reverting its updates.");
+    let result = rollback::revert_failed_deploy(args, stamp, applied, client, console).await;
 
-    // The rollback gets a new deadline, because the deploy's may have expired.
-    let wait_options = args.wait_options();
-
-    let services = match deployed_services(stack, client).await {
-        Ok(services) => services,
-        Err(error) => return combine_errors(vec![failure, error]),
-    };
-    if services.is_empty() {
-        return Err(failure.hint(format!(
-            "the stack has no services; remove its other resources with: peer stack rm {stack}"
+    let mut errors = vec![failure];
+    if !applied.pruned.is_empty() {
+        errors.push(CliError::new(format!(
+            "a rollback does not restore what --prune has removed: {}; deploy the previous files \
+             with --prune",
+            applied.pruned.join(", ")
         )));
     }
 
-    match rollback::revert_deploy(&services, Some(stamp), Some(wait_options), client, console).await
-    {
-        Ok(()) => Err(failure.hint(format!(
-            "the changes were rolled back; see what failed with: peer stack ps --no-trunc {stack}"
-        ))),
-        Err(error) => combine_errors(vec![failure, error]),
+    match result {
+        Ok(hint) => combine_errors(errors).map_err(|error| error.hint(hint)),
+        Err(error) => {
+            errors.push(error.about("the rollback failed too"));
+            combine_errors(errors)
+        }
     }
 }
 

@@ -1,14 +1,15 @@
 //! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
 
-use super::{RollbackArgs, deployed_services, no_such_stack};
+use super::applied::AppliedChanges;
+use super::{DeployArgs, RollbackArgs, deployed_services, no_such_stack};
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::progress::{self, Operation, WaitOptions, WaitTarget};
+use crate::service::one_shot::{is_repeated_by_rollback, repeat_warning};
 use jiff::Timestamp;
 use peer_api_types::{Revision, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode};
 use peer_compose::DEPLOY_STAMP_LABEL;
-use std::collections::BTreeMap;
 
 /// Returns the spec's deploy timestamp, taken from the deploying client's clock. Specs from `docker
 /// stack deploy` have none.
@@ -71,13 +72,35 @@ pub async fn roll_back(
     }
 
     let latest = services.values().flat_map(deploy_stamps).max().flatten();
-    let wait_options = WaitOptions::new(args.quiet, args.timeout);
-    let wait = if args.detach {
-        None
-    } else {
-        Some(wait_options)
-    };
-    revert_deploy(&services, latest, wait, client, console).await
+    let mut rollback = Rollback::default();
+    for (name, service) in &services {
+        if !should_revert(service, latest, console) {
+            continue;
+        }
+
+        let mut operation = Operation::Rollback;
+        if is_repeated_by_rollback(service, client).await? {
+            console.warn(&repeat_warning(name));
+            operation = Operation::RollbackToCompletion;
+        }
+        rollback.revert(service, operation, client, console).await?;
+    }
+
+    // Repeating a rollback succeeds, because the stack is then in the requested state.
+    let was_rolled_back = services
+        .values()
+        .any(|service| deploy_state(service, latest) == DeployState::RolledBack);
+    if rollback.reverted.is_empty() && rollback.errors.is_empty() && !was_rolled_back {
+        let message = "no service was rolled back, because the last deploy only added services";
+        let hint = "to return to earlier services, deploy their files with --prune";
+        return Err(CliError::new(message).hint(hint));
+    }
+
+    if !args.detach {
+        let options = WaitOptions::new(args.quiet, args.timeout);
+        rollback.wait(options, client, console).await;
+    }
+    combine_errors(rollback.errors)
 }
 
 /// Returns the spec of the service's latest update, if the cluster has rolled that back by itself.
@@ -100,57 +123,130 @@ async fn automatically_reverted_spec(
     Ok(reverted.map(|revision| revision.spec))
 }
 
-/// Rolls back the services that `deploy` changed, and no others. Waits for them to converge if
-/// `wait` is set.
-pub async fn revert_deploy(
-    services: &BTreeMap<String, Service>,
-    deploy: Option<Timestamp>,
-    wait: Option<WaitOptions>,
+/// Reverts the deploy that has the timestamp `stamp`, for `--rollback-on-failure`. Returns a hint
+/// that describes the state of the stack.
+pub async fn revert_failed_deploy(
+    args: &DeployArgs,
+    stamp: Timestamp,
+    applied: &mut AppliedChanges,
     client: &Client,
     console: &mut Console,
-) -> Result<(), CliError> {
-    let mut reverted = Vec::new();
-    let mut errors = Vec::new();
-    for (name, service) in services {
-        if !should_revert(service, deploy, console) {
+) -> Result<String, CliError> {
+    let stack = &args.compose.stack;
+    let services = deployed_services(stack, client).await?;
+    if services.is_empty() {
+        return Ok(format!(
+            "the stack has no services; remove its other resources with: peer stack rm {stack}"
+        ));
+    }
+
+    let mut rollback = Rollback::default();
+    let mut kept = Vec::new();
+    for (name, service) in &services {
+        if deploy_state(service, Some(stamp)) != DeployState::AsDeployed {
             continue;
         }
 
+        if service.rollback_spec().is_none() {
+            kept.push(format!("{name} (new)"));
+        } else if is_repeated_by_rollback(service, client).await? {
+            kept.push(format!("{name} (its earlier revision must not run again)"));
+        } else {
+            rollback
+                .revert(service, Operation::Rollback, client, console)
+                .await?;
+        }
+    }
+
+    let mut reverted = Vec::new();
+    for Reverted { service, .. } in &rollback.reverted {
+        applied.record(format!("rolled back service {}", service.name()));
+        reverted.push(service.name());
+    }
+
+    // The rollback gets a new deadline, because the deploy's may have expired.
+    rollback.wait(args.wait_options(), client, console).await;
+    combine_errors(rollback.errors)?;
+
+    let mut parts = Vec::new();
+    if !reverted.is_empty() {
+        parts.push(format!("rolled back: {}", reverted.join(", ")));
+    }
+    if !kept.is_empty() {
+        parts.push(format!("not rolled back: {}", kept.join(", ")));
+    }
+    parts.push(format!(
+        "see what failed with: peer stack ps --no-trunc {stack}"
+    ));
+    Ok(parts.join("; "))
+}
+
+/// A service whose rollback the cluster has accepted.
+struct Reverted<'a> {
+    service: &'a Service,
+    /// The revision that the rollback selected.
+    revision: Option<u16>,
+    operation: Operation,
+}
+
+/// The rollbacks of several services. A failure of one does not stop the others.
+#[derive(Default)]
+struct Rollback<'a> {
+    reverted: Vec<Reverted<'a>>,
+    errors: Vec<CliError>,
+}
+
+impl<'a> Rollback<'a> {
+    /// Requests the rollback of `service`. Fails only if the output cannot be written.
+    async fn revert(
+        &mut self,
+        service: &'a Service,
+        operation: Operation,
+        client: &Client,
+        console: &mut Console,
+    ) -> Result<(), CliError> {
         let version = service.version.index.to_string();
         let path = with_query(
             &format!("/peer/services/{}/rollback", percent_encode(&service.id)),
             &[("version", &version)],
         );
-        match client.post_empty::<UpdateResponse>(&path).await {
-            Ok(response) => {
-                console.print_warnings(&response.warnings);
-                console.line(&format!("Rolling back service {name}"))?;
-                reverted.push((service, response.peer_revision));
+        let response: UpdateResponse = match client.post_empty(&path).await {
+            Ok(response) => response,
+            Err(error) => {
+                self.errors
+                    .push(CliError::from(error).about(service.name()));
+                return Ok(());
             }
-            Err(error) => errors.push(CliError::from(error)),
-        }
+        };
+
+        self.reverted.push(Reverted {
+            service,
+            revision: response.peer_revision,
+            operation,
+        });
+        console.print_warnings(&response.warnings);
+        console.line(&format!("Rolling back service {}", service.name()))
     }
 
-    if let Some(options) = wait {
-        let targets: Vec<WaitTarget> = reverted
-            .into_iter()
-            .map(|(service, revision)| WaitTarget {
-                id: &service.id,
-                display_name: service.name(),
-                revision,
-                operation: Operation::Rollback,
+    /// Waits until the reverted services have converged.
+    async fn wait(&mut self, options: WaitOptions, client: &Client, console: &mut Console) {
+        let targets: Vec<WaitTarget> = self
+            .reverted
+            .iter()
+            .map(|reverted| WaitTarget {
+                id: &reverted.service.id,
+                display_name: reverted.service.name(),
+                revision: reverted.revision,
+                operation: reverted.operation,
                 options,
                 poll_interval: progress::POLL_INTERVAL,
             })
             .collect();
 
-        let waited = progress::wait_all(&targets, client, console).await;
-        if let Err(error) = waited {
-            errors.push(error);
+        if let Err(error) = progress::wait_all(&targets, client, console).await {
+            self.errors.push(error);
         }
     }
-
-    combine_errors(errors)
 }
 
 /// Returns true if reverting `deploy` rolls this service back. Prints a note if the deploy changed
