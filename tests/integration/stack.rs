@@ -5,7 +5,7 @@ use crate::support::cli::{CliHarness, Output, PEER};
 use peer_core::io::Request;
 use peer_model::pushed_image::{ImageVersion, normalize_name};
 use peer_model::time::WallTime;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// The keys of a service that converges quickly.
 const QUICK: &str = "deploy: {update_config: {monitor: 100ms}}";
@@ -256,6 +256,44 @@ async fn renamed_service_with_port_is_refused_before_any_change() {
         diff.stderr.contains("without --prune is refused"),
         "{diff:?}"
     );
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deploy_and_diff_print_only_json_and_have_distinct_exit_codes() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let parse = |output: &Output| serde_json::from_str::<Value>(&output.stdout).unwrap();
+    let flags = "--timeout 20s --format json";
+    let with_canary = |tag: u32| {
+        let keys = "update_config: {monitor: 100ms}, labels: {peer.canary: '20:manual'}";
+        [format!(
+            "web: {{image: 'demo/greeter:{tag}', deploy: {{{keys}}}}}"
+        )]
+    };
+
+    let created = parse(&deploy(&cli, "st", flags, &with_canary(1)).await);
+    assert_eq!(created["Succeeded"], true, "{created}");
+    assert_eq!(created["Changes"][1], "created service st_web");
+    assert_eq!(created["Services"][0]["State"], "converged");
+
+    let unchanged = deploy(&cli, "st", "--quiet --timeout 20s", &with_canary(1)).await;
+    assert_eq!(unchanged.expect_success(), "");
+
+    let waiting = parse(&deploy(&cli, "st", flags, &with_canary(2)).await);
+    assert_eq!(waiting["Services"][0]["State"], "waiting_for_promotion");
+
+    let diff = "stack diff --exit-code --format json -c c.yml st";
+    cli.write_file("c.yml", &format!("services: {{{}}}", with_canary(1)[0]));
+    let changed = cli.try_run(0, diff).await;
+    assert_eq!(changed.code, Some(6));
+    let change = &parse(&changed)["Changes"][0];
+    assert_eq!(change["Action"], "update");
+    assert!(change["Differences"][0]["Path"].is_string(), "{change}");
+
+    let invalid = deploy(&cli, "st", flags, &[greeter("web", "colour: red")]).await;
+    assert_eq!(invalid.code, Some(1));
+    assert_eq!(parse(&invalid)["Succeeded"], false);
+    assert_eq!(cli.try_run(0, diff).await.code, Some(1));
     cli.demo.shutdown().await;
 }
 

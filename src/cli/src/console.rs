@@ -13,6 +13,8 @@ pub struct Console {
     err: Box<dyn Write + Send>,
     /// True if stdout is a terminal that supports redrawing.
     pub is_terminal: bool,
+    /// True while stdout is reserved for a formatted result. Other output then goes to stderr.
+    pub is_stdout_reserved: bool,
     colours: bool,
     /// Messages already printed by [`Console::warn_once`] or [`Console::note_once`].
     printed_once: BTreeSet<String>,
@@ -39,6 +41,7 @@ impl Console {
             out: Box::new(out),
             err: Box::new(err),
             is_terminal,
+            is_stdout_reserved: false,
             colours,
             printed_once: BTreeSet::new(),
             #[cfg(test)]
@@ -57,6 +60,7 @@ impl Console {
             out: Box::new(out),
             err: Box::new(err),
             is_terminal,
+            is_stdout_reserved: false,
             colours: false,
             printed_once: BTreeSet::new(),
             now: None,
@@ -82,6 +86,11 @@ impl Console {
     /// Writes text to stdout. A closed pipe (`peer service ls | head -1`) returns an error without
     /// a message.
     pub fn print(&mut self, text: &str) -> Result<(), CliError> {
+        if self.is_stdout_reserved {
+            self.print_to_err(text);
+            return Ok(());
+        }
+
         self.out
             .write_all(text.as_bytes())
             .and_then(|()| self.out.flush())

@@ -6,11 +6,13 @@ use peer_api_types::{
 };
 use peer_compose::DEPLOY_STAMP_LABEL;
 use peer_model::spec::CanonicalSpec;
+use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A field that is set in only one spec, or that has different values in the two specs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
 pub struct Difference {
     /// The field's path, for example `TaskTemplate.ContainerSpec.Env`.
     pub path: String,

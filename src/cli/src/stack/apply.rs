@@ -23,6 +23,8 @@ pub struct Writer<'a> {
     pub applied: &'a mut AppliedChanges,
     /// The timestamp that identifies this deploy.
     pub stamp: String,
+    /// Omits the lines of unchanged services.
+    pub is_quiet: bool,
 }
 
 impl Writer<'_> {
@@ -179,7 +181,9 @@ impl Writer<'_> {
         let name = &plan.service.name;
         let short_name = &plan.service.short_name;
         if plan.action == ServiceAction::Keep {
-            console.line(&format!("Unchanged service {name}"))?;
+            if !self.is_quiet {
+                console.line(&format!("Unchanged service {name}"))?;
+            }
             return Ok(None);
         }
 

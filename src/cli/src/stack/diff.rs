@@ -2,6 +2,7 @@
 
 use super::DiffArgs;
 use super::plan::{self, ObjectAction, Plan, ServiceAction, ServicePlan};
+use super::report::Format;
 use super::sequence::check_kept_services;
 use crate::client::Client;
 use crate::console::Console;
@@ -9,96 +10,164 @@ use crate::error::CliError;
 use crate::spec_diff::Difference;
 use peer_api_types::ServiceSpec;
 use peer_compose::FileKind;
+use serde::Serialize;
+
+/// The result for `--format`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct DiffReport<'a> {
+    changes: &'a [Change],
+    /// Why a deploy without `--prune` is refused, if it is.
+    refusal: Option<String>,
+}
+
+/// The change of one object.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Change {
+    action: Action,
+    /// `network`, `secret`, `config` or `service`.
+    kind: &'static str,
+    name: String,
+    /// Describes an update that has no `differences`.
+    reason: String,
+    differences: Vec<Difference>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Action {
+    Create,
+    Update,
+    Remove,
+}
+
+impl Change {
+    fn new(action: Action, kind: &'static str, name: &str) -> Self {
+        Self {
+            action,
+            kind,
+            name: name.to_owned(),
+            reason: String::new(),
+            differences: Vec::new(),
+        }
+    }
+
+    fn update(kind: &'static str, name: &str, reason: &str) -> Self {
+        Self {
+            reason: reason.to_owned(),
+            ..Self::new(Action::Update, kind, name)
+        }
+    }
+
+    fn print(&self, console: &mut Console) -> Result<(), CliError> {
+        let object = format!("{} {}", self.kind, self.name);
+        let line = match self.action {
+            Action::Create => format!("+ {object}"),
+            Action::Update if self.reason.is_empty() => format!("~ {object}"),
+            Action::Update => format!("~ {object}: {}", self.reason),
+            Action::Remove => format!("- {object}   (only with --prune)"),
+        };
+        console.line(&line)?;
+
+        for difference in &self.differences {
+            console.line(&format!("    {}", format_difference(difference.clone())))?;
+        }
+        Ok(())
+    }
+}
 
 /// Runs `peer stack diff`.
 pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let format = Format::parse(args.format.as_deref())?;
     let stack = args.compose.load(console)?;
     let plan = plan::plan(&stack, &args.compose, client, console).await?;
 
-    if let Err(refusal) = check_kept_services(&plan) {
+    let refusal = check_kept_services(&plan).err();
+    if let Some(refusal) = &refusal {
         console.warn(&format!("a deploy without --prune is refused: {refusal}"));
     }
 
-    let mut lines = Vec::new();
+    let mut changes = Vec::new();
     for network in &plan.networks {
-        lines.push(format!("+ network {}", network.name));
+        changes.push(Change::new(Action::Create, "network", &network.name));
     }
-    lines.extend(object_lines(&plan));
-    lines.extend(service_lines(&plan, console));
+    changes.extend(object_changes(&plan));
+    changes.extend(service_changes(&plan, console));
 
-    if lines.is_empty() {
+    if let Some(format) = format {
+        let report = DiffReport {
+            changes: &changes,
+            refusal: refusal.map(|refusal| refusal.to_string()),
+        };
+        format.print(&report, console)?;
+    } else if changes.is_empty() {
         // Print to stderr, so that stdout is empty when nothing differs.
         console.note("no changes");
-        return Ok(());
+    } else {
+        for change in &changes {
+            change.print(console)?;
+        }
     }
 
-    console.line(&lines.join("\n"))?;
-    if args.exit_code {
-        return Err(CliError::silent());
+    if args.exit_code && !changes.is_empty() {
+        return Err(CliError::different());
     }
     Ok(())
 }
 
-/// Returns a line for each secret or config that changes.
-fn object_lines(plan: &Plan<'_>) -> Vec<String> {
-    let mut lines = Vec::new();
+/// Returns the changes of secrets and configs.
+fn object_changes(plan: &Plan<'_>) -> Vec<Change> {
+    let mut changes = Vec::new();
     for object in &plan.objects {
         let noun = object.kind.noun();
         let name = &object.object.name;
 
-        match object.action {
-            ObjectAction::Create(_) => lines.push(format!("+ {noun} {name}")),
+        changes.push(match object.action {
+            ObjectAction::Create(_) => Change::new(Action::Create, noun, name),
             ObjectAction::Renew(..) => {
                 let note = affected_services_note(object.kind, name, &plan.services);
-                lines.push(format!("~ {noun} {name}: content changed{note}"));
+                Change::update(noun, name, &format!("content changed{note}"))
             }
-            ObjectAction::Relabel(..) => lines.push(format!("~ {noun} {name}: labels changed")),
-            ObjectAction::Keep(_) => {}
-        }
+            ObjectAction::Relabel(..) => Change::update(noun, name, "labels changed"),
+            ObjectAction::Keep(_) => continue,
+        });
     }
 
-    lines
+    changes
 }
 
-/// Returns the lines for the services that change, or that `--prune` would remove.
-fn service_lines(plan: &Plan<'_>, console: &mut Console) -> Vec<String> {
-    let mut lines = Vec::new();
+/// Returns the changes of services, including the removals that need `--prune`.
+fn service_changes(plan: &Plan<'_>, console: &mut Console) -> Vec<Change> {
+    let mut changes = Vec::new();
     for service in &plan.services {
         let name = &service.service.name;
 
-        match &service.action {
-            ServiceAction::Create => lines.push(format!("+ service {name}")),
-            ServiceAction::Update(changes) => {
-                lines.push(format!("~ service {name}"));
-                for change in changes {
-                    lines.push(format!("    {}", format_difference(change.clone())));
-                }
-            }
-            ServiceAction::Retry => {
-                lines.push(format!("~ service {name}: retries the paused update"));
-            }
+        changes.push(match &service.action {
+            ServiceAction::Create => Change::new(Action::Create, "service", name),
+            ServiceAction::Update(differences) => Change {
+                differences: differences.clone(),
+                ..Change::new(Action::Update, "service", name)
+            },
+            ServiceAction::Retry => Change::update("service", name, "retries the paused update"),
             ServiceAction::Rerun => {
-                lines.push(format!(
-                    "~ service {name}: runs again, because it has failed"
-                ));
+                Change::update("service", name, "runs again, because it has failed")
             }
             ServiceAction::SendCredentials => {
                 console.note(&format!(
                     "service {name} gets the registry credentials again"
                 ));
+                continue;
             }
-            ServiceAction::Keep => {}
-        }
+            ServiceAction::Keep => continue,
+        });
     }
 
     for service in &plan.obsolete {
-        lines.push(format!(
-            "- service {}   (only with --prune)",
-            service.name()
-        ));
+        changes.push(Change::new(Action::Remove, "service", service.name()));
     }
 
-    lines
+    changes
 }
 
 /// Returns a suffix that lists the services that use the secret or config, or an empty string.

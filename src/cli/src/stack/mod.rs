@@ -10,6 +10,7 @@ mod dependency;
 mod diff;
 mod error_paths;
 mod plan;
+mod report;
 mod rollback;
 mod sequence;
 
@@ -29,6 +30,7 @@ use peer_api_types::{
 };
 use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
 use peer_model::units::Nanos;
+use report::{DeployReport, Format};
 use sequence::Sequence;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -42,7 +44,7 @@ Examples:
 const DIFF_EXAMPLES: &str = "\
 Examples:
   peer stack diff -c compose.yml shop
-  peer stack diff --exit-code -c compose.yml shop     exit code 1 if anything differs";
+  peer stack diff --exit-code -c compose.yml shop     exit code 6 if anything differs";
 
 const PS_EXAMPLES: &str = "\
 Examples:
@@ -67,7 +69,7 @@ after_help = DEPLOY_EXAMPLES
     /// Show what a deploy would change
     ///
     /// Prints one line for each object that would be created (+), changed (~) or removed (-). If
-    /// nothing differs, prints "no changes" to stderr. Differences cause exit code 1 only with
+    /// nothing differs, prints "no changes" to stderr. Differences cause exit code 6 only with
     /// --exit-code. An invalid file always causes exit code 1.
     #[command(
         override_usage = "peer stack diff [OPTIONS] [-c FILE]... STACK",
@@ -161,6 +163,9 @@ pub struct DeployArgs {
     /// Roll back the changed services if the deploy fails, except new services and migrations
     #[arg(long, conflicts_with = "detach")]
     rollback_on_failure: bool,
+    /// Format the result: json, or a Go template such as '{{.Succeeded}}'
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
 }
 
 /// Arguments of `peer stack diff`.
@@ -168,9 +173,12 @@ pub struct DeployArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     compose: ComposeArgs,
-    /// Exit with 1 if anything differs
+    /// Exit with 6 if anything differs
     #[arg(long)]
     exit_code: bool,
+    /// Format the output: json, or a Go template such as '{{len .Changes}}'
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
 }
 
 /// Arguments of `peer stack ls`.
@@ -360,12 +368,33 @@ async fn deployed_services(
 }
 
 async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut applied = AppliedChanges::default();
+    let Some(format) = Format::parse(args.format.as_deref())? else {
+        return deploy_or_roll_back(args, &mut applied, client, console).await;
+    };
+
+    // Progress goes to stderr, where it is not redrawn.
+    console.is_terminal = false;
+    console.is_stdout_reserved = true;
+    let result = deploy_or_roll_back(args, &mut applied, client, console).await;
+    console.is_stdout_reserved = false;
+
+    let report = DeployReport::read(&args.compose.stack, &result, applied, client).await;
+    let printed = format.print(&report, console);
+    result.and(printed)
+}
+
+async fn deploy_or_roll_back(
+    args: &DeployArgs,
+    applied: &mut AppliedChanges,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let stack = args.compose.load(console)?;
 
     // The timestamp identifies this deploy. The client's clock is sufficient for that.
     let now = console.now();
-    let mut applied = AppliedChanges::default();
-    let Err(failure) = apply_stack(args, &stack, now, &mut applied, client, console).await else {
+    let Err(failure) = apply_stack(args, &stack, now, applied, client, console).await else {
         return Ok(());
     };
     applied.report(&failure, console);
@@ -383,7 +412,7 @@ async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Re
     if applied.descriptions.is_empty() {
         return Err(failure);
     }
-    roll_back_failed_deploy(args, now, failure, &mut applied, client, console).await
+    roll_back_failed_deploy(args, now, failure, applied, client, console).await
 }
 
 /// Reverts the deploy that has the timestamp `stamp`. Always returns its `failure`, together with
@@ -437,6 +466,7 @@ async fn apply_stack(
         client,
         applied,
         stamp: now.to_string(),
+        is_quiet: args.quiet,
     };
     let versions = writer.write_resources(&plan, console).await?;
 
@@ -759,6 +789,7 @@ mod tests {
             quiet: false,
             timeout: None,
             rollback_on_failure: false,
+            format: None,
         };
         let agent = agent_that_loses_quorum(json!([]));
         let (mut console, _, err) = console(false);

@@ -1,0 +1,101 @@
+//! The results of `peer stack deploy` and `peer stack diff` for `--format`.
+
+use super::applied::AppliedChanges;
+use super::with_stack_filter;
+use crate::canary;
+use crate::client::Client;
+use crate::console::Console;
+use crate::error::CliError;
+use crate::template::FormatTemplate;
+use peer_api_types::Service;
+use serde::Serialize;
+use serde_json::json;
+
+/// A parsed `--format` value.
+pub enum Format {
+    Json,
+    Template(Box<FormatTemplate>),
+}
+
+impl Format {
+    /// Parses the flag. A missing or empty value selects the ordinary output.
+    pub fn parse(flag: Option<&str>) -> Result<Option<Self>, CliError> {
+        Ok(match flag {
+            None | Some("") => None,
+            Some("json") => Some(Self::Json),
+            Some(text) => Some(Self::Template(Box::new(FormatTemplate::parse(text)?))),
+        })
+    }
+
+    /// Prints `report` to stdout.
+    pub fn print(&self, report: &impl Serialize, console: &mut Console) -> Result<(), CliError> {
+        let value = json!(report);
+        match self {
+            Self::Json => console.line(&value.to_string()),
+            Self::Template(template) => console.line(&template.render(&value)?),
+        }
+    }
+}
+
+/// The result of a deploy.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DeployReport {
+    succeeded: bool,
+    /// Empty after a success.
+    error: String,
+    /// The changes that took effect, in order.
+    changes: Vec<String>,
+    /// The stack's services at the end of the command, or `None` if they could not be read.
+    services: Option<Vec<ServiceReport>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ServiceReport {
+    name: String,
+    /// The verdict on the service's latest change, or `waiting_for_promotion`.
+    state: String,
+    /// The cause of a failure.
+    cause: String,
+}
+
+impl DeployReport {
+    /// Reads the state in which a deploy with this `result` has left `stack`.
+    pub async fn read(
+        stack: &str,
+        result: &Result<(), CliError>,
+        applied: AppliedChanges,
+        client: &Client,
+    ) -> Self {
+        let path = format!("{}&status=true", with_stack_filter("/services", stack));
+        let services: Option<Vec<Service>> = client.get(&path).await.ok();
+
+        Self {
+            succeeded: result.is_ok(),
+            error: match result {
+                Ok(()) => String::new(),
+                Err(error) => error.to_string(),
+            },
+            changes: applied.descriptions,
+            services: services.map(|services| services.iter().map(ServiceReport::of).collect()),
+        }
+    }
+}
+
+impl ServiceReport {
+    fn of(service: &Service) -> Self {
+        let verdict = service.peer_progress.clone().unwrap_or_default().rollout;
+        let state = if canary::active(service).is_some_and(canary::is_waiting) {
+            "waiting_for_promotion"
+        } else {
+            verdict.state.as_str()
+        };
+
+        Self {
+            name: service.name().to_owned(),
+            state: state.to_owned(),
+            cause: verdict.cause,
+        }
+    }
+}
