@@ -379,6 +379,14 @@ impl Listeners {
         }
 
         problems.extend(blocked.clone());
+
+        // The sockets stay open, so that connections survive if the address returns.
+        if self.has_lost_address() {
+            for port in table.ports.keys() {
+                problems.insert(*port, lost_address_reason(*port, self.bind));
+            }
+        }
+
         if problems != self.problems {
             self.context.routing.set_taken_addresses(taken);
             self.context.routing.set_blocked(blocked);
@@ -386,8 +394,26 @@ impl Listeners {
         }
     }
 
-    /// Returns true if a port may gain a socket when another program exits or an address appears.
+    /// Returns true if the ports are published on one address, which the machine can lose.
+    fn depends_on_address(&self) -> bool {
+        !self.bind.is_unspecified() && !self.bind.is_loopback()
+    }
+
+    fn has_lost_address(&self) -> bool {
+        if !self.depends_on_address() {
+            return false;
+        }
+
+        let bound = std::net::UdpSocket::bind((self.bind, 0));
+        bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+    }
+
+    /// Returns true if a port's state may change with another program or the machine's addresses.
     fn must_rebind(&self) -> bool {
+        if self.depends_on_address() {
+            return true;
+        }
+
         let is_partial = |sockets: &Sockets| !sockets.contains_key(&self.bind);
         !self.problems.is_empty() || self.open.values().any(is_partial)
     }
@@ -512,6 +538,13 @@ fn blocked_reason((protocol, number): Port, error: &io::Error) -> String {
     } else {
         format!("cannot bind {number}/{protocol}: {error}")
     }
+}
+
+fn lost_address_reason((protocol, number): Port, address: IpAddr) -> String {
+    format!(
+        "{number}/{} needs the address {address}: restore it, or change the agent's --publish-addr",
+        protocol.as_str()
+    )
 }
 
 fn taken_reason((protocol, number): Port, addresses: &[IpAddr]) -> String {

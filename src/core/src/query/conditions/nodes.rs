@@ -113,8 +113,8 @@ fn blocked_port(port: u16, reason: &str, hostname: &str, service: Option<&str>) 
         subject,
         format!("published port {port} cannot be opened on {hostname}: {reason}"),
         format!(
-            "find the process that uses it with `ss -tuapn 'sport = :{port}'` on that node, or \
-             publish another port"
+            "if another program uses it, find that with `ss -tuapn 'sport = :{port}'` on the node, \
+             or publish another port"
         ),
     )
 }

@@ -133,3 +133,24 @@ fn listener_on_one_address_keeps_it_and_the_port_opens_on_the_others() {
     assert_eq!(three.responders(1, GATEWAY, WEB.1), ["one"]);
     agent.exit();
 }
+
+#[test]
+fn lost_publish_address_is_reported_until_it_returns() {
+    let [node, one, _, _, _, client] = create_namespaces();
+    let _one = one.replica("one", 80);
+    let mut agent = node.run(|| Node::start_on(NODE));
+    agent.apply(1, &[ONE]);
+
+    node.sh(&format!("ip addr del {NODE}/24 dev lan"));
+    let advice = "needs the address 10.88.0.1: restore it, or change the agent's --publish-addr";
+    let reasons = [
+        (WEB.1, format!("9000/tcp {advice}")),
+        (DNS.1, format!("5353/udp {advice}")),
+    ];
+    agent.await_event(&MeshEvent::PortsBlocked(reasons.into()));
+
+    node.sh(&format!("ip addr add {NODE}/24 dev lan"));
+    agent.await_event(&MeshEvent::PortsBlocked(BTreeMap::new()));
+    assert_eq!(client.responders(1, NODE, WEB.1), ["one"]);
+    agent.exit();
+}

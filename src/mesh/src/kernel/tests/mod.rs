@@ -295,6 +295,11 @@ struct Node {
 impl Node {
     /// Must be called in the node's namespace, so that all runtime threads inherit it.
     fn start() -> Self {
+        Self::start_on(Ipv4Addr::UNSPECIFIED)
+    }
+
+    /// Like [`Self::start`], but listens only on `address`.
+    fn start_on(address: Ipv4Addr) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .build()
@@ -308,7 +313,7 @@ impl Node {
             assert!(matches!(second, AcquireError::InUse), "{second}");
             KernelDataPlane::start(
                 access,
-                Ipv4Addr::UNSPECIFIED.into(),
+                address.into(),
                 Arc::new(NoTunnels),
                 event_sender,
                 stop.clone(),
