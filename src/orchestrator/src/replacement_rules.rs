@@ -177,6 +177,15 @@ impl ServiceReconciler<'_> {
         if task.revision == previous_revision {
             return false;
         }
+
+        // The restart policy has already given up on the previous revision in this slot.
+        if let Some(old) = task.replaces
+            && self.is_failing(old)
+            && self.will_not_restart(old)
+        {
+            return false;
+        }
+
         if task.in_rollout {
             return true;
         }

@@ -156,6 +156,20 @@ fn task_with_restarts_left_is_replaced() {
 }
 
 #[test]
+fn paused_update_does_not_repeat_revision_that_had_failed() {
+    let mode = &modes()[0];
+    let mut harness = Harness::with_spec(3, spec("once:1", mode, &never()));
+    harness.behavior = |_| Behavior::FailsPermanently;
+    harness.run_to_verdict();
+
+    harness.deploy_spec(spec("once:2", mode, &never()));
+    harness.run_ticks(60);
+
+    assert_eq!(harness.rollout_state(), Some(RolloutState::Paused));
+    assert_eq!(harness.tasks.len(), 2);
+}
+
+#[test]
 fn update_replaces_lost_task() {
     for mode in &modes()[..2] {
         let (mut harness, _, node) = start(mode, &never());
