@@ -131,6 +131,8 @@ struct ServiceSurvey<'a> {
     outdated: Tally,
     /// The nodes on which tasks are running.
     nodes: BTreeSet<NodeId>,
+    /// Those of `nodes` on which the restart policy keeps a task.
+    unmovable: BTreeSet<NodeId>,
     /// The container ports on which a running task accepts no connections.
     closed_ports: BTreeSet<u16>,
     has_starting_task: bool,
@@ -155,6 +157,7 @@ impl<'a> ServiceSurvey<'a> {
             misplaced: None,
             outdated: Tally::default(),
             nodes: BTreeSet::new(),
+            unmovable: BTreeSet::new(),
             closed_ports: BTreeSet::new(),
             has_starting_task: false,
             has_provisional_task: false,
@@ -261,6 +264,9 @@ impl<'a> ServiceSurvey<'a> {
 
     fn add_running_task(&mut self, task: &Task) {
         self.nodes.extend(task.node);
+        if self.is_unmovable(task) {
+            self.unmovable.extend(task.node);
+        }
 
         if let Some(status) = self.query.cluster.store.status_of(task)
             && age(&self.query, status.since) >= PROGRESS_GRACE
@@ -600,7 +606,7 @@ impl<'a> ServiceSurvey<'a> {
             return Some(with_obstacle(kind, subject, &summary, obstacle));
         }
 
-        if self.has_unmovable_task(node) {
+        if self.unmovable.contains(&node) {
             return Some(Condition::warning(
                 kind,
                 subject,
@@ -643,18 +649,14 @@ impl<'a> ServiceSurvey<'a> {
         ))
     }
 
-    /// Returns true if the restart policy keeps one of the service's tasks on `node`.
-    fn has_unmovable_task(&self, node: NodeId) -> bool {
+    /// Returns true if the restart policy keeps the task on its node.
+    fn is_unmovable(&self, task: &Task) -> bool {
         // A limit on restarts holds back only the tasks of a job.
-        let never_restarts = self.spec.task.restart.never_restarts();
-        if !never_restarts && !self.spec.mode.is_job() {
+        if !self.spec.task.restart.never_restarts() && !self.spec.mode.is_job() {
             return false;
         }
 
-        let mut tasks = self.query.cluster.store.tasks_of(self.service.id);
-        tasks.any(|task| {
-            task.node == Some(node) && !task.is_evicted && self.query.is_irreplaceable(task)
-        })
+        !task.is_evicted && self.query.is_irreplaceable(task)
     }
 
     /// Returns true if no task has changed for longer than the pauses of a replacement can explain.
