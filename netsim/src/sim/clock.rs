@@ -25,6 +25,8 @@ pub struct Clock {
     wall_offset_ms: i64,
     /// The largest offset that the wall clock has ever had.
     max_offset_ms: i64,
+    /// The smallest offset that the wall clock has ever had.
+    min_offset_ms: i64,
     /// True time at which the monotonic clock stopped. Only an injected bug sets this: `Instant`
     /// stops during suspend, but `CLOCK_BOOTTIME` does not.
     stopped_since: Option<u64>,
@@ -40,6 +42,7 @@ impl Clock {
             booted_at: 0,
             wall_offset_ms,
             max_offset_ms: wall_offset_ms,
+            min_offset_ms: wall_offset_ms,
             stopped_since: None,
             resumes_at: None,
         }
@@ -94,6 +97,7 @@ impl Clock {
     pub fn jump(&mut self, ms: i64) {
         self.wall_offset_ms = self.wall_offset_ms.saturating_add(ms);
         self.max_offset_ms = self.max_offset_ms.max(self.wall_offset_ms);
+        self.min_offset_ms = self.min_offset_ms.min(self.wall_offset_ms);
     }
 
     /// Forgets past forward jumps, because a new machine has replaced this one.
@@ -135,6 +139,12 @@ impl Clock {
         let now_ms = self.now(true_us).wall.0;
         let set_back_ms = self.max_offset_ms.saturating_sub(self.wall_offset_ms);
         WallTime(now_ms.saturating_add(set_back_ms.unsigned_abs()))
+    }
+
+    /// Returns an upper bound on the difference between two wall times that this clock has shown.
+    pub fn wall_span(&self, true_us: u64) -> Duration {
+        let earliest = WallTime(EPOCH_MS.saturating_add_signed(self.min_offset_ms));
+        self.latest_wall(true_us).since(earliest)
     }
 
     /// Returns the first true time at which the monotonic clock shows at least `at`.

@@ -601,8 +601,10 @@ impl Cluster {
                 self.check.keys.check_voters(ctx, &self.nodes, &voters);
                 self.voters = voters;
             }
-            Notice::Warning(text) if text.starts_with("discarded records") => {
-                self.check.records.on_records_discarded(ctx, &self.nodes[n]);
+            Notice::RecordsDiscarded { reason, .. } => {
+                self.check
+                    .records
+                    .on_records_discarded(ctx, &self.nodes[n], reason);
             }
             _ => {}
         }

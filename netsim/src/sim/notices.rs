@@ -30,6 +30,9 @@ pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {
             format!("rebalances {service:?} with {moves} moves")
         }
         Notice::Removed => "was removed from the cluster".to_owned(),
+        Notice::RecordsDiscarded { count, reason } => {
+            format!("discarded {count} records, because {}", reason.as_str())
+        }
         Notice::Warning(text) => format!("warning: {text}"),
     }
 }

@@ -808,6 +808,10 @@ impl EventLoop {
                     );
                 }
             }
+            Notice::RecordsDiscarded { count, reason } => tracing::warn!(
+                "replaced {count} records with the leader's, because {}",
+                reason.as_str()
+            ),
             Notice::Warning(text) => tracing::warn!("{text}"),
         }
     }

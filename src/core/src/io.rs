@@ -405,8 +405,34 @@ pub enum Notice {
     },
     /// This node was removed from the cluster.
     Removed,
+    /// This node has replaced some of its records with the leader's.
+    RecordsDiscarded {
+        /// The number of replaced or deleted records.
+        count: usize,
+        /// Why the node could not keep them.
+        reason: DiscardReason,
+    },
     /// A problem or its resolution, described for the operator.
     Warning(String),
+}
+
+/// The reasons for which a node gives up records that it has stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiscardReason {
+    /// The node is a worker, and no full node has the records.
+    NotReplicated,
+    /// The node last ran more than a day ago, so the records may have been deleted since.
+    OutdatedDisk,
+}
+
+impl DiscardReason {
+    /// Returns the reason as a clause for the operator.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::NotReplicated => "no full node has them",
+            Self::OutdatedDisk => "this node last ran more than a day ago",
+        }
+    }
 }
 
 /// An operation requested by an operator. The core validates its contents.

@@ -13,8 +13,9 @@ use crate::sim::exemptions::Exemption;
 use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
 use peer_core::inspect::{PersistedState, key_on_disk};
+use peer_core::io::DiscardReason;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::limits::MAX_CLOCK_DRIFT;
+use peer_model::limits::{MAX_CLOCK_DRIFT, TOMBSTONE_RETENTION};
 use peer_model::record::{Key, Record, Stamp, Value};
 use peer_model::task::TaskStatus;
 use peer_model::time::WallTime;
@@ -125,17 +126,29 @@ impl RecordChecker {
         self.durable[n].clear();
     }
 
-    /// Restarts the history of a worker that has discarded records which no full node has.
-    pub fn on_records_discarded(&mut self, ctx: &mut Context, node: &Node) {
+    /// Checks that a node was allowed to discard records, and restarts its history.
+    pub fn on_records_discarded(&mut self, ctx: &mut Context, node: &Node, reason: DiscardReason) {
         let Some(core) = &node.core else {
             return;
         };
 
+        let is_allowed = match reason {
+            DiscardReason::NotReplicated => {
+                ctx.coverage
+                    .hit("a worker discarded records that no full node has");
+                node.is_worker()
+            }
+            DiscardReason::OutdatedDisk => {
+                ctx.coverage.hit("a node replaced its outdated records");
+                node.clock.wall_span(ctx.now) > TOMBSTONE_RETENTION
+            }
+        };
+
         let n = node.index;
-        ctx.coverage
-            .hit("a worker discarded records that no full node has");
-        if !node.is_worker() {
-            ctx.report_violation("S2", || format!("the full node n{n} discarded records"));
+        if !is_allowed {
+            ctx.report_violation("S2", || {
+                format!("n{n} wrongly discarded records: {reason:?}")
+            });
         }
 
         self.on_process_end(n);

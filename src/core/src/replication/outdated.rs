@@ -15,6 +15,7 @@
 
 use crate::cluster::ClusterState;
 use crate::disk;
+use crate::io::{DiscardReason, Notice};
 use crate::outbox::Outbox;
 use peer_model::ids::NodeId;
 use peer_model::limits::TOMBSTONE_RETENTION;
@@ -188,9 +189,9 @@ impl DiskAge {
             .collect();
         store.write(statuses, Term::ZERO, now);
 
-        outbox.warn(format!(
-            "this node last ran more than a day ago, so it has replaced its records with the \
-             leader's; discarded records: {count}"
-        ));
+        outbox.notice(Notice::RecordsDiscarded {
+            count,
+            reason: DiscardReason::OutdatedDisk,
+        });
     }
 }

@@ -32,6 +32,7 @@
 //! - No acknowledged write is reverted, because the leader has all of them.
 
 use crate::cluster::ClusterState;
+use crate::io::{DiscardReason, Notice};
 use crate::outbox::Outbox;
 use crate::worker_filter::{Permission, permission};
 use peer_model::ids::NodeId;
@@ -219,7 +220,10 @@ impl Resync {
             .collect();
 
         if count > 0 {
-            outbox.warn(format!("discarded records that no full node has: {count}"));
+            outbox.notice(Notice::RecordsDiscarded {
+                count,
+                reason: DiscardReason::NotReplicated,
+            });
         }
     }
 

@@ -54,7 +54,7 @@ impl NoticeCounters {
             | Notice::RolloutState { .. }
             | Notice::RebalanceStarted { .. }
             | Notice::Removed => return,
-            Notice::Warning(_) => &self.warnings,
+            Notice::RecordsDiscarded { .. } | Notice::Warning(_) => &self.warnings,
         };
 
         counter.inc();
