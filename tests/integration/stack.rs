@@ -285,7 +285,7 @@ async fn deploy_and_diff_print_only_json_and_have_distinct_exit_codes() {
     let diff = "stack diff --exit-code --format json -c c.yml st";
     cli.write_file("c.yml", &format!("services: {{{}}}", with_canary(1)[0]));
     let changed = cli.try_run(0, diff).await;
-    assert_eq!(changed.code, Some(6));
+    assert_eq!(changed.code, Some(1));
     let change = &parse(&changed)["Changes"][0];
     assert_eq!(change["Action"], "update");
     assert!(change["Differences"][0]["Path"].is_string(), "{change}");

@@ -18,8 +18,6 @@ const EXIT_REMOVED: u8 = 3;
 const EXIT_QUEUED: u8 = 4;
 /// The change may or may not take effect.
 const EXIT_OUTCOME_UNKNOWN: u8 = 5;
-/// `peer stack diff --exit-code` has found differences.
-const EXIT_DIFFERENT: u8 = 6;
 /// 128 + SIGINT, following the shell convention.
 const EXIT_INTERRUPTED: u8 = 130;
 
@@ -86,11 +84,6 @@ impl CliError {
     /// Creates a failure without a message (exit code 1), for when there is nothing more to print.
     pub fn silent() -> Self {
         Self::new("")
-    }
-
-    /// Creates the result of a comparison that found differences (exit code 6). It has no message.
-    pub fn different() -> Self {
-        Self::exit_status(EXIT_DIFFERENT)
     }
 
     /// Creates a failure without a message that passes on the exit status of another program.

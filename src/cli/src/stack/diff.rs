@@ -111,7 +111,7 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
     }
 
     if args.exit_code && !changes.is_empty() {
-        return Err(CliError::different());
+        return Err(CliError::silent());
     }
     Ok(())
 }

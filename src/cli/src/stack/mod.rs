@@ -44,7 +44,7 @@ Examples:
 const DIFF_EXAMPLES: &str = "\
 Examples:
   peer stack diff -c compose.yml shop
-  peer stack diff --exit-code -c compose.yml shop     exit code 6 if anything differs";
+  peer stack diff --exit-code -c compose.yml shop     exit code 1 if anything differs";
 
 const PS_EXAMPLES: &str = "\
 Examples:
@@ -69,7 +69,7 @@ after_help = DEPLOY_EXAMPLES
     /// Show what a deploy would change
     ///
     /// Prints one line for each object that would be created (+), changed (~) or removed (-). If
-    /// nothing differs, prints "no changes" to stderr. Differences cause exit code 6 only with
+    /// nothing differs, prints "no changes" to stderr. Differences cause exit code 1 only with
     /// --exit-code. An invalid file always causes exit code 1.
     #[command(
         override_usage = "peer stack diff [OPTIONS] [-c FILE]... STACK",
@@ -173,7 +173,7 @@ pub struct DeployArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     compose: ComposeArgs,
-    /// Exit with 6 if anything differs
+    /// Exit with 1 if anything differs
     #[arg(long)]
     exit_code: bool,
     /// Format the output: json, or a Go template such as '{{len .Changes}}'
