@@ -15,6 +15,7 @@ use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
 use peer_model::task::TaskPhase;
 use peer_model::trust::Role;
+use std::collections::BTreeSet;
 
 /// Renders the cluster. `trust_root` is the CA certificate as PEM.
 ///
@@ -113,6 +114,21 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
     };
     let is_local = |view: &TaskView| view.task.node == Some(cluster.node);
 
+    // A task that waits for its volume also has a stale status, on a node that is up.
+    let present_nodes: BTreeSet<NodeId> = snapshot
+        .nodes
+        .iter()
+        .filter(|node| node.liveness != Liveness::Down)
+        .map(|node| node.id)
+        .collect();
+    let is_on_down_node = |view: &TaskView| {
+        let is_absent = view
+            .task
+            .node
+            .is_some_and(|node| !present_nodes.contains(&node));
+        is_absent && view.stale_reason.is_some() && !has_ended(view)
+    };
+
     ClusterStatus {
         cluster_id: cluster.id.to_string(),
         created_at: cluster.created.rfc3339(),
@@ -139,7 +155,7 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         tasks_running: count_tasks(&TaskView::is_running),
         tasks_running_here: count_tasks(&|view| is_local(view) && view.is_running()),
         tasks_ended: count_tasks(&has_ended),
-        tasks_on_down_nodes: count_tasks(&|view| view.stale_reason.is_some() && !has_ended(view)),
+        tasks_on_down_nodes: count_tasks(&is_on_down_node),
         log: log_status(snapshot),
         records: cluster.records,
         refused_records: cluster.rejected_records,
@@ -260,6 +276,11 @@ mod tests {
                 .map(|key| status[key].as_u64().unwrap())
         };
         assert_eq!(counts(&snapshot), [3, 3, 0, 0]);
+
+        snapshot.tasks[1].stale_reason = Some("waiting for the data of volume db".to_owned());
+        assert_eq!(counts(&snapshot), [3, 2, 0, 0]);
+
+        snapshot.nodes[1].liveness = Liveness::Down;
         snapshot.tasks[1].stale_reason = Some("node node2 is down".to_owned());
         assert_eq!(counts(&snapshot), [3, 2, 1, 0]);
     }
