@@ -303,7 +303,7 @@ impl OutgoingRequest<'_> {
                 Err(NextStep::GiveUp)
             }
             Ok(Ok(response)) => {
-                record_response(&response, &mut attempt);
+                record_response(&self.parts, &response, &mut attempt);
                 self.record_read_ahead(&backend, &response);
                 Ok(ReplicaResponse {
                     response,

@@ -3,12 +3,15 @@
 //! Those counters compare the two revisions of a canary release. An [`Attempt`] is *pending* until
 //! it has been counted.
 
+use super::headers::{FORWARDED_HOST, FORWARDED_PROTO};
 use crate::copy::IDLE_TIMEOUT;
 use crate::traffic::{Attempt, RequestOutcome};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName};
-use hyper::{Response, Version};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, LOCATION, SET_COOKIE};
+use hyper::http::request::Parts;
+use hyper::http::uri::PathAndQuery;
+use hyper::{Method, Response, Version};
 use std::error::Error;
 use std::io;
 use std::pin::{Pin, pin};
@@ -44,20 +47,48 @@ pub async fn await_response<T>(
 
 /// Counts a response whose headers report an error. Any other attempt stays pending, because its
 /// body can still fail.
-pub fn record_response<B>(response: &Response<B>, attempt: &mut Attempt) {
+pub fn record_response<B>(request: &Parts, response: &Response<B>, attempt: &mut Attempt) {
     if !attempt.is_pending() {
         return;
     }
     attempt.record_headers();
 
     let status = response.status().as_u16();
-    if status >= 500 {
+    if status >= 500 || redirects_to_itself(request, response) {
         attempt.finish(RequestOutcome::Error);
     } else if status >= 400 {
         attempt.finish(RequestOutcome::ClientError);
     } else if let Some(outcome) = grpc_outcome(response.headers()) {
         attempt.finish(outcome);
     }
+}
+
+/// Returns true if `response` makes the client repeat `request` unchanged, which never ends. The
+/// request has the `X-Forwarded` headers, which show the URL that the client used.
+fn redirects_to_itself<B>(request: &Parts, response: &Response<B>) -> bool {
+    if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
+        return false;
+    }
+
+    // The next request can have another method or a new cookie.
+    if request.method != Method::GET || response.headers().contains_key(SET_COOKIE) {
+        return false;
+    }
+
+    let location = header_text(response.headers(), &LOCATION);
+    let path = request
+        .uri
+        .path_and_query()
+        .map_or("/", PathAndQuery::as_str);
+    let scheme = header_text(&request.headers, &FORWARDED_PROTO);
+    let host = header_text(&request.headers, &FORWARDED_HOST);
+    location == path || location == format!("{scheme}://{host}{path}")
+}
+
+/// Returns the value of a header, or an empty string if it is missing or is not text.
+fn header_text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
+    let text = headers.get(name).and_then(|value| value.to_str().ok());
+    text.unwrap_or_default()
 }
 
 /// Counts a pending attempt by the way in which its response's body ends.
@@ -185,6 +216,40 @@ mod tests {
     use crate::tests::{LOCALHOST, table, with_split};
     use peer_model::spec::Protocol;
     use peer_routing::MeshEvent;
+
+    #[test]
+    fn redirect_is_loop_only_if_client_repeats_its_request() {
+        let is_loop = |method: Method, headers: &[(HeaderName, &str)]| {
+            let request = hyper::Request::builder()
+                .method(method)
+                .uri("/cart?a=1")
+                .header(FORWARDED_PROTO, "https")
+                .header(FORWARDED_HOST, "shop.example");
+            let (request, ()) = request.body(()).unwrap().into_parts();
+
+            let mut response = Response::builder().status(302);
+            for (name, value) in headers {
+                response = response.header(name, *value);
+            }
+            redirects_to_itself(&request, &response.body(()).unwrap())
+        };
+
+        for location in ["/cart?a=1", "https://shop.example/cart?a=1"] {
+            assert!(is_loop(Method::GET, &[(LOCATION, location)]));
+            assert!(!is_loop(Method::POST, &[(LOCATION, location)]));
+            assert!(!is_loop(
+                Method::GET,
+                &[(LOCATION, location), (SET_COOKIE, "a=1")]
+            ));
+        }
+        for location in [
+            "/cart",
+            "http://shop.example/cart?a=1",
+            "https://www.example/cart?a=1",
+        ] {
+            assert!(!is_loop(Method::GET, &[(LOCATION, location)]));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn hanging_request_counts_as_error_while_its_client_waits() {
