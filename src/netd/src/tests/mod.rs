@@ -604,6 +604,7 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
     let connection = client.connect(service, DEADLINE).unwrap();
     let is_done = AtomicBool::new(false);
     let rounds = AtomicUsize::new(0);
+    let query_in_flight = std::sync::Mutex::new(());
     let expect_progress = || {
         let start = rounds.load(Ordering::Relaxed);
         wait_until("the client makes progress", || {
@@ -630,7 +631,13 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
 
         for signal in [Signal::KILL, Signal::STOP] {
             let daemon = a.daemon();
+
+            // A query that the daemon has already read dies with it, and this client never repeats
+            // one. Those that arrive afterwards must be answered.
+            let between_queries = query_in_flight.lock().unwrap();
             a.signal_daemon(signal);
+            drop(between_queries);
+
             expect_progress();
             assert_ne!(a.daemon(), daemon);
         }
@@ -650,7 +657,10 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
+                let in_flight = query_in_flight.lock().unwrap();
                 assert_eq!(client.resolve("web"), ["10.1.0.100"]);
+                drop(in_flight);
+
                 assert_eq!(client.get(service), request(&connection));
                 rounds.fetch_add(1, Ordering::Relaxed);
             }
