@@ -82,7 +82,7 @@ impl Query<'_> {
 
     /// Returns the images of which this node must hold a spare copy.
     ///
-    /// Every image that tasks run must be on [`MIN_COPIES`] nodes. One of them must be a full node,
+    /// Every image that tasks run must be on `MIN_COPIES` nodes. One of them must be a full node,
     /// because only those are trusted as sources. All nodes select the same holders from the same
     /// records.
     pub fn spare_images(&self) -> Vec<SpareImage> {
