@@ -48,7 +48,7 @@ pub async fn start_container(
     let inspection: Inspection = match engine.get_json(&format!("{path}/json")).await {
         Ok(inspection) => inspection,
         // The engine reports a missing or ambiguous container when it gets the request itself.
-        Err(FetchError::Status(_)) => Inspection::default(),
+        Err(FetchError::Status(status)) if status.is_client_error() => Inspection::default(),
         Err(error) => return Err(unchecked(&error)),
     };
     let networks: Vec<String> = inspection.network_settings.networks.into_keys().collect();

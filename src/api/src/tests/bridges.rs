@@ -22,6 +22,7 @@ struct FakeEngine {
     cannot_list: AtomicBool,
     /// The number of requests for the list of networks.
     lists: AtomicUsize,
+    cannot_inspect: AtomicBool,
     cannot_kill: AtomicBool,
     /// Notified when a container has started. The response then waits for `may_respond`.
     has_started: Notify,
@@ -60,6 +61,9 @@ impl FakeEngine {
                 let event =
                     json!({ "Type": "network", "Action": "connect", "Actor": { "ID": "f1" } });
                 (StatusCode::OK, format!("{event}\n").repeat(5))
+            }
+            "json" if self.cannot_inspect.load(SeqCst) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, failure)
             }
             "json" if path.ends_with("/user/json") => {
                 let inspection = json!({ "NetworkSettings": { "Networks": { "front": {} } } });
@@ -163,6 +167,19 @@ async fn start_is_refused_if_the_bridges_are_unknown() {
     fixture.engine.cannot_list.store(false, SeqCst);
     let started = fixture.start_container().await;
     assert_eq!(started.status, StatusCode::NO_CONTENT);
+    fixture.server.stop().await;
+}
+
+#[tokio::test]
+async fn start_is_refused_if_the_inspection_fails() {
+    let fixture = Fixture::start().await;
+    fixture.add_router();
+    fixture.engine.may_respond.notify_one();
+    fixture.engine.cannot_inspect.store(true, SeqCst);
+
+    let refused = fixture.start_container().await;
+
+    assert_eq!(refused.status, StatusCode::SERVICE_UNAVAILABLE);
     fixture.server.stop().await;
 }
 
