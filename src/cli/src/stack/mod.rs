@@ -580,7 +580,7 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
 
     if applied.is_complete && !args.detach {
         for stack in &args.stacks {
-            wait_until_stopped(stack, client).await?;
+            wait_until_stopped(stack, client, console).await?;
         }
     }
     result
@@ -588,8 +588,13 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
 
 /// Waits until the tasks of a removed stack have ended. Fails if only tasks on nodes that are not
 /// ready remain, because those may never be reported as ended.
-async fn wait_until_stopped(stack: &str, client: &Client) -> Result<(), CliError> {
+async fn wait_until_stopped(
+    stack: &str,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let path = with_stack_filter("/tasks", stack);
+
     loop {
         let mut tasks: Vec<Task> = client.get(&path).await?;
         tasks.retain(|task| !task.status.state.is_terminal());
@@ -606,6 +611,10 @@ async fn wait_until_stopped(stack: &str, client: &Client) -> Result<(), CliError
                 .hint("they stop when these nodes return; list the nodes with: peer node ls"));
         }
 
+        let remaining = tasks.len();
+        console.note_once(&format!(
+            "Waiting for the tasks of stack {stack} to stop: {remaining} left"
+        ));
         tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
 }
@@ -744,11 +753,14 @@ mod tests {
             detach: false,
         };
 
-        let result = rm(&args, &agent.client(), &mut console(false).0).await;
+        let (mut console, _, err) = console(false);
+
+        let result = rm(&args, &agent.client(), &mut console).await;
 
         let requests = agent.requests();
         let polls = requests.iter().filter(|line| line.contains("/tasks"));
         assert_eq!((result, polls.count()), (Ok(()), 3));
+        assert_eq!(err.text().matches("to stop: 1 left").count(), 1);
     }
 
     #[tokio::test]
@@ -762,7 +774,9 @@ mod tests {
             }
         });
 
-        let error = wait_until_stopped("st", &agent.client()).await.unwrap_err();
+        let error = wait_until_stopped("st", &agent.client(), &mut console(false).0)
+            .await
+            .unwrap_err();
 
         assert!(error.message().contains("may still run"));
     }
