@@ -164,7 +164,7 @@ pub async fn plan<'a>(
 
                 let may_rerun = changes.is_empty() && must_complete(&service, stack);
                 if may_rerun && has_failed_permanently(old, client).await? {
-                    *service.spec.task_mut().force_update.get_or_insert(0) += 1;
+                    force_new_tasks(&mut service.spec);
                     ServiceAction::Rerun
                 } else {
                     update_action(old, changes, auth.is_some())
@@ -192,6 +192,12 @@ fn keep_force_update(spec: &mut ServiceSpec, old: &Service) {
     let old_task = old.spec.task_template.as_ref();
     let force_update = old_task.and_then(|task| task.force_update);
     spec.task_mut().force_update = Some(force_update.unwrap_or(0));
+}
+
+/// Makes an update replace all tasks, as `service update --force` does.
+fn force_new_tasks(spec: &mut ServiceSpec) {
+    let task = spec.task_mut();
+    task.force_update = Some(task.force_update.unwrap_or(0) + 1);
 }
 
 /// Returns true if a service of the stack waits for `service` to complete.
