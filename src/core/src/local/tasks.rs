@@ -16,7 +16,8 @@
 //!   [`SYNC_TIMEOUT`] has passed.
 //! - No container starts while one of its volumes is held, or is bound to another node. After a
 //!   restart, the [`BindingCheck`] must have ended too.
-//! - The executor is the source of a local task's status. A stored status that differs is replaced.
+//! - The executor is the source of a local task's status. A stored status that differs is replaced,
+//!   unless the executor only [repeats a start](repeats_start).
 
 use super::binding_check::BindingCheck;
 use super::served_ports::ServedPortsIndex;
@@ -36,7 +37,7 @@ use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::sealed::DataKey;
 use peer_model::service::Service;
 use peer_model::spec::{PublishMode, ServiceSpec};
-use peer_model::task::{Task, TaskStatus};
+use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volume::VolumeBinding;
 use peer_store::Store;
@@ -519,6 +520,16 @@ impl LocalTasks {
                 continue;
             }
 
+            // No container starts during this wait, so this one was adopted. If the disk was
+            // restored, another node may have a later status.
+            if status.phase == TaskPhase::Starting && self.sync_deadline.is_some() {
+                self.unwritten_statuses.insert(task, status);
+                continue;
+            }
+            if before.is_some_and(|before| repeats_start(before, &status)) {
+                continue;
+            }
+
             if before.is_none_or(|before| is_worth_logging(before, &status)) {
                 outbox.notice(Notice::TaskStatus {
                     task,
@@ -531,6 +542,16 @@ impl LocalTasks {
 
         store.write(changes, Term::ZERO, now);
     }
+}
+
+/// Returns true if `new` reports a container as starting that has already become ready.
+///
+/// After its disk was restored, a node adopts the container with an older status. Writing `new`
+/// would take a serving task out of the routes.
+fn repeats_start(stored: &TaskStatus, new: &TaskStatus) -> bool {
+    stored.attempt == new.attempt
+        && stored.phase == TaskPhase::Running
+        && new.phase == TaskPhase::Starting
 }
 
 /// Returns true if the attempt, the phase or the error has changed, and not just a timestamp or

@@ -111,6 +111,34 @@ fn forgotten_status_of_local_task_is_overwritten() {
     assert_eq!(node.core.cluster.store.status(current.task), Some(&current));
 }
 
+/// Regression (`lab faults rewind`): a restored node reported a serving task as starting.
+#[test]
+fn start_of_task_that_is_stored_as_running_is_not_written() {
+    use peer_model::task::TaskPhase;
+
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    node.create(1);
+    node.advance(Duration::from_secs(1));
+
+    let now = node.now();
+    let core = &mut node.core;
+    let mut status = core.cluster.store.statuses().next().unwrap().clone();
+    let mut write = |attempt, phase| {
+        status.attempt = attempt;
+        status.phase = phase;
+        core.local.queue_status(status.clone());
+
+        let store = &mut core.cluster.store;
+        core.local.write_statuses(store, &mut core.outbox, now);
+        store.status(status.task).unwrap().phase
+    };
+
+    assert_eq!(write(0, TaskPhase::Running), TaskPhase::Running);
+    assert_eq!(write(0, TaskPhase::Starting), TaskPhase::Running);
+    assert_eq!(write(1, TaskPhase::Starting), TaskPhase::Starting);
+}
+
 #[test]
 fn engine_outage_and_recovery_are_each_logged_once() {
     let mut node = SingleNode::new_leader();
