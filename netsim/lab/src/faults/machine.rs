@@ -9,6 +9,9 @@ use std::time::Duration;
 
 const HOUR_SECS: i64 = 3_600;
 const FAULT_DURATION: Duration = Duration::from_secs(12);
+/// Together, these configs are larger than the free pages of a new cluster's state file.
+const LARGE_CONFIGS: usize = 4;
+const LARGE_CONFIG_BYTES: usize = 1_000_000;
 
 /// Shifts the wall clocks of the leader and of one other node by an hour. No request may fail.
 pub fn clock(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
@@ -62,6 +65,7 @@ pub fn disk_full(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
         harness.events.log_node(node, "disk is full");
         harness.run_operators_for(rng, CommandMix::Planned, FAULT_DURATION);
 
+        exhaust_state_file(harness, node)?;
         check_write_rejected(harness, node)?;
 
         harness.lab.free_disk(node)?;
@@ -80,6 +84,27 @@ pub fn disk_full(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
         "the disk of n{node} full for {} s",
         FAULT_DURATION.as_secs()
     ))
+}
+
+/// Makes the writes of a node with a full disk fail. Until then, it reuses the free pages of its
+/// state file, and is right to accept changes.
+fn exhaust_state_file(harness: &Harness<'_>, node: usize) -> Result<()> {
+    let lab = harness.lab;
+    let other = 1 + node % lab.config.nodes;
+
+    let file = lab.node_dir(other).join("large-config");
+    std::fs::write(&file, vec![b'x'; LARGE_CONFIG_BYTES])?;
+    let file = file.display().to_string();
+    for number in 0..LARGE_CONFIGS {
+        let name = format!("large{number}");
+        lab.peer_ok(other, &["config", "create", &name, &file])?;
+    }
+
+    wait_until(&format!("n{node} reports its disk"), TIMEOUT, || {
+        lab.peer(node, &["status"]).is_ok_and(|output| {
+            String::from_utf8_lossy(&output.stderr).contains("cannot write to its disk")
+        })
+    })
 }
 
 /// Sends a write to the node whose disk is full. Fails if the node accepts it.
