@@ -34,6 +34,7 @@ pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {
             format!("discarded {count} records, because {}", reason.as_str())
         }
         Notice::Warning(text) => format!("warning: {text}"),
+        Notice::Info(text) => text.clone(),
     }
 }
 

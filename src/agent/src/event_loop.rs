@@ -813,6 +813,7 @@ impl EventLoop {
                 reason.as_str()
             ),
             Notice::Warning(text) => tracing::warn!("{text}"),
+            Notice::Info(text) => tracing::info!("{text}"),
         }
     }
 }

@@ -412,8 +412,10 @@ pub enum Notice {
         /// Why the node could not keep them.
         reason: DiscardReason,
     },
-    /// A problem or its resolution, described for the operator.
+    /// A problem, described for the operator.
     Warning(String),
+    /// News for the operator that needs no action, such as the end of a problem.
+    Info(String),
 }
 
 /// The reasons for which a node gives up records that it has stored.

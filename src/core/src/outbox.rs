@@ -202,6 +202,11 @@ impl Outbox {
         self.notice(Notice::Warning(text.into()));
     }
 
+    /// Queues a log line that needs no action.
+    pub fn inform(&mut self, text: impl Into<String>) {
+        self.notice(Notice::Info(text.into()));
+    }
+
     /// Queues an output that waits for all writes issued so far.
     pub fn enqueue(&mut self, output: GatedOutput) {
         match output {

@@ -96,7 +96,7 @@ impl LocalDescription {
     ) {
         match (&self.description.engine, &state) {
             (EngineState::Unreachable(_), EngineState::Ready) => {
-                outbox.warn("the engine is reachable again");
+                outbox.inform("the engine is reachable again");
             }
             (old, EngineState::Unreachable(reason)) if *old != state => outbox.warn(format!(
                 "the engine is unreachable: {reason}; if it stays unreachable, this node's tasks \
@@ -262,7 +262,7 @@ impl LocalDescription {
             if !ports.contains_key(&port)
                 && let Some(name) = describe_published(port, store, specs)
             {
-                outbox.warn(format!("{name} is open now"));
+                outbox.inform(format!("{name} is open now"));
             }
         }
     }

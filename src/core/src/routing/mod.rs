@@ -216,7 +216,7 @@ impl Routes {
 
             let name = cluster.store.hostname(node);
             if old.contains(&node) {
-                outbox.warn(format!(
+                outbox.inform(format!(
                     "node {name} is reachable on the cluster network again"
                 ));
             } else {
@@ -263,10 +263,12 @@ impl Routes {
             return;
         }
 
-        outbox.warn(match &failure {
-            Some(reason) => format!("cannot update the cluster network on this node: {reason}"),
-            None => "the cluster network on this node is up to date again".to_owned(),
-        });
+        match &failure {
+            Some(reason) => outbox.warn(format!(
+                "cannot update the cluster network on this node: {reason}"
+            )),
+            None => outbox.inform("the cluster network on this node is up to date again"),
+        }
         self.network_failure = failure;
     }
 

@@ -154,8 +154,6 @@ fn engine_outage_and_recovery_are_each_logged_once() {
         node.handle(event);
     }
     let warning = "the engine is unreachable: connection refused; if it stays unreachable, this node's tasks are replaced";
-    assert_eq!(
-        node.warnings,
-        [warning, "the engine is reachable again", warning]
-    );
+    assert_eq!(node.warnings, [warning, warning]);
+    assert_eq!(node.infos, ["the engine is reachable again"]);
 }

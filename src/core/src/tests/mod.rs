@@ -71,6 +71,7 @@ struct SingleNode {
     unfinished_writes: Vec<(PersistId, Vec<Vec<u8>>)>,
     replies: Vec<(RequestId, Reply)>,
     warnings: Vec<String>,
+    infos: Vec<String>,
     ops: Vec<(OpId, EngineOp)>,
     stopped: bool,
     sent: usize,
@@ -94,6 +95,7 @@ impl SingleNode {
             unfinished_writes: writes,
             replies,
             warnings,
+            infos: Vec::new(),
             ops: Vec::new(),
             stopped: false,
             sent: 0,
@@ -182,6 +184,7 @@ impl SingleNode {
                 }
                 Effect::Reply { id, reply } => self.replies.push((id, reply)),
                 Effect::Notice(io::Notice::Warning(text)) => self.warnings.push(text),
+                Effect::Notice(io::Notice::Info(text)) => self.infos.push(text),
                 Effect::Send { .. } => self.sent += 1,
                 Effect::Engine { op, operation } => self.ops.push((op, operation)),
                 Effect::Stopped => self.stopped = true,

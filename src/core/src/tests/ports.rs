@@ -243,9 +243,9 @@ fn blocked_port_is_logged_with_its_service() {
         [
             "port 7373 of service web cannot be opened on this node: address in use",
             "port 80 cannot be opened on this node: address in use",
-            "port 7373 of service web is open now",
         ]
     );
+    assert_eq!(node.infos, ["port 7373 of service web is open now"]);
 }
 
 /// Returns a spec that publishes these UDP ports. Each target is `shift` higher than its port.

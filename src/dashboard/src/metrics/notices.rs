@@ -53,6 +53,7 @@ impl NoticeCounters {
             Notice::TaskStatus { .. }
             | Notice::RolloutState { .. }
             | Notice::RebalanceStarted { .. }
+            | Notice::Info(_)
             | Notice::Removed => return,
             Notice::RecordsDiscarded { .. } | Notice::Warning(_) => &self.warnings,
         };
