@@ -73,7 +73,9 @@ impl ServiceReconciler<'_> {
         }
 
         self.end_previous_runs();
-        self.stop_tasks_on_lost_nodes(soft_state);
+        for id in self.tasks_on_lost_nodes(soft_state) {
+            self.stop_task_on_lost_node(id, soft_state);
+        }
         self.evict_from_drained_nodes();
         // These are the tasks that may not use their volumes on their node.
         self.stop_tasks_without_data();

@@ -121,6 +121,22 @@ impl ServiceReconciler<'_> {
             .map_err(PlacementError::AnyNode)
     }
 
+    /// Returns whether some node accepts a further task of `revision`. Also returns true if the
+    /// spec is missing.
+    pub(super) fn has_node_for_new_task(&self, revision: RevisionId) -> bool {
+        let Some(spec) = self.specs.get(&revision) else {
+            return true;
+        };
+
+        let request = PlacementRequest {
+            service: self.service.id,
+            spec,
+            recent_failures: &BTreeMap::new(),
+            replaces: None,
+        };
+        self.scheduler().select_node(&request).is_ok()
+    }
+
     /// Describes the task that `task` replaces, while that is live and holds a reservation.
     fn replaced_task(&self, task: &Task) -> Option<ReplacedTask<'_>> {
         let old = self.tasks.get(task.replaces?)?;

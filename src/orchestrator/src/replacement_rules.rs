@@ -78,7 +78,7 @@ impl ServiceReconciler<'_> {
         let node = self.nodes.get(&task.node?)?;
         let is_global = matches!(task.slot, Slot::Node(_));
 
-        // `stop_tasks_on_lost_nodes` handles these tasks.
+        // `replace_tasks_on_lost_nodes` handles these tasks.
         if self.is_lost(node.id, soft_state) {
             return None;
         }

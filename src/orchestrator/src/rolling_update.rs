@@ -48,7 +48,7 @@ impl ServiceReconciler<'_> {
         soft_state: &mut SoftState,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
-        self.stop_tasks_on_lost_nodes(soft_state);
+        self.replace_tasks_on_lost_nodes(soft_state, new_id);
         self.stop_tasks_after_leader_change();
         self.stop_tasks_with_port_conflict();
         self.stop_tasks_without_data();
@@ -114,37 +114,89 @@ impl ServiceReconciler<'_> {
 
     // ---- Empty slots
 
-    /// Shuts down tasks on lost nodes, so that their slots are filled again.
+    /// Shuts down tasks on lost nodes, and fills their slots.
     ///
-    /// The node stops the containers if it returns.
-    pub(super) fn stop_tasks_on_lost_nodes(&mut self, soft_state: &mut SoftState) {
-        let on_lost_nodes = self.tasks.live_ids_where(|task| {
+    /// Each slot is filled at once, so that the decision about the next task sees the capacity that
+    /// remains.
+    fn replace_tasks_on_lost_nodes(
+        &mut self,
+        soft_state: &mut SoftState,
+        new_id: &mut dyn FnMut() -> TaskId,
+    ) {
+        for id in self.tasks_on_lost_nodes(soft_state) {
+            let slot = self.tasks[id].slot;
+            if self.fits_nowhere_else(&self.tasks[id]) {
+                self.index.set(Mark::AwaitsCapacity, slot, true);
+                continue;
+            }
+
+            self.stop_task_on_lost_node(id, soft_state);
+            if !self.has_live_task(slot) {
+                self.fill_slot(slot, soft_state, new_id);
+            }
+        }
+    }
+
+    /// Returns the live tasks of desired slots whose node is lost.
+    pub(super) fn tasks_on_lost_nodes(&self, soft_state: &SoftState) -> Vec<TaskId> {
+        self.tasks.live_ids_where(|task| {
             self.is_desired(task.slot) && self.is_on_lost_node(task, soft_state)
-        });
+        })
+    }
 
-        for id in on_lost_nodes {
-            let task = &self.tasks[id];
-            let slot = task.slot;
-            if !self.is_reschedulable(task) {
-                continue;
-            }
+    /// Returns whether a task on a lost node is the only one of its slot, and no other node could
+    /// run its replacement. The task is then kept, so that it continues if its node returns.
+    fn fits_nowhere_else(&self, task: &Task) -> bool {
+        let Some(node) = task.node else { return false };
+        if self.is_removed(node) || self.is_drained(node) {
+            return false;
+        }
 
-            if let Some(until) = self.engine_restart_deadline(task, soft_state) {
-                self.wake_at(slot, until);
-                continue;
-            }
+        let is_only_task = self.tasks.live_in_slot(task.slot).count() == 1;
+        if !is_only_task || task.desired != DesiredState::Running {
+            return false;
+        }
 
-            // An at-most-once task keeps its slot until its run permit has certainly expired.
-            if let Some(until) = self.may_run_until(task, soft_state) {
-                self.wake_at(slot, until);
-                continue;
-            }
+        // A start or a rollout must be able to time out, which needs a task that waits for a node.
+        let has_run = self.phase(task.id) >= TaskPhase::Running;
+        if !has_run || self.is_rollout_active() || self.active_canary().is_some() {
+            return false;
+        }
 
-            let limiter = &mut soft_state.reschedule_limiter;
-            match limiter.take_token(self.input.records, self.now.mono) {
-                Ok(()) => self.shut_down(id, "its node is down"),
-                Err(retry_at) => self.wake_at(slot, retry_at),
-            }
+        // The task would be replaced when its node returns, or its volumes decide where it runs.
+        let revision = self.revision_for_empty_slot(task.slot);
+        if self.needs_replacement(task, revision) || self.needs_volumes(task) {
+            return false;
+        }
+
+        !self.has_node_for_new_task(revision)
+    }
+
+    /// Shuts down a task on a lost node, unless it must keep its slot.
+    ///
+    /// The node stops the container if it returns.
+    pub(super) fn stop_task_on_lost_node(&mut self, id: TaskId, soft_state: &mut SoftState) {
+        let task = &self.tasks[id];
+        let slot = task.slot;
+        if !self.is_reschedulable(task) {
+            return;
+        }
+
+        if let Some(until) = self.engine_restart_deadline(task, soft_state) {
+            self.wake_at(slot, until);
+            return;
+        }
+
+        // An at-most-once task keeps its slot until its run permit has certainly expired.
+        if let Some(until) = self.may_run_until(task, soft_state) {
+            self.wake_at(slot, until);
+            return;
+        }
+
+        let limiter = &mut soft_state.reschedule_limiter;
+        match limiter.take_token(self.input.records, self.now.mono) {
+            Ok(()) => self.shut_down(id, "its node is down"),
+            Err(retry_at) => self.wake_at(slot, retry_at),
         }
     }
 
@@ -208,22 +260,30 @@ impl ServiceReconciler<'_> {
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
         for (slot, tasks) in by_slot {
-            if tasks.current.is_some() {
-                continue;
+            if tasks.current.is_none() {
+                tasks.current = Some(self.fill_slot(*slot, soft_state, new_id));
             }
-
-            let revision = self.revision_for_empty_slot(*slot);
-            let can_start = self.can_start_in_slot(*slot, None, revision, soft_state);
-            let desired = if can_start {
-                DesiredState::Running
-            } else {
-                DesiredState::Ready
-            };
-
-            let id = new_id();
-            self.create_task(id, *slot, revision, None, desired);
-            tasks.current = Some(id);
         }
+    }
+
+    /// Creates a task in a slot that has no live task, and returns its id.
+    fn fill_slot(
+        &mut self,
+        slot: Slot,
+        soft_state: &SoftState,
+        new_id: &mut dyn FnMut() -> TaskId,
+    ) -> TaskId {
+        let revision = self.revision_for_empty_slot(slot);
+        let can_start = self.can_start_in_slot(slot, None, revision, soft_state);
+        let desired = if can_start {
+            DesiredState::Running
+        } else {
+            DesiredState::Ready
+        };
+
+        let id = new_id();
+        self.create_task(id, slot, revision, None, desired);
+        id
     }
 
     /// Creates a task and tries to place it. The task gets the desired state `Ready` instead of

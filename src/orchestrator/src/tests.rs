@@ -25,6 +25,7 @@ mod disk_pressure;
 mod failures;
 mod jobs;
 mod last_attempt;
+mod outages;
 mod progress;
 mod properties;
 mod provisional;

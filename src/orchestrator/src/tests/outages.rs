@@ -1,0 +1,54 @@
+//! Tests of nodes and engines that are away for a short time.
+
+use super::*;
+
+/// Returns a running service whose spec has the `container` and `task` fields.
+fn running(
+    nodes: u128,
+    replicas: u32,
+    container: serde_json::Value,
+    task: serde_json::Value,
+) -> Harness {
+    let mut harness = Harness::with_spec(nodes, spec_with(replicas, container, task));
+    harness.run_until("all replicas", |harness| {
+        harness.serving().len() == replicas as usize
+    });
+    harness
+}
+
+/// Returns the id and the node of the first serving task.
+fn first_task(harness: &Harness) -> (TaskId, NodeId) {
+    let task = harness.serving()[0];
+    (task.id, task.node.unwrap())
+}
+
+#[test]
+fn task_that_fits_nowhere_else_survives_outage_of_its_node() {
+    let one_per_node = json!({"Placement": {"MaxReplicas": 1}});
+    let mut harness = running(2, 2, json!({}), one_per_node);
+    let (task, node) = first_task(&harness);
+
+    harness.node(node).liveness = Liveness::Down;
+    harness.run_for(Duration::from_secs(5));
+    harness.node(node).liveness = Liveness::Alive;
+    harness.run_for(Duration::from_secs(5));
+
+    assert_eq!(harness.tasks[&task].desired, DesiredState::Running);
+    assert_eq!(harness.tasks.len(), 2);
+}
+
+#[test]
+fn kept_task_is_replaced_once_another_node_accepts_it() {
+    let mut harness = running(2, 1, json!({}), json!({}));
+    let (task, node) = first_task(&harness);
+    let other = if node == id(1) { id(2) } else { id(1) };
+
+    harness.node(other).spec.availability = Availability::Pause;
+    harness.node(node).liveness = Liveness::Down;
+    harness.run_for(Duration::from_secs(5));
+    assert_eq!(harness.tasks[&task].desired, DesiredState::Running);
+
+    harness.node(other).spec.availability = Availability::Active;
+    harness.run_for(Duration::from_secs(5));
+    assert_eq!(first_task(&harness).1, other);
+}
