@@ -41,6 +41,10 @@ pub struct NodeDescription {
     pub engine_labels: BTreeMap<String, String>,
     /// State of the agent's connection to the engine.
     pub engine: EngineState,
+    /// True if containers keep running while the engine restarts (Docker's `live-restore`).
+    pub has_live_restore: bool,
+    /// True once the machine has begun to shut down or to reboot.
+    pub is_shutting_down: bool,
     /// Random value chosen at every agent start, so that other nodes can detect a restart.
     pub boot_id: u64,
     /// When the node joined the cluster.

@@ -276,6 +276,8 @@ pub struct TaskStatus {
     pub chosen_ports: Vec<u16>,
     /// True if the task is running, but its container is paused.
     pub is_paused: bool,
+    /// True if the container's process has exited, but the engine has not reported the result yet.
+    pub has_lost_process: bool,
 }
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
@@ -332,6 +334,7 @@ impl TaskStatus {
             closed_ports: BTreeSet::new(),
             chosen_ports: Vec::new(),
             is_paused: false,
+            has_lost_process: false,
         }
     }
 

@@ -37,6 +37,8 @@ pub fn node(n: u128) -> NodeInfo {
             engine_version: String::new(),
             engine_labels: BTreeMap::new(),
             engine: EngineState::Ready,
+            has_live_restore: false,
+            is_shutting_down: false,
             boot_id: 0,
             joined: WallTime(0),
             blocked_ports: BTreeMap::new(),

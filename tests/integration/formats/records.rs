@@ -163,6 +163,8 @@ fn node_samples() -> Vec<(Key, Value)> {
         engine_version: "28.0.1".into(),
         engine_labels: labels(),
         engine: EngineState::Unreachable("timed out".into()),
+        has_live_restore: true,
+        is_shutting_down: false,
         boot_id: 3_003,
         joined: wall(30),
         blocked_ports: [(8_080, "in use".into())].into(),
@@ -392,6 +394,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         chosen_ports: vec![30_001, 30_000],
         outage_restarts: 1,
         is_paused: true,
+        has_lost_process: false,
     };
 
     vec![

@@ -47,6 +47,8 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         engine_version: "28.2.2".to_owned(),
         engine_labels: BTreeMap::new(),
         engine: EngineState::Ready,
+        has_live_restore: false,
+        is_shutting_down: false,
         boot_id: 1,
         joined: NOW,
         blocked_ports: BTreeMap::new(),

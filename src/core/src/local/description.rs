@@ -53,6 +53,8 @@ impl LocalDescription {
             engine_version: String::new(),
             engine_labels: BTreeMap::new(),
             engine: EngineState::Unknown,
+            has_live_restore: false,
+            is_shutting_down: false,
             boot_id: boot.boot_id,
             joined,
             blocked_ports: BTreeMap::new(),
