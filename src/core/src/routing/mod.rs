@@ -33,12 +33,12 @@ use peer_model::canary::Canary;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::NetworkSupport;
-use peer_model::node::Liveness;
+use peer_model::node::{EngineState, Liveness};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::Key;
 use peer_model::service::Service;
 use peer_model::spec::{PortOptions, Protocol, PublishedPort};
-use peer_model::task::{Task, TaskStatus};
+use peer_model::task::Task;
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{CanaryTraffic, Endpoint, Port, PortConflicts, Router, ServicePorts, Subnets};
@@ -96,6 +96,8 @@ pub struct Routes {
     blocked_direct_ports: BTreeMap<NodeId, BTreeSet<u16>>,
     /// The nodes whose description had a traffic problem when it last changed.
     impaired: BTreeSet<NodeId>,
+    /// The nodes for which [`may_lose_containers`] held when their description last changed.
+    withdrawn: BTreeSet<NodeId>,
     /// The nodes that do not respond to the router's probes.
     pub unreachable: BTreeSet<NodeId>,
     /// Why the router cannot apply its table.
@@ -122,6 +124,7 @@ impl Routes {
             port_conflicts: BTreeMap::new(),
             blocked_direct_ports: BTreeMap::new(),
             impaired: BTreeSet::new(),
+            withdrawn: BTreeSet::new(),
             unreachable: BTreeSet::new(),
             network_failure: None,
         }
@@ -142,19 +145,18 @@ impl Routes {
             Key::Rollout(id) | Key::CanaryCommand(id) if self.involves_canary(id, store) => {
                 self.mark_service(id)
             }
-            Key::NodeDescription(node) => self.track_traffic_problem(node, store),
+            Key::NodeDescription(node) => self.track_description(node, store),
             _ => {}
         }
     }
 
-    /// Marks a node's tasks for recomputation if its traffic problem has begun or ended.
-    fn track_traffic_problem(&mut self, node: NodeId, store: &Store) {
-        let has_changed = if has_traffic_problem(node, store) {
-            self.impaired.insert(node)
-        } else {
-            self.impaired.remove(&node)
-        };
-        if !has_changed {
+    /// Marks a node's tasks for recomputation if its description changes how they are routed.
+    fn track_description(&mut self, node: NodeId, store: &Store) {
+        let impairment_changed =
+            set_member(&mut self.impaired, node, has_traffic_problem(node, store));
+        let withdrawal_changed =
+            set_member(&mut self.withdrawn, node, may_lose_containers(node, store));
+        if !impairment_changed && !withdrawal_changed {
             return;
         }
 
@@ -504,7 +506,7 @@ impl Routes {
         let node_addr = cluster.members.address(node)?;
         let status = status_for_routing(task, &cluster.store);
         let liveness = liveness_of(node, cluster, &self.unreachable);
-        let liveness = task_liveness(liveness, status);
+        let liveness = task_liveness(liveness, task, &cluster.store);
         let canary = canary_of(task.service, &cluster.store);
         let is_in_canary_slot = canary.is_some_and(|canary| canary.has_slot(task.slot));
 
@@ -736,10 +738,31 @@ fn liveness_of(node: NodeId, cluster: &ClusterState, unreachable: &BTreeSet<Node
     }
 }
 
-/// Returns the liveness by which a task is routed. A paused task counts as suspect, so it receives
-/// connections only if no other replica can serve them.
-fn task_liveness(node: Liveness, status: Option<&TaskStatus>) -> Liveness {
-    if status.is_some_and(|status| status.is_paused) {
+/// Adds `node` to `set`, or removes it. Returns true if the set has changed.
+fn set_member(set: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) -> bool {
+    if is_member {
+        set.insert(node)
+    } else {
+        set.remove(&node)
+    }
+}
+
+/// Returns true if the node's containers may stop at any moment, because its machine shuts down or
+/// its engine does not respond.
+fn may_lose_containers(node: NodeId, store: &Store) -> bool {
+    store.description(node).is_some_and(|description| {
+        description.is_shutting_down || matches!(description.engine, EngineState::Unreachable(_))
+    })
+}
+
+/// Returns the liveness by which a task is routed, given that of its node. A task that is paused,
+/// or that may stop at any moment, counts as suspect. It therefore receives connections only if no
+/// other replica can serve them.
+fn task_liveness(node: Liveness, task: &Task, store: &Store) -> Liveness {
+    let is_paused = store.status_of(task).is_some_and(|status| status.is_paused);
+    let may_stop = task.node.is_some_and(|id| may_lose_containers(id, store));
+
+    if is_paused || may_stop {
         node.max(Liveness::Suspect)
     } else {
         node

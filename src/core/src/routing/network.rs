@@ -566,7 +566,7 @@ impl NetworkRoutes {
         let node = task.node?;
         let status = store.status_of(task);
         let liveness = liveness_of(node, cluster, unreachable);
-        let liveness = task_liveness(liveness, status);
+        let liveness = task_liveness(liveness, task, store);
         let routed_status = super::status_for_routing(task, store);
         let is_routable = peer_routing::is_routable(task, routed_status, liveness);
         let awaits_ports =
