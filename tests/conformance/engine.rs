@@ -188,6 +188,8 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
                 self.observed.extend(changes.into_values().flatten());
                 self.list_count += 1;
             }
+            // This hint is optional, and a list confirms it.
+            EngineEvent::ProcessExited { .. } => {}
             other => panic!("unexpected event: {other:?}"),
         }
         None

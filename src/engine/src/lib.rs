@@ -42,6 +42,7 @@ pub mod demo;
 pub mod docker;
 pub mod images;
 pub mod logs;
+mod processes;
 mod readiness;
 mod runner;
 #[cfg(test)]

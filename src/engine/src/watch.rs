@@ -9,6 +9,7 @@
 //! The timeouts grow with the duration of the last list, and they do not count time in which this
 //! process was waiting for a CPU.
 
+use super::processes::ProcessWatcher;
 use super::runner::Shared;
 use super::{ChangeStream, Engine};
 use futures_util::StreamExt;
@@ -52,6 +53,7 @@ pub(super) struct Watcher<E> {
     /// `List` operations that the next list completes.
     pending_lists: Vec<OpId>,
     last_listing: LastListing,
+    processes: ProcessWatcher,
     /// When the last list began.
     last_list_at: Instant,
     /// The duration of the last successful list.
@@ -62,6 +64,7 @@ impl<E: Engine> Watcher<E> {
     /// Creates a watcher. `list_requests` delivers the core's `List` operations.
     pub fn new(shared: Arc<Shared<E>>, list_requests: mpsc::UnboundedReceiver<OpId>) -> Self {
         Self {
+            processes: ProcessWatcher::new(shared.events.clone()),
             shared,
             list_requests,
             pending_lists: Vec::new(),
@@ -253,6 +256,8 @@ impl<E: Engine> Watcher<E> {
 
     /// Sends a list to the core, and completes the pending `List` operations.
     async fn deliver(&mut self, info: Option<EngineInfo>, containers: Vec<ObservedContainer>) {
+        self.processes.update(&containers);
+
         // The difference is computed here, so that the agent's event loop handles only the changes.
         let needs_full_list = info.is_some() || !self.pending_lists.is_empty();
         let event = if needs_full_list {

@@ -396,6 +396,9 @@ impl Executor {
             }
             // Changes are relative to a complete listing.
             EngineEvent::Changed(_) => {}
+            EngineEvent::ProcessExited { task, pid } => {
+                self.advance(task, now, |machine, _| machine.handle_process_exit(pid));
+            }
             EngineEvent::Reachable(info) => self.engine_reachable(info, now),
             EngineEvent::Unreachable(reason) => self.engine_unreachable(reason, now),
         }

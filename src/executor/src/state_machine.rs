@@ -115,6 +115,8 @@ pub(super) struct AttemptState {
     pub started_at: Option<MonoTime>,
     /// The container was missing from the last listing.
     pub missing_from_listing: bool,
+    /// The process that the kernel has reported as exited.
+    pub exited_pid: Option<i64>,
     /// The attempt ended during an engine or agent outage.
     pub ended_during_outage: bool,
     /// The attempt was stopped because its permit expired.
@@ -395,6 +397,14 @@ impl TaskMachine {
     /// Records that the engine has become unreachable.
     pub fn handle_engine_disconnected(&mut self) {
         self.had_outage = true;
+    }
+
+    /// Records that a container's process has exited. A task that is being stopped receives no
+    /// traffic anyway.
+    pub fn handle_process_exit(&mut self, pid: i64) {
+        if self.step.is_before_stopping() {
+            self.attempt.exited_pid = Some(pid);
+        }
     }
 
     /// Resets the operation state after the engine has reconnected. Operations in flight are lost,

@@ -99,10 +99,23 @@ impl TaskMachine {
         self.status.is_paused = is_paused && self.status.phase == TaskPhase::Running;
     }
 
+    /// Records whether the container is still listed with a process that has exited.
+    fn record_lost_process(&mut self, ctx: &TaskContext<'_>) {
+        if self.step == Step::AwaitListing {
+            return;
+        }
+
+        let container = self.current_container(ctx.containers);
+        let listed_pid = container.and_then(|container| container.pid);
+        let is_lost = listed_pid.is_some() && listed_pid == self.attempt.exited_pid;
+        self.status.has_lost_process = is_lost && !self.status.has_ended();
+    }
+
     /// Publishes the status if it has changed.
     pub(super) fn publish_status(&mut self, ctx: &mut TaskContext<'_>) {
         self.forget_exited_process(ctx);
         self.record_pause(ctx);
+        self.record_lost_process(ctx);
 
         // The task is no longer assigned to this node, so no node needs its status.
         if self.marked_for_removal {

@@ -182,6 +182,14 @@ pub enum EngineEvent {
     /// A list like `Observed`, given as its difference from the previous list. It has the current
     /// containers of each task whose containers have changed, and may be empty.
     Changed(ContainersByTask),
+    /// The main process of a listed container has exited. The driver learns this from the kernel,
+    /// so it does not depend on the engine. A later list has the exit code.
+    ProcessExited {
+        /// The container's task.
+        task: TaskId,
+        /// The id of the process.
+        pid: i64,
+    },
     /// The engine has become reachable. An `Observed` event always follows.
     Reachable(EngineInfo),
     /// The engine has become unreachable, for the given reason.

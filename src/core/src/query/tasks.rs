@@ -160,7 +160,7 @@ impl<'a> Query<'a> {
 
         store
             .status_of(task)
-            .is_some_and(|status| status.phase == TaskPhase::Running)
+            .is_some_and(|status| status.phase == TaskPhase::Running && !status.has_lost_process)
     }
 
     /// Returns true if the task has not ended, and its restart policy allows no replacement.

@@ -163,10 +163,9 @@ impl TaskView {
     /// Returns true if the task is running and its node is not down.
     pub fn is_running(&self) -> bool {
         self.stale_reason.is_none()
-            && self
-                .status
-                .as_ref()
-                .is_some_and(|status| status.phase == TaskPhase::Running)
+            && self.status.as_ref().is_some_and(|status| {
+                status.phase == TaskPhase::Running && !status.has_lost_process
+            })
     }
 }
 

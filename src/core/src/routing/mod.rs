@@ -694,7 +694,8 @@ fn canary_of(service: ServiceId, store: &Store) -> Option<&Canary> {
     store.rollout(service)?.canary.as_ref()
 }
 
-/// Returns the status that decides whether a task receives traffic. A stray canary task has none.
+/// Returns the status that decides whether a task receives traffic. A stray canary task has none,
+/// and neither has a task whose process has exited.
 fn status_for_routing<'a>(
     task: &Task,
     store: &'a Store,
@@ -703,7 +704,9 @@ fn status_for_routing<'a>(
         return None;
     }
 
-    store.status_of(task)
+    store
+        .status_of(task)
+        .filter(|status| !status.has_lost_process)
 }
 
 /// Returns the traffic for the service's canary slots, if it has any.

@@ -777,3 +777,24 @@ fn successor_starts_after_timeout_when_predecessor_cannot_stop() {
     harness.run(secs(60));
     assert_eq!(harness.phase(2), Running);
 }
+
+#[test]
+fn exited_process_is_reported_until_the_engine_has_the_result() {
+    let mut harness = Harness::running(spec());
+    let task = task_id(1);
+    let pid = harness.status(1).pid.unwrap();
+
+    harness.handle_engine(EngineEvent::ProcessExited { task, pid: pid + 1 });
+    harness.run(secs(1));
+    assert!(!harness.status(1).has_lost_process);
+
+    harness.handle_engine(EngineEvent::ProcessExited { task, pid });
+    harness.run(secs(1));
+    assert!(harness.status(1).has_lost_process);
+
+    let name = harness.container_name(1, 0);
+    harness.engine.exit(&name, 1, harness.mono);
+    harness.run(secs(1));
+    assert_eq!(harness.phase(1), Failed);
+    assert!(!harness.status(1).has_lost_process);
+}
