@@ -261,6 +261,8 @@ pub struct EngineInfo {
     pub nano_cpus: u64,
     /// Total memory in bytes.
     pub memory_bytes: u64,
+    /// True if containers keep running while the engine restarts.
+    pub has_live_restore: bool,
     /// Engine labels.
     pub labels: BTreeMap<String, String>,
 }

@@ -563,7 +563,10 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Returns whether the task is reported as running and its node is not down or removed.
     fn is_serving(&self, task: &Task) -> bool {
-        self.phase(task.id) == TaskPhase::Running && task.node.is_some_and(|n| !self.is_down(n))
+        let status = self.tasks.status(task.id);
+        let is_running = status
+            .is_some_and(|status| status.phase == TaskPhase::Running && !status.has_lost_process);
+        is_running && task.node.is_some_and(|node| !self.is_down(node))
     }
 
     /// Returns whether a live task of the slot is serving.

@@ -21,7 +21,7 @@ use super::disruption_budget::ignores_budget;
 use super::slot_index::Mark;
 use super::slots::SlotTasks;
 use super::soft_state::SoftState;
-use peer_model::ids::TaskId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::RESTART_GRACE;
 use peer_model::network::Addresses;
@@ -218,17 +218,28 @@ impl ServiceReconciler<'_> {
         matches!(task.slot, Slot::Replica(_)) && !self.is_with_data(task)
     }
 
-    /// Returns until when a task with local data waits for its node's engine to return, if it is
-    /// still waiting. A replacement on another node would not have the data.
+    /// Returns until when a task waits for its node's engine to return, if it is still waiting.
+    ///
+    /// A task waits if it has local data, which a replacement on another node would lack, or if it
+    /// keeps serving in the meantime.
     fn engine_restart_deadline(&self, task: &Task, soft_state: &SoftState) -> Option<MonoTime> {
         let node = task.node?;
         let spec = self.specs.get(&task.revision)?;
-        if !spec.has_local_data() || self.is_down(node) {
+        if self.is_down(node) {
+            return None;
+        }
+        if !spec.has_local_data() && !self.serves_without_engine(task, node) {
             return None;
         }
 
         let deadline = soft_state.engine_down_since(node)? + RESTART_GRACE;
         (deadline > self.now.mono).then_some(deadline)
+    }
+
+    /// Returns whether the task is serving, and its engine leaves it running during a restart.
+    fn serves_without_engine(&self, task: &Task, node: NodeId) -> bool {
+        let node = self.nodes.get(&node);
+        node.is_some_and(|node| node.description.has_live_restore) && self.is_serving(task)
     }
 
     /// Shuts down the live tasks whose records may conflict with a lost write of a previous leader.

@@ -414,7 +414,7 @@ impl Harness {
         up && self
             .status
             .get(&task.id)
-            .is_some_and(|s| s.phase == TaskPhase::Running)
+            .is_some_and(|s| s.phase == TaskPhase::Running && !s.has_lost_process)
     }
 
     /// Reconciles once, checks and applies the plan, and asserts that a second reconciliation

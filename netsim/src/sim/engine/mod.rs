@@ -878,6 +878,7 @@ fn engine_info() -> EngineInfo {
         arch: "x86_64".into(),
         nano_cpus: 4_000_000_000,
         memory_bytes: 8 << 30,
+        has_live_restore: false,
         labels: BTreeMap::new(),
     }
 }

@@ -110,6 +110,7 @@ pub(super) fn engine_info() -> EngineInfo {
         arch: "x86_64".into(),
         nano_cpus: 64_000_000_000,
         memory_bytes: 256 << 30,
+        has_live_restore: false,
         labels: BTreeMap::new(),
     }
 }

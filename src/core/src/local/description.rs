@@ -114,6 +114,7 @@ impl LocalDescription {
             self.description.arch = info.arch;
             self.description.nano_cpus = info.nano_cpus;
             self.description.memory_bytes = info.memory_bytes;
+            self.description.has_live_restore = info.has_live_restore;
             self.description.engine_labels = info.labels;
         }
 

@@ -207,6 +207,7 @@ impl Engine for DemoEngine {
             arch: std::env::consts::ARCH.to_owned(),
             nano_cpus: cpus.saturating_mul(1_000_000_000),
             memory_bytes: 8 << 30,
+            has_live_restore: false,
             labels: BTreeMap::from([
                 (
                     generic_resources::RESOURCE_COUNTS_LABEL.to_owned(),

@@ -566,6 +566,7 @@ impl Engine for DockerEngine {
                 .unwrap_or(0)
                 .saturating_mul(1_000_000_000),
             memory_bytes: u64::try_from(info.mem_total.unwrap_or(0)).unwrap_or(0),
+            has_live_restore: info.live_restore_enabled == Some(true),
             labels,
         })
     }

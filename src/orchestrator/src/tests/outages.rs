@@ -1,6 +1,7 @@
 //! Tests of nodes and engines that are away for a short time.
 
 use super::*;
+use peer_model::node::EngineState;
 
 /// Returns a running service whose spec has the `container` and `task` fields.
 fn running(
@@ -51,4 +52,20 @@ fn kept_task_is_replaced_once_another_node_accepts_it() {
     harness.node(other).spec.availability = Availability::Active;
     harness.run_for(Duration::from_secs(5));
     assert_eq!(first_task(&harness).1, other);
+}
+
+#[test]
+fn task_with_live_restore_is_replaced_only_when_its_process_exits() {
+    let mut harness = running(2, 1, json!({}), json!({}));
+    let (task, node) = first_task(&harness);
+
+    let description = &mut harness.node(node).description;
+    description.has_live_restore = true;
+    description.engine = EngineState::Unreachable("restarting".into());
+    harness.run_for(Duration::from_secs(20));
+    assert_eq!(harness.tasks[&task].desired, DesiredState::Running);
+
+    harness.status.get_mut(&task).unwrap().has_lost_process = true;
+    harness.run_ticks(1);
+    assert_eq!(harness.tasks[&task].desired, DesiredState::Shutdown);
 }
