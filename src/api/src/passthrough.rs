@@ -206,6 +206,7 @@ impl EngineProxy {
             ))
         };
 
+        peer_io_util::engine_socket::check(&self.socket).map_err(|error| unavailable(&error))?;
         let stream = UnixStream::connect(&self.socket)
             .await
             .map_err(|error| unavailable(&error))?;

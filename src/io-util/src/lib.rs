@@ -4,6 +4,7 @@
 //! from transient errors and from floods of unauthenticated clients. [`log_names`] adds names to
 //! the ids in log lines. [`problems`] collects what is wrong with this node.
 //! [`engine_config`] reads the settings of the Docker Engine that its API does not show.
+//! [`engine_socket`] keeps connections from starting a stopped engine.
 //! [`descriptors`] keeps some file descriptors in reserve.
 
 #![allow(
@@ -17,6 +18,7 @@ pub mod clock;
 pub mod conn_limit;
 pub mod descriptors;
 pub mod engine_config;
+pub mod engine_socket;
 pub mod log_names;
 pub mod log_throttle;
 pub mod problems;

@@ -95,6 +95,13 @@ impl Machine {
 
 /// Checks the engine and its disk. Fails if the engine cannot be used at all.
 async fn check_engine(socket: &Path) -> Result<Vec<Finding>, Finding> {
+    if peer_io_util::engine_socket::check(socket).is_err() {
+        return Err(Finding::error(
+            Check::Engine,
+            "the Docker Engine is stopped".to_owned(),
+            "run `systemctl start docker`",
+        ));
+    }
     if let Err(error) = tokio::net::UnixStream::connect(socket).await {
         return Err(connection_finding(socket, &error));
     }

@@ -140,6 +140,9 @@ impl DockerEngine {
 
     /// Returns a client with the given timeout for response headers.
     fn client(&self, limit: Duration) -> Result<Docker, OpError> {
+        peer_io_util::engine_socket::check(&self.inner.socket)
+            .map_err(|error| OpError::Unreachable(error.to_string()))?;
+
         if let Some(client) = self.inner.client.get() {
             return Ok(client.clone().with_timeout(limit));
         }

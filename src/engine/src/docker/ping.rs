@@ -33,6 +33,7 @@ pub async fn ping(socket: &Path) -> Result<(), OpError> {
 }
 
 async fn read_status(socket: &Path) -> Result<[u8; STATUS_LEN], Error> {
+    peer_io_util::engine_socket::check(socket)?;
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(REQUEST).await?;
 
