@@ -100,6 +100,7 @@ pub use input::{
 pub use orchestrator::Orchestrator;
 pub use provisional::provisional_tasks;
 pub use rebalance::{RebalanceError, plan_rebalance};
+pub use replacement_rules::moves_at_shutdown;
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};

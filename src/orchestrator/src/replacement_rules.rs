@@ -20,9 +20,10 @@ use super::soft_state::SoftState;
 use super::{ServiceReconciler, accepts_new_tasks};
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
-use peer_model::spec::{Order, ServiceSpec};
+use peer_model::spec::{Mode, Order, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task};
 use peer_scheduler::{NodeInfo, PlacementRequest, UnsuitableNode};
+use std::collections::BTreeMap;
 
 /// Number of failures on one node after which a task is moved to another node.
 pub(super) const MOVE_AFTER_FAILURES: usize = 3;
@@ -34,6 +35,8 @@ pub(super) enum ReplacementCause {
     Updated,
     /// The task's node is being drained.
     Drained,
+    /// The task's machine is shutting down.
+    ShuttingDown,
     /// A rebalancing moves the task.
     Rebalanced,
     /// The task's node no longer passes the scheduler's filters, for this reason.
@@ -52,6 +55,7 @@ impl ReplacementCause {
         match self {
             ReplacementCause::Updated => "replaced by update".to_owned(),
             ReplacementCause::Drained => "node is drained".to_owned(),
+            ReplacementCause::ShuttingDown => "node is shutting down".to_owned(),
             ReplacementCause::Rebalanced => "moved to even out the service".to_owned(),
             ReplacementCause::NodeUnsuitable(reason) => {
                 format!("node is no longer suitable: {reason}")
@@ -63,6 +67,28 @@ impl ReplacementCause {
             ReplacementCause::RolledBack => "the update was rolled back".to_owned(),
         }
     }
+}
+
+/// Returns whether a task leaves its node when that machine shuts down.
+///
+/// The machine is expected to return, so a task stays if a move would cost its data or run it a
+/// second time.
+pub fn moves_at_shutdown(
+    task: &Task,
+    spec: &ServiceSpec,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
+) -> bool {
+    if !matches!(spec.mode, Mode::Replicated(_)) {
+        return false;
+    }
+    if spec.has_local_data() || spec.task.restart.never_restarts() {
+        return false;
+    }
+
+    nodes
+        .values()
+        .filter(|node| Some(node.id) != task.node)
+        .any(|node| node.is_available() && node.meets_placement(spec))
 }
 
 impl ServiceReconciler<'_> {
@@ -204,6 +230,10 @@ impl ServiceReconciler<'_> {
     ) -> Option<ReplacementCause> {
         if node.spec.availability == Availability::Drain {
             return Some(ReplacementCause::Drained);
+        }
+
+        if node.description.is_shutting_down && moves_at_shutdown(task, spec, self.nodes) {
+            return Some(ReplacementCause::ShuttingDown);
         }
 
         if node.is_ready()
@@ -354,6 +384,10 @@ impl ServiceReconciler<'_> {
             return Some("node is drained");
         }
 
+        if node.description.is_shutting_down && current.node != successor.node {
+            return Some("node is shutting down");
+        }
+
         // If the successor is part of an update, the rollout's failure action applies instead.
         let is_update = self.is_outdated(current);
         if !is_update
@@ -400,7 +434,11 @@ impl ServiceReconciler<'_> {
     pub(super) fn uses_surge(&self, current: &Task, cause: Option<&ReplacementCause>) -> bool {
         let is_planned_move = matches!(
             cause,
-            Some(ReplacementCause::Drained | ReplacementCause::Rebalanced)
+            Some(
+                ReplacementCause::Drained
+                    | ReplacementCause::ShuttingDown
+                    | ReplacementCause::Rebalanced
+            )
         );
         if !is_planned_move || !self.is_serving(current) {
             return false;

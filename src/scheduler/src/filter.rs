@@ -180,6 +180,7 @@ impl FilterFailure {
             NotReadyReason::Suspect => Some("suspected down"),
             NotReadyReason::Draining => Some("draining"),
             NotReadyReason::Paused => Some("paused"),
+            NotReadyReason::ShuttingDown => Some("shutting down"),
             NotReadyReason::EngineUnreachable | NotReadyReason::EngineUnknown => None,
         }
     }

@@ -55,6 +55,8 @@ pub enum NotReadyReason {
     Draining,
     /// The node's availability is `pause`.
     Paused,
+    /// The machine is shutting down or rebooting.
+    ShuttingDown,
     /// The agent cannot reach its Docker Engine.
     EngineUnreachable,
     /// The agent has started but has not reached its engine yet.
@@ -100,6 +102,10 @@ impl NodeInfo {
             Availability::Drain => return Some(NotReadyReason::Draining),
             Availability::Pause => return Some(NotReadyReason::Paused),
             Availability::Active => {}
+        }
+
+        if self.description.is_shutting_down {
+            return Some(NotReadyReason::ShuttingDown);
         }
 
         match self.description.engine {

@@ -69,3 +69,30 @@ fn task_with_live_restore_is_replaced_only_when_its_process_exits() {
     harness.run_ticks(1);
     assert_eq!(harness.tasks[&task].desired, DesiredState::Shutdown);
 }
+
+#[test]
+fn stateless_task_leaves_machine_that_shuts_down_without_a_gap() {
+    let mut harness = running(2, 2, json!({}), json!({}));
+    let (_, node) = first_task(&harness);
+
+    harness.node(node).description.is_shutting_down = true;
+
+    harness.run_until("the move", |harness| {
+        assert!(harness.serving().len() >= 2);
+        harness.serving().iter().all(|task| task.node != Some(node))
+    });
+}
+
+#[test]
+fn task_with_data_or_without_other_node_stays_on_machine_that_shuts_down() {
+    for (nodes, container) in [(2, with_volume("data", "1")), (1, json!({}))] {
+        let mut harness = running(nodes, 1, container, json!({}));
+        let (task, node) = first_task(&harness);
+
+        harness.node(node).description.is_shutting_down = true;
+        harness.run_for(Duration::from_secs(10));
+
+        assert_eq!(harness.tasks[&task].desired, DesiredState::Running);
+        assert_eq!(harness.tasks.len(), 1);
+    }
+}
