@@ -11,7 +11,7 @@
 use super::TaskContext;
 use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::ContainerState;
-use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
+use peer_model::task::{TaskPhase, is_outage};
 use peer_model::time::WallTime;
 use std::time::Duration;
 
@@ -105,8 +105,7 @@ impl TaskMachine {
     }
 
     fn adopt_ended_attempt(&mut self, ctx: &TaskContext<'_>) {
-        self.attempt.ended_during_outage =
-            self.status.error.starts_with(ERROR_STOPPED_WHILE_OFFLINE);
+        self.attempt.ended_during_outage = is_outage(&self.status.error);
 
         // Continue the pending restart delay by the wall clock, capped at the policy's delay.
         if let Some(at) = self.status.retry_at {

@@ -99,7 +99,7 @@ impl TaskMachine {
             self.apply_restart_policy(&spec.task.restart, ctx);
         }
         let is_due = self.restart_at.is_some_and(|at| at <= ctx.now.mono);
-        if !is_due || !self.can_send_attempt_op(ctx) {
+        if !is_due || ctx.is_shutting_down || !self.can_send_attempt_op(ctx) {
             return false;
         }
 

@@ -188,6 +188,8 @@ pub struct Executor {
     next_list_at: Option<MonoTime>,
     /// Whether this node has left the cluster. See [`Executor::remove_all_tasks`].
     left_cluster: bool,
+    /// See [`Executor::stop_for_shutdown`].
+    is_shutting_down: bool,
     /// Whether a task or container may have changed since the last call to
     /// [`Executor::permit_requests`].
     tasks_changed: bool,
@@ -224,6 +226,8 @@ struct TaskContext<'a> {
     now: Now,
     /// Whether the engine is reachable and its containers have been listed.
     engine_ready: bool,
+    /// See [`Executor::stop_for_shutdown`].
+    is_shutting_down: bool,
     listing_count: u64,
     /// True if a container that must end before this task starts may still be running. See
     /// [`Executor::has_running_predecessor`].
@@ -263,6 +267,7 @@ impl Executor {
             list_not_before: now,
             next_list_at: None,
             left_cluster: false,
+            is_shutting_down: false,
             tasks_changed: true,
             outbox: Outbox {
                 next_op: first_op_id,
@@ -358,6 +363,24 @@ impl Executor {
         for task in all {
             self.remove_task(task, now);
         }
+    }
+
+    /// Stops all running containers gracefully, and starts no others, because the machine is
+    /// shutting down. The next generation of the agent restarts the tasks as after an outage.
+    pub fn stop_for_shutdown(&mut self, now: Now) {
+        self.is_shutting_down = true;
+
+        for task in self.task_ids() {
+            self.advance_without_input(task, now);
+        }
+        self.request_list_if_needed(now);
+    }
+
+    /// Returns whether the container of some task may be running.
+    pub fn has_container_to_stop(&self) -> bool {
+        self.tasks
+            .values()
+            .any(|machine| machine.may_be_running_in(self.containers_of(machine.id)))
     }
 
     /// Stops and removes the containers of a task whose record was deleted. No further status is
@@ -674,6 +697,7 @@ impl Executor {
         let mut ctx = TaskContext {
             now,
             engine_ready: self.engine == EngineState::Ready && self.containers_listed,
+            is_shutting_down: self.is_shutting_down,
             listing_count: self.listing_count,
             predecessor_stopping,
             writer_wait,

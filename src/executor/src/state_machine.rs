@@ -546,6 +546,10 @@ impl TaskMachine {
             self.attempt.eviction = Some(reason);
             return self.begin_stop(ctx);
         }
+        if self.has_preempted_shutdown(ctx) {
+            self.attempt.eviction = None;
+            return self.end_attempt_if_container_failed(ctx);
+        }
 
         match self.step {
             Step::AwaitListing => self.step_await_listing(ctx),
@@ -691,6 +695,9 @@ impl TaskMachine {
             return true;
         }
 
+        if ctx.is_shutting_down {
+            return false;
+        }
         if self.show_blocker(|assignment| &assignment.start_blocked) {
             return false;
         }

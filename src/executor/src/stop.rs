@@ -13,7 +13,7 @@ use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{DEREGISTER_TIMEOUT, DRAIN_GRACE};
 use peer_model::spec::{DEFAULT_STOP_GRACE, PublishMode};
-use peer_model::task::{DesiredState, TaskPhase};
+use peer_model::task::{DesiredState, ERROR_MACHINE_SHUTDOWN, TaskPhase, is_outage};
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
@@ -53,12 +53,22 @@ impl TaskMachine {
         true
     }
 
-    /// Returns the reason for the task's eviction, if its attempt has yet to be stopped.
+    /// Returns the reason for the task's eviction, if its attempt has yet to be stopped. A machine
+    /// that shuts down evicts all running attempts, but their tasks may restart later.
     pub(super) fn pending_eviction(&self, ctx: &TaskContext<'_>) -> Option<String> {
         let task = &self.assignment.as_ref()?.task;
-        if !task.is_evicted || !self.step.is_before_stopping() {
+        let has_started = match self.step {
+            Step::Start => self.attempt.maybe_started,
+            Step::Starting { .. } | Step::Probe { .. } | Step::Serve => true,
+            _ => false,
+        };
+        let reason = if task.is_evicted && self.step.is_before_stopping() {
+            task.message.as_str()
+        } else if ctx.is_shutting_down && has_started {
+            ERROR_MACHINE_SHUTDOWN
+        } else {
             return None;
-        }
+        };
 
         // A container that has exited keeps its own result.
         let state = self.container_state(ctx.containers);
@@ -66,7 +76,19 @@ impl TaskMachine {
             return None;
         }
 
-        Some(task.message.clone())
+        Some(reason.to_owned())
+    }
+
+    /// Returns whether the container has exited by itself, while the machine's shutdown was about
+    /// to stop it. It then keeps its own result, so that a completed job does not run again.
+    pub(super) fn has_preempted_shutdown(&self, ctx: &TaskContext<'_>) -> bool {
+        let awaits_signal = matches!(self.step, Step::Deregister { .. } | Step::Drain { .. });
+        if !awaits_signal || !self.attempt.eviction.as_deref().is_some_and(is_outage) {
+            return false;
+        }
+
+        let state = self.container_state(ctx.containers);
+        matches!(state, Some(ContainerState::Exited { .. }))
     }
 
     /// Returns true if a published port, a virtual IP or a DNS name can lead to the task.
@@ -216,7 +238,10 @@ impl TaskMachine {
     fn finish_stop(&mut self, ctx: &TaskContext<'_>) {
         // The leader would fill the slot of an evicted task that is reported as shut down.
         match self.attempt.eviction.take() {
-            Some(reason) => self.set_terminal_phase(TaskPhase::Failed, &reason, ctx),
+            Some(reason) => {
+                self.attempt.ended_during_outage = is_outage(&reason);
+                self.set_terminal_phase(TaskPhase::Failed, &reason, ctx);
+            }
             None => self.set_terminal_phase(TaskPhase::Shutdown, "", ctx),
         }
 

@@ -284,6 +284,8 @@ pub struct TaskStatus {
 /// likely because the machine went down.
 pub const ERROR_STOPPED_WHILE_OFFLINE: &str =
     "container stopped while the engine or the agent was away";
+/// Error for an attempt that the agent stopped because its machine was shutting down.
+pub const ERROR_MACHINE_SHUTDOWN: &str = "stopped because the machine shut down";
 /// Error prefix for an at-most-once task that stopped itself because it lost contact with the
 /// leader. Such a task must never run at the same time as its replacement.
 pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the leader";
@@ -292,7 +294,12 @@ pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the
 ///
 /// This is also true for an empty `error`, so the caller must check the attempt's phase.
 pub fn is_crash(error: &str) -> bool {
-    !error.starts_with(ERROR_STOPPED_WHILE_OFFLINE) && !error.starts_with(ERROR_LOST_LEADER_CONTACT)
+    !is_outage(error) && !error.starts_with(ERROR_LOST_LEADER_CONTACT)
+}
+
+/// Returns true if `error` shows that an attempt ended with its engine or its machine.
+pub fn is_outage(error: &str) -> bool {
+    error.starts_with(ERROR_STOPPED_WHILE_OFFLINE) || error == ERROR_MACHINE_SHUTDOWN
 }
 
 /// Summary of a finished attempt of a task.

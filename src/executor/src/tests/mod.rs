@@ -411,7 +411,7 @@ impl Harness {
                 })
             };
             assert!(
-                assignment.task.must_stop(),
+                assignment.task.must_stop() || self.executor.is_shutting_down,
                 "stopped although the leader has not ordered it"
             );
             assert!(

@@ -410,3 +410,46 @@ fn removed_node_is_not_idle_before_engine_state_is_known() {
         "an unreachable engine is not waited for"
     );
 }
+
+#[test]
+fn machine_shutdown_stops_task_after_deregistration_and_next_agent_restarts_it() {
+    let mut harness = Harness::running(publishing(80));
+    harness.auto_confirm_routing = false;
+
+    harness.executor.stop_for_shutdown(harness.now());
+    harness.process_outputs();
+    harness.run(secs(1));
+    assert_eq!(harness.first_op_time("stop"), None);
+    assert!(harness.executor.has_container_to_stop());
+
+    harness.confirm_deregistered(1);
+    harness.confirm_drained(1);
+    harness.run(secs(60));
+    assert_eq!(
+        harness.status(1).error,
+        peer_model::task::ERROR_MACHINE_SHUTDOWN
+    );
+    assert!(!harness.executor.has_container_to_stop());
+
+    harness.restart_agent();
+    harness.run(secs(5));
+    let status = harness.status(1);
+    assert_eq!(status.phase, TaskPhase::Running);
+    assert_eq!((status.outage_restarts, status.crash_count()), (1, 0));
+}
+
+#[test]
+fn container_that_exits_before_the_shutdown_signal_keeps_its_result() {
+    let mut once = publishing(80);
+    once.task.restart.condition = peer_model::spec::RestartCondition::None;
+    let mut harness = Harness::running(once);
+    harness.auto_confirm_routing = false;
+    harness.executor.stop_for_shutdown(harness.now());
+    harness.process_outputs();
+
+    let name = harness.container_name(1, 0);
+    harness.engine.exit(&name, 0, harness.mono);
+    harness.run(secs(1));
+
+    assert_eq!(harness.phase(1), TaskPhase::Complete);
+}
