@@ -232,6 +232,7 @@ impl Core {
             deregistrations: Deregistrations::default(),
             housekeeping: Housekeeping::new(timing.tombstone_retention, now),
             shutdown: Shutdown::default(),
+            machine_shutdown: None,
             changes: ChangeTracker::default(),
             is_synchronized: false,
             last_now: now,

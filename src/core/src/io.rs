@@ -233,6 +233,9 @@ pub enum Event {
         /// full node then accepts the command log from it, which contains the missed promotions.
         is_vouched: bool,
     },
+    /// The machine is shutting down. The core moves or stops this node's tasks, and then shuts down
+    /// as after [`Request::Stop`].
+    MachineShutdown,
     /// Other members must reach this node at a new address.
     AddressChanged(SocketAddr),
     /// This node has saved a new signing key, and uses it for new connections.

@@ -68,7 +68,7 @@
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
 //! | `canary` | The traffic counts of canary releases, and their analysis on the leader |
 //! | `autolock` | The unlock key |
-//! | `housekeeping`, `shutdown` | Periodic cleanup, and the agent's exit |
+//! | `housekeeping`, `shutdown`, `machine_shutdown` | Periodic cleanup, and the agent's exit |
 //! | [`Query`], [`view`], [`cluster_events`] | Read-only access for the API |
 //! | [`inspect`], [`trace`] | Read-only access for invariant checkers |
 
@@ -87,6 +87,7 @@ pub mod inspect;
 pub mod io;
 mod leader;
 mod local;
+mod machine_shutdown;
 mod messages;
 mod multiset;
 mod outbox;
@@ -159,6 +160,7 @@ pub struct Core {
 
     housekeeping: housekeeping::Housekeeping,
     shutdown: shutdown::Shutdown,
+    machine_shutdown: Option<machine_shutdown::MachineShutdown>,
     changes: ChangeTracker,
     /// True once this generation has completed anti-entropy with a full node.
     is_synchronized: bool,
@@ -230,6 +232,7 @@ impl Core {
             self.deregistrations.deadline(),
             Some(self.housekeeping.deadline()),
             self.shutdown.deadline(),
+            self.machine_shutdown.as_ref().map(|steps| steps.deadline()),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -304,6 +307,7 @@ impl Core {
                 addr,
                 is_vouched,
             } => self.cluster.contact_seed(node, addr, is_vouched, now.mono),
+            Event::MachineShutdown => self.start_machine_shutdown(now),
             Event::AddressChanged(addr) => {
                 self.cluster.members.set_address(addr, now.mono);
                 self.description
@@ -560,6 +564,7 @@ impl Core {
             self.write_periodic_records(now);
         }
         self.handle_component_deadlines(now);
+        self.advance_machine_shutdown(now);
 
         // Anti-entropy does not slow down, and a removed node does not exit, while a client waits.
         let has_open_requests = !self.requests.is_empty();
@@ -577,6 +582,32 @@ impl Core {
             .send_requests(store, members, &self.local.executor, outbox, now);
         self.shutdown
             .check(has_open_requests, members, &self.local, outbox, now.mono);
+    }
+
+    fn start_machine_shutdown(&mut self, now: Now) {
+        if self.description.get().is_shutting_down {
+            return;
+        }
+
+        self.outbox
+            .inform("the machine is shutting down: moving tasks to other nodes");
+        self.description
+            .set_shutting_down(&mut self.cluster.store, now);
+        self.machine_shutdown = Some(machine_shutdown::MachineShutdown::new(now.mono));
+    }
+
+    fn advance_machine_shutdown(&mut self, now: Now) {
+        let Some(steps) = &mut self.machine_shutdown else {
+            return;
+        };
+
+        let executor = &mut self.local.executor;
+        let is_finished = steps.advance(&self.cluster, executor, &mut self.outbox, now);
+        if is_finished {
+            self.machine_shutdown = None;
+            let ClusterState { members, lease, .. } = &mut self.cluster;
+            self.shutdown.stop(members, lease, now.mono);
+        }
     }
 
     /// Brings this node's disk pressure record and its list of problems up to date.

@@ -171,6 +171,12 @@ impl LocalDescription {
         self.write(store, now);
     }
 
+    /// Records that the machine is shutting down.
+    pub fn set_shutting_down(&mut self, store: &mut Store, now: Now) {
+        self.description.is_shutting_down = true;
+        self.write(store, now);
+    }
+
     /// Records the node's new address.
     pub fn set_address(&mut self, addr: SocketAddr, store: &mut Store, now: Now) {
         self.description.addr = addr;

@@ -16,14 +16,16 @@
 //! # Invariants
 //!
 //! - A task is reported as deregistered only when every awaited node has confirmed, or is down or
-//!   removed, and this node's own data plane has applied the change.
+//!   removed, and this node's own data plane has applied the change. If a machine's shutdown stops
+//!   the task, the change only prefers other replicas. A service's last replica stays routed until
+//!   it has exited.
 //! - A position is confirmed only after the data plane has applied a table that was computed from
 //!   all records up to that position.
 //! - Any message may be lost. Requests are repeated until they are confirmed, or until the executor
 //!   has stopped the task after its own timeout.
 
 use super::Routes;
-use crate::cluster::{ClusterState, Members};
+use crate::cluster::{ClusterState, Members, StoreExt};
 use crate::outbox::Outbox;
 use peer_executor::Executor;
 use peer_membership::Member;
@@ -171,11 +173,10 @@ impl Round {
         let nodes = self.awaited.nodes();
         self.awaited = Positions::default();
         for task in &self.tasks {
-            let Some(record) = store.record(&Key::Task(*task)) else {
-                continue;
-            };
-            for node in &nodes {
-                self.awaited.add(*node, record.position());
+            for record in withdrawing_records(*task, store) {
+                for node in &nodes {
+                    self.awaited.add(*node, record.position());
+                }
             }
         }
     }
@@ -438,6 +439,27 @@ impl Deregistrations {
             next = self.awaiting_record.range(unchecked).next().copied();
         }
     }
+}
+
+/// Returns the records that take a stopping task out of the routes: its own, and the description
+/// of a node that shuts down.
+fn withdrawing_records(task: TaskId, store: &Store) -> Vec<&Record> {
+    let mut keys = vec![Key::Task(task)];
+    if let Some(node) = store.task(task).and_then(|task| task.node)
+        && store
+            .description(node)
+            .is_some_and(|description| description.is_shutting_down)
+    {
+        keys.push(Key::NodeDescription(node));
+    }
+
+    let mut records: Vec<&Record> = Vec::new();
+    for key in &keys {
+        if let Some(record) = store.record(key) {
+            records.push(record);
+        }
+    }
+    records
 }
 
 /// Returns true if a member may still send connections to a task, and must therefore confirm.

@@ -157,3 +157,30 @@ fn engine_outage_and_recovery_are_each_logged_once() {
     assert_eq!(node.warnings, [warning, warning]);
     assert_eq!(node.infos, ["the engine is reachable again"]);
 }
+
+#[test]
+fn only_node_stops_its_tasks_and_exits_when_machine_shuts_down() {
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    node.create(1);
+
+    node.handle(Event::MachineShutdown);
+    assert!(
+        node.core
+            .cluster
+            .store
+            .description(ME)
+            .unwrap()
+            .is_shutting_down
+    );
+    assert!(!node.stopped);
+
+    for _ in 0..10 {
+        node.advance(Duration::from_millis(100));
+    }
+    assert!(node.stopped);
+    assert!(
+        node.infos
+            .contains(&"stopping the remaining tasks".to_owned())
+    );
+}

@@ -48,9 +48,23 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 }
 
-/// Reports a node that is down, or whose agent was stopped.
+/// Reports a node that is down or shuts down, or whose agent was stopped.
 fn absence(node: &NodeView, hostname: &str) -> Option<Condition> {
     let subject = Subject::node(hostname);
+
+    let description = node.description.as_ref();
+    if description.is_some_and(|description| description.is_shutting_down) {
+        return Some(Condition::error(
+            ConditionKind::NodeDown,
+            subject,
+            "the machine was shut down, or is rebooting",
+            format!(
+                "wait for the machine or start it, and then run `peer doctor` there; if it will not \
+                 return, run `peer node rm {hostname}`"
+            ),
+        ));
+    }
+
     match node.liveness {
         Liveness::Alive | Liveness::Suspect => None,
         Liveness::Away => Some(Condition::error(
