@@ -103,6 +103,7 @@ pub struct Inputs {
     pub attachments: mpsc::Receiver<Attachments>,
     pub disk_space: mpsc::Receiver<Option<peer_model::disk::DiskSpace>>,
     pub seed: mpsc::Receiver<Event>,
+    pub machine_shutdown: mpsc::Receiver<()>,
     pub commands: mpsc::Receiver<Command>,
 }
 
@@ -254,6 +255,9 @@ impl EventLoop {
                     self.handle_event(Event::DiskSpace(space));
                 }
                 Some(event) = inputs.seed.recv() => self.handle_event(event),
+                Some(()) = inputs.machine_shutdown.recv() => {
+                    self.handle_event(Event::MachineShutdown);
+                }
                 Some(command) = inputs.commands.recv(), if accepts_command => {
                     self.on_command(command);
                 }

@@ -104,6 +104,7 @@ pub struct Agent {
     net: Net,
     stop: CancellationToken,
     task: JoinHandle<ExitReason>,
+    machine_shutdown: tokio::sync::mpsc::Sender<()>,
     _runtime: ClusterRuntime,
 }
 
@@ -162,6 +163,14 @@ impl Agent {
     pub async fn stop(self) -> ExitReason {
         // The request fails only if the agent has already exited.
         let _ = self.handle.request(Request::Stop).await;
+        self.wait().await
+    }
+
+    /// Like [`Self::stop`], but first moves or stops the node's tasks, because the machine is
+    /// shutting down.
+    pub async fn stop_with_machine(self) -> ExitReason {
+        // Sending fails only if the agent has already exited.
+        let _ = self.machine_shutdown.send(()).await;
         self.wait().await
     }
 

@@ -32,6 +32,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How long `docker swarm join` waits for the other nodes to register this node.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long systemd may take to report whether the machine is shutting down.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A future that completes when the process should shut down.
 type Shutdown<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
@@ -247,8 +249,30 @@ fn keep_memory_private() {
 
 async fn run_until_shutdown(mut agent: Agent, shutdown: Shutdown<'_>) -> ExitReason {
     tokio::select! {
-        exit_reason = agent.wait_for_exit() => exit_reason,
-        () = shutdown => agent.stop().await,
+        exit_reason = agent.wait_for_exit() => return exit_reason,
+        () = shutdown => {}
+    }
+
+    if is_machine_shutting_down().await {
+        agent.stop_with_machine().await
+    } else {
+        agent.stop().await
+    }
+}
+
+/// Returns true if systemd is shutting the machine down, or rebooting it.
+async fn is_machine_shutting_down() -> bool {
+    if !std::path::Path::new("/run/systemd/system").exists() {
+        return false;
+    }
+
+    let state = tokio::process::Command::new("systemctl")
+        .arg("is-system-running")
+        .kill_on_drop(true)
+        .output();
+    match tokio::time::timeout(SYSTEMCTL_TIMEOUT, state).await {
+        Ok(Ok(output)) => output.stdout == b"stopping\n",
+        Ok(Err(_)) | Err(_) => false,
     }
 }
 

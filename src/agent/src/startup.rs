@@ -121,6 +121,7 @@ struct EngineServices {
 
 struct RunningLoop {
     task: JoinHandle<ExitReason>,
+    machine_shutdown: mpsc::Sender<()>,
     dashboard_url: Option<String>,
 }
 
@@ -217,6 +218,7 @@ pub(super) async fn start(
         net,
         stop: startup.stop,
         task: running.task,
+        machine_shutdown: running.machine_shutdown,
         _runtime: runtime,
     })
 }
@@ -529,6 +531,7 @@ impl Startup {
                 handle.condition().problems().clone(),
             ),
         };
+        let (machine_shutdown, shutdown_signals) = mpsc::channel(1);
         let inputs = Inputs {
             disk: parts.disk_events,
             net: Inbox::new(parts.net_events),
@@ -538,6 +541,7 @@ impl Startup {
             attachments,
             disk_space,
             seed,
+            machine_shutdown: shutdown_signals,
             commands: parts.commands,
         };
         let first_start = self.kind != StartKind::Restart;
@@ -552,6 +556,7 @@ impl Startup {
 
         Ok(RunningLoop {
             task: runtime.spawn(event_loop.run(inputs, stop.clone())),
+            machine_shutdown,
             dashboard_url,
         })
     }
