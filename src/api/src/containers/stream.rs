@@ -9,7 +9,7 @@ use super::{InspectedContainer, RESPONSE_TIMEOUT, inspect};
 use crate::agent_handle::AgentHandle;
 use crate::passthrough::{EngineProxy, FetchError, UpgradeTracker};
 use crate::response::{ApiError, ApiResult};
-use crate::{ApiConfig, request};
+use crate::{ApiConfig, ApiVersion, request};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -294,11 +294,27 @@ impl TaskEngine {
             }
         }
 
-        // The client has negotiated its version with another engine, which may be newer.
-        let newest = EngineProxy::advertised_version(Some(&self.engine));
-        let version = request::version_prefix(request.uri()).map(|version| version.min(newest));
+        let version = match request::version_prefix(request.uri()) {
+            Some(requested) => Some(self.supported_version(requested).await),
+            None => None,
+        };
         route.rewrite(version, &mut request)?;
         self.engine.forward(request).await
+    }
+
+    /// Returns the closest API version that this engine accepts. The client has negotiated
+    /// `requested` with another engine, which may be newer or older.
+    async fn supported_version(&self, requested: ApiVersion) -> ApiVersion {
+        let newest = EngineProxy::advertised_version(Some(&self.engine));
+        if requested >= newest {
+            return newest;
+        }
+
+        // The minimum is not cached, because an upgrade of the engine changes it.
+        match self.engine.version().await {
+            Ok(engine) => raise_to_minimum(requested, engine.min_api_version.as_deref()),
+            Err(_) => requested,
+        }
     }
 
     /// Returns whether the route's container has the labels of a task of this cluster and this
@@ -318,6 +334,14 @@ impl TaskEngine {
     }
 }
 
+/// Raises `requested` to the engine's `MinAPIVersion`, if the engine reports one.
+fn raise_to_minimum(requested: ApiVersion, minimum: Option<&str>) -> ApiVersion {
+    match minimum.and_then(ApiVersion::parse) {
+        Some(minimum) => requested.max(minimum),
+        None => requested,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -332,5 +356,15 @@ mod tests {
         peer_golden::check("container-stream.txt", |golden| {
             golden.variants("ServerStatus", &statuses);
         });
+    }
+
+    #[test]
+    fn version_below_engine_minimum_is_raised() {
+        let requested = ApiVersion::parse("1.41").unwrap();
+        let raised = |minimum| raise_to_minimum(requested, minimum).to_string();
+
+        assert_eq!(raised(Some("1.44")), "1.44");
+        assert_eq!(raised(Some("1.24")), "1.41");
+        assert_eq!(raised(None), "1.41");
     }
 }
