@@ -5,7 +5,7 @@ use super::{CALL_TIMEOUT, DockerEngine, lock, status, to_op_error};
 use crate::images::archive::ArchiveFilter;
 use crate::images::{ImageArchive, ImageDetails, ImageError, PeerImages};
 use crate::refused;
-use bollard::models::ImageInspect;
+use bollard::models::{ImageInspect, SystemInfo};
 use bollard::query_parameters::{ImportImageOptions, RemoveImageOptions, TagImageOptionsBuilder};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use peer_model::engine::OpError;
@@ -69,6 +69,15 @@ pub(super) fn tag_of_copy(image: &str) -> Option<String> {
     ImageRef::parse(&reference.tag_alias()).local_tag()
 }
 
+/// Returns whether the engine uses the containerd image store instead of the classic one.
+pub(super) fn uses_containerd_store(info: &SystemInfo) -> bool {
+    info.driver_status
+        .iter()
+        .flatten()
+        .flatten()
+        .any(|text| text.contains("snapshotter"))
+}
+
 impl DockerEngine {
     /// Lets pulls use the images of other nodes for as long as `peers` exists.
     pub fn use_peer_images(&self, peers: Weak<dyn PeerImages>) {
@@ -98,12 +107,7 @@ impl DockerEngine {
         };
 
         let info = self.system_info().await?;
-        let uses_containerd = info
-            .driver_status
-            .iter()
-            .flatten()
-            .flatten()
-            .any(|text| text.contains("snapshotter"));
+        let uses_containerd = uses_containerd_store(&info);
 
         let details = ImageDetails {
             id: image.id.clone().filter(|_| !uses_containerd),
