@@ -125,6 +125,12 @@ fn may_be_same_image(reported: &ImageDetails, expected: &ImageDetails) -> bool {
     reported.arch == expected.arch && (reported.id.is_none() || reported.id == expected.id)
 }
 
+/// Returns whether two descriptions are certainly of one image. Without an id, a rebuilt image of
+/// equal size has the same description.
+fn is_same_image(first: &ImageDetails, second: &ImageDetails) -> bool {
+    first.id.is_some() && first == second
+}
+
 /// Returns the description of a pushed image that its record gives.
 fn recorded_details(version: ImageVersion) -> ImageDetails {
     ImageDetails {
@@ -228,9 +234,13 @@ impl Fetch<'_> {
     /// `sources` has under it.
     async fn has_current_copy(&self, sources: &[Source]) -> Result<bool, ImageError> {
         let copied = self.service.copied_tags().get(self.image).cloned();
+        let Some(copied) = copied else {
+            return Ok(false);
+        };
+
         let is_current = sources
             .iter()
-            .any(|source| Some(&source.expected) == copied.as_ref());
+            .any(|source| is_same_image(&source.expected, &copied));
         if !is_current {
             return Ok(false);
         }
@@ -443,5 +453,16 @@ mod tests {
             ("worker", "a", "amd64"),
         ];
         assert_eq!(select(&reports, Some("a")), ["full2=a", "worker=a"]);
+    }
+
+    #[test]
+    fn equal_descriptions_without_id_are_not_the_same_image() {
+        let is_same = |first: &str, second: &str| {
+            is_same_image(&details(first, "amd64"), &details(second, "amd64"))
+        };
+
+        assert!(is_same("a", "a"));
+        assert!(!is_same("a", "b"));
+        assert!(!is_same("", ""));
     }
 }
