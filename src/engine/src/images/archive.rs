@@ -68,6 +68,17 @@ fn invalid(reason: impl ToString) -> ImageError {
     ImageError::InvalidArchive(crate::truncate_message(&reason.to_string()))
 }
 
+/// Returns the error for a file that only the manifest names. The containerd store does not
+/// download a layer that it has already unpacked, and later exports the image without its files.
+/// See <https://github.com/moby/moby/issues/49473>.
+fn missing_file_error(path: &str) -> ImageError {
+    invalid(format!(
+        "it lacks the file {path:?}; an engine with the containerd image store cannot export \
+         some images that share layers with another image: push the image from another machine, \
+         or use a registry"
+    ))
+}
+
 /// Returns a path relative to the archive's root. The target of a link starts with `../`.
 fn relative_path(path: &[u8]) -> String {
     String::from_utf8_lossy(path)
@@ -213,7 +224,7 @@ impl<'a> ArchiveFilter<'a> {
         self.files
             .get(target)
             .cloned()
-            .ok_or_else(|| invalid(format!("it lacks the file {path:?}")))
+            .ok_or_else(|| missing_file_error(path))
     }
 
     /// Copies the next `size` bytes to a file with this name in the new archive.
@@ -438,5 +449,18 @@ mod tests {
             "more than 4096 entries",
         )
         .await;
+    }
+
+    #[tokio::test]
+    async fn archive_with_only_a_manifest_names_the_containerd_store() {
+        let mut header = Header::new_gnu();
+        header.set_size(HOSTILE_MANIFEST.len() as u64);
+        let mut builder = tar::Builder::new(Vec::new());
+        builder
+            .append_data(&mut header, MANIFEST, HOSTILE_MANIFEST.as_bytes())
+            .unwrap();
+        let input = builder.into_inner().unwrap();
+
+        assert_rejected(&input, u64::MAX, "containerd image store").await;
     }
 }
