@@ -2,7 +2,7 @@
 //!
 //! The archive of `docker save` names the images and the tags that `docker load` creates. The
 //! engine therefore never receives the source's archive. The filter copies the content of its
-//! regular files into a new archive under numbered names, and appends its own manifest.
+//! regular files into a new archive under generated names, and appends its own manifest.
 //!
 //! Invariant: the new archive has a manifest only if the config has the expected digest. The engine
 //! verifies every layer against that config. Without a manifest, the engine loads nothing.
@@ -13,6 +13,7 @@ use hyper::body::Bytes;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use tar::{EntryType, Header, PaxExtensions};
 use tokio::sync::mpsc;
 
@@ -50,6 +51,9 @@ pub(crate) struct ArchiveFilter<'a> {
     unread: Bytes,
     remaining_bytes: u64,
     output: mpsc::Sender<Bytes>,
+    /// A random number in the name of each new file. The containerd store locks a file's name while
+    /// it reads the file, so concurrent loads with equal names would block each other.
+    load_id: u64,
     /// The copied files, by their names in the source's archive.
     files: BTreeMap<String, CopiedFile>,
     /// The targets of links. The engine stores a repeated layer as a link.
@@ -108,6 +112,7 @@ impl<'a> ArchiveFilter<'a> {
             unread: Bytes::new(),
             remaining_bytes: max_bytes,
             output,
+            load_id: RandomState::new().hash_one(0_u8),
             files: BTreeMap::new(),
             links: BTreeMap::new(),
         }
@@ -142,7 +147,8 @@ impl<'a> ArchiveFilter<'a> {
                     manifest = Some(self.read_metadata(size).await?)
                 }
                 EntryType::Regular => {
-                    let file = self.copy_file(format!("{index}.blob"), size).await?;
+                    let name = format!("{:x}-{index}.blob", self.load_id);
+                    let file = self.copy_file(name, size).await?;
                     self.files.insert(path, file);
                 }
                 // The size of a layer over 8 GiB is in an extended header.
@@ -376,6 +382,7 @@ mod tests {
         .boxed();
         let result = async {
             let mut filter = ArchiveFilter::new(chunks, max_bytes, sender);
+            filter.load_id = 0xa;
             let files = filter.copy_files(Some(&config_id())).await?;
             filter.finish(files, "own:tag".to_owned()).await
         };
@@ -406,16 +413,16 @@ mod tests {
             entry.read_to_string(&mut content).unwrap();
             files.push(format!("{} {content}", entry.path().unwrap().display()));
         }
-        let manifest = r#"manifest.json [{"Config":"3.blob","Layers":["2.blob","2.blob"],"RepoTags":["own:tag"]}]"#;
-        let config = format!("3.blob {CONFIG}");
+        let manifest = r#"manifest.json [{"Config":"a-3.blob","Layers":["a-2.blob","a-2.blob"],"RepoTags":["own:tag"]}]"#;
+        let config = format!("a-3.blob {CONFIG}");
         assert_eq!(
             files,
             [
-                "2.blob layer",
+                "a-2.blob layer",
                 &config,
-                "4.blob {}",
-                "6.blob {}",
-                "7.blob {}",
+                "a-4.blob {}",
+                "a-6.blob {}",
+                "a-7.blob {}",
                 manifest
             ]
         );
@@ -462,5 +469,15 @@ mod tests {
         let input = builder.into_inner().unwrap();
 
         assert_rejected(&input, u64::MAX, "containerd image store").await;
+    }
+
+    #[test]
+    fn each_load_has_its_own_file_names() {
+        let load_id = || {
+            let (sender, _receiver) = mpsc::channel(1);
+            ArchiveFilter::new(stream::empty().boxed(), 0, sender).load_id
+        };
+
+        assert_ne!(load_id(), load_id());
     }
 }
