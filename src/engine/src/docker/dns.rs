@@ -9,6 +9,7 @@
 //! - Some engine versions forward nothing for a container that has only internal networks. The file
 //!   then names the router directly.
 
+use super::files::label_for_containers;
 use super::{DockerEngine, lock, refused};
 use bollard::models::{Mount, MountType};
 use peer_io_util::engine_config::EngineDns;
@@ -221,6 +222,7 @@ fn store(dir: &Path, text: &str) -> io::Result<PathBuf> {
         fs::write(&path, text)?;
     }
     fs::set_permissions(&path, Permissions::from_mode(0o644))?;
+    label_for_containers(&path);
     Ok(path)
 }
 

@@ -12,6 +12,7 @@ use super::{lock, refused};
 use bollard::models::{Mount, MountType};
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::object::{FileRef, ResolvedFile};
+use rustix::fs::XattrFlags;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -23,6 +24,11 @@ use std::sync::{Mutex, OnceLock};
 // Magic numbers of memory-backed file systems; see statfs(2).
 const TMPFS: u64 = 0x0102_1994;
 const RAMFS: u64 = 0x8584_58f6;
+
+/// A file that exists only while SELinux is enabled, in the enforcing or the permissive mode.
+const SELINUX_ENFORCE_FILE: &str = "/sys/fs/selinux/enforce";
+/// The SELinux label of files that every confined container may use.
+const CONTAINER_FILE_LABEL: &str = "system_u:object_r:container_file_t:s0";
 
 /// The reason why a container's files could not be stored.
 #[derive(Debug, thiserror::Error)]
@@ -281,6 +287,7 @@ fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result
         .mode(0o600)
         .open(path)?;
     file.write_all(bytes)?;
+    label_for_containers(path);
 
     let metadata = file.metadata()?;
     let has_right_owner = metadata.uid() == uid && metadata.gid() == gid;
@@ -295,6 +302,39 @@ fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result
 
     // Set the mode last, because `chown` clears some mode bits.
     fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
+/// Lets containers that SELinux confines read a file. The engine does not relabel the source of a
+/// [`Mount`].
+///
+/// A failure is only logged, because most engines do not confine their containers.
+pub(super) fn label_for_containers(path: &Path) {
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+
+    let Err(error) = set_selinux_label(path, Path::new(SELINUX_ENFORCE_FILE)) else {
+        return;
+    };
+
+    let has_warned = HAS_WARNED.swap(true, Ordering::Relaxed);
+    if !has_warned {
+        tracing::warn!(
+            path = %path.display(),
+            %error,
+            "cannot set a file's SELinux label; if the engine confines containers, they cannot \
+             read their secrets, configs or resolv.conf"
+        );
+    }
+}
+
+/// Gives a file the [`CONTAINER_FILE_LABEL`]. Does nothing unless `enforce_file` exists.
+fn set_selinux_label(path: &Path, enforce_file: &Path) -> io::Result<()> {
+    if !enforce_file.exists() {
+        return Ok(());
+    }
+
+    let label = CONTAINER_FILE_LABEL.as_bytes();
+    rustix::fs::setxattr(path, "security.selinux", label, XattrFlags::empty())
+        .map_err(io::Error::from)
 }
 
 #[cfg(test)]
@@ -422,5 +462,18 @@ mod tests {
                 .to_string(),
             "not in memory"
         );
+    }
+
+    #[test]
+    fn label_is_set_only_if_selinux_is_enabled() {
+        let dir = tempfile::tempdir().unwrap();
+        let enforce_file = dir.path().join("enforce");
+        // An attempt to label this file fails on every system.
+        let missing = dir.path().join("missing");
+
+        assert!(set_selinux_label(&missing, &enforce_file).is_ok());
+
+        fs::write(&enforce_file, "1").unwrap();
+        assert!(set_selinux_label(&missing, &enforce_file).is_err());
     }
 }
