@@ -7,6 +7,7 @@
 
 use peer_api_types::{Check, Finding};
 use peer_linux::tool::run;
+use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -66,6 +67,17 @@ impl Match {
             other => other,
         }
     }
+}
+
+/// Returns true for loopback and for the interfaces of containers. The packet arrives on neither.
+fn is_local_interface(name: &str) -> bool {
+    // Docker appends a network's short id. Another bridge, such as `br-lan`, can be the uplink.
+    if let Some(id) = name.strip_prefix("br-") {
+        return id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    }
+
+    name.starts_with(BRIDGE_PREFIX)
+        || ["lo", "docker0", "docker_gwbridge", INGRESS_INTERFACE].contains(&name)
 }
 
 /// What a rule does with a packet that matches it.
@@ -248,7 +260,7 @@ fn iptables_condition(option: &str, value: &str, port: u16) -> Match {
         }
         ("--ctstate" | "--state", _) => lists("NEW"),
         ("--dst-type", _) => lists("LOCAL"),
-        ("-i", _) => Match::unless(value == "lo"),
+        ("-i", _) => Match::unless(is_local_interface(value)),
         ("-s" | "-d", _) => Match::unless(value.starts_with("127.")),
         _ => Match::Maybe,
     }
@@ -404,7 +416,9 @@ fn nft_condition(condition: &Value, port: u16) -> Match {
         ("ct", "state") => lists_name(right, "new"),
         // The packet is assumed to reach the port directly, without destination NAT.
         ("ct", "status") => Match::unless(right == "dnat"),
-        ("meta", "iif" | "iifname") => Match::unless(right == "lo"),
+        ("meta", "iif" | "iifname") => any_item(right, |item| {
+            Match::unless(item.as_str().is_some_and(is_local_interface))
+        }),
         _ => Match::Maybe,
     };
 
@@ -570,5 +584,67 @@ mod tests {
                 )
             );
         }
+    }
+
+    /// Returns a ruleset in the shape of firewalld's. The zone `docker` accepts everything from
+    /// `interfaces`, and the default zone accepts only SSH.
+    fn firewalld(interfaces: &Value) -> String {
+        let rule = |chain: &str, expr: Value| {
+            json!({ "rule": {
+                "family": "inet", "table": "firewalld", "chain": chain, "expr": expr,
+            } })
+        };
+        let is_dnat = json!({ "match": {
+            "op": "in", "left": { "ct": { "key": "status" } }, "right": "dnat",
+        } });
+        let is_docker = json!({ "match": {
+            "op": "==", "left": { "meta": { "key": "iifname" } }, "right": interfaces,
+        } });
+        let is_ssh = json!({ "match": {
+            "op": "==", "left": { "payload": { "protocol": "tcp", "field": "dport" } }, "right": 22,
+        } });
+
+        let input = json!({ "chain": {
+            "family": "inet", "table": "firewalld", "name": "filter_INPUT",
+            "hook": "input", "policy": "accept",
+        } });
+        let objects = [
+            input,
+            rule("filter_INPUT", json!([is_dnat, { "accept": null }])),
+            rule("filter_INPUT", json!([{ "jump": { "target": "zones" } }])),
+            rule(
+                "zones",
+                json!([is_docker, { "goto": { "target": "docker" } }]),
+            ),
+            rule("zones", json!([{ "goto": { "target": "public" } }])),
+            rule("docker", json!([{ "accept": null }])),
+            rule("public", json!([is_ssh, { "accept": null }])),
+            rule("public", json!([{ "reject": null }])),
+        ];
+        json!({ "nftables": objects }).to_string()
+    }
+
+    #[test]
+    fn firewalld_zone_of_container_bridges_does_not_open_port() {
+        for (interfaces, is_blocked) in [
+            (json!("docker0"), true),
+            (
+                json!({ "set": ["br-0123456789ab", "pb-0123456789ab"] }),
+                true,
+            ),
+            (json!({ "set": ["docker0", "eth1"] }), false),
+            (json!("br-lan"), false),
+            (json!("@trusted"), false),
+        ] {
+            let fix = nftables_fix("ip", &firewalld(&interfaces), 7373);
+            assert_eq!(fix.is_some(), is_blocked, "{interfaces}");
+            assert!(fix.is_none_or(|fix| fix.contains("--add-port=7373/udp")));
+        }
+    }
+
+    #[test]
+    fn iptables_rule_for_container_bridge_does_not_open_port() {
+        let listing = "-P INPUT DROP\n-A INPUT -i docker0 -j ACCEPT";
+        assert!(iptables_fix("iptables", listing, 7373).is_some());
     }
 }
