@@ -435,7 +435,14 @@ impl Startup {
             parts.router.clone(),
         );
         let machine = doctor::machine(config, self.addr);
-        let doctor = DoctorService::new(owner.node, handle.clone(), net.clone(), machine);
+        let doctor = DoctorService::new(
+            owner.node,
+            handle.clone(),
+            net.clone(),
+            machine,
+            mesh.clone(),
+            config.publish_on,
+        );
 
         // The dashboard.
         let sources = DashboardSources {

@@ -1,4 +1,4 @@
-//! Evaluation of a machine's input filter for the first UDP packet from another node.
+//! Evaluation of a machine's input filter for the first TCP or UDP packet from another machine.
 //!
 //! The packet's source and interface are unknown, and rules can contain matches that this module
 //! does not implement. Such a rule may or may not apply, and both cases are followed. The port
@@ -11,35 +11,81 @@ use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::fmt;
+use std::net::IpAddr;
 
 /// The kernel's limit on nested jumps in nftables.
 const MAX_DEPTH: usize = 16;
 /// Maximum number of rules that the evaluation of one base chain visits.
 const MAX_STEPS: usize = 100_000;
 
-/// Returns a finding if this machine drops new UDP packets to the port of `addr`.
-pub async fn check(addr: SocketAddr) -> Option<Finding> {
-    let (tool, family) = if addr.is_ipv4() {
-        ("iptables", "ip")
-    } else {
-        ("ip6tables", "ip6")
-    };
+/// The destination of the packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Port {
+    /// `tcp` or `udp`.
+    pub protocol: &'static str,
+    /// The port number.
+    pub number: u16,
+}
 
-    // A tool that is missing or needs root lists nothing.
-    let (iptables, nft) = tokio::join!(
-        run(tool, &["-w", "5", "-S"], ""),
-        run("nft", &["-j", "list", "ruleset"], "")
-    );
-    let iptables = iptables.unwrap_or_default();
-    let nft = nft.unwrap_or_default();
-    let port = addr.port();
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.number, self.protocol)
+    }
+}
 
-    let fix = iptables_fix(tool, &iptables, port).or_else(|| nftables_fix(family, &nft, port))?;
-    let problem = format!(
-        "this machine's firewall drops incoming packets to UDP port {port}, which other nodes use"
-    );
-    Some(Finding::warning(Check::Firewall, problem, fix))
+/// This machine's filter rules for one address family.
+pub struct Firewall {
+    /// `iptables` or `ip6tables`.
+    tool: &'static str,
+    /// The name of the address family in nftables.
+    family: &'static str,
+    /// The output of `iptables -S`.
+    iptables: String,
+    nftables: Vec<NftObject>,
+}
+
+impl Firewall {
+    /// Reads the rules for the address family of `ip`.
+    pub async fn read(ip: IpAddr) -> Self {
+        let (tool, family) = if ip.is_ipv4() {
+            ("iptables", "ip")
+        } else {
+            ("ip6tables", "ip6")
+        };
+
+        // A tool that is missing or needs root lists nothing.
+        let (iptables, nft) = tokio::join!(
+            run(tool, &["-w", "5", "-S"], ""),
+            run("nft", &["-j", "list", "ruleset"], "")
+        );
+        Self {
+            tool,
+            family,
+            iptables: iptables.unwrap_or_default(),
+            nftables: parse_nftables(&nft.unwrap_or_default()),
+        }
+    }
+
+    /// Returns how to open `port` if the rules certainly block it, and `None` otherwise.
+    pub fn fix(&self, port: Port) -> Option<String> {
+        iptables_fix(self.tool, &self.iptables, port)
+            .or_else(|| nftables_fix(self.family, &self.nftables, port))
+    }
+
+    /// Returns a finding if this machine drops new UDP packets to the agent's port.
+    pub fn check_agent_port(&self, number: u16) -> Option<Finding> {
+        let fix = self.fix(Port {
+            protocol: "udp",
+            number,
+        })?;
+
+        let problem = format!(
+            "this machine's firewall drops incoming packets to UDP port {number}, which other \
+             nodes use"
+        );
+        Some(Finding::warning(Check::Firewall, problem, fix))
+    }
 }
 
 /// Whether a rule or one of its conditions matches the packet. A conjunction is the minimum, and a
@@ -170,7 +216,7 @@ impl Table {
 
 /// Evaluates the output of `iptables -S`. Returns how to open `port` if the rules certainly block
 /// it, and `None` otherwise.
-fn iptables_fix(tool: &str, listing: &str, port: u16) -> Option<String> {
+fn iptables_fix(tool: &str, listing: &str, port: Port) -> Option<String> {
     let mut table = Table::default();
     for line in listing.lines() {
         if let ["-A", chain, words @ ..] = &words(line)[..]
@@ -188,11 +234,13 @@ fn iptables_fix(tool: &str, listing: &str, port: u16) -> Option<String> {
     // This matches ufw's chains for both families: `ufw-user-input` and `ufw6-user-input`.
     let is_ufw = policy_drops && listing.contains("-user-input");
     if is_ufw {
-        return Some(format!("run `ufw allow {port}/udp`"));
+        return Some(format!("run `ufw allow {port}`"));
     }
+
+    let Port { protocol, number } = port;
     Some(format!(
-        "run `{tool} -I INPUT -p udp --dport {port} -j ACCEPT`, and add that rule to the saved \
-         rules"
+        "run `{tool} -I INPUT -p {protocol} --dport {number} -j ACCEPT`, and add that rule to the \
+         saved rules"
     ))
 }
 
@@ -213,7 +261,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 /// Evaluates the words of one rule, after its chain. Returns `None` if the rule has no target.
-fn iptables_rule(words: &[&str], port: u16) -> Option<(Match, Verdict)> {
+fn iptables_rule(words: &[&str], port: Port) -> Option<(Match, Verdict)> {
     let mut matches = Match::Yes;
 
     for (index, option) in words.iter().enumerate() {
@@ -247,17 +295,19 @@ fn iptables_verdict(option: &str, value: &str) -> Option<Verdict> {
     }
 }
 
-/// Returns whether an option matches a new UDP packet from another node to `port`.
-fn iptables_condition(option: &str, value: &str, port: u16) -> Match {
+/// Returns whether an option matches a new packet from another machine to `port`.
+fn iptables_condition(option: &str, value: &str, port: Port) -> Match {
     let lists = |wanted: &str| Match::of(value.split(',').any(|item| item == wanted));
 
     match (option, value) {
-        ("-m", "udp" | "multiport" | "comment" | "conntrack" | "state" | "addrtype")
+        ("-m", "tcp" | "udp" | "multiport" | "comment" | "conntrack" | "state" | "addrtype")
         | ("--comment", _) => Match::Yes,
-        ("-p", _) => lists("udp"),
-        ("--dport" | "--dports", _) => {
-            Match::of(value.split(',').any(|range| range_contains(range, port)))
-        }
+        ("-p", _) => lists(port.protocol),
+        ("--dport" | "--dports", _) => Match::of(
+            value
+                .split(',')
+                .any(|range| range_contains(range, port.number)),
+        ),
         ("--ctstate" | "--state", _) => lists("NEW"),
         ("--dst-type", _) => lists("LOCAL"),
         ("-i", _) => Match::unless(is_local_interface(value)),
@@ -306,11 +356,16 @@ struct NftRule {
     expr: Vec<BTreeMap<String, Value>>,
 }
 
-/// Evaluates the input chains of `family` and `inet` in the JSON ruleset. Returns how to open
-/// `port` in the first chain that certainly blocks it, or `None` if there is no such chain.
-fn nftables_fix(family: &str, json: &str, port: u16) -> Option<String> {
-    let objects = serde_json::from_str::<NftListing>(json).ok()?.nftables;
+/// Parses the output of `nft -j list ruleset`. Invalid output counts as an empty ruleset.
+fn parse_nftables(json: &str) -> Vec<NftObject> {
+    serde_json::from_str::<NftListing>(json)
+        .map(|listing| listing.nftables)
+        .unwrap_or_default()
+}
 
+/// Evaluates the input chains of `family` and `inet` in the ruleset. Returns how to open
+/// `port` in the first chain that certainly blocks it, or `None` if there is no such chain.
+fn nftables_fix(family: &str, objects: &[NftObject], port: Port) -> Option<String> {
     let mut tables: BTreeMap<(&str, &str), Table> = BTreeMap::new();
     for rule in objects.iter().filter_map(|object| object.rule.as_ref()) {
         if let Some((matches, verdict)) = nft_rule(&rule.expr, port) {
@@ -344,7 +399,7 @@ impl NftChain {
     }
 
     /// Returns how to open `port` in this chain.
-    fn fix(&self, port: u16) -> String {
+    fn fix(&self, port: Port) -> String {
         let Self {
             family,
             table,
@@ -353,19 +408,20 @@ impl NftChain {
         } = self;
         if table == "firewalld" {
             return format!(
-                "run `firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload`"
+                "run `firewall-cmd --permanent --add-port={port} && firewall-cmd --reload`"
             );
         }
 
+        let Port { protocol, number } = port;
         format!(
-            "run `nft insert rule {family} {table} {name} udp dport {port} accept`, and add that \
-             rule to /etc/nftables.conf"
+            "run `nft insert rule {family} {table} {name} {protocol} dport {number} accept`, and \
+             add that rule to /etc/nftables.conf"
         )
     }
 }
 
 /// Evaluates the statements of one rule. Returns `None` if the rule has no verdict.
-fn nft_rule(statements: &[BTreeMap<String, Value>], port: u16) -> Option<(Match, Verdict)> {
+fn nft_rule(statements: &[BTreeMap<String, Value>], port: Port) -> Option<(Match, Verdict)> {
     let mut matches = Match::Yes;
     for (kind, body) in statements.iter().flatten() {
         let target = || body["target"].as_str().map(str::to_owned);
@@ -397,8 +453,8 @@ fn verdict_map_applies(map: &Value) -> Match {
     Match::unless(entries.iter().all(is_other_state))
 }
 
-/// Returns whether a comparison matches a new UDP packet from another node to `port`.
-fn nft_condition(condition: &Value, port: u16) -> Match {
+/// Returns whether a comparison matches a new packet from another machine to `port`.
+fn nft_condition(condition: &Value, port: Port) -> Match {
     let is_negated = match condition["op"].as_str() {
         Some("==" | "in") => false,
         Some("!=") => true,
@@ -408,11 +464,12 @@ fn nft_condition(condition: &Value, port: u16) -> Match {
     let right = &condition["right"];
     let matches = match compared_field(&condition["left"]) {
         // A match on another protocol's header fails even if it is negated.
-        ("tcp" | "icmp" | "icmpv6" | "igmp" | "sctp", _) => return Match::No,
-        ("udp" | "th", "dport") => any_item(right, |item| has_port(item, port)),
-        ("meta", "l4proto") | ("ip", "protocol") => lists_name(right, "udp"),
-        // In a UDP packet, `nexthdr` can also name an IPv6 extension header.
-        ("ip6", "nexthdr") => lists_name(right, "udp").min(Match::Maybe),
+        ("icmp" | "icmpv6" | "igmp" | "sctp", _) => return Match::No,
+        (header @ ("tcp" | "udp"), _) if header != port.protocol => return Match::No,
+        ("tcp" | "udp" | "th", "dport") => any_item(right, |item| has_port(item, port.number)),
+        ("meta", "l4proto") | ("ip", "protocol") => lists_name(right, port.protocol),
+        // `nexthdr` can also name an IPv6 extension header.
+        ("ip6", "nexthdr") => lists_name(right, port.protocol).min(Match::Maybe),
         ("ct", "state") => lists_name(right, "new"),
         // The packet is assumed to reach the port directly, without destination NAT.
         ("ct", "status") => Match::unless(right == "dnat"),
@@ -472,6 +529,11 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    const AGENT_PORT: Port = Port {
+        protocol: "udp",
+        number: 7373,
+    };
+
     const UFW: &str = "-P INPUT DROP
 -A INPUT -j ufw-before-input
 -A ufw-before-input -i lo -j ACCEPT
@@ -518,7 +580,7 @@ mod tests {
             ("-P INPUT DROP\n-A INPUT -j INPUT", false),
         ] {
             assert_eq!(
-                iptables_fix("iptables", listing, 7373).is_some(),
+                iptables_fix("iptables", listing, AGENT_PORT).is_some(),
                 is_blocked,
                 "{listing}"
             );
@@ -528,12 +590,12 @@ mod tests {
     #[test]
     fn ufw_without_rule_for_port_gets_ufw_command() {
         assert_eq!(
-            iptables_fix("iptables", UFW, 7373).unwrap(),
+            iptables_fix("iptables", UFW, AGENT_PORT).unwrap(),
             "run `ufw allow 7373/udp`"
         );
         let opened =
             format!("{UFW}-A ufw-user-input -s 10.0.0.0/24 -p udp -m udp --dport 7373 -j ACCEPT");
-        assert_eq!(iptables_fix("iptables", &opened, 7373), None);
+        assert_eq!(iptables_fix("iptables", &opened, AGENT_PORT), None);
     }
 
     #[test]
@@ -576,7 +638,7 @@ mod tests {
                 { "chain": { "family": "inet", "table": "t", "name": "in", "hook": "input", "policy": "drop" } },
                 { "rule": { "family": "inet", "table": "t", "chain": "in", "expr": expr } },
             ] });
-            let fix = nftables_fix("ip", &ruleset.to_string(), 7373);
+            let fix = nftables_fix("ip", &parse_nftables(&ruleset.to_string()), AGENT_PORT);
             assert_eq!(fix.is_some(), is_blocked, "{expr}");
             assert!(
                 fix.is_none_or(
@@ -588,7 +650,7 @@ mod tests {
 
     /// Returns a ruleset in the shape of firewalld's. The zone `docker` accepts everything from
     /// `interfaces`, and the default zone accepts only SSH.
-    fn firewalld(interfaces: &Value) -> String {
+    fn firewalld(interfaces: &Value) -> Vec<NftObject> {
         let rule = |chain: &str, expr: Value| {
             json!({ "rule": {
                 "family": "inet", "table": "firewalld", "chain": chain, "expr": expr,
@@ -621,7 +683,7 @@ mod tests {
             rule("public", json!([is_ssh, { "accept": null }])),
             rule("public", json!([{ "reject": null }])),
         ];
-        json!({ "nftables": objects }).to_string()
+        parse_nftables(&json!({ "nftables": objects }).to_string())
     }
 
     #[test]
@@ -636,7 +698,7 @@ mod tests {
             (json!("br-lan"), false),
             (json!("@trusted"), false),
         ] {
-            let fix = nftables_fix("ip", &firewalld(&interfaces), 7373);
+            let fix = nftables_fix("ip", &firewalld(&interfaces), AGENT_PORT);
             assert_eq!(fix.is_some(), is_blocked, "{interfaces}");
             assert!(fix.is_none_or(|fix| fix.contains("--add-port=7373/udp")));
         }
@@ -645,6 +707,27 @@ mod tests {
     #[test]
     fn iptables_rule_for_container_bridge_does_not_open_port() {
         let listing = "-P INPUT DROP\n-A INPUT -i docker0 -j ACCEPT";
-        assert!(iptables_fix("iptables", listing, 7373).is_some());
+        assert!(iptables_fix("iptables", listing, AGENT_PORT).is_some());
+    }
+
+    fn tcp(number: u16) -> Port {
+        Port {
+            protocol: "tcp",
+            number,
+        }
+    }
+
+    #[test]
+    fn closed_tcp_port_gets_command_of_its_firewall() {
+        let fix = iptables_fix("iptables", UFW, tcp(80));
+        assert_eq!(fix.unwrap(), "run `ufw allow 80/tcp`");
+        assert_eq!(iptables_fix("iptables", UFW, tcp(7373)), None);
+
+        let ruleset = firewalld(&json!("docker0"));
+        assert_eq!(
+            nftables_fix("ip", &ruleset, tcp(80)).unwrap(),
+            "run `firewall-cmd --permanent --add-port=80/tcp && firewall-cmd --reload`"
+        );
+        assert_eq!(nftables_fix("ip", &ruleset, tcp(22)), None);
     }
 }

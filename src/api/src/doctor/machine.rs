@@ -7,13 +7,14 @@ use crate::{ApiVersion, FALLBACK_API_VERSION};
 use axum::http::Method;
 use peer_api_types::{Check, Finding, SystemVersion};
 use peer_engine::DockerEngine;
+use peer_mesh::DataPlane;
 use peer_model::disk::DiskSpace;
 use peer_model::units::format_size;
 use rustix::fs::StatVfsMountFlags;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -74,13 +75,13 @@ impl Machine {
 
         let (features, firewall) = tokio::join!(
             kernel::check_features(self),
-            super::firewall::check(self.addr)
+            super::firewall::Firewall::read(self.addr.ip())
         );
         [
             features,
             kernel::check_tunnel(),
             kernel::check_conntrack(),
-            firewall,
+            firewall.check_agent_port(self.addr.port()),
         ]
         .into_iter()
         .flatten()
@@ -89,6 +90,27 @@ impl Machine {
 
     #[cfg(not(target_os = "linux"))]
     async fn check_network(&self) -> Vec<Finding> {
+        Vec::new()
+    }
+
+    /// Checks the firewall for the ports that `mesh` proxies on the address `publish_on`.
+    #[cfg(target_os = "linux")]
+    pub(super) async fn check_proxied_ports(
+        &self,
+        mesh: &dyn DataPlane,
+        publish_on: IpAddr,
+    ) -> Vec<Finding> {
+        // A node with the built-in engine is a demo, which needs no clients from other machines.
+        if self.engine.is_none() {
+            return Vec::new();
+        }
+
+        let view = mesh.view();
+        super::proxied_ports::check(&view, publish_on).await
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) async fn check_proxied_ports(&self, _: &dyn DataPlane, _: IpAddr) -> Vec<Finding> {
         Vec::new()
     }
 }

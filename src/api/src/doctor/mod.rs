@@ -3,7 +3,7 @@
 //! The diagnosis is the core's list of conditions, and the results of these active checks:
 //!
 //! - `machine` checks one machine, with or without an agent. `firewall` evaluates its packet
-//!   filter.
+//!   filter. `proxied_ports` applies that to the published ports of a running agent.
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes.
 
@@ -11,6 +11,8 @@ mod cluster;
 #[cfg(target_os = "linux")]
 mod firewall;
 mod machine;
+#[cfg(target_os = "linux")]
+mod proxied_ports;
 mod stream;
 #[cfg(test)]
 mod tests;

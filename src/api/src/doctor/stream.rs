@@ -12,12 +12,13 @@ use futures_util::future::BoxFuture;
 use peer_api_types::{Check, Condition, ConditionKind, Finding, Severity, Subject};
 use peer_core::io::{BarrierKind, Request};
 use peer_io_util::clock::wall;
+use peer_mesh::DataPlane;
 use peer_model::ids::NodeId;
 use peer_model::network::NetworkSupport;
 use peer_transport::stream::{Client, FrameLimits, Protocol, Server, StreamKind};
 use peer_transport::{Net, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -83,17 +84,29 @@ pub struct DoctorService {
     agent: AgentHandle,
     net: Net,
     machine: Arc<Machine>,
+    mesh: Arc<dyn DataPlane>,
+    publish_on: IpAddr,
     running: Arc<Semaphore>,
 }
 
 impl DoctorService {
-    /// Creates the service for the local node `node`, which runs on `machine`.
-    pub fn new(node: NodeId, agent: AgentHandle, net: Net, machine: Machine) -> Self {
+    /// Creates the service for the local node `node`, which runs on `machine`. Its data plane
+    /// `mesh` publishes ports on the address `publish_on`.
+    pub fn new(
+        node: NodeId,
+        agent: AgentHandle,
+        net: Net,
+        machine: Machine,
+        mesh: Arc<dyn DataPlane>,
+        publish_on: IpAddr,
+    ) -> Self {
         Self {
             node,
             agent,
             net,
             machine: Arc::new(machine),
+            mesh,
+            publish_on,
             running: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
         }
     }
@@ -128,7 +141,12 @@ impl DoctorService {
         let mut conditions = snapshot.conditions.clone();
         conditions.retain(|condition| condition.subject == this_node);
 
-        let mut findings = self.machine.check().await;
+        let (mut findings, closed_ports) = tokio::join!(
+            self.machine.check(),
+            self.machine
+                .check_proxied_ports(self.mesh.as_ref(), self.publish_on)
+        );
+        findings.extend(closed_ports);
         findings.retain(|finding| !conditions.iter().any(|known| repeats(finding, known)));
 
         // The agent selects its features only at its start, so it can lack one that works now.

@@ -1,0 +1,101 @@
+//! Check that the machine's firewall admits clients to the published ports that the agent proxies.
+//!
+//! Connections that the kernel forwards never pass the input filter, so their ports are not
+//! checked.
+
+use super::firewall::{Firewall, Port};
+use peer_api_types::{Check, Finding};
+use peer_mesh::{MeshView, PortView, ReplicaState};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// Maximum number of closed ports that are reported. A node's report has a limited size.
+const MAX_REPORTED_PORTS: usize = 8;
+
+/// Returns a finding for each proxied port that the firewall certainly blocks. The ports listen on
+/// `publish_on`.
+pub async fn check(mesh: &MeshView, publish_on: IpAddr) -> Vec<Finding> {
+    if publish_on.is_loopback() || !mesh.ports.iter().any(is_proxied) {
+        return Vec::new();
+    }
+
+    // A port on all addresses is checked for IPv4, because many machines close IPv6 on purpose.
+    let ip = if publish_on.is_unspecified() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+    } else {
+        publish_on
+    };
+    let firewall = Firewall::read(ip).await;
+
+    mesh.ports
+        .iter()
+        .filter(|view| is_proxied(view))
+        .filter_map(|view| check_port(&firewall, view))
+        .take(MAX_REPORTED_PORTS)
+        .collect()
+}
+
+/// Returns true if the agent itself passes the port's connections to replicas.
+fn is_proxied(view: &PortView) -> bool {
+    if view.path != "userspace" || view.blocked.is_some() {
+        return false;
+    }
+
+    // The agent holds every port that has no ready replica. The kernel may take it over later.
+    view.replicas
+        .iter()
+        .any(|replica| replica.state == ReplicaState::Routable)
+}
+
+fn check_port(firewall: &Firewall, view: &PortView) -> Option<Finding> {
+    let port = Port {
+        protocol: view.protocol.as_str(),
+        number: view.port,
+    };
+    let fix = firewall.fix(port)?;
+
+    let problem = format!(
+        "this machine's firewall drops incoming packets to the published port {port}, which the \
+         agent proxies"
+    );
+    Some(Finding::warning(Check::Firewall, problem, fix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::views::node_id;
+    use peer_mesh::{PortTotals, ReplicaView};
+    use peer_model::ids::TaskId;
+    use peer_model::spec::{PortOptions, Protocol};
+
+    fn port(path: &'static str, state: ReplicaState) -> PortView {
+        let replica = ReplicaView {
+            task: TaskId::from_u128(1),
+            node: node_id(1),
+            target: 80,
+            local: true,
+            state,
+            open: 0,
+            total: 0,
+            failures: 0,
+        };
+
+        PortView {
+            protocol: Protocol::Tcp,
+            port: 8080,
+            last_port: None,
+            options: PortOptions::default(),
+            path,
+            blocked: None,
+            totals: PortTotals::default(),
+            replicas: vec![replica],
+        }
+    }
+
+    #[test]
+    fn port_is_checked_only_if_agent_proxies_it_to_ready_replica() {
+        assert!(is_proxied(&port("userspace", ReplicaState::Routable)));
+        assert!(!is_proxied(&port("userspace", ReplicaState::Draining)));
+        assert!(!is_proxied(&port("kernel", ReplicaState::Routable)));
+    }
+}
