@@ -86,6 +86,27 @@ impl Firewall {
         );
         Some(Finding::warning(Check::Firewall, problem, fix))
     }
+
+    /// Returns a finding if firewalld rejects the connections that the kernel data plane forwards.
+    pub fn check_strict_forwarding(&self) -> Option<Finding> {
+        // firewalld creates this chain only with `StrictForwardPorts=yes`.
+        let is_strict = self
+            .nftables
+            .iter()
+            .filter_map(|object| object.chain.as_ref())
+            .any(|chain| chain.table == "firewalld" && chain.name == "filter_FORWARD_dnat");
+        if !is_strict {
+            return None;
+        }
+
+        Some(Finding::warning(
+            Check::Firewall,
+            "firewalld has StrictForwardPorts=yes, so it rejects the connections that the kernel \
+             forwards to published ports",
+            "set StrictForwardPorts=no in /etc/firewalld/firewalld.conf and run `firewall-cmd \
+             --reload`, or use `peer start --mesh userspace` and open each published port",
+        ))
+    }
 }
 
 /// Whether a rule or one of its conditions matches the packet. A conjunction is the minimum, and a
@@ -729,5 +750,23 @@ mod tests {
             "run `firewall-cmd --permanent --add-port=80/tcp && firewall-cmd --reload`"
         );
         assert_eq!(nftables_fix("ip", &ruleset, tcp(22)), None);
+    }
+
+    #[test]
+    fn strict_forward_ports_is_detected_by_its_chain() {
+        let mut firewall = Firewall {
+            tool: "iptables",
+            family: "ip",
+            iptables: String::new(),
+            nftables: firewalld(&json!("docker0")),
+        };
+        assert_eq!(firewall.check_strict_forwarding(), None);
+
+        let strict = json!({ "nftables": [
+            { "chain": { "family": "inet", "table": "firewalld", "name": "filter_FORWARD_dnat" } },
+        ] });
+        firewall.nftables = parse_nftables(&strict.to_string());
+        let finding = firewall.check_strict_forwarding().unwrap();
+        assert!(finding.fix.contains("StrictForwardPorts=no"));
     }
 }

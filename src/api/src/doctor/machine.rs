@@ -77,11 +77,18 @@ impl Machine {
             kernel::check_features(self),
             super::firewall::Firewall::read(self.addr.ip())
         );
+        let strict_forwarding = if self.wants_kernel_mesh {
+            firewall.check_strict_forwarding()
+        } else {
+            None
+        };
+
         [
             features,
             kernel::check_tunnel(),
             kernel::check_conntrack(),
             firewall.check_agent_port(self.addr.port()),
+            strict_forwarding,
         ]
         .into_iter()
         .flatten()
