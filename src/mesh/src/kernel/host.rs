@@ -65,6 +65,11 @@ pub async fn check_support(config: &RuleConfig) -> Result<(), AcquireError> {
         .await
         .map_err(AcquireError::NoJson)?;
 
+    // This comes first, because such a host may lack iptables, and installing it would not help.
+    if docker_uses_nftables().await {
+        return Err(AcquireError::DockerUsesNftables);
+    }
+
     run("iptables", &["--version"], "")
         .await
         .map_err(AcquireError::Iptables)?;
@@ -72,12 +77,12 @@ pub async fn check_support(config: &RuleConfig) -> Result<(), AcquireError> {
         .await
         .map_err(AcquireError::Iptables)?;
 
-    // The engine creates this table only with its nftables backend.
-    if has_table("docker-bridges").await {
-        return Err(AcquireError::DockerUsesNftables);
-    }
-
     Ok(())
+}
+
+/// Returns true if the Docker Engine has installed the rules of its nftables backend.
+pub async fn docker_uses_nftables() -> bool {
+    has_table("docker-bridges").await
 }
 
 /// Returns true if an IPv4 table with this name exists.
