@@ -3,11 +3,18 @@
 use super::StartError;
 use super::options::{AgentConfig, EngineChoice, MeshChoice};
 use anyhow::Context;
+use peer_io_util::clock::aligned_interval;
+use peer_io_util::problems::ProblemReporter;
 use peer_mesh::kernel::{self, KernelAccess, KernelDataPlane, RuleConfig};
 use peer_mesh::{DataPlane, MeshEventSender, TunnelOpener, UserspaceDataPlane};
+use peer_model::problem::{ConditionKind, NodeProblem};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+
+/// Interval between checks of the engine's firewall backend. Each check runs `nft`.
+const BACKEND_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The data plane that this agent will start.
 pub enum DataPlaneSelection {
@@ -92,6 +99,30 @@ async fn check_kernel_support(
     Ok(kernel::acquire(rules).await?)
 }
 
+/// Reports while the Docker Engine uses its nftables backend, which drops the connections that the
+/// kernel data plane forwards to local replicas.
+///
+/// [`choose`] sees that backend only if the engine has started with it before the agent.
+pub async fn watch_firewall_backend(reporter: ProblemReporter) {
+    let mut ticks = aligned_interval(BACKEND_CHECK_INTERVAL);
+    loop {
+        ticks.tick().await;
+        report_firewall_backend(&reporter, kernel::docker_uses_nftables().await);
+    }
+}
+
+fn report_firewall_backend(reporter: &ProblemReporter, uses_nftables: bool) {
+    let problem = NodeProblem::error(
+        ConditionKind::PortBlocked,
+        "the Docker Engine now uses its nftables backend, which drops the connections that the \
+         kernel forwards from published ports to the node's replicas",
+        "on the node, run `systemctl restart peer` to switch to the userspace proxy (remove \
+         `--mesh kernel` first if it is set), or set \"firewall-backend\": \"iptables\" in \
+         /etc/docker/daemon.json and restart Docker",
+    );
+    reporter.set(ConditionKind::PortBlocked, uses_nftables.then_some(problem));
+}
+
 impl DataPlaneSelection {
     /// Returns whether the kernel forwards traffic from the ingress network to local replicas.
     pub fn accepts_ingress(&self) -> bool {
@@ -124,5 +155,24 @@ impl DataPlaneSelection {
                 Arc::new(UserspaceDataPlane::start(publish_on, tunnels, events, stop))
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nftables_backend_is_reported_until_engine_leaves_it() {
+        let reporter = ProblemReporter::default();
+
+        report_firewall_backend(&reporter, true);
+        let reports = reporter.take();
+        let problem = &reports[&ConditionKind::PortBlocked][0];
+        assert!(problem.fix.contains("systemctl restart peer"));
+
+        report_firewall_backend(&reporter, false);
+        let reports = reporter.take();
+        assert!(reports[&ConditionKind::PortBlocked].is_empty());
     }
 }

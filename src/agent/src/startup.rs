@@ -412,6 +412,12 @@ impl Startup {
         let engine = peer_engine::spawn(engine, owner, engine_sink, stop.clone());
 
         // The data plane of the published ports.
+        if matches!(parts.data_plane, DataPlaneSelection::Kernel(_)) {
+            let problems = handle.condition().problems().clone();
+            let watching = data_plane::watch_firewall_backend(problems);
+            tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+        }
+
         let (mesh_sink, mesh_events) = mpsc::channel(MAX_EVENTS);
         let tunnels = Arc::new(NetTunnels(net.clone()));
         let mesh_description = parts.data_plane.describe();

@@ -35,6 +35,11 @@ pub async fn acquire(_: RuleConfig) -> Result<KernelAccess, AcquireError> {
     Err(AcquireError::NotLinux)
 }
 
+/// Returns false, because this platform has no nftables.
+pub async fn docker_uses_nftables() -> bool {
+    false
+}
+
 /// Does nothing, because no rules can exist on this platform.
 pub async fn remove_stale_rules() {}
 

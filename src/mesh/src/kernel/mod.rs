@@ -45,7 +45,7 @@ pub use error::AcquireError;
 use error::SyncError;
 use futures_util::future::BoxFuture;
 use host::RulesLock;
-pub use host::{acquire, check_support};
+pub use host::{acquire, check_support, docker_uses_nftables};
 use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
 use peer_model::ids::TaskId;
