@@ -346,7 +346,13 @@ NEEDS = [
     Need("Traefik", tests=["lab/book::*", "lab/examples::traefik_*"], set_up=build_traefik_image),
     Need(
         "machines with systemd",
-        tests=["lab/book::*", "lab/install::*", "lab/release_image::*", "lab/ssh::*"],
+        tests=[
+            "lab/book::*",
+            "lab/install::*",
+            "lab/maintenance::*",
+            "lab/release_image::*",
+            "lab/ssh::*",
+        ],
         programs={
             "systemd-nspawn": "systemd-container",
             "mmdebstrap": "mmdebstrap",

@@ -142,6 +142,10 @@ RULES = [
         ],
     ),
     Rule(
+        paths=["deploy", "src/core/src/machine_shutdown.rs", "src/io-util/src/engine_socket.rs"],
+        tests=["lab/maintenance::*"],
+    ),
+    Rule(
         paths=["scripts/release", "scripts/test-release"],
         tests=["release/*"],
     ),

@@ -190,7 +190,13 @@ impl Machines {
 
     /// Cuts a machine's power and boots it again from its disk.
     pub fn reboot(&self, node: usize) -> Result<()> {
-        kill(&pid_file(&self.lab, node), "KILL")?;
+        let pid_file = pid_file(&self.lab, node);
+        let killed = kill(&pid_file, "KILL");
+
+        // The machine may have powered itself off.
+        if running_pid(&pid_file).is_some() {
+            killed?;
+        }
 
         // The network namespace outlives the machine. A real reboot would lose all of its state.
         self.lab.sh(&format!(

@@ -30,6 +30,7 @@ mod images;
 mod install;
 mod lifecycle;
 mod machines;
+mod maintenance;
 mod mesh;
 mod migrate;
 mod network;
