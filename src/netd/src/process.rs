@@ -18,7 +18,7 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags,
 };
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, IoSlice, IoSliceMut};
@@ -30,6 +30,7 @@ use std::os::unix::net as blocking;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -241,8 +242,11 @@ pub fn is_trusted(stream: &UnixStream) -> bool {
 
 /// A running daemon.
 pub struct Process {
-    /// A second handle to the connection. It shows when the process has exited.
-    stream: UnixStream,
+    /// Refers to the process even after its id has been reused (see pidfd_open(2)). `None` if the
+    /// process had already exited, or is in another pid namespace.
+    ///
+    /// The connection cannot serve this purpose, because a running daemon closes it too.
+    pidfd: Option<OwnedFd>,
 }
 
 /// A new connection to a daemon, with the contents of its greeting.
@@ -284,9 +288,8 @@ impl Process {
             return None;
         }
 
-        let descriptor = stream.as_fd().try_clone_to_owned().ok()?;
-        let copy = UnixStream::from_std(descriptor.into()).ok()?;
-        Some((Self { stream: copy }, stream))
+        let pidfd = open_peer_process(&stream);
+        Some((Self { pidfd }, stream))
     }
 
     /// Runs this process's executable with `args` as a daemon, and connects to it.
@@ -343,34 +346,41 @@ impl Process {
     }
 
     /// Kills the daemon and waits until it has exited. The router's kernel state remains.
-    pub async fn kill(mut self) {
-        let Some(pid) = self.live_pid() else {
+    #[allow(
+        deprecated,
+        reason = "an OwnedFd stays open, and the replacement needs unsafe code"
+    )]
+    pub async fn kill(self) {
+        let Some(pidfd) = self.pidfd else {
             return;
         };
-        let _ = rustix::process::kill_process(pid, Signal::KILL);
 
-        // The connection ends when the process has exited.
-        let mut sink = tokio::io::sink();
-        let _ = timeout(
-            PROCESS_TIMEOUT,
-            tokio::io::copy(&mut self.stream, &mut sink),
-        )
-        .await;
-    }
+        // This fails only if the process has exited.
+        let _ = rustix::process::pidfd_send_signal(&pidfd, Signal::KILL);
 
-    /// Returns the daemon's process id, unless the connection is closed. The process may then be
-    /// gone, and its id may have been reused.
-    fn live_pid(&self) -> Option<Pid> {
-        use rustix::event::{PollFd, PollFlags, Timespec, poll};
-
-        let mut hangup = [PollFd::new(&self.stream, PollFlags::RDHUP)];
-        let is_open = poll(&mut hangup, Some(&Timespec::default())) == Ok(0);
-        if !is_open {
-            return None;
+        // The descriptor becomes readable when the process has exited.
+        if let Ok(pidfd) = AsyncFd::with_interest(pidfd, Interest::READABLE) {
+            let _ = timeout(PROCESS_TIMEOUT, pidfd.readable()).await;
         }
-
-        Pid::from_raw(self.stream.peer_cred().ok()?.pid()?)
     }
+}
+
+/// Returns a descriptor for the process at the other end of a new connection.
+fn open_peer_process(stream: &UnixStream) -> Option<OwnedFd> {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+    let pid = Pid::from_raw(stream.peer_cred().ok()?.pid()?)?;
+    let opened = rustix::process::pidfd_open(pid, PidfdFlags::empty());
+
+    // If the connection is closed, the id may already belong to another process.
+    let mut hangup = [PollFd::new(stream, PollFlags::RDHUP)];
+    if poll(&mut hangup, Some(&Timespec::default())) == Ok(1) {
+        return None;
+    }
+
+    opened
+        .inspect_err(|error| tracing::warn!(%error, "cannot open the network daemon's process"))
+        .ok()
 }
 
 /// Implements [`crate::uninstall`].

@@ -3,6 +3,7 @@
 mod fixture;
 
 use crate::connections::{self, BackendChange, Job};
+use crate::process::Process;
 use crate::protocol::Reporter;
 use crate::{SharedTable, Unavailable};
 use fixture::*;
@@ -20,6 +21,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Makes the test executable run as a daemon. The last argument is a filter that matches no test.
 const DAEMON_ARGS: &[&str] = &[
@@ -669,6 +671,27 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
         is_done.store(true, Ordering::Relaxed);
         result.unwrap();
     });
+}
+
+#[test]
+fn daemon_is_killed_even_after_it_has_closed_the_connection() {
+    require_router_support();
+    let mut node = Node::new(1);
+    node.stop_agent();
+    assert!(node.daemon().is_some());
+
+    let data_dir = node.data_dir.clone();
+    node.run(async move {
+        let mut greeting = Process::connect(&data_dir).await.unwrap();
+
+        // The daemon closes its end when the agent has closed the other.
+        greeting.stream.shutdown().await.unwrap();
+        greeting.stream.read_to_end(&mut Vec::new()).await.unwrap();
+
+        greeting.process.kill().await;
+    });
+
+    assert_eq!(node.daemon(), None);
 }
 
 #[test]
