@@ -268,17 +268,32 @@ fn iptables_fix(tool: &str, listing: &str, port: Port) -> Option<String> {
 /// Splits a rule into words. A quoted text, such as a comment, becomes one empty word.
 fn words(line: &str) -> Vec<&str> {
     let mut words = Vec::new();
+    let mut rest = line;
 
-    for (index, part) in line.split('"').enumerate() {
-        let is_quoted = index % 2 == 1;
-        if is_quoted {
-            words.push("");
-        } else {
-            words.extend(part.split_whitespace());
+    while let Some((unquoted, quoted)) = rest.split_once('"') {
+        words.extend(unquoted.split_whitespace());
+        words.push("");
+        rest = after_closing_quote(quoted);
+    }
+
+    words.extend(rest.split_whitespace());
+    words
+}
+
+/// Returns the text after the first quote that no backslash escapes.
+fn after_closing_quote(text: &str) -> &str {
+    let mut chars = text.chars();
+
+    while let Some(character) = chars.next() {
+        if character == '"' {
+            break;
+        }
+        if character == '\\' {
+            chars.next();
         }
     }
 
-    words
+    chars.as_str()
 }
 
 /// Evaluates the words of one rule, after its chain. Returns `None` if the rule has no target.
@@ -768,5 +783,15 @@ mod tests {
         firewall.nftables = parse_nftables(&strict.to_string());
         let finding = firewall.check_strict_forwarding().unwrap();
         assert!(finding.fix.contains("StrictForwardPorts=no"));
+    }
+
+    #[test]
+    fn escaped_quote_in_comment_does_not_hide_target() {
+        for comment in [r#""19\" rack""#, r#""ends with \\""#] {
+            let listing =
+                format!("-P INPUT DROP\n-A INPUT -m comment --comment {comment} -j ACCEPT");
+            let fix = iptables_fix("iptables", &listing, AGENT_PORT);
+            assert_eq!(fix, None, "{listing}");
+        }
     }
 }
