@@ -4,7 +4,7 @@
 //! checked.
 
 use super::firewall::{Firewall, Port};
-use peer_api_types::{Check, Finding};
+use peer_api_types::{Check, Finding, ForwardingPath};
 use peer_mesh::{MeshView, PortView, ReplicaState};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -26,17 +26,40 @@ pub async fn check(mesh: &MeshView, publish_on: IpAddr) -> Vec<Finding> {
     };
     let firewall = Firewall::read(ip).await;
 
-    mesh.ports
+    let closed = mesh
+        .ports
         .iter()
         .filter(|view| is_proxied(view))
-        .filter_map(|view| check_port(&firewall, view))
-        .take(MAX_REPORTED_PORTS)
-        .collect()
+        .filter_map(|view| check_port(&firewall, view));
+    limit(closed)
+}
+
+/// Returns the first findings for closed ports, and one more finding if some are omitted.
+fn limit(mut closed: impl Iterator<Item = Finding>) -> Vec<Finding> {
+    let mut findings: Vec<Finding> = closed.by_ref().take(MAX_REPORTED_PORTS).collect();
+
+    if closed.next().is_some() {
+        findings.push(Finding::warning(
+            Check::Firewall,
+            format!(
+                "this machine's firewall drops incoming packets to more than {MAX_REPORTED_PORTS} \
+                 published ports, so not all of them are listed"
+            ),
+            "open each port for which `peer mesh ls` on the node shows the path `userspace`",
+        ));
+    }
+
+    findings
 }
 
 /// Returns true if the agent itself passes the port's connections to replicas.
 fn is_proxied(view: &PortView) -> bool {
-    if view.path != "userspace" || view.blocked.is_some() {
+    if ForwardingPath::from(view.path) != ForwardingPath::Userspace {
+        return false;
+    }
+
+    // The agent has no socket for a range, or for a port that it could not bind.
+    if view.last_port.is_some() || view.blocked.is_some() {
         return false;
     }
 
@@ -97,5 +120,26 @@ mod tests {
         assert!(is_proxied(&port("userspace", ReplicaState::Routable)));
         assert!(!is_proxied(&port("userspace", ReplicaState::Draining)));
         assert!(!is_proxied(&port("kernel", ReplicaState::Routable)));
+    }
+
+    #[test]
+    fn range_is_not_checked() {
+        let range = PortView {
+            last_port: Some(9000),
+            ..port("userspace", ReplicaState::Routable)
+        };
+        assert!(!is_proxied(&range));
+    }
+
+    #[test]
+    fn omitted_ports_get_one_further_finding() {
+        let closed = Finding::warning(Check::Firewall, "closed", "open it");
+        let limited = |count: usize| limit(vec![closed.clone(); count].into_iter());
+
+        assert_eq!(limited(MAX_REPORTED_PORTS).len(), MAX_REPORTED_PORTS);
+
+        let findings = limited(100);
+        assert_eq!(findings.len(), MAX_REPORTED_PORTS + 1);
+        assert!(findings[MAX_REPORTED_PORTS].problem.contains("not all"));
     }
 }
