@@ -13,6 +13,7 @@ use peer_io_util::clock::wall;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::OpError;
 use peer_model::time::WallTime;
+use serde::Deserialize;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
@@ -123,23 +124,19 @@ fn stores_images_in_system_containerd(info: &SystemInfo) -> bool {
     socket.trim_start_matches("/var") == CONTAINERD_SOCKET
 }
 
-/// Returns containerd's root directory, given the text of its configuration file.
-fn parse_containerd_root(config: &str) -> PathBuf {
-    for line in config.lines() {
-        // The remaining keys belong to tables, such as those of plugins.
-        if line.trim_start().starts_with('[') {
-            break;
-        }
+/// The part of containerd's configuration file that the agent uses.
+#[derive(Deserialize)]
+struct ContainerdConfig {
+    root: String,
+}
 
-        if let Some((key, value)) = line.split_once('=')
-            && key.trim() == "root"
-            && let Some(path) = value.split(['"', '\'']).nth(1)
-        {
-            return PathBuf::from(path);
-        }
+/// Returns containerd's root directory, given the text of its configuration file. A file that is
+/// invalid or sets no root yields the default.
+fn parse_containerd_root(text: &str) -> PathBuf {
+    match toml::from_str::<ContainerdConfig>(text) {
+        Ok(config) if !config.root.is_empty() => PathBuf::from(config.root),
+        _ => PathBuf::from(DEFAULT_CONTAINERD_ROOT),
     }
-
-    PathBuf::from(DEFAULT_CONTAINERD_ROOT)
 }
 
 /// Measures the file system that contains `path`, including its inodes. This call blocks.
@@ -377,6 +374,8 @@ mod tests {
             ("[plugins.x]\n  root = '/data'", DEFAULT_CONTAINERD_ROOT),
             ("version = 2\nroot = \"/data\" # moved", "/data"),
             ("root='/data'", "/data"),
+            ("'root' = \"/bob's data\"", "/bob's data"),
+            ("root = ''", DEFAULT_CONTAINERD_ROOT),
         ] {
             assert_eq!(parse_containerd_root(config), PathBuf::from(expected));
         }
