@@ -94,8 +94,9 @@ pub(crate) const MIN_API_VERSION: ApiVersion = ApiVersion {
     major: 1,
     minor: 24,
 };
-/// The API version that is advertised while the engine has never responded. It is that of Docker
-/// 20.10, the oldest supported engine, so a client that negotiates it can go on using it.
+/// The API version of Docker 20.10, the oldest supported engine. It is advertised while the engine
+/// has never responded. Docker 29.0 to 29.2 reject it, so a client that has negotiated it must
+/// negotiate again to reach such an engine.
 const FALLBACK_API_VERSION: ApiVersion = ApiVersion {
     major: 1,
     minor: 41,
