@@ -10,6 +10,7 @@ use crate::template;
 use crate::units::with_count;
 use clap::Args;
 use peer_api_types::{Check, Diagnosis, ErrorCode, Finding, Severity};
+use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -67,6 +68,17 @@ pub struct MachineOptions {
 /// Checks the machine on which this process runs.
 pub type MachineCheck = fn(MachineOptions) -> Pin<Box<dyn Future<Output = Vec<Finding>>>>;
 
+/// The result of the checks.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Report {
+    #[serde(flatten)]
+    diagnosis: Diagnosis,
+    /// Information that is not a problem, such as a system on which peer is not tested.
+    #[serde(default)]
+    notes: Vec<Finding>,
+}
+
 /// Runs `peer doctor`.
 pub async fn run(
     args: &DoctorArgs,
@@ -84,8 +96,8 @@ pub async fn run(
         console.note("Running the checks...");
     }
 
-    let diagnosis = match client.get_with_timeout("/peer/doctor", None, TIMEOUT).await {
-        Ok(diagnosis) => diagnosis,
+    let report: Report = match client.get_with_timeout("/peer/doctor", None, TIMEOUT).await {
+        Ok(report) => report,
         Err(error) => {
             // With a remote agent, this machine is not the one that the user wants to check.
             let Some(socket) = client.socket() else {
@@ -100,17 +112,18 @@ pub async fn run(
                 engine,
                 is_port_unused: state.is_port_unused,
             };
-            machine_diagnosis(check_machine(options).await, state)
+            machine_report(check_machine(options).await, state)
         }
     };
 
     match format {
-        None => console.print(&format_diagnosis(&diagnosis))?,
-        Some("json") => console.line(&serde_json::json!(diagnosis).to_string())?,
-        Some(format) => console.line(&template::render(format, &serde_json::json!(diagnosis))?)?,
+        None => console.print(&format_report(&report))?,
+        Some("json") => console.line(&serde_json::json!(report).to_string())?,
+        Some(format) => console.line(&template::render(format, &serde_json::json!(report))?)?,
     }
 
-    let has_error = diagnosis
+    let has_error = report
+        .diagnosis
         .findings
         .iter()
         .any(|finding| finding.severity == Severity::Error);
@@ -122,17 +135,24 @@ pub async fn run(
 }
 
 /// Combines the `findings` for this machine with the reason why its agent did not run the checks.
-fn machine_diagnosis(mut findings: Vec<Finding>, agent: AgentState) -> Diagnosis {
+fn machine_report(mut findings: Vec<Finding>, agent: AgentState) -> Report {
     if let Some(finding) = agent.finding {
         findings.push(finding);
     }
     findings.sort();
 
-    Diagnosis {
+    let (problems, notes): (Vec<_>, Vec<_>) = findings.into_iter().partition(is_problem);
+    let diagnosis = Diagnosis {
         machine_only: true,
         checked_nodes: 1,
-        findings,
-    }
+        findings: problems,
+    };
+    Report { diagnosis, notes }
+}
+
+/// Returns false for a note.
+fn is_problem(finding: &Finding) -> bool {
+    matches!(finding.severity, Severity::Error | Severity::Warning)
 }
 
 /// The state of a local agent that did not run the checks.
@@ -190,14 +210,17 @@ fn has_no_listener(socket: &Path) -> bool {
     })
 }
 
-fn format_diagnosis(diagnosis: &Diagnosis) -> String {
+fn format_report(report: &Report) -> String {
+    let Report { diagnosis, notes } = report;
     let findings = &diagnosis.findings;
+
     let mut text: String = findings
         .iter()
+        .chain(notes)
         .take(MAX_FINDINGS)
         .map(format_finding)
         .collect();
-    if findings.len() > MAX_FINDINGS {
+    if findings.len() + notes.len() > MAX_FINDINGS {
         text.push_str("To see more findings, add --format json.\n");
     }
 
@@ -307,5 +330,35 @@ mod tests {
             !is_ok && text.contains("run `peer unlock`") && text.contains("only this machine"),
             "{text}"
         );
+    }
+
+    fn note() -> Finding {
+        Finding {
+            severity: Severity::from("info"),
+            ..Finding::warning(Check::from("system"), "not tested", "none")
+        }
+    }
+
+    #[tokio::test]
+    async fn note_is_printed_and_is_not_problem() {
+        let agent = FakeAgent::start(|_| (200, json!({ "CheckedNodes": 3, "Notes": [note()] })));
+        let expected = "info [system]: not tested\n  fix: none\n\n\
+                        Checked 3 nodes: no problems found.\n";
+        assert_eq!(
+            doctor(&agent.client(), Path::new("/nonexistent")).await,
+            (true, expected.to_owned())
+        );
+    }
+
+    #[test]
+    fn note_of_machine_without_agent_is_not_among_findings() {
+        let agent = AgentState {
+            finding: None,
+            is_port_unused: true,
+        };
+
+        let report = machine_report(vec![note()], agent);
+        assert!(report.diagnosis.findings.is_empty());
+        assert_eq!(report.notes, [note()]);
     }
 }

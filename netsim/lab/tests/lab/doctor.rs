@@ -91,9 +91,12 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
     let lab = &cluster.lab;
     cluster.wait_voters(1, 3);
     expect(&cluster, 1, &[]);
-    assert_eq!(
-        cluster.peer(2, &["doctor"]),
-        "Checked 3 nodes: no problems found.\n"
+
+    // A note comes first if the test machine's kernel is not among the tested ones.
+    let output = cluster.peer(2, &["doctor"]);
+    assert!(
+        output.ends_with("Checked 3 nodes: no problems found.\n"),
+        "{output}"
     );
 
     // An earlier node on this engine has left a container behind.

@@ -49,9 +49,11 @@ impl Machine {
             let Some(socket) = &self.engine else {
                 return Vec::new();
             };
-            check_engine(socket)
-                .await
-                .unwrap_or_else(|finding| vec![finding])
+
+            let (result, note) = tokio::join!(check_engine(socket), super::systems::check(socket));
+            let mut findings = result.unwrap_or_else(|finding| vec![finding]);
+            findings.extend(note);
+            findings
         };
 
         let (engine, network, disk) = tokio::join!(
@@ -204,7 +206,11 @@ fn connection_finding(socket: &Path, error: &std::io::Error) -> Finding {
     Finding::error(Check::Engine, problem, fix)
 }
 
-async fn get<T: DeserializeOwned>(engine: &EngineProxy, path: &str) -> Result<T, FetchError> {
+/// Sends a GET request to the engine, and parses the response.
+pub(super) async fn get<T: DeserializeOwned>(
+    engine: &EngineProxy,
+    path: &str,
+) -> Result<T, FetchError> {
     let request = empty_request(Method::GET, path);
     let body = engine.fetch_body(request, ENGINE_TIMEOUT).await?;
     Ok(serde_json::from_slice(&body)?)

@@ -4,6 +4,7 @@
 //!
 //! - `machine` checks one machine, with or without an agent. `firewall` evaluates its packet
 //!   filter. `proxied_ports` applies that to the published ports of a running agent.
+//! - `systems` adds a note, which is not a problem, if a machine has an untested part.
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes.
 
@@ -14,6 +15,7 @@ mod machine;
 #[cfg(target_os = "linux")]
 mod proxied_ports;
 mod stream;
+mod systems;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +29,7 @@ use crate::network_check;
 use crate::response::{self, ApiResult};
 use futures_util::StreamExt;
 use peer_api_types::Diagnosis;
+use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -34,6 +37,16 @@ use std::time::Duration;
 const MAX_CONCURRENT_NODES: usize = 64;
 /// Time limit for all nodes together. Nodes without a result by then are reported as such.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The response of `GET /peer/doctor`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Report {
+    #[serde(flatten)]
+    diagnosis: Diagnosis,
+    /// Information that is not a problem. It is separate, because scripts count the findings.
+    notes: Vec<Finding>,
+}
 
 /// Handles `GET /peer/doctor`. A worker checks only its own machine.
 pub(crate) async fn diagnose(api: &Api) -> ApiResult {
@@ -55,12 +68,14 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
         findings.extend(cluster::cluster_findings(&snapshot, &reports, network));
     }
 
-    let checked_nodes = reports.values().flatten().count();
-    response::ok(&Diagnosis {
+    let (notes, problems): (Vec<_>, Vec<_>) =
+        group(findings).into_iter().partition(systems::is_note);
+    let diagnosis = Diagnosis {
         machine_only,
-        checked_nodes,
-        findings: group(findings),
-    })
+        checked_nodes: reports.values().flatten().count(),
+        findings: problems,
+    };
+    response::ok(&Report { diagnosis, notes })
 }
 
 /// Runs the checks on this node if `machine_only` is set, and else on all nodes.

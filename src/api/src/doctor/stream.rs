@@ -5,7 +5,7 @@
 //!
 //! The server may be a worker, so the client limits and cleans everything that it receives.
 
-use super::{Machine, cluster};
+use super::{Machine, cluster, systems};
 use crate::agent_handle::AgentHandle;
 use crate::backend::{Backend, SnapshotScope};
 use futures_util::future::BoxFuture;
@@ -265,13 +265,15 @@ fn clean(findings: Vec<Finding>) -> Vec<Finding> {
 
 /// Cleans the texts of a finding, and replaces a severity or a check that this release lacks.
 fn clean_finding(finding: Finding) -> Finding {
-    let severity = if finding.severity == Severity::Error {
-        Severity::Error
+    let is_note = systems::is_note(&finding);
+    let severity = if is_note || finding.severity == Severity::Error {
+        finding.severity
     } else {
         Severity::Warning
     };
     let kind = ConditionKind::from(finding.check.as_str());
-    let check = if Check::ALL.contains(&finding.check) || ConditionKind::ALL.contains(&kind) {
+    let is_known = Check::ALL.contains(&finding.check) || ConditionKind::ALL.contains(&kind);
+    let check = if is_note || is_known {
         finding.check
     } else {
         Check::Agent
@@ -316,6 +318,15 @@ mod tests {
             cleaned[0],
             Finding::error(Check::Agent, "[2Jx", "y".repeat(MAX_TEXT_CHARS))
         );
+    }
+
+    #[test]
+    fn received_note_does_not_become_warning() {
+        let note = Finding {
+            severity: Severity::from("info"),
+            ..Finding::warning(Check::from("system"), "a", "b")
+        };
+        assert_eq!(clean_finding(note.clone()), note);
     }
 
     #[test]
