@@ -300,6 +300,23 @@ impl TaskLine<'_> {
     }
 }
 
+/// Returns a node that is down, but still has one of the replicas of `service`. The leader keeps
+/// such a task if it cannot run elsewhere, so the service waits for that node.
+pub fn awaited_node<'n>(service: &Service, tasks: &[Task], nodes: &'n [Node]) -> Option<&'n Node> {
+    // A global service needs no task on a node that is down, and a job reports a lost task.
+    if let Some(ModeKind::Global | ModeKind::GlobalJob | ModeKind::ReplicatedJob) =
+        service.spec.mode_kind()
+    {
+        return None;
+    }
+
+    nodes.iter().filter(|node| node.is_down()).find(|node| {
+        tasks
+            .iter()
+            .any(|task| task.node_id == node.id && !task.desired_state.is_terminal())
+    })
+}
+
 /// Returns the number of slots that a spec's replica count stands for. The default is one.
 fn slot_count(replicas: Option<u64>) -> usize {
     usize::try_from(replicas.unwrap_or(1)).unwrap_or(usize::MAX)

@@ -21,7 +21,7 @@ use super::error::{CliError, combine_errors};
 use super::list::encode_filters;
 use super::task_error;
 use canary::CanaryProgress;
-use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
+use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts, awaited_node};
 use display::{OVERALL_LINE, ProgressDisplay, ROLLBACK_LINE, VERIFY_LINE};
 use jiff::Timestamp;
 use peer_api_types::{CanaryStatus, Node, Service, Task, TaskState, UpdateState, VerdictState};
@@ -39,6 +39,7 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long after the countdown the display mentions that the verdict is still outstanding.
 const VERDICT_SLACK: Duration = Duration::from_secs(1);
 const HINT_LINE: &str = "hint";
+const NODE_LINE: &str = "lost node";
 const RECOVERY_LINE: &str = "to recover";
 /// A rollback that has not converged after this many polls (about 30 s) counts as stalled, even if
 /// no task reports an error.
@@ -248,6 +249,8 @@ struct ServiceWatcher<'a> {
     task_error: Option<String>,
     /// The latest value of `task_error`. A task that restarts has no error between its failures.
     last_task_error: Option<String>,
+    /// Why a replica waited for its node at the last poll.
+    node_error: Option<String>,
     /// The advice of a task that waited for its volume at the last poll.
     volume_advice: Option<String>,
     /// When the last poll succeeded.
@@ -309,6 +312,7 @@ impl<'a> ServiceWatcher<'a> {
             stalled: false,
             task_error: None,
             last_task_error: None,
+            node_error: None,
             volume_advice: None,
             last_response: Instant::now(),
             warnings: Vec::new(),
@@ -320,6 +324,9 @@ impl<'a> ServiceWatcher<'a> {
     fn summary(&self) -> String {
         let mut parts = vec![self.display.summary()];
         if let Some(error) = &self.task_error {
+            parts.push(error.clone());
+        }
+        if let Some(error) = &self.node_error {
             parts.push(error.clone());
         }
 
@@ -500,6 +507,7 @@ impl<'a> ServiceWatcher<'a> {
 
         self.poll_count += 1;
         self.show_progress(service, &counts).await;
+        self.show_awaited_node(awaited_node(service, &tasks, &nodes));
         if poll.verdict.state == VerdictState::InProgress && !counts.is_job() {
             self.show_countdown(&counts, monitor_period(service), time);
         }
@@ -551,6 +559,21 @@ impl<'a> ServiceWatcher<'a> {
         if let Some(advice) = &self.volume_advice {
             show_advice(&mut self.display, advice);
         }
+    }
+
+    /// Displays the node that a replica waits for. The counts omit the tasks of such a node.
+    fn show_awaited_node(&mut self, node: Option<&Node>) {
+        let error = node.map(|node| {
+            let hostname = node.hostname();
+            format!("a task waits for node {hostname}, which is down")
+        });
+
+        if let Some(error) = &error {
+            self.display.set(NODE_LINE, error);
+        } else if self.node_error.is_some() {
+            self.display.set(NODE_LINE, "resolved");
+        }
+        self.node_error = error;
     }
 
     /// Displays the tasks of the canary release in progress.

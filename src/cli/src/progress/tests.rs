@@ -606,6 +606,44 @@ fn counts_use_least_advanced_task_and_skip_down_nodes() {
     assert!(!counts.are_all_up());
 }
 
+#[tokio::test]
+async fn wait_names_down_node_that_keeps_a_task() {
+    let mut poll_count = 0;
+    let agent = FakeAgent::start(move |request: FakeRequest| {
+        if request.path.starts_with("/services/abc") {
+            poll_count += 1;
+        }
+
+        let running = poll_state(&["running", "running"]);
+        let (current, node_state) = if poll_count == 1 {
+            (running, "down")
+        } else {
+            (running.converged(), "ready")
+        };
+        let nodes = json!([
+            { "ID": "node1", "Status": { "State": "ready" } },
+            { "ID": "node2", "Description": { "Hostname": "two" }, "Status": { "State": node_state } },
+        ]);
+        match request.path.as_str() {
+            "/services/abc?status=true" => (200, current.service()),
+            "/nodes" => (200, nodes),
+            _ => (200, current.tasks()),
+        }
+    });
+
+    let (result, out) = wait_on_agent(&agent, Operation::Deploy).await;
+
+    assert_eq!(result, Ok(()));
+    let lines: Vec<&str> = out
+        .lines()
+        .filter_map(|line| line.strip_prefix("lost node: "))
+        .collect();
+    assert_eq!(
+        lines,
+        ["a task waits for node two, which is down", "resolved"]
+    );
+}
+
 /// Starts an agent that reports a job. Each poll lists every task's state and whether the task will
 /// not be restarted. The last poll has the verdict `last`.
 fn scripted_job_agent(polls: Vec<Vec<(&'static str, bool)>>, last: Value) -> FakeAgent {
