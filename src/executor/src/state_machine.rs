@@ -546,7 +546,7 @@ impl TaskMachine {
             self.attempt.eviction = Some(reason);
             return self.begin_stop(ctx);
         }
-        if self.has_preempted_shutdown(ctx) {
+        if self.has_exited_before_stop_signal(ctx) {
             self.attempt.eviction = None;
             return self.end_attempt_if_container_failed(ctx);
         }

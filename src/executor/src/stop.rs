@@ -81,7 +81,7 @@ impl TaskMachine {
 
     /// Returns whether the container has exited by itself, while the machine's shutdown was about
     /// to stop it. It then keeps its own result, so that a completed job does not run again.
-    pub(super) fn has_preempted_shutdown(&self, ctx: &TaskContext<'_>) -> bool {
+    pub(super) fn has_exited_before_stop_signal(&self, ctx: &TaskContext<'_>) -> bool {
         let awaits_signal = matches!(self.step, Step::Deregister { .. } | Step::Drain { .. });
         if !awaits_signal || !self.attempt.eviction.as_deref().is_some_and(is_outage) {
             return false;
