@@ -10,11 +10,12 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::outbox::Outbox;
 use crate::planning::node_infos;
 use peer_executor::Executor;
+use peer_model::ids::{ServiceId, TaskId};
 use peer_model::node::EngineState;
-use peer_model::task::Task;
 use peer_model::time::{MonoTime, Now};
 use peer_orchestrator::moves_at_shutdown;
 use peer_store::Store;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long tasks may take to move to other nodes.
@@ -25,10 +26,17 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(240);
 /// How long the engine may be unreachable before the remaining tasks are given up. An engine that
 /// stops many containers can miss a ping.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often the end of a step is checked. A check visits all nodes and all local tasks.
+/// How long the tasks wait for their move while there is no leader. This covers an election.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time until the first check, and between two checks of the containers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two checks of the moves. Each visits all nodes, and all tasks of the services
+/// that run here.
+const MOVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of task names in a warning.
+const MAX_NAMES: usize = 5;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Move,
     Stop,
@@ -41,6 +49,8 @@ pub struct MachineShutdown {
     check_at: MonoTime,
     /// When a check last found the engine reachable.
     engine_seen_at: MonoTime,
+    /// When a check last found a leader.
+    leader_seen_at: MonoTime,
 }
 
 impl MachineShutdown {
@@ -51,6 +61,7 @@ impl MachineShutdown {
             step_deadline: now + MOVE_TIMEOUT,
             check_at: now + CHECK_INTERVAL,
             engine_seen_at: now,
+            leader_seen_at: now,
         }
     }
 
@@ -76,66 +87,174 @@ impl MachineShutdown {
         if description.is_some_and(|description| description.engine == EngineState::Ready) {
             self.engine_seen_at = now.mono;
         }
-
-        let (is_busy, warning) = match self.step {
-            Step::Move => (
-                has_task_to_move(cluster, now.mono),
-                "some tasks did not move in time",
-            ),
-            Step::Stop => (
-                executor.has_container_to_stop(),
-                "some tasks did not stop in time",
-            ),
-        };
-        if is_busy {
-            let deadline = self.step_deadline.min(self.engine_seen_at + ENGINE_TIMEOUT);
-            if now.mono < deadline {
-                return false;
-            }
-            outbox.warn(warning);
+        if cluster.leader(now.mono).is_some() {
+            self.leader_seen_at = now.mono;
         }
 
         match self.step {
             Step::Move => {
-                outbox.inform("stopping the remaining tasks");
-                executor.stop_for_shutdown(now);
-                self.step = Step::Stop;
-                self.step_deadline = now.mono + STOP_TIMEOUT;
+                self.advance_moves(cluster, executor, outbox, now);
                 false
             }
-            Step::Stop => true,
+            Step::Stop => self.advance_stops(cluster, executor, outbox, now.mono),
         }
     }
-}
 
-/// Returns true if the leader is expected to move one of this node's running tasks.
-fn has_task_to_move(cluster: &ClusterState, now: MonoTime) -> bool {
-    if cluster.leader(now).is_none() {
-        return false;
-    }
+    /// Starts the second step, unless a task is still expected to move.
+    fn advance_moves(
+        &mut self,
+        cluster: &ClusterState,
+        executor: &mut Executor,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        let moves = PendingMoves::find(cluster);
+        if !moves.expected.is_empty() {
+            let Some(reason) = self.reason_to_give_up(now.mono) else {
+                self.check_at = now.mono + MOVE_CHECK_INTERVAL;
+                return;
+            };
 
-    let store = &cluster.store;
-    let nodes = node_infos(cluster);
-    for task in store.tasks_on(cluster.me()) {
-        let is_active = store
-            .status_of(task)
-            .is_some_and(|status| !status.has_ended());
-        if task.must_stop() || !is_active {
-            continue;
+            let names = task_names(&moves.expected, cluster);
+            outbox.warn(format!("cannot move {names}: {reason}"));
+        }
+        if !moves.without_capacity.is_empty() {
+            let names = task_names(&moves.without_capacity, cluster);
+            outbox.warn(format!("cannot move {names}: no other node has capacity"));
         }
 
-        let spec = cluster.specs.get(task.revision);
-        let moves = spec.is_some_and(|spec| moves_at_shutdown(task, spec, &nodes));
-        if moves && !lacks_capacity(task, store) {
+        outbox.inform("stopping the remaining tasks");
+        executor.stop_for_shutdown(now);
+        self.step = Step::Stop;
+        self.step_deadline = now.mono + STOP_TIMEOUT;
+    }
+
+    /// Returns true once all containers have stopped, or are given up.
+    fn advance_stops(
+        &self,
+        cluster: &ClusterState,
+        executor: &Executor,
+        outbox: &mut Outbox,
+        now: MonoTime,
+    ) -> bool {
+        let running = executor.tasks_to_stop();
+        if running.is_empty() {
             return true;
         }
+        let Some(reason) = self.reason_to_give_up(now) else {
+            return false;
+        };
+
+        let names = task_names(&running, cluster);
+        outbox.warn(format!("cannot stop {names}: {reason}"));
+        true
     }
-    false
+
+    /// Returns why the current step must end although it is not complete.
+    fn reason_to_give_up(&self, now: MonoTime) -> Option<&'static str> {
+        if now >= self.engine_seen_at + ENGINE_TIMEOUT {
+            return Some("the engine is unreachable");
+        }
+
+        // Stopping needs no leader, so the tasks get their grace period without one.
+        if self.step == Step::Move && now >= self.leader_seen_at + LEADER_TIMEOUT {
+            return Some("the cluster has no leader");
+        }
+
+        (now >= self.step_deadline).then_some("the shutdown's time limit has passed")
+    }
 }
 
-/// Returns true if the service of `task` has a task that fits on no node.
-fn lacks_capacity(task: &Task, store: &Store) -> bool {
+/// The active tasks of this node that should move. There are none if all other nodes shut down too.
+#[derive(Default)]
+struct PendingMoves {
+    /// The tasks that the leader is expected to move.
+    expected: Vec<TaskId>,
+    /// The tasks whose replacement would fit on no node.
+    without_capacity: Vec<TaskId>,
+}
+
+impl PendingMoves {
+    fn find(cluster: &ClusterState) -> Self {
+        let store = &cluster.store;
+        let nodes = node_infos(cluster);
+        let mut is_full_by_service = BTreeMap::new();
+        let mut moves = Self::default();
+
+        for task in store.tasks_on(cluster.me()) {
+            let is_active = store
+                .status_of(task)
+                .is_some_and(|status| !status.has_ended());
+            if task.must_stop() || !is_active {
+                continue;
+            }
+
+            let spec = cluster.specs.get(task.revision);
+            if !spec.is_some_and(|spec| moves_at_shutdown(task, spec, &nodes)) {
+                continue;
+            }
+
+            let is_full = *is_full_by_service
+                .entry(task.service)
+                .or_insert_with(|| lacks_capacity(task.service, store));
+            if is_full {
+                moves.without_capacity.push(task.id);
+            } else {
+                moves.expected.push(task.id);
+            }
+        }
+        moves
+    }
+}
+
+/// Returns true if the service has a task that fits on no node.
+fn lacks_capacity(service: ServiceId, store: &Store) -> bool {
     store
-        .tasks_of(task.service)
-        .any(|other| other.node.is_none() && other.desired.is_live())
+        .tasks_of(service)
+        .any(|task| task.node.is_none() && task.desired.is_live())
+}
+
+/// Lists the names of the first tasks, and the number of the others.
+fn task_names(tasks: &[TaskId], cluster: &ClusterState) -> String {
+    let names: Vec<String> = tasks
+        .iter()
+        .take(MAX_NAMES)
+        .map(|id| task_name(*id, cluster).unwrap_or_else(|| id.to_string()))
+        .collect();
+    let names = names.join(", ");
+
+    match tasks.len().saturating_sub(MAX_NAMES) {
+        0 => names,
+        others => format!("{names} and {others} more"),
+    }
+}
+
+fn task_name(id: TaskId, cluster: &ClusterState) -> Option<String> {
+    let ClusterState { store, specs, .. } = cluster;
+    let task = store.task(id)?;
+    let service = specs.service_name(task.service, task.revision, store)?;
+    Some(task.name(service))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_leader_ends_the_moves_but_not_the_grace_periods() {
+        let start = MonoTime(1_000_000);
+        let mut shutdown = MachineShutdown::new(start);
+        assert_eq!(shutdown.reason_to_give_up(start + LEADER_TIMEOUT / 2), None);
+        assert_eq!(
+            shutdown.reason_to_give_up(start + LEADER_TIMEOUT),
+            Some("the cluster has no leader")
+        );
+
+        shutdown.step = Step::Stop;
+        assert_eq!(shutdown.reason_to_give_up(start + LEADER_TIMEOUT), None);
+        assert_eq!(
+            shutdown.reason_to_give_up(start + ENGINE_TIMEOUT),
+            Some("the engine is unreachable")
+        );
+    }
 }

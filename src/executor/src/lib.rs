@@ -376,11 +376,13 @@ impl Executor {
         self.request_list_if_needed(now);
     }
 
-    /// Returns whether the container of some task may be running.
-    pub fn has_container_to_stop(&self) -> bool {
+    /// Returns the tasks whose container may be running.
+    pub fn tasks_to_stop(&self) -> Vec<TaskId> {
         self.tasks
             .values()
-            .any(|machine| machine.may_be_running_in(self.containers_of(machine.id)))
+            .filter(|machine| machine.may_be_running_in(self.containers_of(machine.id)))
+            .map(|machine| machine.id)
+            .collect()
     }
 
     /// Stops and removes the containers of a task whose record was deleted. No further status is

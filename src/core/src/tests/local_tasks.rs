@@ -184,3 +184,19 @@ fn only_node_stops_its_tasks_and_exits_when_machine_shuts_down() {
             .contains(&"stopping the remaining tasks".to_owned())
     );
 }
+
+#[test]
+fn nodes_that_all_shut_down_wait_for_no_move() {
+    let mut cluster = Cluster::new(&[peer_model::trust::Role::Full; 3]);
+    cluster.request(0, create_service("web")).unwrap();
+    cluster.run(Duration::from_secs(1));
+
+    for node in 0..3 {
+        cluster.handle(node, Event::MachineShutdown);
+    }
+    cluster.run(Duration::from_secs(3));
+
+    assert!(cluster.running().is_empty());
+    let is_about_move = |warning: &String| warning.starts_with("cannot move");
+    assert!(!cluster.warnings.iter().any(is_about_move));
+}

@@ -420,7 +420,7 @@ fn machine_shutdown_stops_task_after_deregistration_and_next_agent_restarts_it()
     harness.process_outputs();
     harness.run(secs(1));
     assert_eq!(harness.first_op_time("stop"), None);
-    assert!(harness.executor.has_container_to_stop());
+    assert_eq!(harness.executor.tasks_to_stop().len(), 1);
 
     harness.confirm_deregistered(1);
     harness.confirm_drained(1);
@@ -429,7 +429,7 @@ fn machine_shutdown_stops_task_after_deregistration_and_next_agent_restarts_it()
         harness.status(1).error,
         peer_model::task::ERROR_MACHINE_SHUTDOWN
     );
-    assert!(!harness.executor.has_container_to_stop());
+    assert!(harness.executor.tasks_to_stop().is_empty());
 
     harness.restart_agent();
     harness.run(secs(5));
