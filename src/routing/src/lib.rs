@@ -186,7 +186,8 @@ pub struct Endpoint {
     pub node: NodeId,
     /// Address of the agent on `node`.
     pub node_addr: SocketAddr,
-    /// The local view of `node`. Replicas on [`Liveness::Alive`] nodes are preferred.
+    /// The local view of `node`. Replicas on [`Liveness::Alive`] nodes are preferred. A routable
+    /// task counts as down if its machine shuts down.
     pub liveness: Liveness,
     /// The result of [`is_routable`].
     pub routable: bool,

@@ -17,8 +17,8 @@
 //!
 //! - A task is reported as deregistered only when every awaited node has confirmed, or is down or
 //!   removed, and this node's own data plane has applied the change. If a machine's shutdown stops
-//!   the task, the change only prefers other replicas. A service's last replica stays routed until
-//!   it has exited.
+//!   the task, the change ranks it behind the replicas on all other machines. Without such a
+//!   replica, it stays routed until it has exited.
 //! - A position is confirmed only after the data plane has applied a table that was computed from
 //!   all records up to that position.
 //! - Any message may be lost. Requests are repeated until they are confirmed, or until the executor

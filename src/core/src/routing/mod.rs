@@ -33,7 +33,7 @@ use peer_model::canary::Canary;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::NetworkSupport;
-use peer_model::node::{EngineState, Liveness};
+use peer_model::node::{EngineState, Liveness, NodeDescription};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::Key;
 use peer_model::service::Service;
@@ -98,6 +98,8 @@ pub struct Routes {
     impaired: BTreeSet<NodeId>,
     /// The nodes for which [`may_lose_containers`] held when their description last changed.
     withdrawn: BTreeSet<NodeId>,
+    /// The nodes whose description showed a shutdown when it last changed.
+    shutting_down: BTreeSet<NodeId>,
     /// The nodes that do not respond to the router's probes.
     pub unreachable: BTreeSet<NodeId>,
     /// Why the router cannot apply its table.
@@ -125,6 +127,7 @@ impl Routes {
             blocked_direct_ports: BTreeMap::new(),
             impaired: BTreeSet::new(),
             withdrawn: BTreeSet::new(),
+            shutting_down: BTreeSet::new(),
             unreachable: BTreeSet::new(),
             network_failure: None,
         }
@@ -156,7 +159,10 @@ impl Routes {
             set_member(&mut self.impaired, node, has_traffic_problem(node, store));
         let withdrawal_changed =
             set_member(&mut self.withdrawn, node, may_lose_containers(node, store));
-        if !impairment_changed && !withdrawal_changed {
+        let description = store.description(node);
+        let is_shutting_down = description.is_some_and(|description| description.is_shutting_down);
+        let shutdown_changed = set_member(&mut self.shutting_down, node, is_shutting_down);
+        if !impairment_changed && !withdrawal_changed && !shutdown_changed {
             return;
         }
 
@@ -516,7 +522,7 @@ impl Routes {
             node_addr,
             routable: peer_routing::is_routable(task, status, liveness),
             open_ports: peer_routing::open_ports(task, status, liveness),
-            liveness,
+            liveness: routing_rank(liveness, cluster.store.description(node)),
             local_ip: executor.address(task.id),
             ingress_ip: self
                 .network
@@ -756,6 +762,19 @@ fn may_lose_containers(node: NodeId, store: &Store) -> bool {
     store.description(node).is_some_and(|description| {
         description.is_shutting_down || matches!(description.engine, EngineState::Unreachable(_))
     })
+}
+
+/// Returns the liveness that ranks a routable task among the replicas of its service.
+///
+/// The tasks of a machine that shuts down are certain to stop. They rank last, also behind replicas
+/// whose node is suspect or whose agent restarts. They stay routable for a service without other
+/// replicas, because withdrawing them would only start its outage earlier.
+pub(crate) fn routing_rank(liveness: Liveness, node: Option<&NodeDescription>) -> Liveness {
+    if node.is_some_and(|node| node.is_shutting_down) {
+        Liveness::Down
+    } else {
+        liveness
+    }
 }
 
 /// Returns the liveness by which a task is routed, given that of its node. A task that is paused,

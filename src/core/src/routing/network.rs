@@ -21,7 +21,7 @@
 //!   addresses in its own blocks, and it is no peer while it claims another node's key or address.
 //! - The three multisets count exactly the entries of `tasks` and `named_networks`.
 
-use super::{liveness_of, task_liveness};
+use super::{liveness_of, routing_rank, task_liveness};
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::multiset::Multiset;
@@ -583,7 +583,7 @@ impl NetworkRoutes {
             awaits_ports,
             awaits_health: peer_routing::awaits_health(task, routed_status, liveness),
             canary_percent: self.canary_percent(task),
-            liveness,
+            liveness: routing_rank(liveness, store.description(node)),
             dns: DnsClient::default(),
         };
 

@@ -200,3 +200,16 @@ fn nodes_that_all_shut_down_wait_for_no_move() {
     let is_about_move = |warning: &String| warning.starts_with("cannot move");
     assert!(!cluster.warnings.iter().any(is_about_move));
 }
+
+#[test]
+fn replica_on_machine_that_shuts_down_ranks_behind_restarting_agent() {
+    let mut node = SingleNode::new_leader();
+    let rank = |node: &SingleNode| {
+        let description = node.core.cluster.store.description(ME);
+        crate::routing::routing_rank(Liveness::Alive, description)
+    };
+    assert_eq!(rank(&node), Liveness::Alive);
+
+    node.handle(Event::MachineShutdown);
+    assert!(rank(&node) > Liveness::Away);
+}

@@ -277,7 +277,7 @@ impl Replicas {
                 .update(replica.seniority.created, (), is_added);
         }
 
-        let is_suspect = replica.liveness == Liveness::Suspect;
+        let is_suspect = matches!(replica.liveness, Liveness::Suspect | Liveness::Down);
         for (network, address) in &replica.addresses {
             let on_network = self.networks.entry(*network).or_default();
             if let Some(rank) = replica.backend_rank() {
