@@ -72,6 +72,9 @@ use tokio::sync::mpsc;
 /// when the engine's event stream breaks.
 pub type ChangeStream = BoxStream<'static, Result<(), OpError>>;
 
+/// The value of the engine's `live-restore` setting after each reload of its configuration.
+pub type LiveRestoreStream = BoxStream<'static, bool>;
+
 /// A container engine. The caller is responsible for timeouts. All calls are cancel-safe.
 pub trait Engine: Send + Sync + 'static {
     /// Checks that the engine responds. Must be cheap.
@@ -96,6 +99,11 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Subscribes to changes from this call onwards, even if the stream is first polled later.
     fn changes(&self, owner: ContainerOwner) -> ChangeStream;
+
+    /// Subscribes to reloads of the configuration. The stream ends when the engine stops.
+    fn live_restore_changes(&self) -> LiveRestoreStream {
+        Box::pin(futures_util::stream::empty::<bool>())
+    }
 
     /// Describes the progress of a running pull of `image`, if the driver reports any.
     fn pull_progress(&self, _image: &str) -> Option<String> {
@@ -198,6 +206,13 @@ impl Engine for AnyEngine {
         match self {
             Self::Docker(engine) => engine.changes(owner),
             Self::Demo(engine) => engine.changes(owner),
+        }
+    }
+
+    fn live_restore_changes(&self) -> LiveRestoreStream {
+        match self {
+            Self::Docker(engine) => engine.live_restore_changes(),
+            Self::Demo(engine) => engine.live_restore_changes(),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Tests of the runner and the watcher, with a fake engine and virtual time.
 
-use super::{ChangeStream, Engine, EngineHandle, spawn};
+use super::{ChangeStream, Engine, EngineHandle, LiveRestoreStream, spawn};
 use futures_util::{StreamExt, stream};
 use peer_model::engine::{
     ContainerOwner, ContainerState, EngineEvent, EngineInfo, EngineOp, ObservedContainer, OpError,
@@ -27,6 +27,7 @@ enum Mode {
 struct FakeEngine {
     mode: Arc<watch::Sender<Mode>>,
     change_notifications: Arc<watch::Sender<u64>>,
+    live_restore: Arc<watch::Sender<bool>>,
     names: Arc<Mutex<BTreeSet<String>>>,
     list_times: Arc<Mutex<Vec<Instant>>>,
     list_latency: Arc<Mutex<Duration>>,
@@ -37,6 +38,7 @@ impl FakeEngine {
         Self {
             mode: Arc::new(watch::Sender::new(Mode::Up)),
             change_notifications: Arc::new(watch::Sender::new(0)),
+            live_restore: Arc::new(watch::Sender::new(false)),
             names: Arc::default(),
             list_times: Arc::default(),
             list_latency: Arc::default(),
@@ -96,6 +98,18 @@ impl Engine for FakeEngine {
         sleep(latency).await;
         self.check_reachable().await?;
         Ok(names.into_iter().map(observed).collect())
+    }
+
+    fn live_restore_changes(&self) -> LiveRestoreStream {
+        let mut setting = self.live_restore.subscribe();
+        setting.mark_changed();
+
+        stream::unfold(setting, |mut setting| async move {
+            setting.changed().await.ok()?;
+            let is_enabled = *setting.borrow_and_update();
+            Some((is_enabled, setting))
+        })
+        .boxed()
     }
 
     fn changes(&self, _: ContainerOwner) -> ChangeStream {
@@ -441,4 +455,15 @@ async fn cancellation_stops_all_events() {
     harness.stop.cancel();
     assert_eq!(harness.events.recv().await, None);
     harness.handle.submit(OpId(2), start("a"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reload_that_enables_live_restore_is_reported_at_once() {
+    let mut harness = Harness::new();
+    harness.expect_up().await;
+
+    harness.engine.live_restore.send_replace(true);
+
+    let event = harness.next().await;
+    assert!(matches!(event, EngineEvent::Reachable(info) if info.has_live_restore));
 }

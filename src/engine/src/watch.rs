@@ -3,7 +3,8 @@
 //! The watcher is level-triggered: a change notification only triggers a new list, and a periodic
 //! list covers lost notifications. An engine that hangs, restarts or disappears is reported once as
 //! unreachable, and is then polled. When the engine recovers, the watcher sends `Reachable`
-//! immediately followed by `Observed`.
+//! immediately followed by `Observed`. It repeats `Reachable` alone if a reload of the engine's
+//! configuration changes `live-restore`.
 //!
 //! The leader replaces the tasks of an unreachable engine, so load must not look like an outage.
 //! The timeouts grow with the duration of the last list, and they do not count time in which this
@@ -54,6 +55,8 @@ pub(super) struct Watcher<E> {
     pending_lists: Vec<OpId>,
     last_listing: LastListing,
     processes: ProcessWatcher,
+    /// The contents of the last `Reachable` event.
+    info: EngineInfo,
     /// When the last list began.
     last_list_at: Instant,
     /// The duration of the last successful list.
@@ -68,6 +71,7 @@ impl<E: Engine> Watcher<E> {
             shared,
             list_requests,
             pending_lists: Vec::new(),
+            info: EngineInfo::default(),
             last_listing: LastListing::default(),
             last_list_at: Instant::now(),
             last_list_duration: Duration::ZERO,
@@ -138,6 +142,7 @@ impl<E: Engine> Watcher<E> {
         let mut ping = aligned_interval(PING_INTERVAL);
         let mut list_at = Instant::now() + LIST_INTERVAL;
         let mut resubscribe_backoff = INITIAL_BACKOFF;
+        let mut reloads = self.shared.engine.live_restore_changes().fuse();
 
         loop {
             let debounce = (self.last_list_duration * 2).clamp(MIN_DEBOUNCE, MAX_DEBOUNCE);
@@ -156,9 +161,14 @@ impl<E: Engine> Watcher<E> {
                         // event.
                         let alive = self.check_alive().await;
                         changes = self.resubscribe(resubscribe_backoff);
+                        reloads = self.shared.engine.live_restore_changes().fuse();
                         resubscribe_backoff = (resubscribe_backoff * 2).min(MAX_BACKOFF);
                         alive
                     }
+                }
+                Some(is_enabled) = reloads.next() => {
+                    self.report_live_restore(is_enabled).await;
+                    Ok(())
                 }
                 Some(op) = self.list_requests.recv() => {
                     self.pending_lists.push(op);
@@ -178,6 +188,16 @@ impl<E: Engine> Watcher<E> {
                 return outage_reason(error);
             }
         }
+    }
+
+    /// Reports the engine's `live-restore` setting, if it has changed.
+    async fn report_live_restore(&mut self, is_enabled: bool) {
+        if self.info.has_live_restore == is_enabled {
+            return;
+        }
+
+        self.info.has_live_restore = is_enabled;
+        self.send(EngineEvent::Reachable(self.info.clone())).await;
     }
 
     /// Resubscribes after `backoff`. The new stream starts with a change notification, which covers
@@ -268,6 +288,7 @@ impl<E: Engine> Watcher<E> {
         };
 
         if let Some(info) = info {
+            self.info = info.clone();
             self.shared.set_down(None);
             self.send(EngineEvent::Reachable(info)).await;
         }

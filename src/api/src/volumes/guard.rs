@@ -8,7 +8,7 @@
 use super::VolumeService;
 use super::server::{STAGING_PREFIX, discard};
 use peer_core::io::RequestError;
-use peer_engine::{AnyEngine, ChangeStream, Engine};
+use peer_engine::{AnyEngine, ChangeStream, Engine, LiveRestoreStream};
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
 };
@@ -253,6 +253,10 @@ impl Engine for GuardedEngine {
 
     fn changes(&self, owner: ContainerOwner) -> ChangeStream {
         self.engine.changes(owner)
+    }
+
+    fn live_restore_changes(&self) -> LiveRestoreStream {
+        self.engine.live_restore_changes()
     }
 
     fn pull_progress(&self, image: &str) -> Option<String> {

@@ -6,14 +6,14 @@
 
 use super::observe::{LIST_TIMEOUT, owner_filter};
 use super::{DockerEngine, to_op_error};
-use crate::ChangeStream;
+use crate::{ChangeStream, LiveRestoreStream};
 use bollard::models::{ContainerInspectResponse, EventMessage};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
 use peer_model::engine::{ContainerOwner, ContainerState, ObservedContainer, OpError};
 use peer_model::time::WallTime;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, watch};
 
@@ -75,6 +75,29 @@ impl DockerEngine {
         stream::select(changes, late_inspections).boxed()
     }
 
+    /// Subscribes to reloads of the configuration. They need a stream of their own, because the
+    /// filter for the owner's labels also applies to the engine's events about itself.
+    pub(super) fn subscribe_to_reloads(&self) -> LiveRestoreStream {
+        let Ok(client) = self.client(LIST_TIMEOUT) else {
+            return stream::empty::<bool>().boxed();
+        };
+
+        let filters = HashMap::from([
+            ("type".to_owned(), vec!["daemon".to_owned()]),
+            ("event".to_owned(), vec!["reload".to_owned()]),
+        ]);
+        let options = EventsOptionsBuilder::default()
+            .since(&replay_start())
+            .filters(&filters)
+            .build();
+
+        client
+            .events(Some(options))
+            .take_while(|event| std::future::ready(event.is_ok()))
+            .filter_map(|event| std::future::ready(event.ok().and_then(live_restore_setting)))
+            .boxed()
+    }
+
     /// Reads events in a separate task. A stop waits for its `die` event, which must be processed
     /// even while the watcher is blocked in a list call.
     async fn read_events(
@@ -109,6 +132,13 @@ impl DockerEngine {
         }
         self.inner.exits.record_event(event);
     }
+}
+
+/// Returns the value of `live-restore` in a `reload` event. A request for it could come too late,
+/// because a restart often follows at once.
+fn live_restore_setting(event: EventMessage) -> Option<bool> {
+    let attributes = event.actor?.attributes?;
+    attributes.get("live-restore")?.parse().ok()
 }
 
 /// Container exits seen in the event stream, by container id.

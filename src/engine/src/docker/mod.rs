@@ -39,7 +39,9 @@ pub use cleanup::{DiskSpaceError, EngineRoot, measure_file_system};
 pub(crate) use image_ledger::replace_file;
 
 use super::readiness::{ProbeTarget, probe};
-use super::{ChangeStream, Engine, not_owned_error, owned_task, refused, truncate_message};
+use super::{
+    ChangeStream, Engine, LiveRestoreStream, not_owned_error, owned_task, refused, truncate_message,
+};
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{
@@ -604,6 +606,10 @@ impl Engine for DockerEngine {
 
     fn changes(&self, owner: ContainerOwner) -> ChangeStream {
         self.subscribe(owner)
+    }
+
+    fn live_restore_changes(&self) -> LiveRestoreStream {
+        self.subscribe_to_reloads()
     }
 
     fn pull_progress(&self, image: &str) -> Option<String> {
