@@ -16,7 +16,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The minimum time between two searches for an engine that is not running.
@@ -33,27 +33,24 @@ static SOCKETS: Mutex<BTreeMap<PathBuf, Socket>> = Mutex::new(BTreeMap::new());
 /// # Errors
 /// Fails if the engine was running and has stopped, while systemd still listens.
 pub fn check(path: &Path) -> io::Result<()> {
-    // The connection reports a missing socket.
-    let Ok(metadata) = fs::metadata(path) else {
-        return Ok(());
-    };
-    let file = FileId {
-        inode: metadata.ino(),
-        changed_secs: metadata.ctime(),
-        changed_nanos: metadata.ctime_nsec(),
-    };
+    // Reading `/proc` can be slow, so it works on a copy and does not block other clients.
+    let before = sockets().get(path).cloned().unwrap_or_default();
+    let mut socket = before.clone();
+    let is_stopped = socket.is_engine_stopped(path, Path::new("/proc"));
 
-    let mut sockets = SOCKETS.lock().unwrap_or_else(PoisonError::into_inner);
-    let socket = sockets.entry(path.to_owned()).or_default();
-    if socket.file != Some(file) {
-        socket.file = Some(file);
-        socket.listener = find_listener(path).filter(|name| systemd_has(name));
+    // An unchanged copy must not overwrite the result of a concurrent check.
+    if socket != before {
+        sockets().insert(path.to_owned(), socket);
     }
 
-    if socket.is_engine_stopped() {
+    if is_stopped {
         return Err(io::Error::other("the engine is stopped"));
     }
     Ok(())
+}
+
+fn sockets() -> MutexGuard<'static, BTreeMap<PathBuf, Socket>> {
+    SOCKETS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Distinguishes the successive files at one path.
@@ -64,7 +61,7 @@ struct FileId {
     changed_nanos: i64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 struct Socket {
     file: Option<FileId>,
     /// The target of a link to the listening socket in `/proc`. `None` unless systemd has it.
@@ -76,7 +73,23 @@ struct Socket {
 }
 
 impl Socket {
-    fn is_engine_stopped(&mut self) -> bool {
+    /// Checks the socket at `path`. `procfs` is the directory `/proc`.
+    fn is_engine_stopped(&mut self, path: &Path, procfs: &Path) -> bool {
+        // The connection reports a missing socket.
+        let Ok(metadata) = fs::metadata(path) else {
+            return false;
+        };
+
+        let file = FileId {
+            inode: metadata.ino(),
+            changed_secs: metadata.ctime(),
+            changed_nanos: metadata.ctime_nsec(),
+        };
+        if self.file != Some(file) {
+            self.file = Some(file);
+            self.listener = find_listener(path, procfs).filter(|name| systemd_has(name, procfs));
+        }
+
         let Some(listener) = &self.listener else {
             return false;
         };
@@ -89,7 +102,7 @@ impl Socket {
             .missed_at
             .is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL);
         if is_search_due {
-            if let Some(descriptor) = find_engine_descriptor(listener) {
+            if let Some(descriptor) = find_engine_descriptor(listener, procfs) {
                 self.engine_descriptor = Some(descriptor);
                 self.missed_at = None;
                 return false;
@@ -102,9 +115,9 @@ impl Socket {
 }
 
 /// Returns the name of the socket that listens at `path`, such as `socket:[1234]`.
-fn find_listener(path: &Path) -> Option<PathBuf> {
+fn find_listener(path: &Path, procfs: &Path) -> Option<PathBuf> {
     let path = path.canonicalize().ok()?;
-    let table = fs::read("/proc/net/unix").ok()?;
+    let table = fs::read(procfs.join("net/unix")).ok()?;
 
     for line in String::from_utf8_lossy(&table).lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -118,12 +131,12 @@ fn find_listener(path: &Path) -> Option<PathBuf> {
     None
 }
 
-fn systemd_has(listener: &Path) -> bool {
-    find_descriptor(Path::new("/proc/1"), listener).is_some()
+fn systemd_has(listener: &Path, procfs: &Path) -> bool {
+    find_descriptor(&procfs.join("1"), listener).is_some()
 }
 
-fn find_engine_descriptor(listener: &Path) -> Option<PathBuf> {
-    let processes = fs::read_dir("/proc").ok()?.flatten();
+fn find_engine_descriptor(listener: &Path, procfs: &Path) -> Option<PathBuf> {
+    let processes = fs::read_dir(procfs).ok()?.flatten();
     processes
         .map(|process| process.path())
         .filter(|process| fs::read(process.join("comm")).is_ok_and(|name| name == b"dockerd\n"))
@@ -140,4 +153,83 @@ fn find_descriptor(process: &Path, listener: &Path) -> Option<PathBuf> {
 
 fn points_to(link: &Path, target: &Path) -> bool {
     fs::read_link(link).is_ok_and(|actual| actual == target)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A directory that imitates `/proc`, and contains a file in place of the engine's socket.
+    struct Machine {
+        root: PathBuf,
+        socket: Socket,
+    }
+
+    impl Machine {
+        fn new(name: &str) -> Self {
+            let root = std::env::temp_dir().join(format!("peer-{name}-{}", std::process::id()));
+            fs::create_dir_all(root.join("net")).unwrap();
+
+            let path = root.join("docker.sock");
+            fs::write(&path, "").unwrap();
+            let entry = format!("0: 2 0 {LISTENING} 0001 01 77 {}\n", path.display());
+            fs::write(root.join("net/unix"), entry).unwrap();
+
+            Self {
+                root,
+                socket: Socket::default(),
+            }
+        }
+
+        /// Adds a process that has the listening socket.
+        fn start(&self, pid: &str, name: &str) {
+            let process = self.root.join(pid);
+            fs::create_dir_all(process.join("fd")).unwrap();
+            fs::write(process.join("comm"), format!("{name}\n")).unwrap();
+            std::os::unix::fs::symlink("socket:[77]", process.join("fd/3")).unwrap();
+        }
+
+        fn stop(&self, pid: &str) {
+            fs::remove_dir_all(self.root.join(pid)).unwrap();
+        }
+
+        /// Checks the socket as if [`SEARCH_INTERVAL`] had passed.
+        fn is_engine_stopped(&mut self) -> bool {
+            self.socket.missed_at = None;
+            let path = self.root.join("docker.sock");
+            self.socket.is_engine_stopped(&path, &self.root)
+        }
+    }
+
+    impl Drop for Machine {
+        fn drop(&mut self) {
+            let _ = fs::remove_dir_all(&self.root);
+        }
+    }
+
+    #[test]
+    fn activated_engine_counts_as_stopped_only_after_it_has_run() {
+        let mut machine = Machine::new("activated-engine");
+        machine.start("1", "systemd");
+        assert!(!machine.is_engine_stopped());
+
+        machine.start("20", "dockerd");
+        assert!(!machine.is_engine_stopped());
+
+        machine.stop("20");
+        assert!(machine.is_engine_stopped());
+
+        machine.start("30", "dockerd");
+        assert!(!machine.is_engine_stopped());
+    }
+
+    #[test]
+    fn engine_without_socket_activation_never_counts_as_stopped() {
+        let mut machine = Machine::new("plain-engine");
+        machine.start("20", "dockerd");
+        assert!(!machine.is_engine_stopped());
+
+        machine.stop("20");
+        assert!(!machine.is_engine_stopped());
+    }
 }
