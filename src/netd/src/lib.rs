@@ -5,6 +5,7 @@
 //! changes of the node's network table.
 //!
 //! - `client` and `supervisor` run in the agent. `process` and `protocol` link the processes.
+//! - `scope` moves the daemon out of the agent's systemd unit.
 //! - `daemon` is the main loop. `router` applies the table, and `host` watches the node.
 //! - `connections` reports when a change is in effect and when a task is drained.
 //! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
@@ -49,6 +50,8 @@ mod process;
 mod protocol;
 #[cfg(target_os = "linux")]
 mod router;
+#[cfg(target_os = "linux")]
+mod scope;
 #[cfg(target_os = "linux")]
 mod supervisor;
 #[cfg(all(test, target_os = "linux"))]

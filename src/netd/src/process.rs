@@ -332,7 +332,10 @@ impl Process {
 
             if let Some(greeting) = Self::connect(&settings.config.data_dir).await {
                 // Reap the process when it exits.
-                tokio::spawn(async move { child.wait().await });
+                tokio::spawn(async move {
+                    crate::scope::move_daemon(&child).await;
+                    child.wait().await
+                });
                 return Ok(greeting);
             }
             sleep(POLL_INTERVAL).await;
