@@ -17,6 +17,8 @@ work=/var/lib/peer-install
 unfinished=/var/lib/peer-install.unfinished
 data=/var/lib/peer
 drop_in=/run/systemd/system/peer.service.d/node-add.conf
+# SELinux may not let systemd read a file in $work.
+start_options=${drop_in%.conf}.env
 unlock_key=
 
 fail() {
@@ -161,18 +163,18 @@ start_node() {
         printf '%s\n' "$1" >"$work/token"
         options="$options --token-file $work/token"
     fi
-    printf 'PEER_START=%s\n' "$options" >"$work/env"
     [ ! -e "$data" ] || cp -a "$data" "$work/previous-data"
     touch "$work/started"
     rm -f "$data/left-cluster"
     mkdir -p "${drop_in%/*}"
-    printf '[Service]\nEnvironmentFile=%s\n' "$work/env" >"$drop_in"
+    (umask 077 && printf 'PEER_START=%s\n' "$options" >"$start_options")
+    printf '[Service]\nEnvironmentFile=%s\n' "$start_options" >"$drop_in"
     systemctl daemon-reload
     restart_agent
 }
 
 remove_drop_in() {
-    rm -f "$drop_in"
+    rm -f "$drop_in" "$start_options"
     rmdir "${drop_in%/*}" 2>/dev/null || true
     systemctl daemon-reload
 }
