@@ -85,6 +85,8 @@ pub struct RouteTable {
     pub no_keep_alive: OrdSet<Port>,
     /// Options of the ports that do not use the defaults.
     pub options: OrdMap<Port, PortOptions>,
+    /// The ports of the services that move from or to Swarm, each with the cluster that serves it.
+    pub handovers: OrdMap<Port, PortOwner>,
     /// The ingress addresses and target ports of the local replicas. Each forwards to one address
     /// in `local_targets`.
     pub ingress_targets: OrdMap<(Protocol, SocketAddrV4), SocketAddr>,
@@ -98,6 +100,26 @@ pub struct RouteTable {
     pub direct_peers: Arc<BTreeSet<Ipv4Addr>>,
     /// The cluster networks on this node that need rules of their own.
     pub subnets: Subnets,
+}
+
+/// The cluster that receives a port's new connections while Swarm publishes the port too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortOwner {
+    /// The data plane leaves the port to Swarm.
+    Swarm,
+    /// The data plane takes the port from Swarm.
+    Peer,
+}
+
+impl PortOwner {
+    /// Reads the service label that `peer migrate` sets.
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
+        match labels.get("com.peer.migration.ports")?.as_str() {
+            "swarm" => Some(Self::Swarm),
+            "peer" => Some(Self::Peer),
+            _ => None,
+        }
+    }
 }
 
 /// The subnets of the cluster network that the kernel data plane treats specially.
@@ -252,6 +274,8 @@ pub struct ServicePorts<'a> {
     pub options: BTreeMap<Port, PortOptions>,
     /// The traffic for the canary slots, if the service has any.
     pub canary: Option<CanaryTraffic>,
+    /// See [`RouteTable::handovers`].
+    pub handover: Option<PortOwner>,
 }
 
 /// Returns true if the mesh routes this port. Host-mode ports belong to the container, the data

@@ -7,8 +7,8 @@
 //! *ingress network*, *liveness*, *split* and *preview port*.
 
 use crate::{
-    Backend, BackendAddress, Backends, CanaryTraffic, Endpoint, Port, PortConflicts, RouteTable,
-    ServicePorts, Split, Subnets, is_routed,
+    Backend, BackendAddress, Backends, CanaryTraffic, Endpoint, Port, PortConflicts, PortOwner,
+    RouteTable, ServicePorts, Split, Subnets, is_routed,
 };
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::Liveness;
@@ -182,6 +182,7 @@ struct RoutedPort {
     last: Option<u16>,
     /// True if a probe of the target port decides whether a task without a health check is ready.
     is_probed: bool,
+    handover: Option<PortOwner>,
     options: PortOptions,
 }
 
@@ -202,6 +203,7 @@ impl PortLayout {
                 target: port.target,
                 last: group.last,
                 is_probed: port.protocol == Protocol::Tcp && probed.contains(&port.target),
+                handover: published.handover,
                 options: published.options_of(port),
             };
             ports.insert((port.protocol, port.published), routed);
@@ -699,6 +701,9 @@ impl Router {
         if routed.options != PortOptions::default() {
             table.options.insert(port, routed.options);
         }
+        if let Some(handover) = routed.handover {
+            table.handovers.insert(port, handover);
+        }
         routes.route_port(port, table);
     }
 
@@ -709,6 +714,7 @@ impl Router {
         table.splits.remove(&port);
         table.ranges.remove(&port);
         table.options.remove(&port);
+        table.handovers.remove(&port);
         table.no_keep_alive.remove(&port);
 
         self.conflicts.retain(|(other, _), _| *other != port);

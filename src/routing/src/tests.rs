@@ -49,6 +49,7 @@ fn service_ports(ports: &[PublishedPort]) -> ServicePorts<'_> {
         ports,
         options: BTreeMap::new(),
         canary: None,
+        handover: None,
     }
 }
 
@@ -808,5 +809,29 @@ proptest! {
             let canaries = (0..count).filter(|_| cursor.next_is_canary(percent)).count() as u32;
             prop_assert!((canaries * 100).abs_diff(count * u32::from(percent)) < 100);
         }
+    }
+}
+
+#[test]
+fn handover_follows_the_label_and_keeps_the_backends() {
+    let ports = [port(80, 8080)];
+    let mut router = Router::new(ME);
+
+    for (value, expected) in [
+        ("swarm", Some(PortOwner::Swarm)),
+        ("peer", Some(PortOwner::Peer)),
+        ("", None),
+    ] {
+        let labels = BTreeMap::from([("com.peer.migration.ports".to_owned(), value.to_owned())]);
+        let published = ServicePorts {
+            handover: PortOwner::from_labels(&labels),
+            ..service_ports(&ports)
+        };
+
+        assert!(router.update(WEB, &published, [endpoint(1, 1)].into_iter()));
+
+        let table = router.table();
+        assert_eq!(table.handovers.get(&(Protocol::Tcp, 80)).copied(), expected);
+        assert_eq!(backend_tasks(table, 80), [1]);
     }
 }

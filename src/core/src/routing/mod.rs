@@ -41,7 +41,9 @@ use peer_model::spec::{PortOptions, Protocol, PublishedPort};
 use peer_model::task::Task;
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
-use peer_routing::{CanaryTraffic, Endpoint, Port, PortConflicts, Router, ServicePorts, Subnets};
+use peer_routing::{
+    CanaryTraffic, Endpoint, Port, PortConflicts, PortOwner, Router, ServicePorts, Subnets,
+};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -486,11 +488,13 @@ impl Routes {
             .tasks_of(id)
             .filter_map(|task| self.endpoint(task, cluster, executor))
             .collect();
+        let spec = cluster.specs.get(store.effective_revision(service));
         let published = ServicePorts {
             created: service.created,
             ports: &ports,
             options: port_options(service, &ports, cluster),
             canary: canary_traffic(id, store),
+            handover: spec.and_then(|spec| PortOwner::from_labels(&spec.labels)),
         };
         self.router.update(id, &published, endpoints.into_iter())
     }
