@@ -50,7 +50,8 @@ pub enum SyncError {
     IpForwarding(io::Error),
     #[error(transparent)]
     Nft(ToolError),
-    /// The rule in the `FORWARD` chain could not be checked or written.
+    /// The rule in the `FORWARD` chain could not be checked or written, or Swarm's rules could not
+    /// be read.
     #[error("iptables: {0}")]
     Iptables(ToolError),
     #[error("nftables counters: {0}")]

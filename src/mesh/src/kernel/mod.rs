@@ -27,6 +27,7 @@ mod canary;
 mod direct_probe;
 mod error;
 mod forward_rule;
+mod handover;
 mod host;
 mod listing;
 mod netfilter;

@@ -21,6 +21,7 @@
 use super::canary::{TrafficCounter, WithdrawnCanaries};
 use super::direct_probe::DirectProbe;
 use super::error::SyncError;
+use super::handover::SwarmPorts;
 use super::listing::Listing;
 use super::netfilter::Netfilter;
 use super::ranges::{self, HostPort, TargetIndex};
@@ -105,8 +106,9 @@ pub struct Reconciler {
     /// The table version that the userspace data plane has applied.
     userspace_version: u64,
     /// The ports that the userspace data plane has bound. Only these get rules, so the mesh never
-    /// takes traffic from a port that another program owns.
+    /// takes traffic from a port that another program owns. `swarm_ports` has the exceptions.
     userspace_ports: BTreeSet<Port>,
+    swarm_ports: SwarmPorts,
     /// The ports that the userspace data plane cannot open.
     userspace_blocked: BTreeMap<u16, String>,
     /// The content of the last [`MeshEvent::PortsBlocked`].
@@ -180,6 +182,7 @@ impl Reconciler {
             userspace_drains: userspace.drains(),
             userspace_version: 0,
             userspace_ports: BTreeSet::new(),
+            swarm_ports: SwarmPorts::default(),
             userspace_blocked: BTreeMap::new(),
             reported_blocked: BTreeMap::new(),
             installed: Rules::default(),
@@ -342,6 +345,12 @@ impl Reconciler {
     /// Sends [`MeshEvent::PortsBlocked`] if the blocked ports or ranges have changed.
     async fn report_blocked_ports(&mut self) {
         let mut blocked = self.userspace_blocked.clone();
+        self.swarm_ports.correct_blocked(
+            &self.table,
+            &self.userspace_ports,
+            &self.installed,
+            &mut blocked,
+        );
         for ((_, first_port), reason) in ranges::unreachable(&self.table) {
             blocked.insert(first_port, reason);
         }
@@ -359,8 +368,13 @@ impl Reconciler {
         }
         self.adopted = None;
 
+        let bound = &self.userspace_ports;
+        if let Err(error) = self.swarm_ports.refresh(&self.table, bound).await {
+            self.netfilter.log_error_once(SyncError::Iptables(error));
+        }
+
         let host = HostState {
-            open_ports: self.userspace_ports.clone(),
+            open_ports: self.swarm_ports.usable_ports(&self.table, bound),
             host_ports: self.host_ports(),
             blocked_peers: self.direct_probe.blocked_peers(),
             // The routes give the subnets of the local replicas, which need hairpin NAT.
@@ -382,6 +396,9 @@ impl Reconciler {
         if newest_pending.is_none_or(|newest| *newest < self.version) {
             self.tracker.add_version(self.version, Instant::now());
         }
+
+        // The rules decide whether a port in a handover is blocked.
+        self.report_blocked_ports().await;
     }
 
     /// Returns the addresses and published ports on which other programs listen.
@@ -534,8 +551,12 @@ impl Reconciler {
             }
         }
 
+        self.swarm_ports.mark_outdated();
         if must_rewrite {
             self.needs_rewrite = true;
+            self.install_rules().await;
+        } else if self.swarm_ports.is_watching() {
+            // Swarm may have started or stopped forwarding a port.
             self.install_rules().await;
         } else if self.host_ports() != self.installed.host_ports {
             // Another program has opened or closed a port inside a range.

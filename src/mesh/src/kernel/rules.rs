@@ -144,7 +144,7 @@ pub fn as_ipv4(addr: &SocketAddr) -> Option<SocketAddrV4> {
 /// The state of this machine that the rules depend on.
 #[derive(Default)]
 pub struct HostState {
-    /// The ports that the userspace data plane could open. Only these get rules.
+    /// The single ports that may get rules: see `SwarmPorts::usable_ports`.
     pub open_ports: BTreeSet<Port>,
     /// See [`Rules::host_ports`].
     pub host_ports: BTreeSet<HostPort>,

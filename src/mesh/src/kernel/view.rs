@@ -45,6 +45,12 @@ pub fn merge(
             continue;
         };
         port.path = "kernel";
+
+        // A port that was taken from Swarm has a rule before it has a listener.
+        if port.last_port.is_none() {
+            port.blocked = None;
+        }
+
         if let Some(backends) = backends_by_port.get_mut(&key) {
             merge_replicas(port, backends, targets, &mut counts_by_addr);
         }
