@@ -1,13 +1,15 @@
 //! The interruption of a move: Swarm's tasks stop, and peer's remaining tasks start.
 //!
-//! A published port needs no step of its own. Swarm closes it with the service's last task, and
-//! each agent opens a port as soon as it is free.
+//! The late services move first. peer takes the ports of the early services at that moment: before
+//! it, only Swarm's tasks can reach the late services, and afterwards only peer's can. The early
+//! services stop in Swarm last, when they no longer receive connections.
 //!
-//! [`crate::migrate`] defines *group*, *journal*, *unmoved*, *unfinished*, *local data* and
-//! *binding*.
+//! [`crate::migrate`] defines *group*, *early*, *late*, *journal*, *unmoved*, *unfinished*, *local
+//! data* and *binding*.
 
 use super::Migration;
 use super::cluster_client::{ClusterClient, Deadline, last_error, may_have_container};
+use super::handover::{self, Owner, describe_pending_port};
 use super::journal::{self, Journal, Phase};
 use super::nodes::is_ready;
 use super::plan::Group;
@@ -17,7 +19,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use peer_api_types::{Node, ServiceSpec, Task, Volume, VolumeList};
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a task may take to stop, in addition to its grace period.
 const STOP_MARGIN: Duration = Duration::from_secs(60);
@@ -34,15 +36,21 @@ pub async fn cut_over(
     let name = group.name();
 
     for service in group.unmoved() {
+        check_unchanged(swarm, service).await?;
         check_data_nodes(swarm, service).await?;
     }
 
-    console.note(&format!("{name}: stopping the services in Swarm"));
-    let started = Instant::now();
-    for service in group.unmoved() {
-        swarm
-            .edit_service(&service.name, |spec| stop_and_record(service, spec))
-            .await?;
+    for service in group.unmoved().filter(|service| !service.may_run_twice) {
+        console.note(&format!("{name}: stopping {} in Swarm", service.name));
+        stop_in_swarm(swarm, service).await?;
+    }
+
+    let early: Vec<&ServicePlan> = group
+        .unfinished()
+        .filter(|service| service.may_run_twice)
+        .collect();
+    for service in &early {
+        take_ports(migration, group, service).await?;
     }
 
     start_when_stopped(migration, group, console).await?;
@@ -51,8 +59,20 @@ pub async fn cut_over(
     for service in group.unfinished() {
         wait_until_running(&migration.peer, service, &deadline).await?;
     }
+
+    handover::wait_until_drained(migration, &early, Owner::Peer, console).await?;
+    for service in early.iter().filter(|service| service.phase.is_none()) {
+        console.note(&format!("{name}: stopping {} in Swarm", service.name));
+        stop_in_swarm(swarm, service).await?;
+    }
+
+    let deadline = stop_deadline(group);
+    for service in &early {
+        while !has_stopped(swarm, service).await? {
+            deadline.sleep_or_fail(not_stopped_message(service)).await?;
+        }
+    }
     wait_for_ports(migration, group, console).await?;
-    let seconds = started.elapsed().as_secs_f64();
 
     // A deploy to Swarm during the waits has started a service there again.
     for service in group.unfinished() {
@@ -62,13 +82,42 @@ pub async fn cut_over(
         journal::set_phase(swarm, &service.name, Phase::Moved).await?;
     }
 
-    // If an earlier command stopped the services, this one has measured only a part of the switch.
-    let duration = if group.is_interrupted() {
-        String::new()
-    } else {
-        format!("; the switch took {seconds:.1} s")
-    };
-    console.line(&format!("{name} runs on peer{duration}"))
+    console.line(&format!("{name} runs on peer"))
+}
+
+/// Fails if Swarm's spec is no longer the one that the plan was made for.
+async fn check_unchanged(swarm: &ClusterClient, service: &ServicePlan) -> Result<(), CliError> {
+    match swarm.service(&service.name).await? {
+        Some(current) if current.spec == service.original => Ok(()),
+        _ => Err(changed_in_swarm(service)),
+    }
+}
+
+async fn stop_in_swarm(swarm: &ClusterClient, service: &ServicePlan) -> Result<(), CliError> {
+    swarm
+        .edit_service(&service.name, |spec| stop_and_record(service, spec))
+        .await
+}
+
+/// Makes peer serve the ports of an early service, as soon as it has a ready replica.
+async fn take_ports(
+    migration: &Migration,
+    group: &Group,
+    service: &ServicePlan,
+) -> Result<(), CliError> {
+    // A resumed move skips the preparation, so the service may be missing or outdated on peer.
+    if group.is_interrupted() {
+        return create(migration, service, Owner::Peer).await;
+    }
+
+    handover::hand_over(migration, service, Owner::Peer).await
+}
+
+fn not_stopped_message(service: &ServicePlan) -> String {
+    format!(
+        "Swarm did not confirm that the tasks of {} have stopped",
+        service.name
+    )
 }
 
 /// Fails if the replicas of a service with local data no longer run on the nodes in the plan.
@@ -163,8 +212,8 @@ pub async fn has_stopped(cluster: &ClusterClient, service: &ServicePlan) -> Resu
     Ok(!has_task_on_ready_node)
 }
 
-/// Creates each service on peer as soon as Swarm has stopped it and all services that share its
-/// storage.
+/// Creates each late service on peer as soon as Swarm has stopped it and all late services that
+/// share its storage.
 async fn start_when_stopped(
     migration: &Migration,
     group: &Group,
@@ -172,10 +221,16 @@ async fn start_when_stopped(
 ) -> Result<(), CliError> {
     let Migration { swarm, peer, .. } = migration;
 
-    // An earlier command or the preparation may already have created a service on peer.
+    let mut stopping: Vec<&ServicePlan> = group
+        .services
+        .iter()
+        .filter(|service| !service.may_run_twice)
+        .collect();
+
+    // An earlier command may already have created a service on peer.
     let mut started: Vec<&ServicePlan> = Vec::new();
     let mut waiting: Vec<&ServicePlan> = Vec::new();
-    for service in &group.services {
+    for &service in &stopping {
         if service.phase == Some(Phase::Moved) || peer.service(&service.name).await?.is_some() {
             started.push(service);
         } else {
@@ -183,7 +238,6 @@ async fn start_when_stopped(
         }
     }
 
-    let mut stopping: Vec<&ServicePlan> = group.services.iter().collect();
     let deadline = stop_deadline(group);
     loop {
         for service in std::mem::take(&mut stopping) {
@@ -207,7 +261,7 @@ async fn start_when_stopped(
                 group.name(),
                 service.name
             ));
-            create(migration, service).await?;
+            create(migration, service, Owner::Peer).await?;
 
             // A concurrent revert may have started before the service existed on peer.
             check_still_stopped(swarm, service).await?;
@@ -217,16 +271,12 @@ async fn start_when_stopped(
         let Some(service) = stopping.first() else {
             return Ok(());
         };
-        let message = format!(
-            "Swarm did not confirm that the tasks of {} have stopped",
-            service.name
-        );
-        deadline.sleep_or_fail(message).await?;
+        deadline.sleep_or_fail(not_stopped_message(service)).await?;
     }
 }
 
-/// Returns true if Swarm is still stopping `service`, or a service that shares its storage.
-fn must_wait(service: &ServicePlan, stopping: &[&ServicePlan]) -> bool {
+/// Returns true if `service`, or a service that shares its storage, is still `stopping`.
+pub fn must_wait(service: &ServicePlan, stopping: &[&ServicePlan]) -> bool {
     stopping
         .iter()
         .any(|other| other.name == service.name || other.shares_storage_with(service))
@@ -234,9 +284,9 @@ fn must_wait(service: &ServicePlan, stopping: &[&ServicePlan]) -> bool {
 
 /// Returns the volumes that no container may use when `service` starts.
 ///
-/// This excludes the volumes of services that have `started` on peer. It also excludes those of
-/// services that Swarm is still `stopping`, because a reader does not wait for other readers.
-fn volumes_to_wait_for<'a>(
+/// This excludes the volumes of services that have `started` in the new cluster. It also excludes
+/// those of services that are still `stopping`, because a reader does not wait for other readers.
+pub fn volumes_to_wait_for<'a>(
     service: &'a ServicePlan,
     started: &[&ServicePlan],
     stopping: &[&ServicePlan],
@@ -362,7 +412,7 @@ async fn wait_for_ports(
         let blocked = nodes
             .iter()
             .filter(|node| is_ready(node))
-            .find_map(|node| describe_blocked_port(node, &ports));
+            .find_map(|node| describe_pending_port(node, &ports, Owner::Peer));
         let Some(message) = blocked else {
             return Ok(());
         };
@@ -372,16 +422,4 @@ async fn wait_for_ports(
             return Ok(());
         }
     }
-}
-
-/// Describes the first of `ports` that the node's agent cannot open.
-fn describe_blocked_port(node: &Node, ports: &BTreeSet<u16>) -> Option<String> {
-    let blocked_ports = &node.peer_status.as_ref()?.blocked_ports;
-    let (port, reason) = blocked_ports
-        .iter()
-        .find(|(port, _)| ports.contains(port))?;
-    Some(format!(
-        "port {port} is not open on {}: {reason}",
-        node.hostname()
-    ))
 }

@@ -1,8 +1,8 @@
 //! The journal of a migration: one label on each Swarm service that was stopped.
 //!
-//! The label is written in the same update that stops the service, and removed in the same update
-//! that restores its spec. It holds the two fields that the migration changes: the replica count
-//! and the placement.
+//! The label is written in the same update that stops the service, and removed in the last update
+//! of its revert. It holds the two fields that the migration changes: the replica count and the
+//! placement.
 //!
 //! [`crate::migrate`] defines *group*, *local data*, *revert* and *finalize*.
 
@@ -74,6 +74,17 @@ impl Journal {
         spec.task_mut().placement = self.placement.clone().or(empty);
 
         set_replicas(spec, self.replicas);
+    }
+
+    /// Restores the original spec, but keeps the entry, with the phase [`Phase::Reverting`].
+    pub fn restart(&self, spec: &mut ServiceSpec) {
+        self.restore(spec);
+
+        let entry = Self {
+            phase: Phase::Reverting,
+            ..self.clone()
+        };
+        entry.write(spec);
     }
 }
 

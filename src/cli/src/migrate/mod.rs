@@ -10,7 +10,8 @@
 //! `cluster_client` is the client of either cluster, and `journal` records a service's progress in
 //! Swarm. `plan` and `service` decide what moves, with the node mapping from `nodes`. `objects`
 //! copies what services refer to, and `secret_reader` reads the secrets. `prepare` and `cutover`
-//! move one group of stacks, and `revert` moves it back. `lock` excludes commands on other managers.
+//! move one group of stacks, and `revert` moves it back. `handover` passes ingress ports between
+//! the clusters. `lock` excludes commands on other managers.
 //!
 //! # Terms
 //!
@@ -21,6 +22,8 @@
 //!   services that may run in both clusters at once. The *cutover* stops the services in Swarm, and
 //!   starts the remaining ones on peer. A *revert* undoes a move. To *finalize* is to remove the
 //!   stopped services from Swarm.
+//! - An *early* service may run in both clusters at once. In both directions, it starts first and
+//!   stops last. Every other service is *late*.
 //! - The *journal* is a label on each stopped Swarm service. Its *entry* has the service's *phase*,
 //!   and its state before the move: the replica count, the placement and the number of running
 //!   tasks.
@@ -33,6 +36,7 @@
 
 mod cluster_client;
 mod cutover;
+mod handover;
 mod journal;
 mod lock;
 mod nodes;

@@ -9,6 +9,7 @@
 
 use super::Migration;
 use super::cluster_client::{ClusterClient, Deadline, POLL_INTERVAL, is_running, last_error};
+use super::handover::{Owner, set_owner};
 use super::journal::add_constraint;
 use super::plan::Group;
 use super::service::ServicePlan;
@@ -30,7 +31,7 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long peer's leader, the elected node that assigns tasks, gets to create a service's tasks.
 const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long tasks that start early get to become healthy. They may need services that start later.
-const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
+pub const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replicated service has failed after this many of its tasks were rejected.
 const MAX_REJECTED_TASKS: usize = 3;
 
@@ -50,7 +51,7 @@ pub async fn prepare(
     if !group.is_interrupted() {
         for service in early_services(group) {
             console.note(&format!("{name}: starting {} on peer", service.name));
-            create(migration, service).await?;
+            create(migration, service, Owner::Swarm).await?;
         }
         pull_images(migration, group, console).await?;
         warm_up(migration, group).await?;
@@ -80,10 +81,16 @@ fn registry_auth(migration: &Migration, service: &ServicePlan) -> Result<Option<
     }
 }
 
-/// Creates a service on peer. If an earlier run has created it, gives it the planned spec.
-pub async fn create(migration: &Migration, service: &ServicePlan) -> Result<(), CliError> {
+/// Creates a service on peer. If an earlier run has created it, gives it the planned spec. `owner`
+/// serves its ingress ports.
+pub async fn create(
+    migration: &Migration,
+    service: &ServicePlan,
+    owner: Owner,
+) -> Result<(), CliError> {
     let peer = &migration.peer;
     let mut spec = service.spec.clone();
+    set_owner(&mut spec, owner);
     resolve_references(peer, &mut spec).await?;
 
     let path = match peer.service(&service.name).await? {

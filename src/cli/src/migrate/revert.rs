@@ -4,15 +4,24 @@
 //! time, under temporary constraints. Swarm keeps a running task if only the constraints change and
 //! its node satisfies the new ones, so restoring the original spec afterwards restarts nothing.
 //!
+//! The order mirrors a move. The early services start in Swarm, the late services move, and the
+//! early services leave peer last. A service keeps its journal entry until its copy is removed, so
+//! that a later revert finds the copy.
+//!
 //! A service's *copy* is the service that the migration has created for it on peer.
-//! [`crate::migrate`] defines *group*, *journal*, *local data* and *binding*.
+//! [`crate::migrate`] defines *group*, *early*, *late*, *journal*, *local data* and *binding*.
 
-use super::cluster_client::{ClusterClient, Deadline, last_error, may_have_container};
-use super::cutover::{has_stopped, stop_deadline, wait_for_volumes};
+use super::cluster_client::{
+    ClusterClient, Deadline, POLL_INTERVAL, last_error, may_have_container,
+};
+use super::cutover::{
+    has_stopped, must_wait, stop_deadline, volumes_to_wait_for, wait_for_volumes,
+};
+use super::handover::{self, Owner};
 use super::journal::{self, Journal, Phase};
 use super::nodes::{NodeMap, PAUSED_LABEL};
 use super::plan::Group;
-use super::prepare::{count_running, remove_pull_services};
+use super::prepare::{WARM_UP_TIMEOUT, count_running, remove_pull_services};
 use super::service::{SOURCE_LABEL, ServicePlan};
 use super::{Migration, secret_reader};
 use crate::console::Console;
@@ -21,6 +30,11 @@ use peer_api_types::{
     Availability, Node, NodeSpec, Placement, ServiceSpec, TaskState, UpdateOrder, VolumeList,
 };
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long Swarm's new tasks get to open their ports. Without a health check, Swarm reports a task
+/// as running before its program listens.
+const LISTEN_MARGIN: Duration = Duration::from_secs(3);
 
 /// A service that has a journal entry in Swarm, so that its spec must be restored.
 struct JournaledService<'a> {
@@ -36,6 +50,20 @@ struct SwarmState<'a> {
     journaled: Vec<JournaledService<'a>>,
     /// The volumes of the services that Swarm still runs. A revert must not wait for these.
     busy_volumes: BTreeSet<&'a str>,
+}
+
+impl<'a> SwarmState<'a> {
+    /// Returns the journaled services that are early.
+    fn early(&self) -> Vec<&JournaledService<'a>> {
+        let all = self.journaled.iter();
+        all.filter(|service| service.plan.may_run_twice).collect()
+    }
+
+    /// Returns the journaled services that are late.
+    fn late(&self) -> Vec<&JournaledService<'a>> {
+        let all = self.journaled.iter();
+        all.filter(|service| !service.plan.may_run_twice).collect()
+    }
 }
 
 /// Removes `services`, which belong to `group`, from peer, and restores their specs in Swarm.
@@ -60,12 +88,47 @@ pub async fn revert(
     }
 
     let copies = find_copies(peer, services, &state).await?;
-    console.note(&format!("{name}: removing the services from peer"));
-    stop_on_peer(peer, group, &copies).await?;
-    remove_copies(migration, services, &copies, &state).await?;
+    let (early_copies, late_copies): (Vec<&ServicePlan>, Vec<&ServicePlan>) =
+        copies.into_iter().partition(|copy| copy.may_run_twice);
 
-    console.note(&format!("{name}: starting the services in Swarm"));
-    start_in_swarm(migration, &state.journaled, console).await?;
+    for service in state.early() {
+        console.note(&format!("{name}: starting {} in Swarm", service.plan.name));
+        start_beside_copy(swarm, service).await?;
+    }
+    warm_up(migration, &state).await?;
+
+    for copy in &late_copies {
+        console.note(&format!("{name}: stopping {} on peer", copy.name));
+        peer.edit_service(&copy.name, |spec| {
+            stop_all_at_once(spec);
+            Ok(())
+        })
+        .await?;
+    }
+
+    // From now on, only Swarm's tasks will be able to reach the late services.
+    for copy in &early_copies {
+        handover::hand_over(migration, copy, Owner::Swarm).await?;
+    }
+
+    start_when_stopped(migration, group, services, &late_copies, &state, console).await?;
+
+    let deadline = Deadline::after(migration.timeout);
+    finish_late_services(swarm, &state, &deadline, console).await?;
+    wait_for_early_services(swarm, &state, &early_copies, &deadline, console).await?;
+
+    // Without a journal entry, Swarm has never stopped forwarding the ports.
+    if !state.journaled.is_empty() {
+        handover::wait_until_drained(migration, &early_copies, Owner::Swarm, console).await?;
+    }
+
+    for copy in &early_copies {
+        console.note(&format!("{name}: removing {} from peer", copy.name));
+        peer.remove_service(&copy.name).await?;
+    }
+    for service in state.early() {
+        restore(swarm, service).await?;
+    }
 
     remove_pull_services(peer).await?;
     secret_reader::remove(swarm).await?;
@@ -153,59 +216,150 @@ async fn find_copies<'a>(
     Ok(copies)
 }
 
-/// Waits until the volumes of `services` are free, and removes their stopped `copies` from peer.
-async fn remove_copies(
-    migration: &Migration,
-    services: &[&ServicePlan],
-    copies: &[&ServicePlan],
-    state: &SwarmState<'_>,
+/// Gives an early service its original spec in Swarm, but keeps its journal entry.
+async fn start_beside_copy(
+    swarm: &ClusterClient,
+    service: &JournaledService<'_>,
 ) -> Result<(), CliError> {
-    for service in services {
-        let has_copy = copies.iter().any(|copy| copy.name == service.name);
+    swarm
+        .edit_service(&service.plan.name, |spec| {
+            service.entry.restart(spec);
+            Ok(())
+        })
+        .await
+}
 
-        // If peer has never run the service, there is nothing to wait for: Swarm already ran it
-        // beside any other container that uses its volumes.
-        if !has_copy && service.phase.is_none() {
-            continue;
-        }
+/// Gives the early services time to start in Swarm while peer still serves all requests. A timeout
+/// is no failure, because a task may need a late service.
+async fn warm_up(migration: &Migration, state: &SwarmState<'_>) -> Result<(), CliError> {
+    let early = state.early();
+    if early.is_empty() {
+        return Ok(());
+    }
 
-        let volumes = service
-            .volumes
-            .iter()
-            .map(String::as_str)
-            .filter(|volume| !state.busy_volumes.contains(volume));
-        wait_for_volumes(migration, service, volumes.collect()).await?;
+    // A move stops the early services last, so the late ones run on peer. Only an earlier revert
+    // may have stopped them, and waiting would then prolong their interruption.
+    let late = state.late();
+    if late
+        .iter()
+        .any(|service| service.entry.phase == Phase::Reverting)
+    {
+        return Ok(());
+    }
 
-        if has_copy {
-            migration.peer.remove_service(&service.name).await?;
+    let timeout = if late.is_empty() {
+        migration.timeout
+    } else {
+        WARM_UP_TIMEOUT
+    };
+    let deadline = Deadline::after(timeout);
+    for service in early {
+        loop {
+            let tasks = migration.swarm.tasks(&service.plan.name).await?;
+            if count_running(&tasks) >= service.entry.running || deadline.has_passed() {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
+    tokio::time::sleep(LISTEN_MARGIN).await;
     Ok(())
 }
 
-/// Starts the services in Swarm, waits for their tasks, and restores their original specs.
-async fn start_in_swarm(
+/// Starts each late service in Swarm as soon as peer has stopped its copy and all `copies` that
+/// share its storage.
+async fn start_when_stopped(
     migration: &Migration,
-    services: &[JournaledService<'_>],
+    group: &Group,
+    services: &[&ServicePlan],
+    copies: &[&ServicePlan],
+    state: &SwarmState<'_>,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let swarm = &migration.swarm;
+    let peer = &migration.peer;
 
-    for service in services {
-        if service.data_nodes.is_empty() {
-            restore(swarm, service).await?;
-        } else {
-            // The nodes must be resumed even if the placement has failed.
-            let placed = place_replicas(migration, service).await;
-            resume_paused_nodes(swarm).await?;
-            placed?;
+    let mut stopping: Vec<&ServicePlan> = copies.to_vec();
+    let mut started: Vec<&ServicePlan> = Vec::new();
+    let mut waiting: Vec<&ServicePlan> = services.to_vec();
+    waiting.retain(|service| !service.may_run_twice);
+
+    let deadline = stop_deadline(group);
+    loop {
+        for copy in std::mem::take(&mut stopping) {
+            if !has_stopped(peer, copy).await? {
+                stopping.push(copy);
+            }
         }
+
+        for service in std::mem::take(&mut waiting) {
+            if must_wait(service, &stopping) {
+                waiting.push(service);
+                continue;
+            }
+
+            // If peer has never run the service, there is nothing to wait for: Swarm already ran it
+            // beside any other container that uses its volumes.
+            let has_copy = copies.iter().any(|copy| copy.name == service.name);
+            if has_copy || service.phase.is_some() {
+                let mut volumes = volumes_to_wait_for(service, &started, &stopping);
+                volumes.retain(|volume| !state.busy_volumes.contains(*volume));
+                wait_for_volumes(migration, service, volumes).await?;
+            }
+
+            // peer does not list the tasks of a removed service, so the copy had to stay until now.
+            if has_copy {
+                peer.remove_service(&service.name).await?;
+            }
+
+            let name = &service.name;
+            let journaled = state
+                .journaled
+                .iter()
+                .find(|other| other.plan.name == *name);
+            if let Some(journaled) = journaled {
+                console.note(&format!("{}: starting {name} in Swarm", group.name()));
+                start_in_swarm(migration, journaled).await?;
+                started.push(service);
+            }
+        }
+
+        let Some(copy) = stopping.first() else {
+            return Ok(());
+        };
+        let message = format!(
+            "peer did not confirm that the tasks of {} have stopped",
+            copy.name
+        );
+        deadline.sleep_or_fail(message).await?;
+    }
+}
+
+/// Starts a late service in Swarm, on the nodes that have its data.
+async fn start_in_swarm(
+    migration: &Migration,
+    service: &JournaledService<'_>,
+) -> Result<(), CliError> {
+    let swarm = &migration.swarm;
+    if service.data_nodes.is_empty() {
+        return restore(swarm, service).await;
     }
 
-    let deadline = Deadline::after(migration.timeout);
-    for service in services {
-        let started = wait_until_running(swarm, service, &deadline).await;
+    // The nodes must be resumed even if the placement has failed.
+    let placed = place_replicas(migration, service).await;
+    resume_paused_nodes(swarm).await?;
+    placed
+}
+
+/// Waits for the tasks of the late services in Swarm, and restores their original specs.
+async fn finish_late_services(
+    swarm: &ClusterClient,
+    state: &SwarmState<'_>,
+    deadline: &Deadline,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    for service in state.late() {
+        let started = wait_until_running(swarm, service, deadline).await;
         if !service.data_nodes.is_empty() {
             // The temporary constraints stay until the tasks run. Without them, a task that fails
             // now could restart on another node.
@@ -214,6 +368,36 @@ async fn start_in_swarm(
         } else if let Err(error) = started {
             console.warn(error.message());
         }
+    }
+
+    Ok(())
+}
+
+/// Waits for the tasks of the early services in Swarm. Fails if one of the `copies` would be removed
+/// while Swarm runs no task in its place.
+async fn wait_for_early_services(
+    swarm: &ClusterClient,
+    state: &SwarmState<'_>,
+    copies: &[&ServicePlan],
+    deadline: &Deadline,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    for service in state.early() {
+        let Err(error) = wait_until_running(swarm, service, deadline).await else {
+            continue;
+        };
+
+        let name = &service.plan.name;
+        let has_copy = copies.iter().any(|copy| copy.name == *name);
+        let tasks = swarm.tasks(name).await?;
+        if has_copy && count_running(&tasks) == 0 {
+            return Err(CliError::new(format!(
+                "{}; it stays on peer until a task runs in Swarm, or until you remove it from peer",
+                error.message()
+            )));
+        }
+
+        console.warn(error.message());
     }
 
     Ok(())
@@ -262,39 +446,6 @@ async fn data_nodes(
     }
 
     Ok(nodes)
-}
-
-/// Stops services and waits for their tasks. peer does not list the tasks of a removed service, so
-/// this removes only the services that need no confirmation.
-async fn stop_on_peer(
-    peer: &ClusterClient,
-    group: &Group,
-    services: &[&ServicePlan],
-) -> Result<(), CliError> {
-    for service in services {
-        if service.may_run_twice {
-            peer.remove_service(&service.name).await?;
-        } else {
-            peer.edit_service(&service.name, |spec| {
-                stop_all_at_once(spec);
-                Ok(())
-            })
-            .await?;
-        }
-    }
-
-    let deadline = stop_deadline(group);
-    for service in services {
-        while !has_stopped(peer, service).await? {
-            let message = format!(
-                "peer did not confirm that the tasks of {} have stopped",
-                service.name
-            );
-            deadline.sleep_or_fail(message).await?;
-        }
-    }
-
-    Ok(())
 }
 
 /// Changes a spec on peer so that all its tasks stop, regardless of its update policy.

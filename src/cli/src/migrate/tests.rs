@@ -1,6 +1,7 @@
 //! Tests of the plan and the journal. The lab test `migrate` runs the steps against a real Swarm.
 
 use super::cluster_client::{ClusterClient, Inventory};
+use super::handover::{OWNER_LABEL, Owner, describe_pending_port, set_owner};
 use super::journal::{self, Journal, Phase};
 use super::lock::{LOCK_CONFIG, SwarmLock};
 use super::nodes::NodeMap;
@@ -8,8 +9,9 @@ use super::objects::check_subnets;
 use super::plan::{Group, Plan, Progress};
 use super::service::ServicePlan;
 use crate::testing::{FakeAgent, from_json};
-use peer_api_types::{Node, Service};
+use peer_api_types::{Node, Service, ServiceSpec};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 fn node(id: &str, hostname: &str, address: &str, role: &str, state: &str) -> Node {
     from_json(json!({
@@ -343,6 +345,53 @@ fn moved_service_that_was_scaled_up_in_swarm_is_a_problem() {
 
     let problems = plan(scaled).problems().concat();
     assert!(problems.contains("started again in Swarm"), "{problems}");
+}
+
+#[test]
+fn owner_is_named_only_for_ingress_ports() {
+    for (mode, expected) in [("ingress", Some("peer")), ("host", None)] {
+        let port = json!({"PublishedPort": 80, "TargetPort": 80, "PublishMode": mode});
+        let mut spec: ServiceSpec = from_json(json!({"EndpointSpec": {"Ports": [port]}}));
+
+        set_owner(&mut spec, Owner::Peer);
+
+        assert_eq!(spec.label(OWNER_LABEL), expected);
+    }
+}
+
+#[test]
+fn handover_is_pending_until_the_node_reports_the_new_owner() {
+    let ports = BTreeSet::from([80]);
+    let open: Node = from_json(json!({"PeerStatus": {}}));
+    let blocked: Node = from_json(json!({"PeerStatus": {"BlockedPorts": {"80": "in use"}}}));
+
+    assert!(describe_pending_port(&blocked, &ports, Owner::Peer).is_some());
+    assert!(describe_pending_port(&open, &ports, Owner::Peer).is_none());
+    assert!(describe_pending_port(&open, &ports, Owner::Swarm).is_some());
+    assert!(describe_pending_port(&blocked, &ports, Owner::Swarm).is_none());
+}
+
+#[test]
+fn revert_that_is_killed_while_both_clusters_run_a_service_still_finds_its_copy() {
+    let inventory = || {
+        let mut swarm = swarm();
+        add(&mut swarm, "web", &["s1", "s2"], json!({}));
+        swarm
+    };
+    let entry = service(&plan(inventory()), "web").journal.clone();
+
+    let mut killed = inventory();
+    journal::stop(&mut killed.services[0].spec);
+    entry.restart(&mut killed.services[0].spec);
+    assert_eq!(killed.services[0].spec.replicas(), Some(2));
+
+    // A deploy on peer has removed the label that names Swarm's service.
+    let mut peer = peer();
+    add(&mut peer, "web", &["p1", "p2"], json!({}));
+    let resumed = Plan::new(killed, peer, &[]).unwrap();
+
+    assert_eq!(resumed.groups[0].progress(), Progress::Reverting);
+    assert!(service(&resumed, "web").is_on_peer);
 }
 
 #[test]

@@ -1,0 +1,126 @@
+//! The handover of ingress ports between the two clusters.
+//!
+//! A label on peer's service names the *owner* of its ports. Each agent follows it while Swarm also
+//! forwards a port, and reports the port as blocked for as long as Swarm serves it.
+
+use super::Migration;
+use super::cluster_client::{Deadline, POLL_INTERVAL};
+use super::nodes::is_ready;
+use super::service::ServicePlan;
+use crate::console::Console;
+use crate::error::CliError;
+use peer_api_types::{Node, PublishMode, ServiceSpec};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The label that names the owner. The agent reads it in `peer_routing::PortOwner`.
+pub const OWNER_LABEL: &str = "com.peer.migration.ports";
+/// How long the nodes get to follow a new owner.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the previous owner's tasks keep running for their open connections.
+const DRAIN_TIME: Duration = Duration::from_secs(5);
+
+/// The cluster that receives the new connections to a service's ingress ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    Swarm,
+    Peer,
+}
+
+/// Returns the numbers of a spec's ingress ports.
+fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = u16> {
+    spec.ports()
+        .iter()
+        .filter(|port| port.publish_mode != Some(PublishMode::Host))
+        .map(|port| port.published())
+        .filter(|number| *number != 0)
+}
+
+/// Names the owner in a spec for peer. Does nothing if the spec has no ingress port.
+pub fn set_owner(spec: &mut ServiceSpec, owner: Owner) {
+    if ingress_ports(spec).next().is_none() {
+        return;
+    }
+
+    let value = match owner {
+        Owner::Swarm => "swarm",
+        Owner::Peer => "peer",
+    };
+    spec.labels_mut()
+        .insert(OWNER_LABEL.to_owned(), value.to_owned());
+}
+
+/// Changes the owner of a service that exists on peer. This replaces no task.
+pub async fn hand_over(
+    migration: &Migration,
+    service: &ServicePlan,
+    owner: Owner,
+) -> Result<(), CliError> {
+    migration
+        .peer
+        .edit_service(&service.name, |spec| {
+            set_owner(spec, owner);
+            Ok(())
+        })
+        .await
+}
+
+/// Waits until `owner` has served the ports of `services` on all machines for [`DRAIN_TIME`].
+///
+/// Only warns after a timeout. The agent's proxy cannot take a port from Swarm, so such a port
+/// changes its owner only when the other cluster's tasks stop.
+pub async fn wait_until_drained(
+    migration: &Migration,
+    services: &[&ServicePlan],
+    owner: Owner,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let ports: BTreeSet<u16> = services
+        .iter()
+        .filter(|service| service.journal.running > 0)
+        .flat_map(|service| ingress_ports(&service.spec))
+        .collect();
+    if ports.is_empty() {
+        return Ok(());
+    }
+
+    let deadline = Deadline::after(HANDOVER_TIMEOUT);
+    let mut drained = Deadline::after(DRAIN_TIME);
+    loop {
+        let nodes: Vec<Node> = migration.peer.get("/nodes").await?;
+        let pending = nodes
+            .iter()
+            .filter(|node| is_ready(node) && migration.plan.nodes.by_peer_id(&node.id).is_some())
+            .find_map(|node| describe_pending_port(node, &ports, owner));
+
+        match pending {
+            Some(message) if deadline.has_passed() => {
+                console.warn(&format!("{message}; requests to it may fail for a moment"));
+                return Ok(());
+            }
+            Some(_) => drained = Deadline::after(DRAIN_TIME),
+            None if drained.has_passed() => return Ok(()),
+            None => {}
+        }
+
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Describes the first of `ports` that `owner` is not known to serve on `node`.
+pub fn describe_pending_port(node: &Node, ports: &BTreeSet<u16>, owner: Owner) -> Option<String> {
+    let blocked_ports = &node.peer_status.as_ref()?.blocked_ports;
+    let host = node.hostname();
+
+    ports
+        .iter()
+        .find_map(|port| match (owner, blocked_ports.get(port)) {
+            (Owner::Peer, Some(reason)) => {
+                Some(format!("port {port} is not open on {host}: {reason}"))
+            }
+            (Owner::Swarm, None) => Some(format!(
+                "{host} did not confirm that Swarm serves port {port}"
+            )),
+            (Owner::Peer, None) | (Owner::Swarm, Some(_)) => None,
+        })
+}
