@@ -7,7 +7,7 @@
 //! - Two paths under `/run` are hard-coded, so each gets a private tmpfs.
 //! - tini runs as pid 1, so that one SIGKILL stops the engine and all of its containers.
 
-use super::process::{has_exited, kill, running_pid, search_path, sh, sh_ok, write_pid_file};
+use super::process::{has_exited, kill, running_pid, sh, sh_ok, write_pid_file};
 use super::wait_until;
 use super::{CGROUP, Lab, STARTUP_TIMEOUT, SUBNET, http, namespace};
 use anyhow::{Context, Result, bail};
@@ -18,9 +18,6 @@ use std::time::Duration;
 
 /// An engine that is busy but not hung responds within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Environment variable with directories that contain another version of `dockerd`. If it is set,
-/// the nodes with even numbers run that version.
-const OTHER_ENGINE_ENV: &str = "PEERLAB_OTHER_ENGINE_PATH";
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpuacct";
 
 fn cpu_group(node: usize) -> PathBuf {
@@ -77,13 +74,8 @@ impl Lab {
         let log = fs::File::create(self.engine_log(node))?;
 
         let mut command = self.marked_command("setsid");
-        if let Ok(dirs) = std::env::var(OTHER_ENGINE_ENV)
-            && node.is_multiple_of(2)
-        {
-            command.env("PATH", format!("{dirs}:{}", search_path()));
-        }
-
         command
+            .env("PATH", self.engine_search_path(node))
             .arg("nsenter")
             .arg(format!("--net=/var/run/netns/{}", namespace(node)))
             .args(["unshare", "-m", "-u", "-i", "-p", "-f", "--kill-child"])
@@ -99,6 +91,7 @@ impl Lab {
         let node_dir = self.node_dir(node).display().to_string();
         let root = self.config.dir.display();
         let group = cpu_group(node).display().to_string();
+        let config_file = self.engine_config_file(node).display().to_string();
 
         // The shell reads its pid before it mounts the new /proc, so it gets the pid in the host's
         // namespace. tini inherits that pid.
@@ -117,6 +110,7 @@ impl Lab {
              echo $pid > {node_dir}/engine.init; \
              exec tini -s -- dockerd --data-root {node_dir}/data --exec-root {node_dir}/exec \
              --pidfile {node_dir}/dockerd.pid -H unix://{node_dir}/docker.sock \
+             --config-file {config_file} \
              --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
         )
     }

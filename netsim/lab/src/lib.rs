@@ -27,6 +27,7 @@ mod clock;
 pub mod consistency;
 mod disk;
 mod engine;
+mod engine_choice;
 pub mod example_images;
 pub mod faults;
 pub mod http;
@@ -45,10 +46,12 @@ mod teardown;
 mod wait;
 mod watchdog;
 
+pub use engine_choice::ImageStore;
 pub use images::{busybox_image, image};
 pub use wait::{StopOnDrop, wait_until};
 
 use anyhow::{Result, bail, ensure};
+use engine_choice::EngineChoice;
 use process::{MARKER_ENV, is_installed, search_path, sh_ok};
 use state::LabState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -201,8 +204,9 @@ impl Lab {
     /// Starts a lab. Fails if a prerequisite is missing, the settings are invalid, or another lab
     /// is running. A partly started lab is torn down.
     pub fn up_with(config: LabConfig, agents: AgentOptions) -> Result<Self> {
+        let engines = EngineChoice::from_env()?;
         let lab = Self::reserve(config, agents)?;
-        lab.build()?;
+        lab.build(&engines)?;
         Ok(lab)
     }
 
@@ -264,7 +268,7 @@ impl Lab {
     }
 
     /// Creates the network, the engines, the images and the agents of a reserved lab.
-    fn build(&self) -> Result<()> {
+    fn build(&self, engines: &EngineChoice) -> Result<()> {
         self.create_bridge()?;
 
         // The engines mount this copy of the cgroups. The module `engine` explains why.
@@ -276,6 +280,7 @@ impl Lab {
 
         for node in 1..=self.config.nodes {
             self.create_node_network(node)?;
+            self.configure_engine(node, engines)?;
             self.spawn_engine(node)?;
         }
 
@@ -285,6 +290,7 @@ impl Lab {
 
         for node in 1..=self.config.nodes {
             self.await_engine(node)?;
+            self.verify_engine(node, engines)?;
         }
         images::build_and_push(self)?;
 

@@ -8,6 +8,7 @@
 //! A machine's pid 1 carries the lab's marker, and its mounts are in a private namespace. The lab's
 //! teardown and watchdog therefore remove machines too.
 
+use super::engine_choice::EngineChoice;
 use super::process::{
     has_exited, is_installed, kill, running_pid, search_path, shell, write_pid_file,
 };
@@ -48,6 +49,7 @@ impl Machines {
         if let Some(reason) = Self::missing_prerequisite() {
             anyhow::bail!("machines cannot run here: {reason}");
         }
+        EngineChoice::from_env()?.check_is_default()?;
 
         let built = shell(&format!("'{SCRIPT}' build"))?;
         ensure!(

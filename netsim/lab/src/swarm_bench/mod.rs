@@ -13,6 +13,7 @@ mod steps;
 pub(super) use cluster::service_spec;
 
 use super::bench::CpuStopwatch;
+use super::engine_choice::EngineChoice;
 use super::process::{sh_ok, shell};
 use super::{Lab, LabConfig};
 use anyhow::{Context, Result, bail, ensure};
@@ -222,13 +223,19 @@ fn lab_cpu_s(lab: &Lab) -> Option<f64> {
 
 /// Collects the software versions and a description of the machine.
 fn describe_environment(config: &SwarmBenchConfig, other_cores: Option<f64>) -> Result<Value> {
+    let engines = EngineChoice::from_env()?;
+    let version_of = |name: &str| {
+        let program = engines.program(1, name);
+        first_line(&format!("'{}' --version", program.display()))
+    };
+
     Ok(json!({
         "command": "lab bench --against swarm",
         "versions": {
             "peer": first_line(&format!("{} --version", config.peer.display()))?,
-            "dockerd": first_line("dockerd --version")?,
-            "containerd": first_line("containerd --version || docker-containerd --version")?,
-            "runc": first_line("runc --version")?,
+            "dockerd": version_of("dockerd")?,
+            "containerd": version_of("containerd")?,
+            "runc": version_of("runc")?,
             "docker_cli": first_line("docker --version")?,
             "registry": first_line("docker-registry --version")?,
         },
