@@ -1,7 +1,7 @@
 //! Images without a registry: pushes, fetches from other nodes, and their failures.
 
 use crate::support::{Cluster, KillOnDrop, get};
-use netsim_lab::image;
+use netsim_lab::{ImageStore, image};
 use std::process::Stdio;
 use std::time::Instant;
 
@@ -91,6 +91,19 @@ fn set_throttled(cluster: &Cluster, node: usize, is_throttled: bool) {
         "del dev eth0 root"
     };
     cluster.run(node, &format!("tc qdisc {change}"));
+}
+
+/// Returns whether a node's engine has the temporary files of an image that it has not finished
+/// loading.
+fn has_partial_image(cluster: &Cluster, node: usize) -> bool {
+    let pattern = match cluster.lab.image_store(node).unwrap() {
+        ImageStore::Classic => "tmp/docker-import*",
+        ImageStore::Containerd => "containerd/daemon/io.containerd.content.v1.content/ingest/*",
+    };
+
+    let dir = cluster.lab.config.dir.display();
+    let script = format!("compgen -G '{dir}/{node}/data/{pattern}' || true");
+    !cluster.run(node, &script).is_empty()
 }
 
 #[test]
@@ -365,11 +378,15 @@ fn invalid_upload_changes_nothing(cluster: &Cluster) {
     let truncated = upload(&format!("head -c 500000 {archive}"));
     assert!(truncated.contains("it is incomplete"), "{truncated}");
 
-    // This changes a string in the greeter's binary.
+    // This overwrites seven bytes in the layer, which is larger than 512 KiB even if compressed.
     let corrupt = upload(&format!(
-        "LC_ALL=C sed 's/Hello from/Jello from/' {archive}"
+        "(head -c 400000 {archive}; printf corrupt; tail -c +400008 {archive})"
     ));
-    assert!(corrupt.contains("invalid diffID"), "{corrupt}");
+    let reason = match cluster.lab.image_store(1).unwrap() {
+        ImageStore::Classic => "invalid diffID",
+        ImageStore::Containerd => "Error unpacking",
+    };
+    assert!(corrupt.contains(reason), "{corrupt}");
     assert_eq!(
         (images(), cluster.peer(1, &["image", "ls", "-q"])),
         (before, String::new())
@@ -395,16 +412,8 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
             .unwrap(),
     );
 
-    let is_loading = |node: usize| {
-        let temporary = cluster.lab.config.dir.join(format!("{node}/data/tmp"));
-        let mut names = std::fs::read_dir(temporary)
-            .unwrap()
-            .flatten()
-            .map(|entry| entry.file_name());
-        names.any(|name| name.to_string_lossy().starts_with("docker-import"))
-    };
     cluster.wait_until(1, "the push reports progress", || {
-        is_loading(2)
+        has_partial_image(cluster, 2)
             && std::fs::read_to_string(&log)
                 .unwrap()
                 .contains("big:1: copying to node")
@@ -412,9 +421,15 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
 
     drop(push);
     set_throttled(cluster, 1, false);
-    cluster.wait_until(1, "the engines discard the partial image", || {
-        !(2..=4).any(is_loading)
-    });
+
+    // The containerd store keeps the partial layer of a load whose client has disconnected.
+    for node in 2..=4 {
+        if cluster.lab.image_store(node).unwrap() == ImageStore::Classic {
+            cluster.wait_until(1, "the engine discards the partial image", || {
+                !has_partial_image(cluster, node)
+            });
+        }
+    }
     assert_eq!(
         (
             copies(cluster, 2, "big"),
@@ -460,10 +475,11 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
         "the first attempt must succeed"
     );
 
-    // With a corrupt copy on the last full node, the fetch continues with the worker.
+    // With a corrupt copy on the last full node, the fetch continues with the worker. The classic
+    // store exports the unpacked file, and the containerd store exports the layer's blob.
     let data = cluster.lab.config.dir.join(format!("{survivor}/data"));
-    let corrupt =
-        "-name random-data -size +8M -exec dd if=/dev/zero of={} bs=1 count=1 conv=notrunc ';'";
+    let corrupt = "'(' -name random-data -o -path '*/blobs/*' ')' -size +8M \
+                   -exec dd if=/dev/zero of={} bs=1 count=1 conv=notrunc ';'";
     cluster.run(survivor, &format!("find {} {corrupt}", data.display()));
     create_on(cluster, 1, "second", "big:1");
     cluster.wait_container(1, "second");

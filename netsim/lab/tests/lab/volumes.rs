@@ -435,7 +435,10 @@ fn removed_volume_is_missing_unless_removed_through_the_agent() {
     let docker = format!("docker -H unix://{}", cluster.lab.socket(1).display());
     leave_unused_volume(&cluster, "pruned");
     cluster.run(1, &format!("{docker} volume rm deleted"));
-    cluster.run(1, &format!("{docker} volume prune -f"));
+
+    // Since Docker 23, only `--all` prunes named volumes. Older engines reject that flag.
+    let prune = format!("{docker} volume prune -f");
+    cluster.run(1, &format!("{prune} --all || {prune}"));
     wait_for_text(
         &cluster,
         "status",
