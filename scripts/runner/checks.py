@@ -8,7 +8,7 @@ from typing import Callable
 
 import docker_sdk
 from nextest import BUILDS, PROGRAMS, SIMULATOR, UNIT, build_and_list
-from needs import NEEDS
+from needs import NEEDS, newer_engine_programs
 from selection import GATE, NOT_IN_GATE, RULES, matches
 from shell import ROOT, cargo_metadata, output, run, target_dir
 from suites import LAB, is_in_no_tier, suite_of
@@ -16,6 +16,17 @@ from suites import LAB, is_in_no_tier, suite_of
 FUZZ_WORKSPACE = "--manifest-path=tests/fuzz/Cargo.toml"
 IO_CRATES = {"tokio", "quinn", "hyper", "bollard", "redb"}
 FAULT_PROFILES = ["calm", "one", "swarm", "storm", "rewind"]
+
+# The lab tests that also run on the newest engine, once with each image store.
+CORE_LAB_TESTS = [
+    "docker_cli::stack_deploys_updates_and_is_removed_completely",
+    "exec::task_containers_are_reachable_from_other_nodes",
+    "images::images_reach_all_nodes_without_a_registry",
+    "images::services_survive_the_loss_of_the_only_node_that_had_their_image",
+    "lifecycle::service_lifecycle_works_with_kernel_mesh",
+    "network::tasks_reach_and_resolve_only_their_own_networks",
+    "volumes::volume_has_one_writer_and_is_never_lost_silently",
+]
 
 # The first of the seeds that no earlier run has tried.
 FRESH_SEED = int(time.time()) * 1000
@@ -88,7 +99,7 @@ def find_tests_without_tier(tests):
 
 
 def find_unused_patterns(test_ids):
-    patterns = GATE + NOT_IN_GATE
+    patterns = GATE + NOT_IN_GATE + [f"lab/{name}" for name in CORE_LAB_TESTS]
     for entry in RULES + NEEDS:
         patterns += entry.tests
 
@@ -151,9 +162,31 @@ def check_fuzz_targets() -> bool:
 def check_mixed_engines() -> bool:
     """Runs the tests of the cluster network with two versions of the Docker Engine."""
     tests = f"binary_id(={LAB}) & test(/^network::/) & not test(200_networks)"
-    variable = f"PEERLAB_OTHER_ENGINE_PATH={target_dir()}/newer-engine/usr/sbin"
+    variable = f"PEERLAB_OTHER_ENGINE_PATH={newer_engine_programs()}"
     options = [*PROGRAMS.options, "--no-tests=fail", "-E", tests]
     return run("env", variable, "cargo", "nextest", "run", *options)
+
+
+def core_tests_on_newest_engine(image_store: str) -> Callable:
+    """Runs the core lab tests with the newest Docker Engine and this image store on every node."""
+    filters = [f"--filterset=binary_id(={LAB}) & test(={name})" for name in CORE_LAB_TESTS]
+    options = [*PROGRAMS.options, "--no-tests=fail", *filters]
+
+    def check() -> bool:
+        programs = newer_engine_programs()
+        if not run(programs / "dockerd", "--version"):
+            return False
+
+        # Each test must start its own lab, because a shared one may have other engines.
+        variables = [
+            "--unset=PEER_TEST_LAB",
+            "--unset=PEERLAB_OTHER_ENGINE_PATH",
+            f"PEERLAB_ENGINE_PATH={programs}",
+            f"PEERLAB_IMAGE_STORE={image_store}",
+        ]
+        return run("env", *variables, "cargo", "nextest", "run", *options)
+
+    return check
 
 
 def ignored_tests(package: str, name: str, profile: str) -> Callable:
@@ -205,6 +238,12 @@ CHECKS = [
     Check("long/kernel-wireguard", command("scripts/test-kernel-wireguard"), (UNIT,)),
     Check("long/docker-sdk-suite", docker_sdk.check_suite, (PROGRAMS,)),
     Check("long/lab-mixed-engines", check_mixed_engines, (PROGRAMS,)),
+    Check("long/lab-newest-engine-classic", core_tests_on_newest_engine("classic"), (PROGRAMS,)),
+    Check(
+        "long/lab-newest-engine-containerd",
+        core_tests_on_newest_engine("containerd"),
+        (PROGRAMS,),
+    ),
     Check("long/lab-faults", lab("faults"), (PROGRAMS,)),
     Check("long/lab-chaos", lab("chaos", "--minutes=4", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
     Check(

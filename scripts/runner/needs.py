@@ -193,11 +193,20 @@ def build_machines():
     require(output("scripts/machine", "build", quiet=False), "scripts/machine failed")
 
 
+def newer_engine_programs():
+    """Returns the directory that `fetch_newer_engine` fills with programs."""
+    return target_dir() / "newer-engine/bin"
+
+
 def fetch_newer_engine():
-    """Unpacks the Docker Engine of Debian unstable, from the mirror that this machine uses."""
-    directory = download_dir("newer-engine")
-    if (directory / "usr/sbin/dockerd").exists():
+    """Unpacks Debian unstable's Docker Engine and containerd, from this machine's mirror."""
+    if newer_engine_programs().exists():
         return
+
+    # An interrupted attempt may have left packages of other versions.
+    directory = download_dir("newer-engine")
+    shutil.rmtree(directory)
+    directory.mkdir()
 
     mirrors = output("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian")
     require(mirrors, "this machine has no Debian mirror")
@@ -214,8 +223,20 @@ def fetch_newer_engine():
         "-oAPT::Sandbox::User=root",
     ]
     require(run(*apt, "update"), "cannot list the packages of Debian unstable")
-    require(run(*apt, "download", "docker.io", cwd=directory), "cannot download docker.io")
-    require(run("sh", "-c", "dpkg-deb -x docker.io_*.deb .", cwd=directory), "cannot unpack docker.io")
+
+    # The host's runc stays, because that of Debian unstable needs a newer C library than Debian 12's.
+    for package in ("docker.io", "containerd"):
+        require(run(*apt, "download", package, cwd=directory), f"cannot download {package}")
+        unpack = f"dpkg-deb -x {package}_*.deb ."
+        require(run("sh", "-c", unpack, cwd=directory), f"cannot unpack {package}")
+
+    programs = directory / "usr/sbin"
+    for name in ("containerd", "containerd-shim-runc-v2"):
+        (directory / "usr/bin" / name).rename(programs / name)
+    for name in ("dockerd", "containerd"):
+        require(run(programs / name, "--version"), f"Debian unstable's {name} does not run here")
+
+    programs.rename(newer_engine_programs())
 
 
 def set_up_advisory_audit():
@@ -273,7 +294,7 @@ NEEDS = [
     Need("setsid", tests=["integration/interrupt::*"], programs={"setsid": "util-linux"}),
     Need(
         "tmux",
-        tests=["lab/exec::*"],
+        tests=["lab/exec::*", "long/lab-newest-engine-*"],
         programs={"tmux": "tmux"},
     ),
     Need(
@@ -362,7 +383,11 @@ NEEDS = [
         set_up=build_machines,
     ),
     Need("the Python SDK's tests", tests=["long/docker-sdk-suite"], set_up=fetch_docker_sdk_suite),
-    Need("a newer Docker Engine", tests=["long/lab-mixed-engines"], set_up=fetch_newer_engine),
+    Need(
+        "a newer Docker Engine",
+        tests=["long/lab-mixed-engines", "long/lab-newest-engine-*"],
+        set_up=fetch_newer_engine,
+    ),
     Need("a virtual machine", tests=["long/kernel-wireguard"], set_up=check_debian_on_x86),
     Need(
         "wireguard-go",
