@@ -1,12 +1,12 @@
 //! The lab's image registry and test images. The registry listens on the bridge, so nodes perform
 //! real pulls.
 
-use super::process::{sh_ok, write_pid_file};
+use super::process::{sh, sh_ok, write_pid_file};
 use super::wait_until;
 use super::{Lab, SUBNET};
 use anyhow::{Context, Result, ensure};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The registry's port.
@@ -112,10 +112,15 @@ fn pid_file(lab: &Lab) -> PathBuf {
     lab.config.dir.join("registry.pid")
 }
 
-/// Compiles the greeter as a static binary, because the lab cannot download a base image.
+/// Compiles the greeter for [`build_and_push`].
 pub fn compile_greeter(lab: &Lab) -> Result<()> {
-    let build = lab.config.dir.join("image");
-    fs::create_dir_all(&build)?;
+    compile_greeter_in(&lab.config.dir.join("image"))
+}
+
+/// Creates the file `greeter` in the directory `build`. It is a static binary, because the lab
+/// cannot download a base image.
+pub fn compile_greeter_in(build: &Path) -> Result<()> {
+    fs::create_dir_all(build)?;
     fs::write(
         build.join("greeter.rs"),
         include_str!("../images/greeter.rs"),
@@ -123,7 +128,7 @@ pub fn compile_greeter(lab: &Lab) -> Result<()> {
 
     let rustc = "rustc --edition 2021 -O -C target-feature=+crt-static -C strip=symbols \
                  -o greeter greeter.rs";
-    lab.sh(&format!("cd {} && {rustc}", build.display()))
+    sh(&format!("cd {} && {rustc}", build.display()))
 }
 
 /// Builds the test images on node 1, pushes them to the registry, and removes the local copies.

@@ -47,7 +47,7 @@ mod wait;
 mod watchdog;
 
 pub use engine_choice::ImageStore;
-pub use images::{busybox_image, image};
+pub use images::{busybox_image, compile_greeter_in, image};
 pub use wait::{StopOnDrop, wait_until};
 
 use anyhow::{Result, bail, ensure};
