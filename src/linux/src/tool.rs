@@ -9,6 +9,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first command after a boot loads kernel modules, while the machine is at its busiest.
+const SUPPORT_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The length to which a tool's error message is cut.
 const MAX_ERROR_CHARS: usize = 300;
 
@@ -49,6 +51,26 @@ pub async fn run_in(
     args: &[&str],
     input: &str,
 ) -> Result<String, ToolError> {
+    run_with_timeout(namespace, tool, args, input, TOOL_TIMEOUT).await
+}
+
+/// Like [`run`], but waits much longer. It is for the checks at the agent's start: they are not
+/// repeated, so a slow machine would otherwise lose a feature until the agent restarts.
+pub async fn check_support(
+    tool: &'static str,
+    args: &[&str],
+    input: &str,
+) -> Result<String, ToolError> {
+    run_with_timeout(None, tool, args, input, SUPPORT_CHECK_TIMEOUT).await
+}
+
+async fn run_with_timeout(
+    namespace: Option<&Namespace>,
+    tool: &'static str,
+    args: &[&str],
+    input: &str,
+    limit: Duration,
+) -> Result<String, ToolError> {
     let mut command = Command::new(tool);
     command
         .args(args)
@@ -70,7 +92,7 @@ pub async fn run_in(
         child.wait_with_output().await
     };
 
-    match timeout(TOOL_TIMEOUT, running).await {
+    match timeout(limit, running).await {
         Ok(Ok(output)) => stdout_or_error(&output),
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
             Err(ToolError::NotInstalled(tool))
@@ -78,7 +100,7 @@ pub async fn run_in(
         Ok(Err(error)) => Err(ToolError::Io(error)),
         Err(_elapsed) => Err(ToolError::TimedOut {
             tool,
-            timeout: TOOL_TIMEOUT,
+            timeout: limit,
         }),
     }
 }

@@ -9,7 +9,7 @@ use super::rules::{RuleConfig, Rules, TABLE};
 use super::{KernelAccess, rules};
 use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
-use peer_linux::tool::{ToolError, run};
+use peer_linux::tool::{self, ToolError, run};
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
@@ -58,10 +58,11 @@ pub async fn check_support(config: &RuleConfig) -> Result<(), AcquireError> {
     })?;
     conntrack::list(&mut netlink, EntryFilter::Unreplied).map_err(AcquireError::Conntrack)?;
 
-    nft(&["-c"], &rules::sample().render(config))
+    let sample = rules::sample().render(config);
+    tool::check_support("nft", &["-c", "-f", "-"], &sample)
         .await
         .map_err(AcquireError::InvalidRules)?;
-    run("nft", &["-j", "list", "tables"], "")
+    tool::check_support("nft", &["-j", "list", "tables"], "")
         .await
         .map_err(AcquireError::NoJson)?;
 
@@ -70,10 +71,10 @@ pub async fn check_support(config: &RuleConfig) -> Result<(), AcquireError> {
         return Err(AcquireError::DockerUsesNftables);
     }
 
-    run("iptables", &["--version"], "")
+    tool::check_support("iptables", &["--version"], "")
         .await
         .map_err(AcquireError::Iptables)?;
-    run("iptables-restore", &["--version"], "")
+    tool::check_support("iptables-restore", &["--version"], "")
         .await
         .map_err(AcquireError::Iptables)?;
 
@@ -104,7 +105,9 @@ pub async fn list_rules() -> Option<Listing> {
 
 /// Atomically replaces the mesh's table with `rules`.
 pub async fn write_rules(rules: &Rules, config: &RuleConfig) -> Result<(), ToolError> {
-    nft(&[], &rules.render(config)).await.map(drop)
+    run("nft", &["-f", "-"], &rules.render(config))
+        .await
+        .map(drop)
 }
 
 /// Enables IPv4 forwarding between the host's networks, as the engine also does.
@@ -116,9 +119,4 @@ pub fn enable_ip_forwarding() -> io::Result<()> {
         std::fs::write(IP_FORWARD_PATH, "1")?;
     }
     Ok(())
-}
-
-async fn nft(extra_args: &[&str], text: &str) -> Result<String, ToolError> {
-    let args: Vec<&str> = extra_args.iter().copied().chain(["-f", "-"]).collect();
-    run("nft", &args, text).await
 }

@@ -95,7 +95,7 @@ pub async fn check_support() -> Result<(), Unavailable> {
         result => result.context("cannot access the kernel's nftables")?,
     };
 
-    match tool::run("nft", &["-c", "-f", "-"], &rules::sample()).await {
+    match tool::check_support("nft", &["-c", "-f", "-"], &rules::sample()).await {
         Ok(_) => Ok(()),
         Err(ToolError::NotInstalled(_)) => Err(Unavailable::NftNotInstalled),
         Err(error @ ToolError::Failed { .. }) => Err(Unavailable::RulesRejected(error.to_string())),
