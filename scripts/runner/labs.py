@@ -5,9 +5,10 @@ Each context manager yields the words to put before a command that uses the lab.
 
 import contextlib
 import os
+import tempfile
 import time
 
-from shell import run, succeeds, target_dir
+from shell import output, run, succeeds, target_dir
 
 GREETER = "10.77.0.254:5555/greeter"
 BUSYBOX = "10.77.0.254:5555/busybox:1"
@@ -67,6 +68,27 @@ def single_engine():
             f"PEER_TEST_DOCKER_SOCK={lab_dir()}/1/docker.sock",
             f"PEER_TEST_IMAGE_OK={GREETER}:1",
             f"PEER_TEST_IMAGE_BAD={GREETER}:crash",
+        ]
+
+
+@contextlib.contextmanager
+def virtual_machines():
+    """A private network and a directory for the machines of the `vm` tier, which the tests boot."""
+    # An emulated machine is too slow for a debug build.
+    if not run("cargo", "build", "--locked", "--profile=sim", "--bin=peer"):
+        raise LabError("the optimized agent does not build")
+
+    accelerator = output("scripts/vm", "accelerator", quiet=False).strip()
+    print(f"The virtual machines use the accelerator {accelerator}.")
+
+    with tempfile.TemporaryDirectory(prefix="peer-vm-") as directory:
+        yield [
+            "env",
+            f"PEER_BIN={target_dir()}/sim/peer",
+            f"PEER_TEST_VM_DIR={directory}",
+            f"VM_ACCELERATOR={accelerator}",
+            "scripts/vm",
+            "isolate",
         ]
 
 

@@ -12,6 +12,7 @@ WHAT is one or more of:
                 release      the release files and the installer
                 sim          the simulator, the model checker and the injected bugs
                 lab          real Docker Engines in network namespaces; needs root
+                vm           virtual machines with a stock kernel, systemd and ufw; needs root
                 long         fuzzing, fresh seeds, audits and long scenarios
                 bench        the benchmarks, to check that they still work
   a pattern     for the ids of tests, such as 'lab/mesh::*'
@@ -40,7 +41,7 @@ from shell import target_dir
 from suites import SUITES, Suite, suite_of
 
 # The tiers run in this order, cheapest first.
-TIERS = ["lint", "unit", "integration", "release", "sim", "lab", "long", "bench"]
+TIERS = ["lint", "unit", "integration", "release", "sim", "lab", "vm", "long", "bench"]
 
 # The time in which the fixed tests of the gate should run on two cores, without set-up and builds.
 # If the gate exceeds it, make tests faster or move them to `selection.NOT_IN_GATE`.

@@ -188,6 +188,14 @@ def build_application_images():
     build_example_images(["etcd", "mongo", "rabbitmq", "clients"])
 
 
+def build_virtual_machines():
+    check_debian_on_x86()
+    check_namespaces()
+    require(os.path.exists("/dev/net/tun"), "the kernel has no TUN devices")
+    require(output("scripts/vm", "build", quiet=False), "scripts/vm failed")
+    build_example_images(["nginx", "python", "postgres", "redis"])
+
+
 def build_machines():
     check_root()
     require(output("scripts/machine", "build", quiet=False), "scripts/machine failed")
@@ -381,6 +389,21 @@ NEEDS = [
             "readelf": "binutils",
         },
         set_up=build_machines,
+    ),
+    Need(
+        "virtual machines",
+        tests=["vm/*"],
+        programs={
+            "qemu-system-x86_64": "qemu-system-x86",
+            "qemu-img": "qemu-utils",
+            "mmdebstrap": "mmdebstrap",
+            "mkfs.ext4": "e2fsprogs",
+            "ip": "iproute2",
+            "ssh": "openssh-client",
+            "objcopy": "binutils",
+            "busybox": "busybox-static",
+        },
+        set_up=build_virtual_machines,
     ),
     Need("the Python SDK's tests", tests=["long/docker-sdk-suite"], set_up=fetch_docker_sdk_suite),
     Need(

@@ -25,7 +25,10 @@ class Build:
 # The debug builds select the whole workspace. Cargo then resolves the same features for each, and
 # compiles nothing twice. Building a test target also builds the programs of its package.
 UNIT = Build("unit tests", ("--workspace", "--lib", "--bins"))
-PROGRAMS = Build("programs and their tests", ("--workspace", "--test=integration", "--test=lab"))
+PROGRAMS = Build(
+    "programs and their tests",
+    ("--workspace", "--test=integration", "--test=lab", "--test=vm"),
+)
 SIMULATOR = Build(
     "optimized simulator",
     (

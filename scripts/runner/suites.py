@@ -3,12 +3,13 @@
 from dataclasses import dataclass
 from typing import Callable
 
-from labs import no_lab, shared_lab, single_engine
+from labs import no_lab, shared_lab, single_engine, virtual_machines
 from nextest import PROGRAMS, SIMULATOR, UNIT, Build, RustTest
 from selection import matches
 
 INTEGRATION = "peer::integration"
 LAB = "netsim-lab::lab"
+VM = "netsim-lab::vm"
 
 
 @dataclass(frozen=True)
@@ -84,6 +85,7 @@ SUITES = [
         environment=shared_lab,
     ),
     Suite("tests with their own lab", "lab", PROGRAMS, binaries=(LAB,), step_per_module=True),
+    Suite("tests on virtual machines", "vm", PROGRAMS, binaries=(VM,), environment=virtual_machines),
     Suite("benchmarks of crates", "bench", UNIT, names=("*::benchmark_*",), ignored=True),
     Suite("benchmarks on real engines", "bench", PROGRAMS, names=("*::benchmark_*",), ignored=True),
 ]

@@ -1,0 +1,16 @@
+//! Tests on three virtual machines with a stock kernel, systemd, a current Docker and ufw.
+//!
+//! Run them with `scripts/test vm`, which provides the machines' network and an optimized `peer`.
+//! The machines may be emulated and slow, so a test waits for conditions and asserts no times.
+
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the tests use real clocks and files"
+)]
+
+mod cluster;
+mod database;
+mod load;
+mod machines;
+mod system;
