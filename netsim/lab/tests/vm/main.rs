@@ -13,4 +13,5 @@ mod cluster;
 mod database;
 mod load;
 mod machines;
+mod scenario;
 mod system;
