@@ -13,5 +13,7 @@ mod cluster;
 mod database;
 mod load;
 mod machines;
+mod maintenance;
+mod reboot;
 mod scenario;
 mod system;
