@@ -14,6 +14,7 @@ mod database;
 mod load;
 mod machines;
 mod maintenance;
+mod migrate;
 mod power;
 mod reboot;
 mod scenario;
