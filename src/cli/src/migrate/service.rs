@@ -215,6 +215,13 @@ impl ServicePlan {
             original,
         };
 
+        // An interrupted move may have stopped a service that these tasks need, so their number
+        // can be too low. Without any, the move would not wait for this service at all.
+        let is_resumed = plan.is_on_peer && plan.phase.is_none();
+        if is_resumed && plan.journal.replicas != Some(0) {
+            plan.journal.running = plan.journal.running.max(1);
+        }
+
         plan.spec
             .labels_mut()
             .insert(SOURCE_LABEL.to_owned(), service.id.clone());
