@@ -50,6 +50,19 @@ pub fn set_owner(spec: &mut ServiceSpec, owner: Owner) {
         .insert(OWNER_LABEL.to_owned(), value.to_owned());
 }
 
+/// Returns true if a move has given peer the ports of a service.
+pub async fn has_taken_ports(
+    migration: &Migration,
+    service: &ServicePlan,
+) -> Result<bool, CliError> {
+    let copy = migration.peer.service(&service.name).await?;
+    Ok(copy.is_some_and(|copy| {
+        copy.spec
+            .label(OWNER_LABEL)
+            .is_some_and(|owner| owner == "peer")
+    }))
+}
+
 /// Changes the owner of a service that exists on peer. This replaces no task.
 pub async fn hand_over(
     migration: &Migration,

@@ -107,7 +107,9 @@ pub async fn revert(
     }
 
     // From now on, only Swarm's tasks will be able to reach the late services.
+    let mut may_have_connections = !state.journaled.is_empty();
     for copy in &early_copies {
+        may_have_connections |= handover::has_taken_ports(migration, copy).await?;
         handover::hand_over(migration, copy, Owner::Swarm).await?;
     }
 
@@ -117,8 +119,7 @@ pub async fn revert(
     finish_late_services(swarm, &state, &deadline, console).await?;
     wait_for_early_services(swarm, &state, &early_copies, &deadline, console).await?;
 
-    // Without a journal entry, Swarm has never stopped forwarding the ports.
-    if !state.journaled.is_empty() {
+    if may_have_connections {
         handover::wait_until_drained(migration, &early_copies, Owner::Swarm, console).await?;
     }
 
