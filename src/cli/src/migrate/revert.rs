@@ -287,6 +287,7 @@ async fn start_when_stopped(
 
     let deadline = stop_deadline(group);
     loop {
+        let waiting_before = waiting.len();
         for copy in std::mem::take(&mut stopping) {
             if !has_stopped(peer, copy).await? {
                 stopping.push(copy);
@@ -328,6 +329,12 @@ async fn start_when_stopped(
         let Some(copy) = stopping.first() else {
             return Ok(());
         };
+
+        // A start can outlast the deadline, so check the tasks again before reporting a timeout.
+        if waiting.len() < waiting_before {
+            continue;
+        }
+
         let message = format!(
             "peer did not confirm that the tasks of {} have stopped",
             copy.name
