@@ -374,7 +374,7 @@ async fn wait_for_containers(
 
 /// Returns true if the task's node has started its container. It may not be healthy, or may have
 /// exited.
-fn has_started(task: &Task) -> bool {
+pub fn has_started(task: &Task) -> bool {
     task.status.state.rank() >= TaskState::Starting.rank()
         && task.status.state != TaskState::Rejected
 }

@@ -12,7 +12,7 @@
 //! [`crate::migrate`] defines *group*, *early*, *late*, *journal*, *local data* and *binding*.
 
 use super::cluster_client::{
-    ClusterClient, Deadline, POLL_INTERVAL, last_error, may_have_container,
+    ClusterClient, Deadline, POLL_INTERVAL, is_running, last_error, may_have_container,
 };
 use super::cutover::{
     has_stopped, must_wait, stop_deadline, volumes_to_wait_for, wait_for_volumes,
@@ -21,13 +21,13 @@ use super::handover::{self, Owner};
 use super::journal::{self, Journal, Phase};
 use super::nodes::{NodeMap, PAUSED_LABEL};
 use super::plan::Group;
-use super::prepare::{WARM_UP_TIMEOUT, count_running, remove_pull_services};
+use super::prepare::{WARM_UP_TIMEOUT, count_running, has_started, remove_pull_services};
 use super::service::{SOURCE_LABEL, ServicePlan};
 use super::{Migration, secret_reader};
 use crate::console::Console;
 use crate::error::CliError;
 use peer_api_types::{
-    Availability, Node, NodeSpec, Placement, ServiceSpec, TaskState, UpdateOrder, VolumeList,
+    Availability, Node, NodeSpec, Placement, ServiceSpec, Task, TaskState, UpdateOrder, VolumeList,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -106,11 +106,16 @@ pub async fn revert(
         .await?;
     }
 
-    // From now on, only Swarm's tasks will be able to reach the late services.
     let mut may_have_connections = !state.journaled.is_empty();
     for copy in &early_copies {
         may_have_connections |= handover::has_taken_ports(migration, copy).await?;
-        handover::hand_over(migration, copy, Owner::Swarm).await?;
+    }
+
+    // From now on, only Swarm's tasks will be able to reach the late services. But as long as some
+    // of them are missing, the copies can serve more requests.
+    let is_swarm_ready = has_early_tasks(swarm, &state, is_running).await?;
+    if is_swarm_ready {
+        return_ports(migration, &early_copies).await?;
     }
 
     start_when_stopped(migration, group, services, &late_copies, &state, console).await?;
@@ -119,6 +124,9 @@ pub async fn revert(
     finish_late_services(swarm, &state, &deadline, console).await?;
     wait_for_early_services(swarm, &state, &early_copies, &deadline, console).await?;
 
+    if !is_swarm_ready {
+        return_ports(migration, &early_copies).await?;
+    }
     if may_have_connections {
         handover::wait_until_drained(migration, &early_copies, Owner::Swarm, console).await?;
     }
@@ -233,8 +241,7 @@ async fn start_beside_copy(
 /// Gives the early services time to start in Swarm while peer still serves all requests. A timeout
 /// is no failure, because a task may need a late service.
 async fn warm_up(migration: &Migration, state: &SwarmState<'_>) -> Result<(), CliError> {
-    let early = state.early();
-    if early.is_empty() {
+    if state.early().is_empty() {
         return Ok(());
     }
 
@@ -248,23 +255,52 @@ async fn warm_up(migration: &Migration, state: &SwarmState<'_>) -> Result<(), Cl
         return Ok(());
     }
 
-    let timeout = if late.is_empty() {
-        migration.timeout
+    // A pull may take long, and does not depend on another service.
+    let deadline = Deadline::after(migration.timeout);
+    while !has_early_tasks(&migration.swarm, state, has_started).await? && !deadline.has_passed() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    let deadline = if late.is_empty() {
+        deadline
     } else {
-        WARM_UP_TIMEOUT
+        Deadline::after(WARM_UP_TIMEOUT)
     };
-    let deadline = Deadline::after(timeout);
-    for service in early {
-        loop {
-            let tasks = migration.swarm.tasks(&service.plan.name).await?;
-            if count_running(&tasks) >= service.entry.running || deadline.has_passed() {
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    while !has_early_tasks(&migration.swarm, state, is_running).await? && !deadline.has_passed() {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 
     tokio::time::sleep(LISTEN_MARGIN).await;
+    Ok(())
+}
+
+/// Returns true if each early service has its earlier number of tasks in Swarm. Only the current
+/// tasks that satisfy `condition` count.
+async fn has_early_tasks(
+    swarm: &ClusterClient,
+    state: &SwarmState<'_>,
+    condition: fn(&Task) -> bool,
+) -> Result<bool, CliError> {
+    for service in state.early() {
+        let tasks = swarm.tasks(&service.plan.name).await?;
+        let count = tasks
+            .iter()
+            .filter(|task| !task.desired_state.is_terminal() && condition(task))
+            .count();
+        if count < service.entry.running {
+            return Ok(false);
+        }
+    }
+
+    Ok(true)
+}
+
+/// Makes Swarm serve the ingress ports of `copies`.
+async fn return_ports(migration: &Migration, copies: &[&ServicePlan]) -> Result<(), CliError> {
+    for copy in copies {
+        handover::hand_over(migration, copy, Owner::Swarm).await?;
+    }
+
     Ok(())
 }
 
