@@ -7,10 +7,9 @@ use crate::machines::{Machines, NODES, address, on_all_nodes};
 
 const OPEN_SWARM_PORTS: &str = "ufw allow 2377,7946/tcp; ufw allow 4789,7946/udp";
 
-/// Moves the stack `shop` to a new Swarm, whose manager is node 1.
+/// Replaces `shop` with the same stack under the name `old`, on a Swarm whose manager is node 1.
 fn deploy_on_swarm(machines: &Machines) {
     machines.run(1, "peer stack rm --detach=false shop");
-    machines.run(1, "peer volume rm shop_data");
     on_all_nodes(|node| drop(machines.run(node, OPEN_SWARM_PORTS)));
 
     let manager = address(1);
@@ -23,7 +22,7 @@ fn deploy_on_swarm(machines: &Machines) {
         );
     }
 
-    let deploy = "docker stack deploy --detach=false --resolve-image never -c stack.yml shop";
+    let deploy = "docker stack deploy --detach=false --resolve-image never -c stack.yml old";
     machines.run(1, deploy);
     cluster::wait_until_stack_responds(machines);
 }
@@ -57,14 +56,14 @@ fn migration_and_revert_fail_no_request_to_stateless_services() {
     let machines = cluster::start();
     deploy_on_swarm(&machines);
 
-    migrate(&machines, "shop");
+    migrate(&machines, "old");
     wait_until_stack_runs_on(&machines, "peer");
 
-    migrate(&machines, "revert shop");
+    migrate(&machines, "revert old");
     wait_until_stack_runs_on(&machines, "swarm");
 
     // After a revert, Swarm forwards ports that it could not bind.
-    migrate(&machines, "shop");
+    migrate(&machines, "old");
     wait_until_stack_runs_on(&machines, "peer");
 
     let before = NODES.map(|node| containers(&machines, node));
