@@ -82,6 +82,7 @@ impl Load {
                 Ok(response) => outcome.responses.push(response),
                 Err(error) => {
                     let failure = format!("after {:.1?}: {error}", request.sent_after);
+                    let failure = failure.lines().next().unwrap().to_owned();
                     outcome.failures.push(failure);
                 }
             }
@@ -105,6 +106,6 @@ pub fn assert_no_failure(loads: impl IntoIterator<Item = Load>) -> Vec<String> {
         all.failures.extend(outcome.failures);
     }
 
-    assert!(all.failures.is_empty(), "{:#?}", all.failures);
+    assert!(all.failures.is_empty(), "{}", all.failures.join("\n"));
     all.responses
 }
