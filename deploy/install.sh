@@ -281,6 +281,7 @@ uninstall() {
     # The data directory may be a mount point, which can only be emptied.
     rm -rf "$root/var/lib/peer" || [ -z "$(ls -A "$root/var/lib/peer")" ]
     rm -rf "$root/etc/peer" "$root/run/peer" "$root/run/peer-files-0"
+    [ -n "$root" ] || flock -n /run/peer-install.lock rm /run/peer-install.lock || true
     [ -n "$root" ] || ! getent group peer >/dev/null || groupdel peer
     echo "Removed peer and its data. Volumes and images were kept."
 }
