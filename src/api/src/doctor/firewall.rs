@@ -370,8 +370,17 @@ struct NftListing {
 
 #[derive(Deserialize)]
 struct NftObject {
+    table: Option<NftTable>,
     chain: Option<NftChain>,
     rule: Option<NftRule>,
+}
+
+#[derive(Deserialize)]
+struct NftTable {
+    family: String,
+    name: String,
+    /// One name, or a list of names.
+    flags: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -415,6 +424,10 @@ fn nftables_fix(family: &str, objects: &[NftObject], port: Port) -> Option<Strin
 
     let chains = objects.iter().filter_map(|object| object.chain.as_ref());
     for chain in chains.filter(|chain| chain.filters_input_of(family)) {
+        if chain.may_be_dormant(objects) {
+            continue;
+        }
+
         let policy_drops = chain.policy.as_deref() == Some("drop");
         let drops = match tables.get(&(chain.family.as_str(), chain.table.as_str())) {
             Some(table) => table.drops(&chain.name, policy_drops),
@@ -432,6 +445,21 @@ impl NftChain {
     /// Returns whether this is a base chain for the incoming packets of an address family.
     fn filters_input_of(&self, family: &str) -> bool {
         self.hook.as_deref() == Some("input") && (self.family == family || self.family == "inet")
+    }
+
+    /// Returns true if this chain's table may have the flag `dormant`, which disables its chains.
+    fn may_be_dormant(&self, objects: &[NftObject]) -> bool {
+        let table = objects
+            .iter()
+            .filter_map(|object| object.table.as_ref())
+            .find(|table| table.family == self.family && table.name == self.table);
+        let Some(flags) = table.and_then(|table| table.flags.as_ref()) else {
+            return false;
+        };
+
+        // nft 1.0.6 prints an unrelated text in place of a single flag, so any unknown name counts.
+        let is_unknown = |flag: &Value| !matches!(flag.as_str(), Some("owner" | "persist"));
+        any_item(flags, |flag| Match::of(is_unknown(flag))) == Match::Yes
     }
 
     /// Returns how to open `port` in this chain.
@@ -681,6 +709,30 @@ mod tests {
                     |fix| fix.contains("nft insert rule inet t in udp dport 7373 accept")
                 )
             );
+        }
+    }
+
+    #[test]
+    fn dormant_table_blocks_no_port() {
+        for (flags, is_blocked) in [
+            (json!(null), true),
+            (json!("owner"), true),
+            (json!(["owner", "persist"]), true),
+            (json!("dormant"), false),
+            (json!(["dormant", "persist"]), false),
+            (json!("Lester Gooch #5"), false),
+        ] {
+            let input = json!({
+                "family": "inet", "table": "t", "name": "in", "hook": "input", "policy": "drop",
+            });
+            let ruleset = json!({ "nftables": [
+                { "table": { "family": "ip", "name": "t", "flags": "dormant" } },
+                { "table": { "family": "inet", "name": "t", "flags": flags } },
+                { "chain": input },
+            ] });
+
+            let fix = nftables_fix("ip", &parse_nftables(&ruleset.to_string()), AGENT_PORT);
+            assert_eq!(fix.is_some(), is_blocked, "{flags}");
         }
     }
 
