@@ -413,7 +413,7 @@ fn parse_nftables(json: &str) -> Vec<NftObject> {
 fn nftables_fix(family: &str, objects: &[NftObject], port: Port) -> Option<String> {
     let mut tables: BTreeMap<(&str, &str), Table> = BTreeMap::new();
     for rule in objects.iter().filter_map(|object| object.rule.as_ref()) {
-        if let Some((matches, verdict)) = nft_rule(&rule.expr, port) {
+        if let Some((matches, verdict)) = nft_rule(&rule.expr, family, port) {
             tables.entry((&rule.family, &rule.table)).or_default().push(
                 &rule.chain,
                 matches,
@@ -485,23 +485,42 @@ impl NftChain {
 }
 
 /// Evaluates the statements of one rule. Returns `None` if the rule has no verdict.
-fn nft_rule(statements: &[BTreeMap<String, Value>], port: Port) -> Option<(Match, Verdict)> {
+fn nft_rule(
+    statements: &[BTreeMap<String, Value>],
+    family: &str,
+    port: Port,
+) -> Option<(Match, Verdict)> {
     let mut matches = Match::Yes;
     for (kind, body) in statements.iter().flatten() {
         let target = || body["target"].as_str().map(str::to_owned);
         match kind.as_str() {
             "accept" | "queue" => return Some((matches, Verdict::Accept)),
-            "drop" | "reject" => return Some((matches, Verdict::Drop)),
+            "drop" => return Some((matches, Verdict::Drop)),
+            "reject" => {
+                let applies = reject_applies(body, family, port);
+                return Some((matches.min(applies), Verdict::Drop));
+            }
             "return" => return Some((matches, Verdict::Return)),
             "jump" => return Some((matches, Verdict::Jump(target()?))),
             "goto" => return Some((matches, Verdict::Goto(target()?))),
             "vmap" => return Some((matches.min(verdict_map_applies(body)), Verdict::Accept)),
-            "match" => matches = matches.min(nft_condition(body, port)),
+            "match" => matches = matches.min(nft_condition(body, family, port)),
             "counter" | "log" | "comment" => {}
             _ => matches = matches.min(Match::Maybe),
         }
     }
     None
+}
+
+/// Returns whether a `reject` statement applies to the packet. The type of its response implies a
+/// condition, which `nft` may not list.
+fn reject_applies(reject: &Value, family: &str, port: Port) -> Match {
+    match reject["type"].as_str() {
+        Some("tcp reset") => Match::of(port.protocol == "tcp"),
+        Some("icmp") => Match::of(family == "ip"),
+        Some("icmpv6") => Match::of(family == "ip6"),
+        _ => Match::Yes,
+    }
 }
 
 /// A verdict map may accept the packet, unless it lists only other connection states than `new`.
@@ -518,7 +537,7 @@ fn verdict_map_applies(map: &Value) -> Match {
 }
 
 /// Returns whether a comparison matches a new packet from another machine to `port`.
-fn nft_condition(condition: &Value, port: Port) -> Match {
+fn nft_condition(condition: &Value, family: &str, port: Port) -> Match {
     let is_negated = match condition["op"].as_str() {
         Some("==" | "in") => false,
         Some("!=") => true,
@@ -529,6 +548,7 @@ fn nft_condition(condition: &Value, port: Port) -> Match {
     let matches = match compared_field(&condition["left"]) {
         // A match on another protocol's header fails even if it is negated.
         ("icmp" | "icmpv6" | "igmp" | "sctp", _) => return Match::No,
+        (header @ ("ip" | "ip6"), _) if header != family => return Match::No,
         (header @ ("tcp" | "udp"), _) if header != port.protocol => return Match::No,
         ("tcp" | "udp" | "th", "dport") => any_item(right, |item| has_port(item, port.number)),
         ("meta", "l4proto") | ("ip", "protocol") => lists_name(right, port.protocol),
@@ -734,6 +754,40 @@ mod tests {
             let fix = nftables_fix("ip", &parse_nftables(&ruleset.to_string()), AGENT_PORT);
             assert_eq!(fix.is_some(), is_blocked, "{flags}");
         }
+    }
+
+    /// Returns whether a chain of the family `inet` with one rule blocks `port` for `family`.
+    fn is_blocked_by(expr: &Value, family: &str, port: Port) -> bool {
+        let ruleset = json!({ "nftables": [
+            { "chain": { "family": "inet", "table": "t", "name": "in", "hook": "input" } },
+            { "rule": { "family": "inet", "table": "t", "chain": "in", "expr": expr } },
+        ] });
+        nftables_fix(family, &parse_nftables(&ruleset.to_string()), port).is_some()
+    }
+
+    #[test]
+    fn rule_for_ipv4_header_does_not_block_ipv6() {
+        let protocol = json!({ "payload": { "protocol": "ip", "field": "protocol" } });
+
+        for (op, right) in [("==", "udp"), ("!=", "tcp")] {
+            let condition = json!({ "op": op, "left": protocol, "right": right });
+            let rule = json!([{ "match": condition }, { "drop": null }]);
+            assert!(is_blocked_by(&rule, "ip", AGENT_PORT), "{rule}");
+            assert!(!is_blocked_by(&rule, "ip6", AGENT_PORT), "{rule}");
+        }
+    }
+
+    #[test]
+    fn reject_blocks_only_packets_that_fit_its_response() {
+        let reject = |response: &str| json!([{ "reject": { "type": response } }]);
+
+        assert!(is_blocked_by(&reject("tcp reset"), "ip", tcp(80)));
+        assert!(!is_blocked_by(&reject("tcp reset"), "ip", AGENT_PORT));
+
+        assert!(is_blocked_by(&reject("icmp"), "ip", AGENT_PORT));
+        assert!(!is_blocked_by(&reject("icmp"), "ip6", AGENT_PORT));
+        assert!(!is_blocked_by(&reject("icmpv6"), "ip", AGENT_PORT));
+        assert!(is_blocked_by(&reject("icmpx"), "ip6", AGENT_PORT));
     }
 
     /// Returns a ruleset in the shape of firewalld's. The zone `docker` accepts everything from
