@@ -259,18 +259,40 @@ async fn check_data_disk(data_dir: &Path) -> Option<Finding> {
 
 #[cfg(target_os = "linux")]
 mod kernel {
-    use super::{Check, Finding, Machine, Path};
+    use super::{Check, Duration, Finding, Machine, Path};
     use peer_mesh::kernel::{AcquireError, RuleConfig};
     use peer_netd::Unavailable;
 
     /// The share of the connection tracking table, in percent, from which it counts as nearly full.
     const CONNTRACK_PERCENT: u64 = 90;
+    /// Time limit for all capability checks. Their own timeouts suit the agent's start, and would
+    /// make the node miss the deadline for its whole report.
+    const FEATURES_TIMEOUT: Duration = Duration::from_secs(20);
     const UPGRADE: &str = "run `modprobe -a nf_tables nf_conntrack nf_nat`, or upgrade the kernel \
         and the nftables package, and then start the agent again";
 
+    /// Runs the capability checks, for at most [`FEATURES_TIMEOUT`].
+    pub async fn check_features(machine: &Machine) -> Option<Finding> {
+        limit_duration(find_missing_feature(machine)).await
+    }
+
+    /// Returns the result of `checks`, or a warning if they take too long.
+    async fn limit_duration(checks: impl Future<Output = Option<Finding>>) -> Option<Finding> {
+        if let Ok(finding) = tokio::time::timeout(FEATURES_TIMEOUT, checks).await {
+            return finding;
+        }
+
+        let seconds = FEATURES_TIMEOUT.as_secs();
+        Some(Finding::warning(
+            Check::Kernel,
+            format!("the checks of nft and iptables did not finish within {seconds} s"),
+            "check the machine's load with `uptime`, and then run `peer doctor` again",
+        ))
+    }
+
     /// Runs the capability checks of the router and of the kernel data plane. They share most of
     /// their requirements, so only the first failure is reported.
-    pub async fn check_features(machine: &Machine) -> Option<Finding> {
+    async fn find_missing_feature(machine: &Machine) -> Option<Finding> {
         if let Err(reason) = peer_netd::check_support().await {
             return Some(router_finding(reason));
         }
@@ -365,5 +387,18 @@ mod kernel {
     fn read_conntrack(name: &str) -> Option<u64> {
         let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
         std::fs::read_to_string(path).ok()?.trim().parse().ok()
+    }
+
+    #[cfg(test)]
+    mod tests {
+        use super::limit_duration;
+
+        #[tokio::test(start_paused = true)]
+        async fn hanging_capability_check_becomes_warning() {
+            assert_eq!(limit_duration(std::future::ready(None)).await, None);
+
+            let finding = limit_duration(std::future::pending()).await.unwrap();
+            assert!(finding.problem.contains("did not finish"));
+        }
     }
 }
