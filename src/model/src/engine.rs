@@ -190,7 +190,8 @@ pub enum EngineEvent {
         /// The id of the process.
         pid: i64,
     },
-    /// The engine has become reachable. An `Observed` event always follows.
+    /// The engine has become reachable, and an `Observed` event follows. The event is repeated,
+    /// without `Observed`, if a reload of the engine's configuration changes `live-restore`.
     Reachable(EngineInfo),
     /// The engine has become unreachable, for the given reason.
     Unreachable(String),
