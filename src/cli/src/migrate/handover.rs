@@ -122,12 +122,15 @@ pub async fn wait_until_drained(
 
 /// Describes the first of `ports` that `owner` is not known to serve on `node`.
 pub fn describe_pending_port(node: &Node, ports: &BTreeSet<u16>, owner: Owner) -> Option<String> {
-    let blocked_ports = &node.peer_status.as_ref()?.blocked_ports;
     let host = node.hostname();
+    let Some(status) = &node.peer_status else {
+        let port = ports.first()?;
+        return Some(format!("{host} did not report the state of port {port}"));
+    };
 
     ports
         .iter()
-        .find_map(|port| match (owner, blocked_ports.get(port)) {
+        .find_map(|port| match (owner, status.blocked_ports.get(port)) {
             (Owner::Peer, Some(reason)) => {
                 Some(format!("port {port} is not open on {host}: {reason}"))
             }

@@ -372,6 +372,16 @@ fn handover_is_pending_until_the_node_reports_the_new_owner() {
 }
 
 #[test]
+fn node_without_status_confirms_no_port() {
+    let node = Node::default();
+
+    for owner in [Owner::Swarm, Owner::Peer] {
+        assert!(describe_pending_port(&node, &BTreeSet::from([80]), owner).is_some());
+        assert!(describe_pending_port(&node, &BTreeSet::new(), owner).is_none());
+    }
+}
+
+#[test]
 fn revert_that_is_killed_while_both_clusters_run_a_service_still_finds_its_copy() {
     let inventory = || {
         let mut swarm = swarm();
