@@ -16,6 +16,10 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The service label that names the cluster that serves the ingress ports during a migration:
+/// `swarm` or `peer`. `peer migrate` sets it, and each agent's routing follows it.
+pub const PORT_OWNER_LABEL: &str = "com.peer.migration.ports";
+
 /// A service, and the revision that it should run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {

@@ -47,6 +47,7 @@ use imbl::{OrdMap, OrdSet};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::network::Ipv4Net;
 use peer_model::node::Liveness;
+use peer_model::service::PORT_OWNER_LABEL;
 use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
@@ -114,7 +115,7 @@ pub enum PortOwner {
 impl PortOwner {
     /// Reads the service label that `peer migrate` sets.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
-        match labels.get("com.peer.migration.ports")?.as_str() {
+        match labels.get(PORT_OWNER_LABEL)?.as_str() {
             "swarm" => Some(Self::Swarm),
             "peer" => Some(Self::Peer),
             _ => None,

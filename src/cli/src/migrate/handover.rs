@@ -10,11 +10,10 @@ use super::service::ServicePlan;
 use crate::console::Console;
 use crate::error::CliError;
 use peer_api_types::{Node, PublishMode, ServiceSpec};
+use peer_model::service::PORT_OWNER_LABEL;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The label that names the owner. The agent reads it in `peer_routing::PortOwner`.
-pub const OWNER_LABEL: &str = "com.peer.migration.ports";
 /// How long the nodes get to follow a new owner.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the previous owner's tasks keep running for their open connections.
@@ -47,7 +46,7 @@ pub fn set_owner(spec: &mut ServiceSpec, owner: Owner) {
         Owner::Peer => "peer",
     };
     spec.labels_mut()
-        .insert(OWNER_LABEL.to_owned(), value.to_owned());
+        .insert(PORT_OWNER_LABEL.to_owned(), value.to_owned());
 }
 
 /// Returns true if a move has given peer the ports of a service.
@@ -58,7 +57,7 @@ pub async fn has_taken_ports(
     let copy = migration.peer.service(&service.name).await?;
     Ok(copy.is_some_and(|copy| {
         copy.spec
-            .label(OWNER_LABEL)
+            .label(PORT_OWNER_LABEL)
             .is_some_and(|owner| owner == "peer")
     }))
 }

@@ -1,7 +1,7 @@
 //! Tests of the plan and the journal. The lab test `migrate` runs the steps against a real Swarm.
 
 use super::cluster_client::{ClusterClient, Inventory};
-use super::handover::{OWNER_LABEL, Owner, describe_pending_port, set_owner};
+use super::handover::{Owner, describe_pending_port, set_owner};
 use super::journal::{self, Journal, Phase};
 use super::lock::{LOCK_CONFIG, SwarmLock};
 use super::nodes::NodeMap;
@@ -10,6 +10,7 @@ use super::plan::{Group, Plan, Progress};
 use super::service::ServicePlan;
 use crate::testing::{FakeAgent, from_json};
 use peer_api_types::{Node, Service, ServiceSpec};
+use peer_model::service::PORT_OWNER_LABEL;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -355,7 +356,7 @@ fn owner_is_named_only_for_ingress_ports() {
 
         set_owner(&mut spec, Owner::Peer);
 
-        assert_eq!(spec.label(OWNER_LABEL), expected);
+        assert_eq!(spec.label(PORT_OWNER_LABEL), expected);
     }
 }
 
