@@ -55,11 +55,12 @@ pub async fn has_taken_ports(
     service: &ServicePlan,
 ) -> Result<bool, CliError> {
     let copy = migration.peer.service(&service.name).await?;
-    Ok(copy.is_some_and(|copy| {
-        copy.spec
-            .label(PORT_OWNER_LABEL)
-            .is_some_and(|owner| owner == "peer")
-    }))
+    Ok(copy.is_some_and(|copy| is_owned_by_peer(&copy.spec)))
+}
+
+/// Returns true if a spec names peer as the owner.
+pub fn is_owned_by_peer(spec: &ServiceSpec) -> bool {
+    spec.label(PORT_OWNER_LABEL) == Some("peer")
 }
 
 /// Changes the owner of a service that exists on peer. This replaces no task.

@@ -283,16 +283,20 @@ async fn has_early_tasks(
 ) -> Result<bool, CliError> {
     for service in state.early() {
         let tasks = swarm.tasks(&service.plan.name).await?;
-        let count = tasks
-            .iter()
-            .filter(|task| !task.desired_state.is_terminal() && condition(task))
-            .count();
-        if count < service.entry.running {
+        if count_current(&tasks, condition) < service.entry.running {
             return Ok(false);
         }
     }
 
     Ok(true)
+}
+
+/// Counts the tasks that satisfy `condition`, except those that Swarm has stopped or is stopping.
+pub fn count_current(tasks: &[Task], condition: fn(&Task) -> bool) -> usize {
+    tasks
+        .iter()
+        .filter(|task| !task.desired_state.is_terminal() && condition(task))
+        .count()
 }
 
 /// Makes Swarm serve the ingress ports of `copies`.

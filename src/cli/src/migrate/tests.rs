@@ -1,15 +1,17 @@
 //! Tests of the plan and the journal. The lab test `migrate` runs the steps against a real Swarm.
 
-use super::cluster_client::{ClusterClient, Inventory};
-use super::handover::{Owner, describe_pending_port, set_owner};
+use super::cluster_client::{ClusterClient, Inventory, is_running};
+use super::handover::{Owner, describe_pending_port, is_owned_by_peer, set_owner};
 use super::journal::{self, Journal, Phase};
 use super::lock::{LOCK_CONFIG, SwarmLock};
 use super::nodes::NodeMap;
 use super::objects::check_subnets;
 use super::plan::{Group, Plan, Progress};
-use super::service::ServicePlan;
+use super::prepare::has_started;
+use super::revert::count_current;
+use super::service::{SOURCE_LABEL, ServicePlan};
 use crate::testing::{FakeAgent, from_json};
-use peer_api_types::{Node, Service, ServiceSpec};
+use peer_api_types::{Node, Service, ServiceSpec, Task};
 use peer_model::service::PORT_OWNER_LABEL;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -380,6 +382,63 @@ fn node_without_status_confirms_no_port() {
         assert!(describe_pending_port(&node, &BTreeSet::from([80]), owner).is_some());
         assert!(describe_pending_port(&node, &BTreeSet::new(), owner).is_none());
     }
+}
+
+#[test]
+fn resumed_move_waits_for_a_service_whose_tasks_have_failed_in_swarm() {
+    let expected_tasks = |nodes: &[&str], has_copy: bool| {
+        let mut swarm = swarm();
+        add(&mut swarm, "web", nodes, json!({}));
+        swarm.tasks.clear();
+
+        let mut peer = peer();
+        if has_copy {
+            let copy = add(&mut peer, "web", &[], json!({}));
+            let labels = copy.spec.labels_mut();
+            labels.insert(SOURCE_LABEL.to_owned(), "web".to_owned());
+        }
+
+        let plan = Plan::new(swarm, peer, &[]).unwrap();
+        service(&plan, "web").journal.running
+    };
+
+    assert_eq!(expected_tasks(&["s1", "s2"], true), 1);
+    assert_eq!(expected_tasks(&["s1", "s2"], false), 0);
+
+    // A service without replicas never gets a task.
+    assert_eq!(expected_tasks(&[], true), 0);
+}
+
+#[test]
+fn ports_count_as_taken_only_after_the_handover_to_peer() {
+    let port = json!({"PublishedPort": 80, "TargetPort": 80});
+    let mut spec: ServiceSpec = from_json(json!({"EndpointSpec": {"Ports": [port]}}));
+    assert!(!is_owned_by_peer(&spec));
+
+    set_owner(&mut spec, Owner::Swarm);
+    assert!(!is_owned_by_peer(&spec));
+
+    set_owner(&mut spec, Owner::Peer);
+    assert!(is_owned_by_peer(&spec));
+}
+
+#[test]
+fn revert_counts_only_the_current_tasks_of_swarm() {
+    let task = |desired: &str, state: &str| -> Task {
+        from_json(json!({"DesiredState": desired, "Status": {"State": state}}))
+    };
+    let tasks = [
+        // The move has stopped these two.
+        task("shutdown", "shutdown"),
+        task("shutdown", "running"),
+        task("running", "preparing"),
+        task("running", "rejected"),
+        task("running", "starting"),
+        task("running", "running"),
+    ];
+
+    assert_eq!(count_current(&tasks, has_started), 2);
+    assert_eq!(count_current(&tasks, is_running), 1);
 }
 
 #[test]
