@@ -1,7 +1,8 @@
 //! Access to the kernel's connection tracking (conntrack) table.
 //!
 //! The rules of the mesh and of the router set [`MARK`] on every connection that they forward. This
-//! module lists and deletes the entries with that mark.
+//! module lists and deletes the entries with that mark, and the UDP flows that another program's rule
+//! has forwarded.
 
 use super::netlink::{Attributes, Netlink, be16, be32, find_attribute, put_attribute};
 use peer_model::limits::DRAIN_IDLE_TIME;
@@ -46,7 +47,7 @@ const SEEN_REPLY: u32 = 1 << 1;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// A conntrack entry for a connection that has the [`MARK`].
+/// A conntrack entry for a forwarded connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConntrackEntry {
     /// The address that the client connected to.
@@ -195,6 +196,26 @@ pub fn list(netlink: &mut Netlink, filter: EntryFilter) -> io::Result<Vec<Conntr
     Ok(entries)
 }
 
+/// Lists the UDP flows that a rule without the [`MARK`] has forwarded to another address.
+///
+/// # Errors
+/// Fails if the kernel rejects the request.
+pub fn list_foreign_udp_flows(netlink: &mut Netlink) -> io::Result<Vec<ConntrackEntry>> {
+    let mut flows = Vec::new();
+    netlink.dump(CT_GET, AF_INET, &[], |attributes| {
+        let Some((entry, mark)) = decode_with_mark(attributes) else {
+            return;
+        };
+
+        let is_forwarded = entry.backend_addr != entry.destination;
+        if mark & MARK == 0 && entry.state == ConnectionState::Udp && is_forwarded {
+            flows.push(entry);
+        }
+    })?;
+
+    Ok(flows)
+}
+
 /// Returns true if a UDP flow has an entry, with or without the [`MARK`]. A flow gets its entry
 /// only after a datagram has passed all firewall rules.
 ///
@@ -282,6 +303,14 @@ pub fn delete(netlink: &mut Netlink, entry: &ConntrackEntry) -> io::Result<()> {
 /// Decodes one message of a dump. Returns `None` if the entry is incomplete, lacks the [`MARK`], or
 /// is neither TCP nor UDP.
 fn decode(attributes: &[u8]) -> Option<ConntrackEntry> {
+    let (entry, mark) = decode_with_mark(attributes)?;
+
+    // Check the mark again, because an old kernel may ignore the filter.
+    (mark & MARK == MARK).then_some(entry)
+}
+
+/// Decodes the entry of any program, and returns it with its conntrack mark.
+fn decode_with_mark(attributes: &[u8]) -> Option<(ConntrackEntry, u32)> {
     let mut destination = None;
     let mut backend = None;
     let mut status = 0;
@@ -308,21 +337,17 @@ fn decode(attributes: &[u8]) -> Option<ConntrackEntry> {
         }
     }
 
-    // Check the mark again, because an old kernel may ignore the filter.
-    if mark & MARK != MARK {
-        return None;
-    }
-
     let (_, destination) = destination?;
     let (protocol, backend_addr) = backend?;
-    Some(ConntrackEntry {
+    let entry = ConntrackEntry {
         destination,
         backend_addr,
         state: connection_state(protocol, tcp_state),
         replied: status & SEEN_REPLY != 0,
         remaining_s,
         key,
-    })
+    };
+    Some((entry, mark))
 }
 
 fn decode_tcp_state(protocol_info: &[u8]) -> Option<u8> {

@@ -130,6 +130,20 @@ impl SwarmPorts {
     }
 }
 
+/// Returns the UDP ports that the mesh takes from Swarm when `next` replaces the `installed` rules.
+///
+/// Each datagram renews its flow's conntrack entry. A steady client of such a port would therefore
+/// keep sending to Swarm's ingress network after Swarm has stopped the service.
+pub fn newly_taken_udp_ports(table: &RouteTable, installed: &Rules, next: &Rules) -> BTreeSet<u16> {
+    table
+        .handovers
+        .keys()
+        .filter(|(protocol, _)| *protocol == Protocol::Udp)
+        .filter(|port| next.ports.contains_key(port) && !installed.ports.contains_key(port))
+        .map(|(_, number)| *number)
+        .collect()
+}
+
 /// Returns the ports for which Swarm's rules decide whether the mesh forwards them.
 fn watched_ports(table: &RouteTable, bound: &BTreeSet<Port>) -> BTreeSet<Port> {
     let mut watched = BTreeSet::new();

@@ -21,7 +21,7 @@
 use super::canary::{TrafficCounter, WithdrawnCanaries};
 use super::direct_probe::DirectProbe;
 use super::error::SyncError;
-use super::handover::SwarmPorts;
+use super::handover::{SwarmPorts, newly_taken_udp_ports};
 use super::listing::Listing;
 use super::netfilter::Netfilter;
 use super::ranges::{self, HostPort, TargetIndex};
@@ -463,6 +463,11 @@ impl Reconciler {
     /// Records that `rules` have replaced `self.installed` in the kernel.
     fn record_installed(&mut self, rules: Rules) {
         self.record_backends(&rules);
+
+        let taken = newly_taken_udp_ports(&self.table, &self.installed, &rules);
+        if !taken.is_empty() {
+            self.netfilter.delete_foreign_udp_flows(&taken);
+        }
 
         let targets: BTreeSet<Target> = rules.targets().collect();
         for target in self.installed.targets() {

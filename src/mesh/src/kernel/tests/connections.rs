@@ -30,6 +30,42 @@ fn half_closed_connection_outlives_the_default_conntrack_timeout() {
     agent.exit();
 }
 
+#[test]
+fn steady_udp_client_follows_port_that_is_taken_from_swarm() {
+    let [node, one, _, three, _, client] = create_namespaces();
+    let bind = |namespace: &Namespace, port: u16| {
+        let socket = namespace.run(move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap());
+        socket.set_read_timeout(Some(DEADLINE)).unwrap();
+        socket
+    };
+    let replica = bind(&one, 53);
+    let swarm_ingress = bind(&three, DNS.1);
+    let sender = bind(&client, 0);
+
+    node.sh(&format!(
+        "iptables -t nat -N DOCKER-INGRESS
+         iptables -t nat -A PREROUTING -j DOCKER-INGRESS
+         iptables -t nat -A DOCKER-INGRESS -p udp --dport 5353 -j DNAT --to-destination {THREE}:5353
+         iptables -I FORWARD -d {THREE} -j ACCEPT
+         echo 1 > /proc/sys/net/ipv4/ip_forward"
+    ));
+    let owned_by = |owner| {
+        let mut routes = RouteTable::clone(&table(&[ONE]));
+        routes.handovers.insert(DNS, owner);
+        Arc::new(routes)
+    };
+
+    let mut agent = node.run(Node::start);
+    agent.apply_table(1, owned_by(peer_routing::PortOwner::Swarm));
+    sender.send_to(b"first", (NODE, DNS.1)).unwrap();
+    assert_eq!(swarm_ingress.recv(&mut [0; 8]).unwrap(), 5);
+
+    agent.apply_table(2, owned_by(peer_routing::PortOwner::Peer));
+    sender.send_to(b"second", (NODE, DNS.1)).unwrap();
+    assert_eq!(replica.recv(&mut [0; 8]).unwrap(), 6);
+    agent.exit();
+}
+
 /// Returns a table in which [`WEB`] prefers local replicas.
 fn preferring(replicas: &[Ipv4Addr], sticky_source: bool) -> Arc<RouteTable> {
     let options = peer_model::spec::PortOptions {
