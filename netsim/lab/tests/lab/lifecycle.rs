@@ -3,6 +3,7 @@
 
 use crate::support::{Cluster, start_load};
 use netsim_lab::{address, image};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[test]
 fn service_lifecycle_works_with_kernel_mesh() {
@@ -39,7 +40,7 @@ fn run_service_lifecycle(mesh: &str) {
     );
     cluster.wait_running(1, "greeters", "2", 5);
 
-    let mut versions = std::collections::BTreeSet::new();
+    let mut versions = BTreeSet::new();
     for load in loads {
         versions.extend(load.stop());
     }
@@ -130,39 +131,50 @@ fn run_service_lifecycle(mesh: &str) {
     cluster.tear_down();
 }
 
+/// Sends `requests` requests with `client`, which is a command that prints one response, and counts
+/// each response.
+fn count_responses(
+    cluster: &Cluster,
+    node: usize,
+    client: &str,
+    requests: usize,
+) -> BTreeMap<String, usize> {
+    let script = format!("for n in $(seq {requests}); do {client} || exit 1; echo; done");
+    let command = ["bash", "-c", &script].map(str::to_owned);
+    let output = cluster.lab.exec(node, &command).unwrap();
+    assert!(output.status.success(), "{client} on {node}: {output:?}");
+
+    let mut counts = BTreeMap::new();
+    for line in String::from_utf8_lossy(&output.stdout).lines() {
+        if !line.trim().is_empty() {
+            *counts.entry(line.to_owned()).or_default() += 1;
+        }
+    }
+    counts
+}
+
+/// Checks that two rounds of requests with `client` reach each replica twice.
+fn assert_round_robin(cluster: &Cluster, node: usize, client: &str, replicas: usize) {
+    // Docker 28 changes its firewall rules for each new container. The agent then writes its own
+    // rules again, which restarts the rotation in the middle of one attempt.
+    let mut attempts = Vec::new();
+    for _ in 0..2 {
+        let counts = count_responses(cluster, node, client, 2 * replicas);
+        if counts.len() == replicas && counts.values().all(|count| *count == 2) {
+            return;
+        }
+        attempts.push(counts);
+    }
+
+    panic!("{client} on node {node}: {attempts:?}");
+}
+
 /// Checks round-robin balancing for clients on the node itself (by loopback and by address), on
 /// another node, and in a container.
 fn assert_balanced(cluster: &Cluster, port: u16, replicas: usize) {
     let check_from = |node: usize, tool: &str, host: &str| {
-        let script = format!(
-            "for n in $(seq {}); do {tool} http://{host}:{port}/ || exit 1; echo; done",
-            2 * replicas
-        );
-        let output = cluster
-            .lab
-            .exec(node, &["bash", "-c", &script].map(str::to_owned))
-            .unwrap();
-        assert!(
-            output.status.success(),
-            "node {node} by {tool} to {host}: {output:?}"
-        );
-
-        let mut counts = std::collections::BTreeMap::<String, usize>::new();
-        for line in String::from_utf8_lossy(&output.stdout)
-            .lines()
-            .filter(|line| !line.trim().is_empty())
-        {
-            *counts.entry(line.to_owned()).or_default() += 1;
-        }
-        assert_eq!(
-            counts.len(),
-            replicas,
-            "node {node} by {tool} to {host}: {counts:?}"
-        );
-        assert!(
-            counts.values().all(|n| *n == 2),
-            "node {node} by {tool} to {host}: {counts:?}"
-        );
+        let client = format!("{tool} http://{host}:{port}/");
+        assert_round_robin(cluster, node, &client, replicas);
     };
 
     let curl = "curl -sS -m 5";
