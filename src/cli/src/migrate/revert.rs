@@ -125,6 +125,7 @@ pub async fn revert(
     wait_for_early_services(swarm, &state, &early_copies, &deadline, console).await?;
 
     if !is_swarm_ready {
+        tokio::time::sleep(LISTEN_MARGIN).await;
         return_ports(migration, &early_copies).await?;
     }
     if may_have_connections {
