@@ -108,7 +108,9 @@ pub async fn wait_until_drained(
 
         match pending {
             Some(message) if deadline.has_passed() => {
-                console.warn(&format!("{message}; requests to it may fail for a moment"));
+                console.warn(&format!(
+                    "{message}; check afterwards that it responds there"
+                ));
                 return Ok(());
             }
             Some(_) => drained = Deadline::after(DRAIN_TIME),
