@@ -8,6 +8,10 @@ const ENABLE_LIVE_RESTORE: &str = r#"
     echo '{"live-restore": true}' >/etc/docker/daemon.json
     systemctl reload docker"#;
 
+/// Docker stops tasks without notice, so the requests that are on their way to one can fail. Far more
+/// fail if the node routes to its dead tasks until the engine's ping times out.
+const MAX_FAILURES_IN_FLIGHT: usize = 5;
+
 /// Runs `change`, and checks that it fails no request to any node and replaces no container.
 #[track_caller]
 fn assert_harmless(machines: &Machines, change: impl FnOnce()) {
@@ -94,9 +98,9 @@ fn docker_restart_without_live_restore_replaces_its_tasks() {
     machines.run(node, "systemctl restart docker");
     cluster::wait_until_healthy(&machines);
 
-    // Docker stops the tasks without notice, so a request that is on its way to one can fail.
     for load in loads {
-        load.stop();
+        let failures = load.stop().failures;
+        assert!(failures.len() <= MAX_FAILURES_IN_FLIGHT, "{failures:#?}");
     }
 
     let after = containers(&machines, node);
