@@ -273,7 +273,8 @@ uninstall() {
         "$share/fish/vendor_completions.d/peer.fish" "$binary"
     ! has_systemd || systemctl daemon-reload
     if [ -z "$purge" ]; then
-        echo "Removed peer. Its data in /var/lib/peer and /etc/peer was kept; --purge deletes it."
+        echo "Removed peer. Its data in /var/lib/peer and /etc/peer was kept."
+        echo "To delete it, run the install.sh of any release with --uninstall --purge."
         [ -z "$member" ] || echo "warning: this node has not left its cluster, which now counts it as down" >&2
         return
     fi
