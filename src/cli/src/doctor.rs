@@ -183,7 +183,8 @@ fn agent_state(error: ApiError, socket: &Path, is_expected: bool) -> AgentState 
 
     if matches!(error, ApiError::Unreachable { sent: false, .. }) && has_no_listener(socket) {
         let problem = format!("no agent is listening on {}", socket.display());
-        let fix = "run `systemctl start peer`; if the agent exits, `journalctl -u peer` shows why";
+        let fix = "run `systemctl start peer`, or select the agent's socket with -H; if the agent \
+                   exits, `journalctl -u peer` shows why";
         return AgentState {
             finding: is_expected.then(|| Finding::error(Check::Agent, problem, fix)),
             is_port_unused: true,

@@ -157,6 +157,11 @@ pub async fn run(
     }
 
     let socket = parse_socket_path("--swarm", &args.swarm)?;
+    if socket.try_exists().is_ok_and(|exists| !exists) {
+        let message = format!("the socket {} does not exist", socket.display());
+        return Err(CliError::new(message).hint("start Docker, or specify its socket with --swarm"));
+    }
+
     let _local_lock = if args.dry_run {
         None
     } else {
