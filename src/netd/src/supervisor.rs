@@ -8,7 +8,8 @@
 //! [`Resources`] open, so the router survives a restart of either.
 //!
 //! The *table* is the network table, which is the router's desired state. The agent *adopts* a
-//! daemon that is already running if it has the same executable and settings.
+//! daemon that is already running if it has the same executable and settings. Any other daemon
+//! keeps serving until the agent has a table for its successor.
 
 use crate::client::Command;
 use crate::process::{Greeting, Process, Resources, SOCKET_FILE, Settings};
@@ -42,7 +43,7 @@ pub async fn start(
 ) -> Result<RouterHandle, Unavailable> {
     let data_dir = config.data_dir.clone();
     let had_router = data_dir.join(SOCKET_FILE).exists();
-    let (settings, greeting) = match adopt_or_spawn(config, private_key, args).await {
+    let (settings, greeting) = match connect_or_spawn(config, private_key, args).await {
         Ok(started) => started,
         // The cause may be temporary, and the node's tasks depend on the existing router. Do not
         // uninstall the router.
@@ -69,7 +70,7 @@ pub async fn start(
         state: Replica::default(),
         queue,
     };
-    let supervise = supervisor.run(greeting.process, greeting.stream);
+    let supervise = supervisor.run(greeting.process, greeting.stream, greeting.identity);
     tokio::spawn(stop.clone().run_until_cancelled_owned(supervise));
 
     Ok(RouterHandle {
@@ -81,37 +82,21 @@ pub async fn start(
     })
 }
 
-/// Connects to the running daemon if it has the same executable and settings. Otherwise starts a
-/// new one, which takes over the router of the old one.
+/// Connects to the running daemon, or starts one if there is none.
 ///
 /// The [`Greeting`] has the connection to the daemon, and the contents of its first message.
-async fn adopt_or_spawn(
+async fn connect_or_spawn(
     config: RouterConfig,
     private_key: [u8; 32],
     args: &[&str],
 ) -> Result<(Settings, Greeting), Unavailable> {
-    let running = Process::connect(&config.data_dir).await;
-    if running.is_none() {
-        router::check_support().await?;
+    if let Some(greeting) = Process::connect(&config.data_dir).await {
+        return Ok((Settings::new(config, private_key)?, greeting));
     }
 
+    router::check_support().await?;
     let settings = Settings::new(config, private_key)?;
-    let resources = match running {
-        Some(greeting) if greeting.identity == settings.identity() => {
-            return Ok((settings, greeting));
-        }
-        Some(Greeting {
-            process, resources, ..
-        }) => {
-            tracing::info!(
-                "replacing the network daemon, because its version or its settings differ"
-            );
-            process.kill().await;
-            resources
-        }
-        None => Resources::create().await?,
-    };
-
+    let resources = Resources::create().await?;
     let greeting = Process::spawn(args, &settings, &resources)
         .await
         .context("cannot start the network daemon")?;
@@ -211,26 +196,43 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    async fn run(mut self, mut process: Process, mut stream: UnixStream) {
+    /// Supervises the daemon that has greeted this agent with `identity`, and its successors.
+    async fn run(mut self, mut process: Process, mut stream: UnixStream, identity: String) {
         let mut next_start = Instant::now();
+
+        if identity != self.settings.identity() {
+            // A new daemon serves neither DNS nor a userspace tunnel until it has a table. The
+            // agent may take long to start, or may fail to.
+            while self.state.table.is_none() {
+                let Some(command) = self.queue.recv().await else {
+                    return;
+                };
+                self.state.record(command, &mut self.settings);
+            }
+
+            tracing::info!(
+                "replacing the network daemon, because its version or its settings differ"
+            );
+            (process, stream) = self.replace(process, &mut next_start).await;
+        }
+
         while let Some(problem) = self.serve(Connection::new(stream)).await {
             tracing::warn!("the network daemon {problem}; starting a new one");
-            process.kill().await;
-
-            let greeting = self.restart(&mut next_start).await;
-            process = greeting.process;
-            stream = greeting.stream;
+            (process, stream) = self.replace(process, &mut next_start).await;
         }
     }
 
-    /// Starts a daemon, and retries until that succeeds. `next_start` limits the rate of starts.
-    async fn restart(&mut self, next_start: &mut Instant) -> Greeting {
+    /// Kills `old`, starts a daemon, and retries until that succeeds. `next_start` limits the rate of
+    /// starts. Returns the new daemon and the connection to it.
+    async fn replace(&mut self, old: Process, next_start: &mut Instant) -> (Process, UnixStream) {
+        old.kill().await;
+
         loop {
             sleep_until(*next_start).await;
             *next_start = Instant::now() + RESTART_INTERVAL;
 
             match Process::spawn(self.args, &self.settings, &self.resources).await {
-                Ok(greeting) => return greeting,
+                Ok(greeting) => return (greeting.process, greeting.stream),
                 Err(error) => {
                     // The event `Failure(None)` would mean that the router has recovered.
                     let failure = format!("cannot start the network daemon: {error}");

@@ -652,7 +652,14 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
         std::os::unix::fs::symlink(&moved, std::mem::replace(&mut a.data_dir, moved.clone()))
             .unwrap();
         a.start_agent();
+
+        // The old daemon serves until the agent has a table for the new one.
+        expect_progress();
+        assert_eq!(a.daemon(), daemon);
+
+        let between_queries = query_in_flight.lock().unwrap();
         a.resend_table();
+        drop(between_queries);
         expect_progress();
         assert_ne!(a.daemon(), daemon);
     };
