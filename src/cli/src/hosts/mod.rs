@@ -132,6 +132,9 @@ async fn find_problem(own: &ClusterStatus, cluster: Option<&Client>) -> ApiResul
     if own.node.state != NodeState::Ready {
         return Ok(Some("its Docker Engine does not respond".to_owned()));
     }
+    if let Some(failure) = &own.network.failure {
+        return Ok(Some(format!("its cluster network has failed: {failure}")));
+    }
 
     let Some(client) = cluster else {
         return Ok(find_quorum_problem(own));
@@ -162,4 +165,20 @@ fn find_quorum_problem(status: &ClusterStatus) -> Option<String> {
     }
 
     Some("the cluster has no leader".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn node_with_failed_cluster_network_is_unhealthy() {
+        let mut status = ClusterStatus::default();
+        status.node.state = NodeState::Ready;
+        status.network.failure = Some("cannot start the network daemon".to_owned());
+
+        let problem = find_problem(&status, None).await.ok().flatten().unwrap();
+
+        assert!(problem.contains("network daemon"), "{problem}");
+    }
 }
