@@ -14,13 +14,23 @@ pub const FRONT_PORT: u16 = 8_080;
 pub const WEB_PORT: u16 = 8_081;
 /// How long a client waits for a connection, and then for a response.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time between the starts of two requests. More requests would overload emulated machines.
-const INTERVAL: Duration = Duration::from_millis(500);
+/// The time between the starts of two requests, on the machines' clocks. More requests would overload
+/// emulated machines.
+const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Requests `/` on a new connection, and returns the body.
 pub fn get(node: usize, port: u16) -> Result<String> {
+    get_within(node, port, REQUEST_TIMEOUT)
+}
+
+fn get_within(node: usize, port: u16, timeout: Duration) -> Result<String> {
     let target = SocketAddr::from((address(node), port));
-    Ok(http::get(target, REQUEST_TIMEOUT)?)
+    Ok(http::get(target, timeout)?)
+}
+
+/// Returns how many times slower the machines' clocks run than the host's.
+fn clock_slowdown() -> u32 {
+    std::env::var("VM_SLOWDOWN").unwrap().parse().unwrap()
 }
 
 /// A loop of requests at a fixed rate. A slow request does not delay the next one.
@@ -46,21 +56,32 @@ pub struct Outcome {
 
 impl Load {
     pub fn http(node: usize, port: u16) -> Self {
-        Self::start(format!("node{node}:{port}"), move || get(node, port))
+        Self::http_within(node, port, REQUEST_TIMEOUT)
+    }
+
+    fn http_within(node: usize, port: u16, timeout: Duration) -> Self {
+        let send = move || get_within(node, port, timeout);
+        Self::start(format!("node{node}:{port}"), send)
     }
 
     /// Starts loads on both HTTP ports of `shop`.
     pub fn on_stack(node: usize) -> [Self; 2] {
-        [Self::http(node, FRONT_PORT), Self::http(node, WEB_PORT)]
+        Self::on_stack_within(node, REQUEST_TIMEOUT)
+    }
+
+    /// Like [`Self::on_stack`], with another value for [`REQUEST_TIMEOUT`].
+    pub fn on_stack_within(node: usize, timeout: Duration) -> [Self; 2] {
+        [FRONT_PORT, WEB_PORT].map(|port| Self::http_within(node, port, timeout))
     }
 
     pub fn start(name: String, send: impl Fn() -> Result<String> + Copy + Send + 'static) -> Self {
         let (stop, stopped) = mpsc::channel();
         let thread = thread::spawn(move || {
             let started_at = Instant::now();
+            let interval = INTERVAL * clock_slowdown();
             let mut requests = Vec::new();
 
-            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 requests.push(Request {
                     sent_after: started_at.elapsed(),
                     response: thread::spawn(send),

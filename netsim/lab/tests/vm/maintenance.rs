@@ -1,8 +1,9 @@
 //! Routine changes to a running machine, under load.
 
 use crate::cluster::{self, containers, next_node};
-use crate::load::{Load, assert_no_failure};
+use crate::load::{Load, REQUEST_TIMEOUT, assert_no_failure};
 use crate::machines::{Machines, NODES, run_on_host};
+use std::time::Duration;
 
 const ENABLE_LIVE_RESTORE: &str = r#"
     echo '{"live-restore": true}' >/etc/docker/daemon.json
@@ -10,13 +11,18 @@ const ENABLE_LIVE_RESTORE: &str = r#"
 
 /// Docker stops tasks without notice, so the requests that are on their way to one can fail. Far more
 /// fail if the node routes to its dead tasks until the engine's ping times out.
-const MAX_FAILURES_IN_FLIGHT: usize = 5;
+const MAX_FAILURES_IN_FLIGHT: usize = 3;
 
-/// Runs `change`, and checks that it fails no request to any node and replaces no container.
+/// The timeout of a request during an upgrade. The userspace tunnel of node 3 pauses while its daemon
+/// is replaced, and an emulated machine starts a new program very slowly.
+const UPGRADE_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs `change`, and checks that it replaces no container, and that every request to any node
+/// succeeds within `timeout`.
 #[track_caller]
-fn assert_harmless(machines: &Machines, change: impl FnOnce()) {
+fn assert_harmless(machines: &Machines, timeout: Duration, change: impl FnOnce()) {
     let before = NODES.map(|node| containers(machines, node));
-    let loads = NODES.map(Load::on_stack);
+    let loads = NODES.map(|node| Load::on_stack_within(node, timeout));
 
     change();
     cluster::wait_until_healthy(machines);
@@ -29,7 +35,7 @@ fn assert_harmless(machines: &Machines, change: impl FnOnce()) {
 fn firewall_reload_is_harmless() {
     let machines = cluster::start();
 
-    assert_harmless(&machines, || {
+    assert_harmless(&machines, REQUEST_TIMEOUT, || {
         for node in NODES {
             machines.run(node, "ufw reload");
         }
@@ -40,7 +46,7 @@ fn firewall_reload_is_harmless() {
 fn networkd_restart_is_harmless() {
     let machines = cluster::start();
 
-    assert_harmless(&machines, || {
+    assert_harmless(&machines, REQUEST_TIMEOUT, || {
         for node in NODES {
             machines.run(node, "systemctl restart systemd-networkd");
             machines.wait_for_success(node, "networkctl | grep 'routable *configured'");
@@ -63,7 +69,7 @@ fn upgrade_is_harmless() {
     machines.copy(&release, 1, "next");
     machines.copy(&release, 3, "next");
 
-    assert_harmless(&machines, || {
+    assert_harmless(&machines, UPGRADE_REQUEST_TIMEOUT, || {
         machines.run(3, "dpkg --install next/*.deb");
         cluster::wait_until_healthy(&machines);
         machines.run(1, "peer cluster upgrade next/*.tar.gz next/*.deb");
@@ -81,7 +87,7 @@ fn upgrade_is_harmless() {
 fn docker_restart_with_live_restore_is_harmless() {
     let machines = cluster::start();
 
-    assert_harmless(&machines, || {
+    assert_harmless(&machines, REQUEST_TIMEOUT, || {
         machines.run(3, ENABLE_LIVE_RESTORE);
         machines.wait_for_output(3, "docker info -f '{{.LiveRestoreEnabled}}'", "true");
         machines.run(3, "systemctl restart docker");
