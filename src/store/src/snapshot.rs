@@ -120,6 +120,26 @@ impl Store {
         is_complete.then_some(snapshot)
     }
 
+    /// Returns the logs of which this node covers a write that the snapshot lacks and that another
+    /// record has superseded. Reverting that record would not bring the write back.
+    pub fn logs_with_superseded_tail(&self, snapshot: &Snapshot) -> BTreeSet<LogId> {
+        let mut logs = BTreeSet::new();
+
+        for (&log, &last) in self.versions.logs() {
+            let shared = snapshot.versions.get(&log).copied().unwrap_or(0);
+            if shared >= last {
+                continue;
+            }
+
+            let current = self.by_log.range((log, shared + 1)..=(log, last)).count();
+            if current < (last - shared) as usize {
+                logs.insert(log);
+            }
+        }
+
+        logs
+    }
+
     /// Replaces the records of `keys` with the snapshot's, and removes those that it lacks. Sets
     /// the versions of `logs` back to the snapshot's, so `keys` must include their later records.
     pub fn revert(&mut self, keys: Vec<Key>, logs: BTreeSet<LogId>, snapshot: &Snapshot) {

@@ -206,7 +206,8 @@ impl Resync {
             return;
         }
 
-        let lost_logs = self.take_lost_logs(&snapshot, cluster.me(), now.mono);
+        let mut lost_logs = self.take_lost_logs(&snapshot, cluster.me(), now.mono);
+        lost_logs.extend(dependent_logs(&lost_logs, &snapshot, from, cluster));
 
         // The order matters: which statuses are permitted depends on the tasks that remain.
         let mut count = revert_replaced_and_lost(lost_logs, &snapshot, &mut cluster.store);
@@ -282,21 +283,53 @@ fn request_snapshot(cluster: &mut ClusterState, rng: &mut ChaCha8Rng, now: MonoT
     }
 }
 
-/// Reverts the records that the leader has replaced, whichever node wrote them, and the records of
-/// `lost_logs` that the leader lacks. Returns their number.
-fn revert_replaced_and_lost(
-    lost_logs: BTreeSet<LogId>,
+/// Returns the logs that must be reverted together with `lost_logs`.
+///
+/// A reverted record may have superseded a write that the leader lacks too. If the version vector
+/// still covered that write, this worker would never request it again. The writes that `leader` has
+/// made since the snapshot are later than the reverted records.
+fn dependent_logs(
+    lost_logs: &BTreeSet<LogId>,
     snapshot: &Snapshot,
-    store: &mut Store,
-) -> usize {
+    leader: NodeId,
+    cluster: &ClusterState,
+) -> BTreeSet<LogId> {
+    if replaced_and_lost_keys(lost_logs, snapshot, &cluster.store).is_empty() {
+        return BTreeSet::new();
+    }
+
+    let mut logs = cluster.store.logs_with_superseded_tail(snapshot);
+    logs.retain(|log| log.author != cluster.me() && log.author != leader);
+    if !logs.is_subset(lost_logs) {
+        probes::hit("a worker reverted a log whose write a lost record may have superseded");
+    }
+    logs
+}
+
+/// Returns the keys of the records that the leader has replaced, whichever node wrote them, and of
+/// the records of `lost_logs` that the leader lacks.
+fn replaced_and_lost_keys(
+    lost_logs: &BTreeSet<LogId>,
+    snapshot: &Snapshot,
+    store: &Store,
+) -> Vec<Key> {
     // Any other record that the snapshot lacks may simply be newer than the snapshot.
-    let stale = differing_keys(store, snapshot, |record| {
+    differing_keys(store, snapshot, |record| {
         let (log, number) = record.position();
 
         // The leader has passed this position, but no longer has the record.
         let is_replaced = snapshot.covers((log, number));
         is_replaced || lost_logs.contains(&log)
-    });
+    })
+}
+
+/// Reverts the records of [`replaced_and_lost_keys`]. Returns their number.
+fn revert_replaced_and_lost(
+    lost_logs: BTreeSet<LogId>,
+    snapshot: &Snapshot,
+    store: &mut Store,
+) -> usize {
+    let stale = replaced_and_lost_keys(&lost_logs, snapshot, store);
 
     // This also sets this node's version of each lost log back to the leader's.
     let count = stale.len();
