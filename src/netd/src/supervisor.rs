@@ -203,11 +203,8 @@ impl Supervisor {
         if identity != self.settings.identity() {
             // A new daemon serves neither DNS nor a userspace tunnel until it has a table. The
             // agent may take long to start, or may fail to.
-            while self.state.table.is_none() {
-                let Some(command) = self.queue.recv().await else {
-                    return;
-                };
-                self.state.record(command, &mut self.settings);
+            if !self.wait_for_table().await {
+                return;
             }
 
             tracing::info!(
@@ -220,6 +217,18 @@ impl Supervisor {
             tracing::warn!("the network daemon {problem}; starting a new one");
             (process, stream) = self.replace(process, &mut next_start).await;
         }
+    }
+
+    /// Records commands until there is a table. Returns false if no handle is left before that.
+    async fn wait_for_table(&mut self) -> bool {
+        while self.state.table.is_none() {
+            let Some(command) = self.queue.recv().await else {
+                return false;
+            };
+            self.state.record(command, &mut self.settings);
+        }
+
+        true
     }
 
     /// Kills `old`, starts a daemon, and retries until that succeeds. `next_start` limits the rate of
