@@ -3,6 +3,7 @@
 use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
 use peer_model::ids::TaskId;
 use peer_routing::RouteTable;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -42,6 +43,11 @@ pub async fn docker_uses_nftables() -> bool {
 
 /// Does nothing, because no rules can exist on this platform.
 pub async fn remove_stale_rules() {}
+
+/// Does nothing, because this platform has no connection tracking.
+pub(crate) fn delete_swarm_udp_flows(_: &BTreeSet<u16>) -> io::Result<()> {
+    Ok(())
+}
 
 impl KernelDataPlane {
     /// Cannot be called, because no [`KernelAccess`] exists on this platform.

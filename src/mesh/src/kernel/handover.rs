@@ -8,10 +8,13 @@
 //! This takes no traffic from an unrelated program, because Swarm's rule has already taken it.
 
 use super::rules::Rules;
+use peer_linux::conntrack;
+use peer_linux::netlink::Netlink;
 use peer_linux::tool::{ToolError, run};
 use peer_model::spec::Protocol;
 use peer_routing::{Port, PortOwner, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -130,10 +133,26 @@ impl SwarmPorts {
     }
 }
 
-/// Returns the UDP ports that the mesh takes from Swarm when `next` replaces the `installed` rules.
+/// Deletes the conntrack entries of the UDP flows to `ports` that Swarm has forwarded. It blocks.
 ///
-/// Each datagram renews its flow's conntrack entry. A steady client of such a port would therefore
-/// keep sending to Swarm's ingress network after Swarm has stopped the service.
+/// Each datagram renews its flow's entry. A steady client would therefore keep sending to Swarm's
+/// ingress network after Swarm has stopped the service.
+///
+/// # Errors
+/// Fails if the kernel rejects a request, for example because the agent is not root.
+pub fn delete_swarm_udp_flows(ports: &BTreeSet<u16>) -> io::Result<()> {
+    let mut netlink = Netlink::open()?;
+
+    for flow in conntrack::list_foreign_udp_flows(&mut netlink)? {
+        if ports.contains(&flow.destination.port()) {
+            conntrack::delete(&mut netlink, &flow)?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Returns the UDP ports that the mesh takes from Swarm when `next` replaces the `installed` rules.
 pub fn newly_taken_udp_ports(table: &RouteTable, installed: &Rules, next: &Rules) -> BTreeSet<u16> {
     table
         .handovers

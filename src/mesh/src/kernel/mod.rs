@@ -45,6 +45,7 @@ use crate::userspace::Ranges;
 pub use error::AcquireError;
 use error::SyncError;
 use futures_util::future::BoxFuture;
+pub(crate) use handover::delete_swarm_udp_flows;
 use host::RulesLock;
 pub use host::{acquire, check_support, docker_uses_nftables};
 use peer_linux::conntrack::{self, EntryFilter};

@@ -97,21 +97,6 @@ impl Netfilter {
         Some(dump)
     }
 
-    /// Deletes the UDP flows to `ports` that another program's rule has forwarded.
-    pub fn delete_foreign_udp_flows(&mut self, ports: &BTreeSet<u16>) {
-        let list = || conntrack::list_foreign_udp_flows(&mut self.netlink);
-        let flows = match tokio::task::block_in_place(list) {
-            Ok(flows) => flows,
-            Err(error) => return self.log_error_once(SyncError::Conntrack(error)),
-        };
-
-        for flow in &flows {
-            if ports.contains(&flow.destination.port()) {
-                self.delete(flow);
-            }
-        }
-    }
-
     /// Deletes a conntrack entry.
     pub fn delete(&mut self, entry: &ConntrackEntry) {
         if let Err(error) = conntrack::delete(&mut self.netlink, entry) {

@@ -21,7 +21,7 @@
 use super::canary::{TrafficCounter, WithdrawnCanaries};
 use super::direct_probe::DirectProbe;
 use super::error::SyncError;
-use super::handover::{SwarmPorts, newly_taken_udp_ports};
+use super::handover::{SwarmPorts, delete_swarm_udp_flows, newly_taken_udp_ports};
 use super::listing::Listing;
 use super::netfilter::Netfilter;
 use super::ranges::{self, HostPort, TargetIndex};
@@ -109,6 +109,8 @@ pub struct Reconciler {
     /// takes traffic from a port that another program owns. `swarm_ports` has the exceptions.
     userspace_ports: BTreeSet<Port>,
     swarm_ports: SwarmPorts,
+    /// The UDP ports that were taken from Swarm, and may still have flows to its ingress network.
+    ports_with_swarm_flows: BTreeSet<u16>,
     /// The ports that the userspace data plane cannot open.
     userspace_blocked: BTreeMap<u16, String>,
     /// The content of the last [`MeshEvent::PortsBlocked`].
@@ -183,6 +185,7 @@ impl Reconciler {
             userspace_version: 0,
             userspace_ports: BTreeSet::new(),
             swarm_ports: SwarmPorts::default(),
+            ports_with_swarm_flows: BTreeSet::new(),
             userspace_blocked: BTreeMap::new(),
             reported_blocked: BTreeMap::new(),
             installed: Rules::default(),
@@ -391,6 +394,7 @@ impl Reconciler {
             }
             self.record_installed(rules);
         }
+        self.delete_swarm_flows();
 
         let newest_pending = self.tracker.newest_pending();
         if newest_pending.is_none_or(|newest| *newest < self.version) {
@@ -399,6 +403,21 @@ impl Reconciler {
 
         // The rules decide whether a port in a handover is blocked.
         self.report_blocked_ports().await;
+    }
+
+    /// Deletes Swarm's flows to the UDP ports that were taken from it. The periodic rule check retries.
+    fn delete_swarm_flows(&mut self) {
+        // A port that has returned to Swarm keeps its flows.
+        let ports = &mut self.ports_with_swarm_flows;
+        ports.retain(|port| self.installed.ports.contains_key(&(Protocol::Udp, *port)));
+        if ports.is_empty() {
+            return;
+        }
+
+        match tokio::task::block_in_place(|| delete_swarm_udp_flows(ports)) {
+            Ok(()) => ports.clear(),
+            Err(error) => self.netfilter.log_error_once(SyncError::DeleteEntry(error)),
+        }
     }
 
     /// Returns the addresses and published ports on which other programs listen.
@@ -465,9 +484,7 @@ impl Reconciler {
         self.record_backends(&rules);
 
         let taken = newly_taken_udp_ports(&self.table, &self.installed, &rules);
-        if !taken.is_empty() {
-            self.netfilter.delete_foreign_udp_flows(&taken);
-        }
+        self.ports_with_swarm_flows.extend(taken);
 
         let targets: BTreeSet<Target> = rules.targets().collect();
         for target in self.installed.targets() {
@@ -568,6 +585,7 @@ impl Reconciler {
             self.install_rules().await;
         }
 
+        self.delete_swarm_flows();
         if self.installed.has_targets() {
             let scan = if tick.is_multiple_of(FULL_SCAN_TICKS) {
                 Scan::Full
