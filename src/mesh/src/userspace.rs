@@ -20,14 +20,14 @@ use super::retry::Attempts;
 use super::routing::{RoutingState, Selection, TrackedConnection};
 use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
-use super::{DataPlane, MeshEventSender, proxy_protocol, traffic, udp};
+use super::{DataPlane, MeshEventSender, kernel, proxy_protocol, traffic, udp};
 use crate::traffic::{TaskCounters, WatchedReplica};
 use futures_util::future::BoxFuture;
 use peer_io_util::descriptors;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_PROXIED_RANGE;
 use peer_model::spec::{PortOptions, Protocol};
-use peer_routing::{Backend, MeshEvent, Port, RouteTable};
+use peer_routing::{Backend, MeshEvent, Port, PortOwner, RouteTable};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -258,6 +258,26 @@ async fn watch_drains(
     }
 }
 
+/// Moves the clients of those newly `opened` UDP ports that a migration has taken from Swarm.
+async fn take_udp_flows_from_swarm(table: &RouteTable, opened: &BTreeSet<Port>) {
+    let ports: BTreeSet<u16> = opened
+        .iter()
+        .filter(|port| table.handovers.get(*port) == Some(&PortOwner::Peer))
+        .filter(|(protocol, _)| *protocol == Protocol::Udp)
+        .map(|(_, number)| *number)
+        .collect();
+    if ports.is_empty() {
+        return;
+    }
+
+    let deletion = tokio::task::spawn_blocking(move || kernel::delete_swarm_udp_flows(&ports));
+    if let Ok(Err(error)) = deletion.await {
+        tracing::warn!(
+            "cannot move Swarm's UDP flows to peer: {error}; run `conntrack -D -p udp` as root"
+        );
+    }
+}
+
 /// The background task that applies route tables and opens and closes listeners.
 struct Listeners {
     bind: IpAddr,
@@ -350,6 +370,7 @@ impl Listeners {
             .collect();
 
         self.open.retain(|port, _| desired.contains(port));
+        let mut opened = BTreeSet::new();
 
         let mut blocked = BTreeMap::new();
         if self.ranges == Ranges::Blocked {
@@ -362,6 +383,7 @@ impl Listeners {
         let mut taken = BTreeSet::new();
         for port in desired {
             let mut sockets = self.open.remove(&port).unwrap_or_default();
+            let was_closed = sockets.is_empty();
             match self.open_sockets(port, &mut sockets) {
                 Ok(addresses) if addresses.is_empty() => {}
                 Ok(addresses) => {
@@ -373,11 +395,16 @@ impl Listeners {
                 }
             }
 
-            if !sockets.is_empty() {
-                self.open.insert(port, sockets);
+            if sockets.is_empty() {
+                continue;
             }
+            if was_closed {
+                opened.insert(port);
+            }
+            self.open.insert(port, sockets);
         }
 
+        take_udp_flows_from_swarm(&table, &opened).await;
         problems.extend(blocked.clone());
 
         // The sockets stay open, so that connections survive if the address returns.

@@ -1,6 +1,7 @@
 //! Tests of what a connection keeps on its way through the kernel.
 
 use super::*;
+use peer_routing::PortOwner;
 
 #[test]
 fn half_closed_connection_outlives_the_default_conntrack_timeout() {
@@ -30,18 +31,14 @@ fn half_closed_connection_outlives_the_default_conntrack_timeout() {
     agent.exit();
 }
 
-#[test]
-fn steady_udp_client_follows_port_that_is_taken_from_swarm() {
-    let [node, one, _, three, _, client] = create_namespaces();
-    let bind = |namespace: &Namespace, port: u16| {
-        let socket = namespace.run(move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap());
-        socket.set_read_timeout(Some(DEADLINE)).unwrap();
-        socket
-    };
-    let replica = bind(&one, 53);
-    let swarm_ingress = bind(&three, DNS.1);
-    let sender = bind(&client, 0);
+fn bind_udp(namespace: &Namespace, port: u16) -> UdpSocket {
+    let socket = namespace.run(move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap());
+    socket.set_read_timeout(Some(DEADLINE)).unwrap();
+    socket
+}
 
+/// Installs the rules with which Swarm would forward [`DNS`] to [`THREE`].
+fn forward_dns_like_swarm(node: &Namespace) {
     node.sh(&format!(
         "iptables -t nat -N DOCKER-INGRESS
          iptables -t nat -A PREROUTING -j DOCKER-INGRESS
@@ -49,18 +46,62 @@ fn steady_udp_client_follows_port_that_is_taken_from_swarm() {
          iptables -I FORWARD -d {THREE} -j ACCEPT
          echo 1 > /proc/sys/net/ipv4/ip_forward"
     ));
-    let owned_by = |owner| {
-        let mut routes = RouteTable::clone(&table(&[ONE]));
-        routes.handovers.insert(DNS, owner);
-        Arc::new(routes)
-    };
+}
 
-    let mut agent = node.run(Node::start);
-    agent.apply_table(1, owned_by(peer_routing::PortOwner::Swarm));
+/// Returns a table in which [`DNS`] is being handed over to `owner`.
+fn dns_owned_by(owner: PortOwner) -> Arc<RouteTable> {
+    let mut routes = RouteTable::clone(&table(&[ONE]));
+    routes.handovers.insert(DNS, owner);
+    Arc::new(routes)
+}
+
+#[test]
+fn steady_udp_client_follows_port_from_swarm_to_userspace_data_plane() {
+    let [node, one, _, three, _, client] = create_namespaces();
+    let replica = bind_udp(&one, 53);
+    let swarm_ingress = bind_udp(&three, DNS.1);
+    let sender = bind_udp(&client, 0);
+    forward_dns_like_swarm(&node);
+
     sender.send_to(b"first", (NODE, DNS.1)).unwrap();
     assert_eq!(swarm_ingress.recv(&mut [0; 8]).unwrap(), 5);
 
-    agent.apply_table(2, owned_by(peer_routing::PortOwner::Peer));
+    // Docker's own NAT rules remain, and keep the kernel translating known flows.
+    node.sh(&format!(
+        "iptables -t nat -A PREROUTING -p tcp --dport 1 -j DNAT --to-destination {THREE}
+         iptables -t nat -F DOCKER-INGRESS"
+    ));
+
+    // The runtime's threads inherit the namespace.
+    let runtime = node.run(|| tokio::runtime::Runtime::new().unwrap());
+    let _context = runtime.enter();
+    let (event_sender, mut events) = mpsc::channel(16);
+    let bind = Ipv4Addr::UNSPECIFIED.into();
+    let stop = CancellationToken::new();
+    let plane = UserspaceDataPlane::start(bind, Arc::new(NoTunnels), event_sender, stop);
+
+    plane.apply(1, dns_owned_by(PortOwner::Peer));
+    let event = runtime.block_on(events.recv());
+    assert_eq!(event, Some(MeshEvent::Applied { version: 1 }));
+
+    sender.send_to(b"second", (NODE, DNS.1)).unwrap();
+    assert_eq!(replica.recv(&mut [0; 8]).unwrap(), 6);
+}
+
+#[test]
+fn steady_udp_client_follows_port_that_is_taken_from_swarm() {
+    let [node, one, _, three, _, client] = create_namespaces();
+    let replica = bind_udp(&one, 53);
+    let swarm_ingress = bind_udp(&three, DNS.1);
+    let sender = bind_udp(&client, 0);
+    forward_dns_like_swarm(&node);
+
+    let mut agent = node.run(Node::start);
+    agent.apply_table(1, dns_owned_by(PortOwner::Swarm));
+    sender.send_to(b"first", (NODE, DNS.1)).unwrap();
+    assert_eq!(swarm_ingress.recv(&mut [0; 8]).unwrap(), 5);
+
+    agent.apply_table(2, dns_owned_by(PortOwner::Peer));
     sender.send_to(b"second", (NODE, DNS.1)).unwrap();
     assert_eq!(replica.recv(&mut [0; 8]).unwrap(), 6);
     agent.exit();
