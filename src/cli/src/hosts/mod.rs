@@ -135,6 +135,9 @@ async fn find_problem(own: &ClusterStatus, cluster: Option<&Client>) -> ApiResul
     if let Some(failure) = &own.network.failure {
         return Ok(Some(format!("its cluster network has failed: {failure}")));
     }
+    if own.network.unavailable.is_none() && own.network.tunnel.is_empty() {
+        return Ok(Some("its network daemon does not respond".to_owned()));
+    }
 
     let Some(client) = cluster else {
         return Ok(find_quorum_problem(own));
@@ -179,6 +182,16 @@ mod tests {
 
         let problem = find_problem(&status, None).await.ok().flatten().unwrap();
 
-        assert!(problem.contains("network daemon"), "{problem}");
+        assert!(problem.contains("cannot start"), "{problem}");
+    }
+
+    #[tokio::test]
+    async fn node_whose_network_daemon_reports_no_tunnel_is_unhealthy() {
+        let mut status = ClusterStatus::default();
+        status.node.state = NodeState::Ready;
+
+        let problem = find_problem(&status, None).await.ok().flatten().unwrap();
+
+        assert_eq!(problem, "its network daemon does not respond");
     }
 }
