@@ -13,16 +13,22 @@ const ENABLE_LIVE_RESTORE: &str = r#"
 /// fail if the node routes to its dead tasks until the engine's ping times out.
 const MAX_FAILURES_IN_FLIGHT: usize = 3;
 
-/// The timeout of a request during an upgrade. The userspace tunnel of node 3 pauses while its daemon
-/// is replaced, and an emulated machine starts a new program very slowly.
-const UPGRADE_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a request to each node during an upgrade. The userspace tunnel of node 3 pauses
+/// while its daemon is replaced, and an emulated machine starts a new program very slowly.
+const UPGRADE_TIMEOUTS: [Duration; 3] = [REQUEST_TIMEOUT, REQUEST_TIMEOUT, Duration::from_secs(60)];
 
 /// Runs `change`, and checks that it replaces no container, and that every request to any node
-/// succeeds within `timeout`.
+/// succeeds.
 #[track_caller]
-fn assert_harmless(machines: &Machines, timeout: Duration, change: impl FnOnce()) {
+fn assert_harmless(machines: &Machines, change: impl FnOnce()) {
+    assert_harmless_within(machines, [REQUEST_TIMEOUT; 3], change);
+}
+
+/// Like [`assert_harmless`], with a timeout for the requests to each node.
+#[track_caller]
+fn assert_harmless_within(machines: &Machines, timeouts: [Duration; 3], change: impl FnOnce()) {
     let before = NODES.map(|node| containers(machines, node));
-    let loads = NODES.map(|node| Load::on_stack_within(node, timeout));
+    let loads = NODES.map(|node| Load::on_stack_within(node, timeouts[node - 1]));
 
     change();
     cluster::wait_until_healthy(machines);
@@ -35,7 +41,7 @@ fn assert_harmless(machines: &Machines, timeout: Duration, change: impl FnOnce()
 fn firewall_reload_is_harmless() {
     let machines = cluster::start();
 
-    assert_harmless(&machines, REQUEST_TIMEOUT, || {
+    assert_harmless(&machines, || {
         for node in NODES {
             machines.run(node, "ufw reload");
         }
@@ -46,7 +52,7 @@ fn firewall_reload_is_harmless() {
 fn networkd_restart_is_harmless() {
     let machines = cluster::start();
 
-    assert_harmless(&machines, REQUEST_TIMEOUT, || {
+    assert_harmless(&machines, || {
         for node in NODES {
             machines.run(node, "systemctl restart systemd-networkd");
             machines.wait_for_success(node, "networkctl | grep 'routable *configured'");
@@ -69,7 +75,7 @@ fn upgrade_is_harmless() {
     machines.copy(&release, 1, "next");
     machines.copy(&release, 3, "next");
 
-    assert_harmless(&machines, UPGRADE_REQUEST_TIMEOUT, || {
+    assert_harmless_within(&machines, UPGRADE_TIMEOUTS, || {
         machines.run(3, "dpkg --install next/*.deb");
         cluster::wait_until_healthy(&machines);
         machines.run(1, "peer cluster upgrade next/*.tar.gz next/*.deb");
@@ -87,7 +93,7 @@ fn upgrade_is_harmless() {
 fn docker_restart_with_live_restore_is_harmless() {
     let machines = cluster::start();
 
-    assert_harmless(&machines, REQUEST_TIMEOUT, || {
+    assert_harmless(&machines, || {
         machines.run(3, ENABLE_LIVE_RESTORE);
         machines.wait_for_output(3, "docker info -f '{{.LiveRestoreEnabled}}'", "true");
         machines.run(3, "systemctl restart docker");
