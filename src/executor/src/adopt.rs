@@ -91,7 +91,7 @@ impl TaskMachine {
         if self.should_stop() {
             self.step = Step::Stop;
         } else {
-            self.end_attempt(TaskPhase::Failed, "container is gone", ctx);
+            self.handle_lost_container(ctx);
         }
     }
 

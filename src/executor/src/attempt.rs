@@ -49,6 +49,19 @@ impl TaskMachine {
         Some(failure)
     }
 
+    /// Ends the attempt because the engine no longer has the container that it started.
+    pub(super) fn handle_lost_container(&mut self, ctx: &TaskContext<'_>) {
+        // After a power cut, the engine may have forgotten its newest containers. That says nothing
+        // about the image, so it must not pause a rollout.
+        let error = if self.had_outage {
+            format!("{ERROR_STOPPED_WHILE_OFFLINE} (container is gone)")
+        } else {
+            "container is gone".to_owned()
+        };
+
+        self.end_attempt(TaskPhase::Failed, &error, ctx);
+    }
+
     /// Ends an attempt whose container could not be started, with the phase `Rejected`.
     pub(super) fn reject(&mut self, reason: &str, ctx: &mut TaskContext<'_>) {
         self.end_attempt(TaskPhase::Rejected, reason, ctx);

@@ -459,7 +459,7 @@ impl TaskMachine {
         self.attempt.stopped = true;
         self.attempt.exists = false;
         if self.step.is_before_stopping() && !self.should_stop() {
-            self.end_attempt(TaskPhase::Failed, "container is gone", ctx);
+            self.handle_lost_container(ctx);
         }
     }
 

@@ -528,6 +528,29 @@ fn externally_removed_container_is_replaced() {
 }
 
 #[test]
+fn container_lost_during_outage_is_no_crash() {
+    for agent_restarts in [true, false] {
+        let mut harness = Harness::running(spec());
+        harness.run(secs(60));
+
+        if agent_restarts {
+            harness.restart_agent();
+            harness.engine.agent_died();
+        } else {
+            harness.engine.disconnect(harness.mono, false, false);
+            harness.run(secs(1));
+        }
+        harness.engine.containers.clear();
+        harness.engine.connect(harness.mono);
+        harness.run(secs(10));
+
+        let status = harness.status(1);
+        assert_eq!((status.attempt, status.phase), (1, Running));
+        assert_eq!(status.crash_count(), 0, "{status:?}");
+    }
+}
+
+#[test]
 fn one_stale_listing_does_not_fail_new_container() {
     let mut harness = Harness::running(spec());
     harness
