@@ -63,6 +63,7 @@ mod load_balancer;
 mod proxy_protocol;
 mod retry;
 mod routing;
+mod swarm_flows;
 #[cfg(test)]
 mod tests;
 mod traffic;

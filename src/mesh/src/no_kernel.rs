@@ -2,8 +2,8 @@
 
 use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
 use peer_model::ids::TaskId;
-use peer_routing::RouteTable;
-use std::collections::BTreeSet;
+use peer_routing::{Port, RouteTable};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -43,6 +43,11 @@ pub async fn docker_uses_nftables() -> bool {
 
 /// Does nothing, because no rules can exist on this platform.
 pub async fn remove_stale_rules() {}
+
+/// Returns no port, because Swarm has no rules on this platform.
+pub(crate) async fn ports_served_by_swarm() -> BTreeMap<Port, String> {
+    BTreeMap::new()
+}
 
 /// Does nothing, because this platform has no connection tracking.
 pub(crate) fn delete_swarm_udp_flows(_: &BTreeSet<u16>) -> io::Result<()> {

@@ -18,6 +18,7 @@ use super::copy::{
 use super::http::{self, ClientInfo, ConnectionUsage, NodeBudget, Pool, PortBudget, ProxyContext};
 use super::retry::Attempts;
 use super::routing::{RoutingState, Selection, TrackedConnection};
+use super::swarm_flows::SwarmFlows;
 use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, kernel, proxy_protocol, traffic, udp};
@@ -27,7 +28,7 @@ use peer_io_util::descriptors;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_PROXIED_RANGE;
 use peer_model::spec::{PortOptions, Protocol};
-use peer_routing::{Backend, MeshEvent, Port, PortOwner, RouteTable};
+use peer_routing::{Backend, MeshEvent, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -129,6 +130,7 @@ impl UserspaceDataPlane {
             stop: closing.clone(),
             open: BTreeMap::new(),
             problems: BTreeMap::new(),
+            swarm_flows: SwarmFlows::default(),
         };
         let (tables, latest_table) = watch::channel((0, Arc::default()));
         tokio::spawn(listeners.run(latest_table));
@@ -258,26 +260,6 @@ async fn watch_drains(
     }
 }
 
-/// Moves the clients of those newly `opened` UDP ports that a migration has taken from Swarm.
-async fn take_udp_flows_from_swarm(table: &RouteTable, opened: &BTreeSet<Port>) {
-    let ports: BTreeSet<u16> = opened
-        .iter()
-        .filter(|port| table.handovers.get(*port) == Some(&PortOwner::Peer))
-        .filter(|(protocol, _)| *protocol == Protocol::Udp)
-        .map(|(_, number)| *number)
-        .collect();
-    if ports.is_empty() {
-        return;
-    }
-
-    let deletion = tokio::task::spawn_blocking(move || kernel::delete_swarm_udp_flows(&ports));
-    if let Ok(Err(error)) = deletion.await {
-        tracing::warn!(
-            "cannot move Swarm's UDP flows to peer: {error}; run `conntrack -D -p udp` as root"
-        );
-    }
-}
-
 /// The background task that applies route tables and opens and closes listeners.
 struct Listeners {
     bind: IpAddr,
@@ -293,6 +275,7 @@ struct Listeners {
     open: BTreeMap<Port, Sockets>,
     /// The ports that cannot be opened on some or all addresses, each with the reason.
     problems: BTreeMap<Port, String>,
+    swarm_flows: SwarmFlows,
 }
 
 /// The sockets of one port by their address. Dropping a guard closes its socket.
@@ -370,7 +353,6 @@ impl Listeners {
             .collect();
 
         self.open.retain(|port, _| desired.contains(port));
-        let mut opened = BTreeSet::new();
 
         let mut blocked = BTreeMap::new();
         if self.ranges == Ranges::Blocked {
@@ -383,7 +365,6 @@ impl Listeners {
         let mut taken = BTreeSet::new();
         for port in desired {
             let mut sockets = self.open.remove(&port).unwrap_or_default();
-            let was_closed = sockets.is_empty();
             match self.open_sockets(port, &mut sockets) {
                 Ok(addresses) if addresses.is_empty() => {}
                 Ok(addresses) => {
@@ -395,16 +376,15 @@ impl Listeners {
                 }
             }
 
-            if sockets.is_empty() {
-                continue;
+            if !sockets.is_empty() {
+                self.open.insert(port, sockets);
             }
-            if was_closed {
-                opened.insert(port);
-            }
-            self.open.insert(port, sockets);
         }
 
-        take_udp_flows_from_swarm(&table, &opened).await;
+        // The kernel data plane takes a port with its rules, and moves the flows after them.
+        if self.ranges != Ranges::ForwardedByKernel {
+            problems.extend(self.move_swarm_flows(&table).await);
+        }
         problems.extend(blocked.clone());
 
         // The sockets stay open, so that connections survive if the address returns.
@@ -419,6 +399,23 @@ impl Listeners {
             self.context.routing.set_blocked(blocked);
             self.report_problems(problems).await;
         }
+    }
+
+    /// Moves the clients of the open UDP ports that a migration has given to peer. Returns the
+    /// ports whose clients still reach Swarm, each with the reason.
+    async fn move_swarm_flows(&mut self, table: &RouteTable) -> BTreeMap<Port, String> {
+        let is_open = |port: &Port| self.open.contains_key(port);
+        let mut pending = self.swarm_flows.pending(table, is_open);
+        if pending.is_empty() {
+            return BTreeMap::new();
+        }
+
+        // Swarm's rule runs before any socket, so a deleted flow would return to Swarm.
+        let mut reasons = kernel::ports_served_by_swarm().await;
+        reasons.retain(|port, _| pending.remove(port));
+
+        reasons.extend(self.swarm_flows.delete(pending).await);
+        reasons
     }
 
     /// Returns true if the ports are published on one address, which the machine can lose.

@@ -63,10 +63,9 @@ impl SwarmPorts {
             return Ok(());
         }
 
-        // Listing only Swarm's chain would fail on a machine that does not have it.
         self.watched = watched;
         self.is_outdated = true;
-        let listing = run("iptables", &["-w", "5", "-t", "nat", "-S"], "").await?;
+        let listing = list_nat_rules().await?;
 
         self.record(&listing, Instant::now());
         Ok(())
@@ -125,18 +124,35 @@ impl SwarmPorts {
 
         for port in &self.forwarded {
             if !installed.ports.contains_key(port) {
-                let (protocol, number) = *port;
-                let reason = format!("{number}/{} is served by Swarm", protocol.as_str());
-                blocked.insert(number, reason);
+                let (_, number) = *port;
+                blocked.insert(number, served_by_swarm_reason(*port));
             }
         }
     }
 }
 
-/// Deletes the conntrack entries of the UDP flows to `ports` that Swarm has forwarded. It blocks.
+/// Returns the ports that Swarm forwards, each with the text that reports it as blocked.
 ///
-/// Each datagram renews its flow's entry. A steady client would therefore keep sending to Swarm's
-/// ingress network after Swarm has stopped the service.
+/// Returns none if the rules cannot be read, for example because the agent is not root.
+pub async fn ports_served_by_swarm() -> BTreeMap<Port, String> {
+    let listing = list_nat_rules().await.unwrap_or_default();
+    listing
+        .lines()
+        .filter_map(ingress_port)
+        .map(|port| (port, served_by_swarm_reason(port)))
+        .collect()
+}
+
+async fn list_nat_rules() -> Result<String, ToolError> {
+    // Listing only Swarm's chain would fail on a machine that does not have it.
+    run("iptables", &["-w", "5", "-t", "nat", "-S"], "").await
+}
+
+fn served_by_swarm_reason((protocol, number): Port) -> String {
+    format!("{number}/{} is served by Swarm", protocol.as_str())
+}
+
+/// Deletes the conntrack entries of the UDP flows to `ports` that Swarm has forwarded. It blocks.
 ///
 /// # Errors
 /// Fails if the kernel rejects a request, for example because the agent is not root.
@@ -150,17 +166,6 @@ pub fn delete_swarm_udp_flows(ports: &BTreeSet<u16>) -> io::Result<()> {
     }
 
     Ok(())
-}
-
-/// Returns the UDP ports that the mesh takes from Swarm when `next` replaces the `installed` rules.
-pub fn newly_taken_udp_ports(table: &RouteTable, installed: &Rules, next: &Rules) -> BTreeSet<u16> {
-    table
-        .handovers
-        .keys()
-        .filter(|(protocol, _)| *protocol == Protocol::Udp)
-        .filter(|port| next.ports.contains_key(port) && !installed.ports.contains_key(port))
-        .map(|(_, number)| *number)
-        .collect()
 }
 
 /// Returns the ports for which Swarm's rules decide whether the mesh forwards them.

@@ -45,7 +45,7 @@ use crate::userspace::Ranges;
 pub use error::AcquireError;
 use error::SyncError;
 use futures_util::future::BoxFuture;
-pub(crate) use handover::delete_swarm_udp_flows;
+pub(crate) use handover::{delete_swarm_udp_flows, ports_served_by_swarm};
 use host::RulesLock;
 pub use host::{acquire, check_support, docker_uses_nftables};
 use peer_linux::conntrack::{self, EntryFilter};

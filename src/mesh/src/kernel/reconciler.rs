@@ -21,7 +21,7 @@
 use super::canary::{TrafficCounter, WithdrawnCanaries};
 use super::direct_probe::DirectProbe;
 use super::error::SyncError;
-use super::handover::{SwarmPorts, delete_swarm_udp_flows, newly_taken_udp_ports};
+use super::handover::SwarmPorts;
 use super::listing::Listing;
 use super::netfilter::Netfilter;
 use super::ranges::{self, HostPort, TargetIndex};
@@ -29,6 +29,7 @@ use super::rules::{self, HostState, Rules, Target};
 use super::stale_entries::{Scan, StaleEntryCleaner};
 use super::{BackendsByPort, DrainRequest, RuleWriter};
 use crate::routing::RoutingState;
+use crate::swarm_flows::SwarmFlows;
 use crate::{MeshEventSender, UserspaceDataPlane};
 use peer_io_util::clock::aligned_interval;
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
@@ -109,8 +110,9 @@ pub struct Reconciler {
     /// takes traffic from a port that another program owns. `swarm_ports` has the exceptions.
     userspace_ports: BTreeSet<Port>,
     swarm_ports: SwarmPorts,
-    /// The UDP ports that were taken from Swarm, and may still have flows to its ingress network.
-    ports_with_swarm_flows: BTreeSet<u16>,
+    swarm_flows: SwarmFlows,
+    /// The UDP ports whose flows to Swarm could not be deleted, each with the reason.
+    ports_with_swarm_flows: BTreeMap<Port, String>,
     /// The ports that the userspace data plane cannot open.
     userspace_blocked: BTreeMap<u16, String>,
     /// The content of the last [`MeshEvent::PortsBlocked`].
@@ -185,7 +187,8 @@ impl Reconciler {
             userspace_version: 0,
             userspace_ports: BTreeSet::new(),
             swarm_ports: SwarmPorts::default(),
-            ports_with_swarm_flows: BTreeSet::new(),
+            swarm_flows: SwarmFlows::default(),
+            ports_with_swarm_flows: BTreeMap::new(),
             userspace_blocked: BTreeMap::new(),
             reported_blocked: BTreeMap::new(),
             installed: Rules::default(),
@@ -354,6 +357,9 @@ impl Reconciler {
             &self.installed,
             &mut blocked,
         );
+        for ((_, number), reason) in &self.ports_with_swarm_flows {
+            blocked.insert(*number, reason.clone());
+        }
         for ((_, first_port), reason) in ranges::unreachable(&self.table) {
             blocked.insert(first_port, reason);
         }
@@ -394,7 +400,7 @@ impl Reconciler {
             }
             self.record_installed(rules);
         }
-        self.delete_swarm_flows();
+        self.delete_swarm_flows().await;
 
         let newest_pending = self.tracker.newest_pending();
         if newest_pending.is_none_or(|newest| *newest < self.version) {
@@ -405,19 +411,11 @@ impl Reconciler {
         self.report_blocked_ports().await;
     }
 
-    /// Deletes Swarm's flows to the UDP ports that were taken from it. The periodic rule check retries.
-    fn delete_swarm_flows(&mut self) {
-        // A port that has returned to Swarm keeps its flows.
-        let ports = &mut self.ports_with_swarm_flows;
-        ports.retain(|port| self.installed.ports.contains_key(&(Protocol::Udp, *port)));
-        if ports.is_empty() {
-            return;
-        }
-
-        match tokio::task::block_in_place(|| delete_swarm_udp_flows(ports)) {
-            Ok(()) => ports.clear(),
-            Err(error) => self.netfilter.log_error_once(SyncError::DeleteEntry(error)),
-        }
+    /// Deletes Swarm's flows to the UDP ports that were taken from it.
+    async fn delete_swarm_flows(&mut self) {
+        let has_rule = |port: &Port| self.installed.ports.contains_key(port);
+        let pending = self.swarm_flows.pending(&self.table, has_rule);
+        self.ports_with_swarm_flows = self.swarm_flows.delete(pending).await;
     }
 
     /// Returns the addresses and published ports on which other programs listen.
@@ -482,9 +480,6 @@ impl Reconciler {
     /// Records that `rules` have replaced `self.installed` in the kernel.
     fn record_installed(&mut self, rules: Rules) {
         self.record_backends(&rules);
-
-        let taken = newly_taken_udp_ports(&self.table, &self.installed, &rules);
-        self.ports_with_swarm_flows.extend(taken);
 
         let targets: BTreeSet<Target> = rules.targets().collect();
         for target in self.installed.targets() {
@@ -577,15 +572,14 @@ impl Reconciler {
         if must_rewrite {
             self.needs_rewrite = true;
             self.install_rules().await;
-        } else if self.swarm_ports.is_watching() {
-            // Swarm may have started or stopped forwarding a port.
+        } else if self.swarm_ports.is_watching() || !self.ports_with_swarm_flows.is_empty() {
+            // Swarm may have started or stopped forwarding a port, or its flows remain.
             self.install_rules().await;
         } else if self.host_ports() != self.installed.host_ports {
             // Another program has opened or closed a port inside a range.
             self.install_rules().await;
         }
 
-        self.delete_swarm_flows();
         if self.installed.has_targets() {
             let scan = if tick.is_multiple_of(FULL_SCAN_TICKS) {
                 Scan::Full

@@ -66,12 +66,6 @@ fn steady_udp_client_follows_port_from_swarm_to_userspace_data_plane() {
     sender.send_to(b"first", (NODE, DNS.1)).unwrap();
     assert_eq!(swarm_ingress.recv(&mut [0; 8]).unwrap(), 5);
 
-    // Docker's own NAT rules remain, and keep the kernel translating known flows.
-    node.sh(&format!(
-        "iptables -t nat -A PREROUTING -p tcp --dport 1 -j DNAT --to-destination {THREE}
-         iptables -t nat -F DOCKER-INGRESS"
-    ));
-
     // The runtime's threads inherit the namespace.
     let runtime = node.run(|| tokio::runtime::Runtime::new().unwrap());
     let _context = runtime.enter();
@@ -81,8 +75,22 @@ fn steady_udp_client_follows_port_from_swarm_to_userspace_data_plane() {
     let plane = UserspaceDataPlane::start(bind, Arc::new(NoTunnels), event_sender, stop);
 
     plane.apply(1, dns_owned_by(PortOwner::Peer));
+    let reasons = [(DNS.1, "5353/udp is served by Swarm".to_owned())].into();
+    let event = runtime.block_on(events.recv());
+    assert_eq!(event, Some(MeshEvent::PortsBlocked(reasons)));
     let event = runtime.block_on(events.recv());
     assert_eq!(event, Some(MeshEvent::Applied { version: 1 }));
+
+    sender.send_to(b"again", (NODE, DNS.1)).unwrap();
+    assert_eq!(swarm_ingress.recv(&mut [0; 8]).unwrap(), 5);
+
+    // Docker's own NAT rules remain, and keep the kernel translating known flows.
+    node.sh(&format!(
+        "iptables -t nat -A PREROUTING -p tcp --dport 1 -j DNAT --to-destination {THREE}
+         iptables -t nat -F DOCKER-INGRESS"
+    ));
+    let event = runtime.block_on(events.recv());
+    assert_eq!(event, Some(MeshEvent::PortsBlocked(BTreeMap::new())));
 
     sender.send_to(b"second", (NODE, DNS.1)).unwrap();
     assert_eq!(replica.recv(&mut [0; 8]).unwrap(), 6);
