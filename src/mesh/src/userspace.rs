@@ -273,7 +273,7 @@ struct Listeners {
     stop: CancellationToken,
     /// The ports that have a listener.
     open: BTreeMap<Port, Sockets>,
-    /// The ports that cannot be opened on some or all addresses, each with the reason.
+    /// The ports that some or all clients cannot reach, each with the reason.
     problems: BTreeMap<Port, String>,
     swarm_flows: SwarmFlows,
 }
@@ -383,7 +383,8 @@ impl Listeners {
 
         // The kernel data plane takes a port with its rules, and moves the flows after them.
         if self.ranges != Ranges::ForwardedByKernel {
-            problems.extend(self.move_swarm_flows(&table).await);
+            let still_on_swarm = self.move_swarm_flows(&table).await;
+            problems.extend(still_on_swarm);
         }
         problems.extend(blocked.clone());
 
@@ -412,9 +413,11 @@ impl Listeners {
 
         // Swarm's rule runs before any socket, so a deleted flow would return to Swarm.
         let mut reasons = kernel::ports_served_by_swarm().await;
-        reasons.retain(|port, _| pending.remove(port));
+        reasons.retain(|port, _| pending.contains(port));
+        pending.retain(|port| !reasons.contains_key(port));
 
-        reasons.extend(self.swarm_flows.delete(pending).await);
+        let failures = self.swarm_flows.delete(pending).await;
+        reasons.extend(failures);
         reasons
     }
 
