@@ -3,7 +3,8 @@
 //!
 //! No probe can show that containers have lost their way to the outside, because an operator may
 //! block it on purpose. A rule counts as missing only if the engine is configured to install it,
-//! and if it has existed since the engine started. A file keeps those rules for the next daemon.
+//! and if it has existed before. A file keeps those rules for the next daemon. They also outlast a
+//! restart of the engine, because a flush may remove its new rules before any listing shows them.
 //!
 //! A flush leaves the policy `DROP` of the `FORWARD` chain, which also stops the cluster network
 //! and the published ports. Until the engine's rules are back, the *fallback* rules let those pass.
@@ -25,6 +26,8 @@ use tokio::time::Instant;
 pub const RULES_FILE: &str = "engine-rules";
 /// How long a listing is reused. A change with iptables-legacy does not show in the generation.
 const MAX_LISTING_AGE: Duration = Duration::from_secs(15);
+/// How long a restarted engine may take to install the rules that were missing.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The routing mesh keeps its own rule directly behind this one.
 const USER_JUMP: &str = "-A FORWARD -j DOCKER-USER";
 /// Since Docker 28, the rules of the bridges are behind this jump.
@@ -49,7 +52,7 @@ enum Rule {
     Masquerade(String),
 }
 
-/// The rules that have existed while one process of the engine was running.
+/// The rules that are expected of one process of the engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct KnownRules {
     /// The result of [`engine_instance`]. It is empty until the engine's process has been visible.
@@ -75,6 +78,33 @@ impl KnownRules {
     fn save(&self, path: &Path) -> io::Result<()> {
         let bytes = bincode::serde::encode_to_vec(self, bincode::config::standard());
         fs::write(path, bytes.map_err(io::Error::other)?)
+    }
+}
+
+/// The rules that were missing when the engine restarted, and that no listing has shown since.
+///
+/// If they do not return, the new engine does not use them, as after a change of its version.
+struct AwaitedRules {
+    rules: BTreeSet<Rule>,
+    deadline: Instant,
+}
+
+impl AwaitedRules {
+    fn new(rules: BTreeSet<Rule>, now: Instant) -> Self {
+        Self {
+            rules,
+            deadline: now + RESTORE_TIMEOUT,
+        }
+    }
+
+    /// Records the `missing` rules of a listing. Returns the rules that are no longer expected.
+    fn expire(&mut self, missing: &BTreeSet<Rule>, now: Instant) -> BTreeSet<Rule> {
+        self.rules.retain(|rule| missing.contains(rule));
+        if now < self.deadline {
+            return BTreeSet::new();
+        }
+
+        std::mem::take(&mut self.rules)
     }
 }
 
@@ -177,6 +207,7 @@ pub struct EngineRules {
     known: KnownRules,
     /// The known rules that the last listing lacked.
     missing: BTreeSet<Rule>,
+    awaited: AwaitedRules,
 }
 
 impl EngineRules {
@@ -191,6 +222,7 @@ impl EngineRules {
             file: data_dir.join(RULES_FILE),
             known: KnownRules::default(),
             missing: BTreeSet::new(),
+            awaited: AwaitedRules::new(BTreeSet::new(), Instant::now()),
         })
     }
 
@@ -216,7 +248,7 @@ impl EngineRules {
         !self.missing.is_empty()
     }
 
-    /// Reads the engine's settings, and forgets the rules of an earlier process of the engine.
+    /// Reads the engine's settings, and notices when the engine has a new process.
     fn follow_engine(&mut self) {
         let Some(engine) = engine_instance() else {
             return;
@@ -224,18 +256,26 @@ impl EngineRules {
 
         self.settings = EngineFirewall::read();
         if engine != self.known.engine {
-            self.known = KnownRules::load(&self.file, engine);
+            let mut known = KnownRules::load(&self.file, engine);
+            known.rules.append(&mut self.known.rules);
+            self.known = known;
+            self.awaited = AwaitedRules::new(self.missing.clone(), Instant::now());
         }
     }
 
     async fn refresh(&mut self) -> Result<(), ToolError> {
         let listing = Listing::read().await?;
+        let known_before = self.known.clone();
         self.follow_engine();
 
-        let known_before = self.known.rules.clone();
         let missing_before = std::mem::take(&mut self.missing);
         let expected = expected_rules(self.settings, &self.bridges);
         self.missing = update_known(&mut self.known.rules, expected, &listing);
+
+        for rule in self.awaited.expire(&self.missing, Instant::now()) {
+            self.known.rules.remove(&rule);
+            self.missing.remove(&rule);
+        }
 
         if !self.missing.is_empty() && engine_uses_nftables().await {
             self.known.rules.clear();
@@ -244,7 +284,7 @@ impl EngineRules {
 
         let is_engine_known = !self.known.engine.is_empty();
         if is_engine_known
-            && self.known.rules != known_before
+            && self.known != known_before
             && let Err(error) = self.known.save(&self.file)
         {
             tracing::debug!(%error, "cannot save the list of the engine's iptables rules");
@@ -384,6 +424,21 @@ mod tests {
                 .rules
                 .is_empty()
         );
+    }
+
+    #[test]
+    fn restart_forgets_only_the_rules_that_never_return() {
+        let accept = Rule::Accept("pb-a".to_owned());
+        let both = BTreeSet::from([Rule::Jump, accept]);
+        let jump = BTreeSet::from([Rule::Jump]);
+        let restarted = Instant::now();
+        let mut awaited = AwaitedRules::new(both.clone(), restarted);
+
+        // One rule returns, and another flush removes it again.
+        assert!(awaited.expire(&both, restarted).is_empty());
+        assert!(awaited.expire(&jump, restarted).is_empty());
+
+        assert_eq!(awaited.expire(&both, restarted + RESTORE_TIMEOUT), jump);
     }
 
     #[test]
