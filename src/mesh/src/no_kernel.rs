@@ -45,7 +45,7 @@ pub async fn docker_uses_nftables() -> bool {
 pub async fn remove_stale_rules() {}
 
 /// Returns no port, because Swarm has no rules on this platform.
-pub(crate) async fn ports_served_by_swarm() -> BTreeMap<Port, String> {
+pub(crate) async fn ports_served_by_swarm(_ports: &BTreeSet<Port>) -> BTreeMap<Port, String> {
     BTreeMap::new()
 }
 

@@ -412,8 +412,7 @@ impl Listeners {
         }
 
         // Swarm's rule runs before any socket, so a deleted flow would return to Swarm.
-        let mut reasons = kernel::ports_served_by_swarm().await;
-        reasons.retain(|port, _| pending.contains(port));
+        let mut reasons = kernel::ports_served_by_swarm(&pending).await;
         pending.retain(|port| !reasons.contains_key(port));
 
         let failures = self.swarm_flows.delete(pending).await;

@@ -131,16 +131,47 @@ impl SwarmPorts {
     }
 }
 
-/// Returns the ports that Swarm forwards, each with the text that reports it as blocked.
+/// Returns those of `ports` that Swarm may still forward, each with the text that reports it as
+/// blocked.
 ///
-/// Returns none if the rules cannot be read, for example because the agent is not root.
-pub async fn ports_served_by_swarm() -> BTreeMap<Port, String> {
-    let listing = list_nat_rules().await.unwrap_or_default();
-    listing
-        .lines()
-        .filter_map(ingress_port)
-        .map(|port| (port, served_by_swarm_reason(port)))
-        .collect()
+/// Returns none if the agent can never read the rules, for example because it is not root.
+pub async fn ports_served_by_swarm(ports: &BTreeSet<Port>) -> BTreeMap<Port, String> {
+    reasons_from_listing(ports, list_nat_rules().await)
+}
+
+fn reasons_from_listing(
+    ports: &BTreeSet<Port>,
+    listing: Result<String, ToolError>,
+) -> BTreeMap<Port, String> {
+    match listing {
+        Ok(listing) => listing
+            .lines()
+            .filter_map(ingress_port)
+            .filter(|port| ports.contains(port))
+            .map(|port| (port, served_by_swarm_reason(port)))
+            .collect(),
+        Err(error) if is_permanent(&error) => BTreeMap::new(),
+        Err(error) => ports
+            .iter()
+            .map(|port| (*port, unknown_owner_reason(*port, &error)))
+            .collect(),
+    }
+}
+
+/// Returns true if `iptables` is missing, or if the agent lacks the privilege to run it.
+fn is_permanent(error: &ToolError) -> bool {
+    match error {
+        ToolError::NotInstalled(_) => true,
+        ToolError::Failed { stderr: Some(line) } => line.contains("Permission denied"),
+        _ => false,
+    }
+}
+
+fn unknown_owner_reason((protocol, number): Port, error: &ToolError) -> String {
+    format!(
+        "cannot tell whether Swarm serves {number}/{}: {error}; check `iptables -t nat -S`",
+        protocol.as_str()
+    )
 }
 
 async fn list_nat_rules() -> Result<String, ToolError> {
@@ -232,6 +263,19 @@ mod tests {
         };
         swarm.record(listing, Instant::now());
         swarm
+    }
+
+    #[test]
+    fn port_is_blocked_while_the_rules_of_swarm_cannot_be_listed() {
+        let reasons = |stderr: &str| {
+            let stderr = Some(stderr.to_owned());
+            reasons_from_listing(&BTreeSet::from([WEB]), Err(ToolError::Failed { stderr }))
+        };
+
+        let locked = reasons("Another app is currently holding the xtables lock.");
+        assert!(locked[&WEB].contains("xtables lock"));
+
+        assert!(reasons("Permission denied (you must be root)").is_empty());
     }
 
     #[test]
