@@ -70,7 +70,13 @@ impl Fixture {
 
     /// Returns the end of the agent's log.
     pub fn journal(&self, node: usize) -> String {
-        let output = self.try_run(node, "journalctl -u peer -n 20 -o cat");
+        let script = "journalctl -u peer -n 20 -o cat";
+
+        // A machine that is off must not hide the failure that is being reported.
+        let output = match self.machines.command(node, script) {
+            Ok(mut command) => command.stdin(Stdio::null()).output().unwrap(),
+            Err(error) => return error.to_string(),
+        };
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 

@@ -522,10 +522,9 @@ pub struct Load(Child);
 
 /// Starts to request a published port in a loop.
 pub fn start_load(node: usize, port: u16) -> Load {
-    let request = format!(
-        "curl -s -S -m 5 http://{}:{port}/ 2>&1 || echo FAILED",
-        address(node)
-    );
+    let url = format!("http://{}:{port}/", address(node));
+    let request = format!("curl -s -S -m 5 {url} 2>&1 || echo FAILED {url} at $(date +%T)");
+
     // The loop also ends if a failed test exits without stopping it.
     let script = format!("while kill -0 $PPID 2>/dev/null; do {request}; done");
 
