@@ -13,7 +13,7 @@
 //! - How it is stored and sent: [`record`], [`command_log`] and [`wire`].
 //! - Records of the past: [`audit`] and [`backup`].
 //! - The interface to the container engine: [`engine`].
-//! - Basic types: [`ids`], [`ticket`], [`time`], [`units`] and [`limits`].
+//! - Basic types: [`ids`], [`ticket`], [`time`], [`units`], [`host`], [`url_path`] and [`limits`].
 //! - Support for the simulator: [`invariants`], [`injected_bugs`] and [`probes`].
 //!
 //! # Terms
@@ -59,6 +59,7 @@ pub mod command_log;
 pub mod disk;
 pub mod engine;
 pub mod generic_resources;
+pub mod host;
 pub mod ids;
 pub mod image;
 pub mod injected_bugs;
@@ -83,6 +84,7 @@ pub mod time;
 pub mod traffic;
 pub mod trust;
 pub mod units;
+pub mod url_path;
 pub mod volume;
 pub mod voter_set;
 pub mod wire;

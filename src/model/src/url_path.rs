@@ -1,0 +1,239 @@
+//! Normalization of URL paths, for the paths of routes and of requests alike.
+//!
+//! The path of a request selects a route, and then a server interprets the same path. Servers
+//! differ in what they treat as a dot segment, so a path is refused if any common server could
+//! resolve it to a place outside the route's prefix.
+
+use std::borrow::Cow;
+
+/// The reason why a path is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PathError {
+    /// The path does not start with a slash.
+    #[error("a path must start with /")]
+    NotAbsolute,
+    /// The path has a space, a control character, an encoded NUL, a query or a fragment.
+    #[error("a path cannot contain spaces, control characters, %00, ? or #")]
+    InvalidCharacter,
+    /// A `%` is not followed by two hexadecimal digits.
+    #[error("expected two hexadecimal digits after %")]
+    InvalidEscape,
+    /// The path has a `.` or `..` segment in some spelling.
+    #[error("a path cannot contain the segments . and ..")]
+    DotSegment,
+}
+
+/// The texts that some servers treat as the end of a segment, in their normal form.
+const SEPARATORS: [&str; 4] = ["/", "\\", "%2F", "%5C"];
+/// The texts that start a segment's parameters, which servlet containers ignore.
+const PARAMETER_STARTS: [&str; 2] = [";", "%3B"];
+
+/// Returns the normal form of `path`, which has no query. It allocates only if that form differs.
+///
+/// As in RFC 3986, 6.2.2, unreserved characters are decoded and other escapes get uppercase digits.
+/// In addition, bytes outside ASCII are encoded and repeated slashes are merged. A trailing slash
+/// and an encoded slash stay.
+///
+/// Fails for a dot segment, also if it is encoded, has `;` parameters, or is delimited by a
+/// backslash or by an encoded slash or backslash.
+pub fn normalize_path(path: &str) -> Result<Cow<'_, str>, PathError> {
+    if !path.starts_with('/') {
+        return Err(PathError::NotAbsolute);
+    }
+
+    let mut output = Output::new(path);
+    let mut bytes = path.bytes();
+    let mut follows_slash = false;
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'/' if follows_slash => {}
+            b'%' => match decode_escape(&mut bytes)? {
+                0 => return Err(PathError::InvalidCharacter),
+                decoded if is_unreserved(decoded) => output.push(decoded),
+                decoded => output.push_escaped(decoded),
+            },
+            0..=b' ' | 0x7f | b'?' | b'#' => return Err(PathError::InvalidCharacter),
+            0x80.. => output.push_escaped(byte),
+            _ => output.push(byte),
+        }
+        follows_slash = byte == b'/';
+    }
+
+    let normal = output.finish();
+    if has_dot_segment(&normal) {
+        return Err(PathError::DotSegment);
+    }
+    Ok(normal)
+}
+
+/// Returns the rest of `path` if `prefix` consists of its first whole segments. The rest is empty
+/// or starts with a slash.
+///
+/// Both must be in normal form, and `prefix` must be `/` or have no trailing slash.
+pub fn strip_path_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
+    let rest = path.strip_prefix(prefix.trim_end_matches('/'))?;
+    (rest.is_empty() || rest.starts_with('/')).then_some(rest)
+}
+
+/// An ASCII string that borrows from the input for as long as it is a prefix of the input.
+struct Output<'a> {
+    input: &'a str,
+    text: Cow<'a, str>,
+}
+
+impl<'a> Output<'a> {
+    fn new(input: &'a str) -> Self {
+        Self {
+            input,
+            text: Cow::Borrowed(""),
+        }
+    }
+
+    /// Appends an ASCII character.
+    fn push(&mut self, byte: u8) {
+        let length = self.text.len();
+        let is_borrowed = matches!(self.text, Cow::Borrowed(_));
+
+        if is_borrowed && self.input.as_bytes().get(length) == Some(&byte) {
+            self.text = Cow::Borrowed(&self.input[..=length]);
+        } else {
+            self.text.to_mut().push(char::from(byte));
+        }
+    }
+
+    fn push_escaped(&mut self, byte: u8) {
+        const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+
+        self.push(b'%');
+        self.push(DIGITS[usize::from(byte >> 4)]);
+        self.push(DIGITS[usize::from(byte & 0xf)]);
+    }
+
+    fn finish(self) -> Cow<'a, str> {
+        self.text
+    }
+}
+
+/// Reads the two digits that follow a `%`.
+fn decode_escape(bytes: &mut impl Iterator<Item = u8>) -> Result<u8, PathError> {
+    let mut value = 0;
+    for _ in 0..2 {
+        let digit = bytes.next().and_then(|byte| char::from(byte).to_digit(16));
+        value = value * 16 + digit.ok_or(PathError::InvalidEscape)? as u8;
+    }
+    Ok(value)
+}
+
+/// Returns true for the characters whose escapes have no meaning of their own (RFC 3986, 2.3).
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
+}
+
+/// Returns true if a server could find a `.` or `..` segment in a path that is in normal form.
+fn has_dot_segment(path: &str) -> bool {
+    path.match_indices('.').any(|(index, _)| {
+        let before = &path[..index];
+        let after = &path[index + 1..];
+        let after_dots = after.strip_prefix('.').unwrap_or(after);
+
+        SEPARATORS.iter().any(|text| before.ends_with(text)) && ends_segment(after_dots)
+    })
+}
+
+/// Returns true if a segment's name ends where `rest` starts.
+fn ends_segment(rest: &str) -> bool {
+    let mut delimiters = SEPARATORS.iter().chain(&PARAMETER_STARTS);
+    rest.is_empty() || delimiters.any(|text| rest.starts_with(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn normal_path_is_borrowed() {
+        for path in [
+            "/",
+            "/api/v1/",
+            "/.well-known/a.b",
+            "/a../...",
+            "/a%20b/@scope%2Fname;v=1",
+            "/%252e%252e",
+        ] {
+            let normal = normalize_path(path).unwrap();
+            assert!(matches!(normal, Cow::Borrowed(_)), "{path}");
+            assert_eq!(normal, path);
+        }
+    }
+
+    #[test]
+    fn equivalent_spellings_get_one_form() {
+        for (path, expected) in [
+            ("//api///v1//", "/api/v1/"),
+            ("/%61pi/%7Euser", "/api/~user"),
+            ("/a%2fb", "/a%2Fb"),
+            ("/café", "/caf%C3%A9"),
+            ("/caf%c3%a9", "/caf%C3%A9"),
+            ("/%25%32%65", "/%252e"),
+        ] {
+            assert_eq!(normalize_path(path).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn dot_segment_is_refused_in_every_spelling() {
+        for path in [
+            "/.",
+            "/api/..",
+            "/api/../admin",
+            "/api/./admin",
+            "/api/%2e%2E/admin",
+            "/api/.%2e/admin",
+            "/api/..;x=1/admin",
+            "/api/..%3bx/admin",
+            "/api/..%2fadmin",
+            "/api/a%2f..%2f..%2fadmin",
+            "/api/..\\admin",
+            "/api/a%5c..%5cadmin",
+        ] {
+            assert_eq!(normalize_path(path), Err(PathError::DotSegment), "{path}");
+        }
+    }
+
+    #[test]
+    fn malformed_path_reports_specific_error() {
+        for (path, expected) in [
+            ("", PathError::NotAbsolute),
+            ("*", PathError::NotAbsolute),
+            ("/a b", PathError::InvalidCharacter),
+            ("/a?b", PathError::InvalidCharacter),
+            ("/..%00", PathError::InvalidCharacter),
+            ("/a%", PathError::InvalidEscape),
+            ("/a%2", PathError::InvalidEscape),
+            ("/%%32%65", PathError::InvalidEscape),
+            ("/%u002e", PathError::InvalidEscape),
+        ] {
+            assert_eq!(normalize_path(path), Err(expected), "{path}");
+        }
+    }
+
+    #[test]
+    fn prefix_matches_only_whole_segments() {
+        assert_eq!(strip_path_prefix("/api", "/api"), Some(""));
+        assert_eq!(strip_path_prefix("/api/v1", "/api"), Some("/v1"));
+        assert_eq!(strip_path_prefix("/api/v1", "/"), Some("/api/v1"));
+        assert_eq!(strip_path_prefix("/apiary", "/api"), None);
+        assert_eq!(strip_path_prefix("/api%2Fv1", "/api"), None);
+    }
+
+    proptest! {
+        #[test]
+        fn normalization_is_idempotent(path in "/([/a.;é%2e]|%2e|%2f|%25){0,12}") {
+            if let Ok(normal) = normalize_path(&path) {
+                prop_assert!(normal.split('/').all(|segment| segment != "." && segment != ".."));
+                prop_assert_eq!(normalize_path(&normal), Ok(normal.clone()));
+            }
+        }
+    }
+}
