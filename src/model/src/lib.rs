@@ -47,6 +47,8 @@
 //! - The **routing mesh** makes a published port reachable on every node. To **deregister** a task
 //!   is to remove it from the routes of every node. It then **drains**: it finishes its open
 //!   connections.
+//! - A **route** sends the HTTP requests for a host and a path to a service. The **edge** serves
+//!   the routes: it consists of every node's listeners on the HTTP port and the HTTPS port.
 //! - A **cluster network** spans all nodes. A node's **router** is the network namespace that
 //!   connects its bridges to other nodes. The **ingress network** is the built-in one that carries
 //!   published ports.

@@ -66,6 +66,13 @@ pub const MAX_CLUSTER_PORTS: usize = 2_048;
 /// Maximum product of a service's replicas and its ports, where a range counts as one port. Every
 /// node holds these routes, and the kernel data plane reloads them with each update of its rules.
 pub const MAX_SERVICE_ROUTES: usize = 20_000;
+/// Maximum number of HTTP routes of one service.
+pub const MAX_ROUTES_PER_SERVICE: usize = 1_024;
+/// Maximum number of a container's ports to which a service's HTTP routes forward. The readiness
+/// probe tests all of them, in addition to [`MAX_PROBED_PORTS`].
+pub const MAX_ROUTE_TARGETS: usize = 16;
+/// Maximum length of the path of an HTTP route.
+pub const MAX_ROUTE_PATH_BYTES: usize = 256;
 /// Maximum number of entries in a spec's environment, command, arguments or extra hosts, and in
 /// each of its maps of labels.
 pub const MAX_LONG_LIST: usize = 4_096;

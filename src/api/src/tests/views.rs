@@ -97,6 +97,7 @@ pub fn spec(name: &str, replicas: u32, image: &str) -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         ports: vec![port(0)],
+        routes: Vec::new(),
         endpoint_mode: peer_model::spec::EndpointMode::Vip,
         canary: None,
     }

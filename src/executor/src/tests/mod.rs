@@ -54,6 +54,7 @@ pub(super) fn spec() -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         ports: Vec::new(),
+        routes: Vec::new(),
         endpoint_mode: peer_model::spec::EndpointMode::Vip,
         canary: None,
     }

@@ -22,6 +22,7 @@ mod placement;
 mod port_groups;
 mod port_options;
 mod references;
+mod route;
 mod schema;
 mod sealed_env;
 mod security;
@@ -50,6 +51,10 @@ pub use placement::{PlacementError, is_in_network};
 pub use port_groups::{PortGroup, group_ports, probed_ports};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
 pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
+pub use route::{
+    PlainHttp, ProxyRoute, ROUTE_LABEL_PREFIX, Route, RouteAction, RouteAddress, RouteError,
+    TlsMode,
+};
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
 pub use storage::{DISPOSABLE_LABEL, SHARED_LABEL, STATELESS_LABEL, SecondWriter, VolumeClaim};
@@ -82,6 +87,8 @@ pub struct ServiceSpec {
     /// Published ports as the operator specified them. A published port of 0 means any free port.
     /// [`crate::service::Service::ports`] has the assigned numbers.
     pub ports: Vec<PublishedPort>,
+    /// HTTP routes, from the labels that start with [`ROUTE_LABEL_PREFIX`].
+    pub routes: Vec<Route>,
     /// What the service's name resolves to.
     pub endpoint_mode: EndpointMode,
     /// How updates to this spec are released, or `None` for a plain rolling update. It comes from
@@ -578,7 +585,7 @@ impl ServiceSpec {
         }
 
         // A server that has exited serves nothing, whatever its exit code and its restart policy.
-        if !self.ports.is_empty() {
+        if !self.ports.is_empty() || self.has_route_target() {
             return false;
         }
 

@@ -14,6 +14,7 @@ use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
 use super::references::parse_network_refs;
+use super::route::parse_routes;
 use super::size;
 use super::storage::check_storage;
 use super::{
@@ -84,6 +85,7 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
             task.container.host_network,
             findings,
         )?,
+        routes: Vec::new(),
         task,
         endpoint_mode,
         canary: None,
@@ -93,6 +95,7 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
     spec.task.container.hardware = HardwareAccess::from_labels(&spec.labels)?;
     spec.task.container.docker_socket = docker_socket(&spec)?;
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
+    spec.routes = parse_routes(&spec)?;
     check_storage(&spec, &mut findings.warnings)?;
     check_port_labels(&spec, findings)?;
 

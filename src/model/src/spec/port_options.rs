@@ -110,24 +110,8 @@ impl PortOptions {
         }
 
         let mut options = Self::default();
-        let mut seen_keys = Vec::new();
-
-        let pairs = text
-            .split(',')
-            .map(str::trim)
-            .filter(|pair| !pair.is_empty());
-        for pair in pairs {
-            let Some((key, value)) = pair.split_once('=') else {
-                return Err(PortOptionsError::MissingValue(pair.to_owned()));
-            };
-
-            let key = key.trim();
-            if seen_keys.contains(&key) {
-                return Err(PortOptionsError::DuplicateOption(key.to_owned()));
-            }
-            seen_keys.push(key);
-
-            options.set(key, value.trim())?;
+        for (key, value) in split_pairs(text)? {
+            options.set(key, value)?;
         }
 
         if options.is_http() && options.proxy_protocol.is_some() {
@@ -137,7 +121,7 @@ impl PortOptions {
     }
 
     /// Applies one option.
-    fn set(&mut self, key: &str, value: &str) -> Result<(), PortOptionsError> {
+    pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), PortOptionsError> {
         let invalid = |expected| {
             Err(PortOptionsError::InvalidValue {
                 key: key.to_owned(),
@@ -239,6 +223,29 @@ impl PortOptions {
 
         Ok(None)
     }
+}
+
+/// Splits comma-separated `key=value` pairs. Fails if a key has no value or is repeated.
+pub(super) fn split_pairs(text: &str) -> Result<Vec<(&str, &str)>, PortOptionsError> {
+    let mut pairs: Vec<(&str, &str)> = Vec::new();
+
+    for pair in text
+        .split(',')
+        .map(str::trim)
+        .filter(|pair| !pair.is_empty())
+    {
+        let Some((key, value)) = pair.split_once('=') else {
+            return Err(PortOptionsError::MissingValue(pair.to_owned()));
+        };
+
+        let key = key.trim();
+        if pairs.iter().any(|(seen, _)| *seen == key) {
+            return Err(PortOptionsError::DuplicateOption(key.to_owned()));
+        }
+        pairs.push((key, value.trim()));
+    }
+
+    Ok(pairs)
 }
 
 /// The ports that a label applies to.
