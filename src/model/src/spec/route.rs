@@ -530,3 +530,6 @@ fn route_obstacle(route: &Route, spec: &ServiceSpec) -> Option<&'static str> {
     }
     None
 }
+
+#[cfg(test)]
+mod tests;
