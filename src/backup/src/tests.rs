@@ -3,6 +3,7 @@
 use super::*;
 use peer_model::audit::Actor;
 use peer_model::backup::{BackupIngress, BackupObject, BackupRevision, BackupService, FormerNode};
+use peer_model::edge::EdgeSettings;
 use peer_model::ids::{ClusterId, NodeId, ServiceId};
 use peer_model::network::NetworkSettings;
 use peer_model::node::Availability;
@@ -78,6 +79,7 @@ fn sample(secret: Vec<u8>) -> Backup {
             spec_json: "{}".into(),
             data_path_port: 4_789,
         }),
+        edge_settings: None,
         task_history: 6,
         rebalance_policy: RebalancePolicy::Even,
         ingress: BackupIngress::Custom(object(ObjectKind::Network, "edge", Vec::new())),
@@ -102,6 +104,20 @@ fn plaintext_matches_golden_text() {
         golden.text("version-1", str::from_utf8(&plaintext).unwrap())
     });
     assert_eq!(decode(&plaintext), Ok(backup));
+}
+
+#[test]
+fn plaintext_keeps_edge_settings() {
+    let settings = EdgeSettings {
+        trusted_proxies: vec!["2001:db8::/32".parse().unwrap()],
+        ..EdgeSettings::default()
+    };
+    let backup = Backup {
+        edge_settings: Some(settings),
+        ..sample(Vec::new())
+    };
+
+    assert_eq!(decode(&encode(&backup).unwrap()), Ok(backup));
 }
 
 #[test]

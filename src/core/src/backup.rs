@@ -52,6 +52,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         Some(Value::SwarmSettings(settings)) => Some(settings.clone()),
         _ => None,
     };
+    let edge_settings = store.get(&Key::EdgeSettings).map(|_| store.edge_settings());
     let ingress = match store.custom_ingress() {
         Some(network) => BackupIngress::Custom(backup_object(network.clone())),
         None if store.is_ingress_removed() => BackupIngress::Removed,
@@ -76,6 +77,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         created: now,
         network_settings: store.network_settings(),
         swarm_settings,
+        edge_settings,
         task_history: store.task_history() as u32,
         rebalance_policy: store.rebalance_policy(),
         ingress,
@@ -329,6 +331,9 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
     ];
     if let Some(settings) = backup.swarm_settings {
         values.push((Key::SwarmSettings, Value::SwarmSettings(settings)));
+    }
+    if let Some(settings) = backup.edge_settings {
+        values.push((Key::EdgeSettings, Value::EdgeSettings(settings)));
     }
 
     match backup.ingress {

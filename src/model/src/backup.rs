@@ -10,6 +10,7 @@
 //! node* and *worker*.
 
 use crate::audit::Actor;
+use crate::edge::EdgeSettings;
 use crate::ids::{ClusterId, NodeId};
 use crate::network::NetworkSettings;
 use crate::node::Availability;
@@ -33,6 +34,9 @@ pub struct Backup {
     pub network_settings: NetworkSettings,
     /// The settings of Docker's `/swarm`, if a client has stored any.
     pub swarm_settings: Option<SwarmSettings>,
+    /// The settings of the edge, if an operator has changed them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub edge_settings: Option<EdgeSettings>,
     /// The number of finished tasks that each slot keeps.
     pub task_history: u32,
     /// When the leader rebalances services by itself.

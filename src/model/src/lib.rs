@@ -4,7 +4,7 @@
 //! This crate contains only data and its validation. It has no scheduling or replication logic.
 //!
 //! - What an operator declares: [`spec`], [`service`], [`object`], [`image`],
-//!   [`pushed_image`] and [`generic_resources`].
+//!   [`pushed_image`], [`generic_resources`] and [`edge`].
 //! - What the cluster decides and observes: [`task`], [`rollout`], [`progress`], [`canary`],
 //!   [`traffic`], [`node`], [`problem`], [`network`], [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
 //! - Which nodes are members, and with which rights: [`trust`].
@@ -59,6 +59,7 @@ pub mod backup;
 pub mod canary;
 pub mod command_log;
 pub mod disk;
+pub mod edge;
 pub mod engine;
 pub mod generic_resources;
 pub mod host;

@@ -68,6 +68,10 @@ pub const MAX_CLUSTER_PORTS: usize = 2_048;
 pub const MAX_SERVICE_ROUTES: usize = 20_000;
 /// Maximum number of HTTP routes of one service.
 pub const MAX_ROUTES_PER_SERVICE: usize = 1_024;
+/// Maximum number of HTTP routes in the cluster. Every node holds all of them.
+pub const MAX_CLUSTER_ROUTES: usize = 10_000;
+/// Maximum number of subnets of trusted proxies. The edge compares each client with all of them.
+pub const MAX_TRUSTED_PROXIES: usize = 256;
 /// Maximum number of a container's ports to which a service's HTTP routes forward. The readiness
 /// probe tests all of them, in addition to [`MAX_PROBED_PORTS`].
 pub const MAX_ROUTE_TARGETS: usize = 16;

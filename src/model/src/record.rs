@@ -30,6 +30,7 @@ use crate::audit::AuditEntry;
 use crate::backup::FormerNode;
 use crate::canary::{CanaryCommand, CanaryReport};
 use crate::disk::DiskSpace;
+use crate::edge::EdgeSettings;
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use crate::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use crate::object::{Object, ObjectKind};
@@ -225,6 +226,8 @@ pub enum Key {
     CanaryReport(ServiceId, RevisionId),
     /// The verdicts on a service. Written by the leader.
     Progress(ServiceId),
+    /// The settings of the listeners that serve the routes. Written by operators.
+    EdgeSettings,
     /// A key that this build cannot read, usually because a later release has introduced its kind.
     Unknown(Box<RawKey>),
 }
@@ -318,6 +321,8 @@ pub enum Value {
     CanaryReport(Box<CanaryReport>),
     /// Value of [`Key::Progress`].
     Progress(Box<Progress>),
+    /// Value of [`Key::EdgeSettings`].
+    EdgeSettings(EdgeSettings),
     /// A value that this build cannot read. It can appear under any key.
     Unknown(Box<RawValue>),
 }
@@ -433,6 +438,7 @@ impl Key {
 
             // These values must also have valid contents.
             (Key::NetworkSettings, Value::NetworkSettings(settings)) => settings.validate().is_ok(),
+            (Key::EdgeSettings, Value::EdgeSettings(settings)) => settings.validate().is_ok(),
             (Key::Subnet(id), Value::Subnet(subnet)) => subnet.network == *id && subnet.is_valid(),
             (Key::Volume(name), Value::Volume(binding)) => {
                 binding.name == *name && is_valid_volume_name(name)

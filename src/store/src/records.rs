@@ -76,7 +76,7 @@ impl KeyKind {
                 KeyKind::Remaining
             }
             Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork => KeyKind::Remaining,
-            Key::UnlockKey | Key::MinProtocol(_) => KeyKind::Remaining,
+            Key::UnlockKey | Key::MinProtocol(_) | Key::EdgeSettings => KeyKind::Remaining,
             Key::ApiClient(_) | Key::ApiCa | Key::DiskPressure(_) => KeyKind::Remaining,
             Key::PushedImage(_) => KeyKind::PushedImage,
             Key::CanaryCommand(_) => KeyKind::CanaryCommand,

@@ -9,6 +9,7 @@ use peer_model::canary::{
     Verdict,
 };
 use peer_model::disk::DiskSpace;
+use peer_model::edge::EdgeSettings;
 use peer_model::ids::{ObjectId, PublicId, ServiceId, TokenId};
 use peer_model::network::{
     Attachments, NetworkSettings, NetworkSupport, NodeBlocks, NodeNetwork, StandaloneContainer,
@@ -128,8 +129,20 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         previous,
     };
 
+    let edge = EdgeSettings {
+        http_port: 8_080,
+        https_port: 8_443,
+        trusted_proxies: vec![
+            "192.0.2.0/24".parse().unwrap(),
+            "2001:db8::/32".parse().unwrap(),
+        ],
+        accept_proxy_protocol: true,
+        access_log: false,
+    };
+
     vec![
         (Key::Cluster, Value::Cluster(cluster)),
+        (Key::EdgeSettings, Value::EdgeSettings(edge)),
         (Key::VoterSet, Value::VoterSet(voter_set())),
         (Key::SwarmSettings, Value::SwarmSettings(swarm)),
         (Key::TaskHistoryLimit, Value::TaskHistoryLimit(3_002)),

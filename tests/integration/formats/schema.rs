@@ -9,6 +9,7 @@
 use peer_model::access::ClientRole;
 use peer_model::canary::{CanaryOutcome, CanaryPhase, Verdict};
 use peer_model::command_log::LogMessage;
+use peer_model::edge::IpNet;
 use peer_model::network::NetworkSupport;
 use peer_model::node::{Availability, EngineState};
 use peer_model::object::ObjectKind;
@@ -52,6 +53,7 @@ fn trace() -> Registry {
     );
     trace_enums!(
         IpAddr,
+        IpNet,
         Role,
         ClientRole,
         CanaryPhase,

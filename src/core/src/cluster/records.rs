@@ -8,6 +8,7 @@
 //! *predecessor*, had the same id. Clients see a *public id*, which also depends on the time of the
 //! creation.
 
+use peer_model::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TokenId};
 use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
@@ -59,6 +60,9 @@ pub trait StoreExt {
 
     /// Returns the network settings, or the defaults if there is no record.
     fn network_settings(&self) -> NetworkSettings;
+
+    /// Returns the settings of the edge, or the defaults if there is no record.
+    fn edge_settings(&self) -> EdgeSettings;
 
     /// Returns a network's subnet, if the leader has allocated one.
     fn subnet(&self, network: ObjectId) -> Option<&Subnet>;
@@ -172,6 +176,13 @@ impl StoreExt for Store {
         match self.get(&Key::NetworkSettings) {
             Some(Value::NetworkSettings(settings)) => settings.clone(),
             _ => NetworkSettings::default(),
+        }
+    }
+
+    fn edge_settings(&self) -> EdgeSettings {
+        match self.get(&Key::EdgeSettings) {
+            Some(Value::EdgeSettings(settings)) => settings.clone(),
+            _ => EdgeSettings::default(),
         }
     }
 

@@ -257,6 +257,7 @@ impl EventRecorder {
             | Key::Cluster
             | Key::TaskHistoryLimit
             | Key::NetworkSettings
+            | Key::EdgeSettings
             | Key::MetricsToken
             | Key::Subnet(_)
             | Key::VirtualIps(_)

@@ -240,6 +240,7 @@ impl Planner {
             | Key::ClusterKey(_)
             | Key::KeyGrant(..)
             | Key::RebalancePolicy
+            | Key::EdgeSettings
             | Key::ApiClient(_)
             | Key::ApiCa
             | Key::PushedImage(_)

@@ -208,6 +208,7 @@ record_kinds! {
     45 => KeyGrant(id, node), version 1, Feature::BASE;
     46 => Audit(id), version 1, Feature::BASE;
     47 => MinProtocol(version), version 1, Feature::BASE;
+    48 => EdgeSettings, version 1, Feature::BASE;
     101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;
