@@ -194,6 +194,8 @@ string_enum! {
         PeersUnreachable = "peers-unreachable",
         /// A node cannot open a published port.
         PortBlocked = "port-blocked",
+        /// A node cannot open the HTTP port or the HTTPS port of the routes.
+        EdgePortBlocked = "edge-port-blocked",
         /// A node cannot connect to the direct ports of another node.
         DirectPortBlocked = "direct-port-blocked",
         /// A network has no subnet.
@@ -232,10 +234,12 @@ string_enum! {
         JobFailed = "job-failed",
         /// Provisional replicas stand in for unreachable ones.
         ProvisionalReplicas = "provisional-replicas",
-        /// Running tasks accept no connections on the target of a published port.
+        /// Running tasks accept no connections on the target of a published port or a route.
         PortClosed = "port-closed",
         /// A service's published port routes to another service.
         PortConflict = "port-conflict",
+        /// Another service has the host and path of a route, or a port that the routes need.
+        RouteConflict = "route-conflict",
 
         // Operations.
         /// An update or a rollback is paused.

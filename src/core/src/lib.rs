@@ -700,6 +700,11 @@ impl Core {
                 self.description
                     .set_blocked_ports(ports, store, specs, &mut self.outbox, now);
             }
+            MeshEvent::EdgePortsBlocked(ports) => {
+                let store = &mut self.cluster.store;
+                self.description
+                    .set_blocked_edge_ports(&ports, store, &mut self.outbox, now);
+            }
             // With direct ports, nodes forward to each other's published ports. A firewall can
             // block that.
             MeshEvent::DirectPortsBlocked(ports) => {

@@ -169,9 +169,8 @@ impl TraceRecorder {
             // A table is traced only once the data plane has applied it.
             Effect::UpdateRoutes { version, table } => {
                 let tasks = table
-                    .ports
-                    .values()
-                    .flat_map(|backends| backends.iter())
+                    .frontends()
+                    .flat_map(|(_, backends)| backends.iter())
                     .map(|backend| backend.task)
                     .collect();
                 self.tables.insert(*version, tasks);

@@ -12,14 +12,19 @@
 //!   canary group is not used while its nodes are less healthy than the stable group's. The reverse
 //!   does not hold, so suspicion never increases a canary's share.
 //! - At a share of 0 %, a canary task is a backend only of preview ports.
+//! - All of this holds for the target of a route as it does for a port. But the edge alone forwards
+//!   to such a target, so it appears in no field that the kernel data plane turns into rules.
 //!
 //! This crate does not open sockets, apply tables or track which nodes have applied them.
 //!
 //! # Terms
 //!
 //! - The **data plane** forwards the traffic of published ports. It is in `peer-mesh`.
-//! - An **endpoint** is a task of a service that publishes ports. It is a **backend** of a port
-//!   while it may receive that port's new connections.
+//! - A **route** sends the HTTP requests for a host and a path to a service. The **edge** is the
+//!   part of the data plane that serves the routes, on the HTTP port and the HTTPS port.
+//! - A **frontend** is a published port, or the destination of routes.
+//! - An **endpoint** is a task of a service that has frontends. It is a **backend** of a frontend
+//!   while it may receive that frontend's new connections.
 //! - A **target** is a port inside a container. A **local target** is one on this node.
 //! - A **deregistered** task is no longer a backend. It **drains** until its open connections have
 //!   ended.
@@ -34,21 +39,26 @@
 //!   **preview port** reaches only them.
 
 mod backends;
+mod frontend;
+mod hosts;
 mod router;
 mod split;
 #[cfg(test)]
 mod tests;
 
 pub use backends::Backends;
+pub use frontend::{Frontend, RouteTarget};
+pub use hosts::{Hosts, ServedRoute};
 pub use router::Router;
 pub use split::{CanaryTraffic, Split, SplitCursor};
 
 use imbl::{OrdMap, OrdSet};
+use peer_model::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::network::Ipv4Net;
 use peer_model::node::Liveness;
 use peer_model::service::PORT_OWNER_LABEL;
-use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort};
+use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort, Route};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::traffic::TrafficCounts;
@@ -59,7 +69,7 @@ use std::sync::Arc;
 /// A transport protocol and a port number.
 pub type Port = (Protocol, u16);
 
-/// The routing state of one node: the backends of each published port, and the local targets.
+/// The routing state of one node: the routes, the backends of each frontend, and the local targets.
 ///
 /// The parts that grow with the number of tasks or services are persistent maps. A clone shares
 /// them, so publishing a table after a small change copies only that change.
@@ -74,16 +84,24 @@ pub struct RouteTable {
     /// The last port of each key of `ports` that starts a range. All other fields represent a range
     /// by its first port. See [`peer_model::spec::PortGroup`].
     pub ranges: BTreeMap<Port, u16>,
-    /// The published target ports of all local replicas, including deregistered replicas whose
-    /// connections are draining. The agent connects tunnels from other nodes only to these
+    /// The routes that are in effect.
+    pub hosts: Hosts,
+    /// The settings of the edge. See [`RouteTable::http_port`] for the ports to open.
+    pub edge: Arc<EdgeSettings>,
+    /// Like `ports`, for the destinations of routes.
+    pub route_backends: OrdMap<RouteTarget, Backends>,
+    /// Like `splits`, for the destinations of routes.
+    pub route_splits: OrdMap<RouteTarget, Split>,
+    /// The targets of the ports and routes of all local replicas, including deregistered replicas
+    /// whose connections are draining. The agent connects tunnels from other nodes only to these
     /// addresses.
     pub local_targets: OrdMap<(TaskId, Port), SocketAddr>,
     /// Local targets that are no longer published but whose containers still run. Existing
     /// connections to them may continue.
     pub draining_targets: OrdMap<(TaskId, Port), SocketAddr>,
-    /// Ports that have to use backends on nodes that are restarting their agent
+    /// Frontends that have to use backends on nodes that are restarting their agent
     /// ([`Liveness::Away`]). Connections to those backends are closed after each request.
-    pub no_keep_alive: OrdSet<Port>,
+    pub no_keep_alive: OrdSet<Frontend>,
     /// Options of the ports that do not use the defaults.
     pub options: OrdMap<Port, PortOptions>,
     /// The ports of the services that move from or to Swarm, each with the cluster that serves it.
@@ -148,32 +166,121 @@ pub enum MeshEvent {
     /// The published ports that cannot be opened on this node, each with the reason. Replaces the
     /// previous report.
     PortsBlocked(BTreeMap<u16, String>),
+    /// The ports of the edge that cannot be opened on this node, each with the reason. They are not
+    /// in [`MeshEvent::PortsBlocked`], where TCP and UDP share an entry. Replaces the previous
+    /// report.
+    EdgePortsBlocked(BTreeMap<u16, String>),
     /// The published TCP ports on which other nodes do not accept this node's direct connections.
     /// Replaces the previous report.
     DirectPortsBlocked(BTreeMap<NodeId, BTreeSet<u16>>),
-    /// The traffic of each task since the previous report, on ports that have a [`Split`]. A task
-    /// appears at most once.
+    /// The traffic of each task since the previous report, on frontends that have a [`Split`]. A
+    /// task appears at most once.
     Traffic(Vec<(TaskId, TrafficCounts)>),
 }
 
 impl RouteTable {
-    /// Returns the options of `port`, or the defaults if it has none.
-    pub fn options(&self, port: Port) -> PortOptions {
-        self.options.get(&port).copied().unwrap_or_default()
+    /// Returns the backends of `frontend`, or `None` if the table does not have it.
+    pub fn backends(&self, frontend: impl Into<Frontend>) -> Option<&Backends> {
+        match frontend.into() {
+            Frontend::Port(port) => self.ports.get(&port),
+            Frontend::Route(target) => self.route_backends.get(&target),
+        }
     }
 
-    /// Returns true if a connection to this backend of `port` may stay open between requests.
-    pub fn allows_keep_alive(&self, port: Port, task: TaskId, target: u16) -> bool {
-        if self.no_keep_alive.contains(&port) {
+    /// Returns the split of `frontend`, if its service has canary slots.
+    pub fn split(&self, frontend: impl Into<Frontend>) -> Option<&Split> {
+        match frontend.into() {
+            Frontend::Port(port) => self.splits.get(&port),
+            Frontend::Route(target) => self.route_splits.get(&target),
+        }
+    }
+
+    /// Returns the options of `frontend`, or the defaults if it has none.
+    pub fn options(&self, frontend: impl Into<Frontend>) -> PortOptions {
+        match frontend.into() {
+            Frontend::Port(port) => self.options.get(&port).copied().unwrap_or_default(),
+            Frontend::Route(target) => target.options,
+        }
+    }
+
+    /// Returns true if a connection to this backend of `frontend` may stay open between requests.
+    pub fn allows_keep_alive(
+        &self,
+        frontend: impl Into<Frontend>,
+        task: TaskId,
+        target: u16,
+    ) -> bool {
+        let frontend: Frontend = frontend.into();
+        if self.no_keep_alive.contains(&frontend) {
             return false;
         }
 
-        let backend = self.ports.get(&port).and_then(|all| all.get(task));
+        let backend = self.backends(frontend).and_then(|all| all.get(task));
         backend.is_some_and(|backend| backend.target == target)
+    }
+
+    /// Iterates over all frontends with their backends, ports first.
+    pub fn frontends(&self) -> impl Iterator<Item = (Frontend, &Backends)> {
+        let ports = self.ports.iter();
+        let routes = self.route_backends.iter();
+
+        ports
+            .map(|(port, backends)| (Frontend::Port(*port), backends))
+            .chain(routes.map(|(target, backends)| (Frontend::Route(*target), backends)))
+    }
+
+    /// Returns true if any frontend has a split.
+    pub fn has_splits(&self) -> bool {
+        !self.splits.is_empty() || !self.route_splits.is_empty()
+    }
+
+    /// Returns the TCP port on which the edge must serve plain HTTP.
+    ///
+    /// There is none without a route. There is also none while a service publishes the port, which
+    /// only an automatic rollback can cause.
+    pub fn http_port(&self) -> Option<u16> {
+        self.edge_port(self.edge.http_port)
+    }
+
+    /// Like [`RouteTable::http_port`], for HTTPS.
+    pub fn https_port(&self) -> Option<u16> {
+        self.edge_port(self.edge.https_port)
+    }
+
+    fn edge_port(&self, number: u16) -> Option<u16> {
+        let port = (Protocol::Tcp, number);
+        if self.hosts.is_empty() || self.ports.contains_key(&port) {
+            return None;
+        }
+
+        let mut lower_ranges = self.ranges.range((Protocol::Tcp, 0)..port);
+        let is_in_range = lower_ranges.any(|(_, last)| number <= *last);
+        (!is_in_range).then_some(number)
+    }
+
+    /// Adds or replaces the backends and the split of `frontend`.
+    fn set_backends(&mut self, frontend: Frontend, backends: Backends, split: Option<Split>) {
+        match frontend {
+            Frontend::Port(port) => {
+                self.ports.insert(port, backends);
+                set_or_remove(&mut self.splits, port, split);
+            }
+            Frontend::Route(target) => {
+                self.route_backends.insert(target, backends);
+                set_or_remove(&mut self.route_splits, target, split);
+            }
+        }
     }
 }
 
-/// A replica that can receive the traffic of a published port.
+fn set_or_remove<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+/// A replica that can receive the traffic of a frontend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     /// The replica's task.
@@ -200,7 +307,7 @@ pub enum BackendAddress {
     },
 }
 
-/// Input to the [`Router`]: one task of a service that publishes ports.
+/// Input to the [`Router`]: one task of a service that has frontends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// The task.
@@ -264,15 +371,19 @@ fn status_if_eligible<'s>(
 /// Maps a port and a service that lost it to the service that has the port.
 pub type PortConflicts = BTreeMap<(Port, ServiceId), ServiceId>;
 
-/// The ports that a service publishes. The default value represents a removed service.
+/// The ports and the routes of a service. The default value represents a removed service.
 #[derive(Debug, Clone, Default)]
 pub struct ServicePorts<'a> {
-    /// When the service was created. The oldest service wins a port conflict.
+    /// The service's name.
+    pub name: &'a str,
+    /// When the service was created. The oldest service wins a conflict.
     pub created: WallTime,
     /// The ports, with their numbers assigned. They are opened before the first replica runs.
     pub ports: &'a [PublishedPort],
     /// Options of the ports. A port without an entry uses the defaults.
     pub options: BTreeMap<Port, PortOptions>,
+    /// The routes.
+    pub routes: &'a [Route],
     /// The traffic for the canary slots, if the service has any.
     pub canary: Option<CanaryTraffic>,
     /// See [`RouteTable::handovers`].

@@ -3,13 +3,15 @@
 //! [`Router`] only computes the table. It is unrelated to the network namespace that the cluster
 //! network calls a router.
 //!
-//! The [crate's documentation](crate#terms) defines *endpoint*, *backend*, *local target*, *range*,
-//! *ingress network*, *liveness*, *split* and *preview port*.
+//! The [crate's documentation](crate#terms) defines *frontend*, *endpoint*, *backend*, *local
+//! target*, *range*, *ingress network*, *liveness*, *split* and *preview port*.
 
+use crate::hosts::HostClaims;
 use crate::{
-    Backend, BackendAddress, Backends, CanaryTraffic, Endpoint, Port, PortConflicts, PortOwner,
-    RouteTable, ServicePorts, Split, Subnets, is_routed,
+    Backend, BackendAddress, Backends, CanaryTraffic, Endpoint, Frontend, Port, PortConflicts,
+    PortOwner, RouteTable, RouteTarget, ServicePorts, Split, Subnets, is_routed,
 };
+use peer_model::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::Liveness;
 use peer_model::spec::{PortOptions, Protocol, PublishedPort, group_ports, probed_ports};
@@ -34,6 +36,7 @@ pub struct Router {
     /// The last port of each range in `publishers`.
     ranges: BTreeMap<(Port, Publisher), u16>,
     conflicts: PortConflicts,
+    host_claims: HostClaims,
     ingress_claims: IngressClaims,
     table: Arc<RouteTable>,
 }
@@ -123,17 +126,17 @@ struct ServiceRoutes {
     layout: PortLayout,
     /// The endpoints that can be a backend or a local target.
     endpoints: BTreeMap<TaskId, Box<Endpoint>>,
-    /// The ready backends of each port, by group and by the liveness of their nodes. No entry is
-    /// empty.
+    /// The ready backends of each frontend, by group and by the liveness of their nodes. No entry
+    /// is empty.
     backends: BTreeMap<PoolKey, Backends>,
     canary: Option<CanaryTraffic>,
 }
 
-/// Identifies a pool: the backends of one port that are in the same group, and whose nodes have the
-/// same liveness.
+/// Identifies a pool: the backends of one frontend that are in the same group, and whose nodes have
+/// the same liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PoolKey {
-    port: Port,
+    frontend: Frontend,
     group: Group,
     liveness: Liveness,
 }
@@ -145,7 +148,7 @@ struct Pool<'a> {
     backends: &'a Backends,
 }
 
-/// The pools that receive a port's traffic.
+/// The pools that receive a frontend's traffic.
 struct UsedPools<'a> {
     stable: Option<Pool<'a>>,
     canary: Option<Pool<'a>>,
@@ -155,8 +158,8 @@ struct UsedPools<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LocalTarget {
     address: SocketAddr,
-    /// The ingress address that leads to `address`.
-    ingress: Option<SocketAddrV4>,
+    /// The claim for the ingress address that leads to `address`.
+    ingress: Option<ClaimKey>,
 }
 
 /// The side of a [`Split`] that a task is on. Without a release, all tasks are stable.
@@ -166,14 +169,15 @@ enum Group {
     Canary,
 }
 
-/// The routed ports of one service.
+/// The frontends of one service.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct PortLayout {
     created: WallTime,
     ports: BTreeMap<Port, RoutedPort>,
+    route_targets: BTreeSet<RouteTarget>,
 }
 
-/// A single published port, or a range.
+/// A single published port, a range, or the destination of routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RoutedPort {
     /// The container's port.
@@ -186,8 +190,20 @@ struct RoutedPort {
     options: PortOptions,
 }
 
+impl From<RouteTarget> for RoutedPort {
+    fn from(route: RouteTarget) -> Self {
+        Self {
+            target: route.target,
+            last: None,
+            is_probed: true,
+            handover: None,
+            options: route.options,
+        }
+    }
+}
+
 impl PortLayout {
-    fn new(published: &ServicePorts<'_>) -> Self {
+    fn new(service: ServiceId, published: &ServicePorts<'_>) -> Self {
         let probed = probed_ports(published.ports);
         let has_options =
             |port: &PublishedPort| published.options_of(port) != PortOptions::default();
@@ -209,12 +225,42 @@ impl PortLayout {
             ports.insert((port.protocol, port.published), routed);
         }
 
-        if ports.is_empty() {
-            return Self::default();
-        }
-        Self {
+        let routes = published.routes.iter();
+        let layout = Self {
             created: published.created,
             ports,
+            route_targets: routes
+                .filter_map(|route| RouteTarget::of(service, route))
+                .collect(),
+        };
+
+        if layout.is_empty() {
+            return Self::default();
+        }
+        layout
+    }
+
+    fn is_empty(&self) -> bool {
+        self.ports.is_empty() && self.route_targets.is_empty()
+    }
+
+    /// Iterates over the ports, and then over the destinations of the routes.
+    fn frontends(&self) -> impl Iterator<Item = (Frontend, RoutedPort)> {
+        let ports = self.ports.iter();
+        let targets = self.route_targets.iter();
+
+        ports
+            .map(|(port, routed)| (Frontend::Port(*port), *routed))
+            .chain(targets.map(|target| (Frontend::Route(*target), RoutedPort::from(*target))))
+    }
+
+    fn is_preview(&self, frontend: Frontend) -> bool {
+        match frontend {
+            Frontend::Port(port) => self
+                .ports
+                .get(&port)
+                .is_some_and(|routed| routed.options.preview),
+            Frontend::Route(target) => target.options.preview,
         }
     }
 
@@ -235,9 +281,9 @@ impl PortLayout {
 
 impl ServiceRoutes {
     /// Returns the pool of `group` whose nodes have the best liveness.
-    fn best_pool(&self, port: Port, group: Group) -> Option<Pool<'_>> {
+    fn best_pool(&self, frontend: Frontend, group: Group) -> Option<Pool<'_>> {
         let key = |liveness| PoolKey {
-            port,
+            frontend,
             group,
             liveness,
         };
@@ -252,11 +298,11 @@ impl ServiceRoutes {
         })
     }
 
-    /// Selects the pools that receive the traffic of `port`. `is_preview` is true for a preview
-    /// port.
-    fn used_pools(&self, port: Port, is_preview: bool) -> UsedPools<'_> {
-        let stable = self.best_pool(port, Group::Stable);
-        let canary = self.best_pool(port, Group::Canary);
+    /// Selects the pools that receive the traffic of `frontend`. `is_preview` is true for a preview
+    /// port or route.
+    fn used_pools(&self, frontend: Frontend, is_preview: bool) -> UsedPools<'_> {
+        let stable = self.best_pool(frontend, Group::Stable);
+        let canary = self.best_pool(frontend, Group::Canary);
         let only_stable = UsedPools {
             stable,
             canary: None,
@@ -288,11 +334,10 @@ impl ServiceRoutes {
         UsedPools { stable, canary }
     }
 
-    /// Writes the backends and the split of `port` to `table`.
-    fn route_port(&self, port: Port, table: &mut RouteTable) {
-        let routed = self.layout.ports.get(&port);
-        let is_preview = routed.is_some_and(|routed| routed.options.preview);
-        let used = self.used_pools(port, is_preview);
+    /// Writes the backends and the split of `frontend` to `table`.
+    fn route(&self, frontend: Frontend, table: &mut RouteTable) {
+        let is_preview = self.layout.is_preview(frontend);
+        let used = self.used_pools(frontend, is_preview);
 
         let stable = used
             .stable
@@ -302,44 +347,39 @@ impl ServiceRoutes {
             .canary
             .map(|pool| pool.backends.clone())
             .unwrap_or_default();
-        table.ports.insert(port, stable.union(&canary));
+        let all = stable.union(&canary);
 
-        if let Some(traffic) = self.canary
-            && !is_preview
-        {
-            let split = Split {
-                percent: traffic.percent,
-                stable,
-                canary,
-            };
-            table.splits.insert(port, split);
-        } else {
-            table.splits.remove(&port);
-        }
+        let traffic = self.canary.filter(|_| !is_preview);
+        let split = traffic.map(|traffic| Split {
+            percent: traffic.percent,
+            stable,
+            canary,
+        });
+        table.set_backends(frontend, all, split);
 
         let uses_away_node = [used.stable, used.canary]
             .iter()
             .flatten()
             .any(|pool| pool.liveness == Liveness::Away);
         if uses_away_node {
-            table.no_keep_alive.insert(port);
+            table.no_keep_alive.insert(frontend);
         } else {
-            table.no_keep_alive.remove(&port);
+            table.no_keep_alive.remove(&frontend);
         }
     }
 
-    /// Replaces the backends of an endpoint that has changed from `old` to `new`. Returns the ports
-    /// whose backends have changed.
+    /// Replaces the backends of an endpoint that has changed from `old` to `new`. Returns the
+    /// frontends whose backends have changed.
     fn update_backends(
         &mut self,
         old: Option<&Endpoint>,
         new: Option<&Endpoint>,
         me: NodeId,
-    ) -> Vec<Port> {
-        let mut changed_ports = Vec::new();
-        for (&port, routed) in &self.layout.ports {
-            let before = old.and_then(|endpoint| endpoint.backend(port, routed, me));
-            let after = new.and_then(|endpoint| endpoint.backend(port, routed, me));
+    ) -> Vec<Frontend> {
+        let mut changed = Vec::new();
+        for (frontend, routed) in self.layout.frontends() {
+            let before = old.and_then(|endpoint| endpoint.backend(frontend, &routed, me));
+            let after = new.and_then(|endpoint| endpoint.backend(frontend, &routed, me));
             if before == after {
                 continue;
             }
@@ -355,9 +395,9 @@ impl ServiceRoutes {
             if let Some((key, backend)) = after {
                 self.backends.entry(key).or_default().insert(backend);
             }
-            changed_ports.push(port);
+            changed.push(frontend);
         }
-        changed_ports
+        changed
     }
 }
 
@@ -379,8 +419,13 @@ impl Endpoint {
         }
     }
 
-    /// Returns the task as a backend of `port`, with its pool, if it is ready.
-    fn backend(&self, port: Port, routed: &RoutedPort, me: NodeId) -> Option<(PoolKey, Backend)> {
+    /// Returns the task as a backend of `frontend`, with its pool, if it is ready.
+    fn backend(
+        &self,
+        frontend: Frontend,
+        routed: &RoutedPort,
+        me: NodeId,
+    ) -> Option<(PoolKey, Backend)> {
         if !self.is_ready(routed) {
             return None;
         }
@@ -407,22 +452,37 @@ impl Endpoint {
             Group::Stable
         };
         let key = PoolKey {
-            port,
+            frontend,
             group,
             liveness: self.liveness,
         };
         Some((key, backend))
     }
 
-    /// Returns the addresses of `port`, if the task's container runs on this node.
-    fn local_target(&self, port: &RoutedPort, me: NodeId) -> Option<LocalTarget> {
+    /// Returns the addresses behind `frontend`, if the task's container runs on this node.
+    fn local_target(
+        &self,
+        frontend: Frontend,
+        routed: &RoutedPort,
+        me: NodeId,
+    ) -> Option<LocalTarget> {
         if self.node != me {
             return None;
         }
 
+        let ingress = match frontend {
+            Frontend::Port((protocol, published_port)) => self.ingress_ip.map(|ip| ClaimKey {
+                target: (protocol, SocketAddrV4::new(ip, routed.target)),
+                task: self.task,
+                published_port,
+            }),
+            // The edge reaches other nodes through tunnels, and not over the ingress network.
+            Frontend::Route(_) => None,
+        };
+
         Some(LocalTarget {
-            address: SocketAddr::new(self.local_ip?, port.target),
-            ingress: self.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target)),
+            address: SocketAddr::new(self.local_ip?, routed.target),
+            ingress,
         })
     }
 }
@@ -436,6 +496,7 @@ impl Router {
             publishers: BTreeMap::new(),
             ranges: BTreeMap::new(),
             conflicts: BTreeMap::new(),
+            host_claims: HostClaims::default(),
             ingress_claims: IngressClaims::default(),
             table: Arc::default(),
         }
@@ -451,15 +512,15 @@ impl Router {
         &self.conflicts
     }
 
-    /// Returns true if `service` has a routed port. The tasks of other services need no updates.
-    pub fn has_ports(&self, service: ServiceId) -> bool {
+    /// Returns true if `service` has a frontend. The tasks of other services need no updates.
+    pub fn has_frontends(&self, service: ServiceId) -> bool {
         self.service_routes.contains_key(&service)
     }
 
     /// Returns true if no state of any service remains.
     #[cfg(test)]
     pub(crate) fn has_no_services(&self) -> bool {
-        self.service_routes.is_empty() && self.publishers.is_empty()
+        self.service_routes.is_empty() && self.publishers.is_empty() && self.host_claims.is_empty()
     }
 
     /// Returns true if the routes of `service` were computed with canary slots.
@@ -469,18 +530,19 @@ impl Router {
             .is_some_and(|routes| routes.canary.is_some())
     }
 
-    /// Replaces the ports and endpoints of `service`. Returns true if the table may have changed.
+    /// Replaces the ports, routes and endpoints of `service`. Returns true if the table may have
+    /// changed.
     pub fn update(
         &mut self,
         service: ServiceId,
         published: &ServicePorts<'_>,
         endpoints: impl Iterator<Item = Endpoint>,
     ) -> bool {
-        let layout = PortLayout::new(published);
+        let layout = PortLayout::new(service, published);
         let old = self.service_routes.get(&service);
         let layout_changed = match old {
             Some(old) => old.layout != layout,
-            None => !layout.ports.is_empty(),
+            None => !layout.is_empty(),
         };
         let mut obsolete: BTreeSet<TaskId> = match old {
             Some(old) => old.endpoints.keys().copied().collect(),
@@ -496,7 +558,8 @@ impl Router {
         }
 
         let canary_changed = self.set_canary(service, published.canary);
-        let mut changed = layout_changed || canary_changed;
+        let hosts_changed = self.host_claims.update(service, published, &mut self.table);
+        let mut changed = layout_changed || canary_changed || hosts_changed;
 
         for endpoint in endpoints {
             obsolete.remove(&endpoint.task);
@@ -519,10 +582,9 @@ impl Router {
         }
         routes.canary = canary;
 
-        for &port in routes.layout.ports.keys() {
-            let has_lost_port = self.conflicts.contains_key(&(port, service));
-            if !has_lost_port {
-                routes.route_port(port, Arc::make_mut(&mut self.table));
+        for (frontend, _) in routes.layout.frontends() {
+            if !is_lost(frontend, service, &self.conflicts) {
+                routes.route(frontend, Arc::make_mut(&mut self.table));
             }
         }
         true
@@ -546,10 +608,9 @@ impl Router {
         };
 
         let mut backends_changed = false;
-        for port in routes.update_backends(old.as_deref(), new.as_ref(), self.me) {
-            let has_lost_port = self.conflicts.contains_key(&(port, service));
-            if !has_lost_port {
-                routes.route_port(port, Arc::make_mut(&mut self.table));
+        for frontend in routes.update_backends(old.as_deref(), new.as_ref(), self.me) {
+            if !is_lost(frontend, service, &self.conflicts) {
+                routes.route(frontend, Arc::make_mut(&mut self.table));
                 backends_changed = true;
             }
         }
@@ -573,45 +634,40 @@ impl Router {
         };
 
         let mut changed = false;
-        for (&(protocol, published_port), routed) in &routes.layout.ports {
-            let before = old.and_then(|endpoint| endpoint.local_target(routed, self.me));
-            let after = new.and_then(|endpoint| endpoint.local_target(routed, self.me));
+        for (frontend, routed) in routes.layout.frontends() {
+            let before = old.and_then(|endpoint| endpoint.local_target(frontend, &routed, self.me));
+            let after = new.and_then(|endpoint| endpoint.local_target(frontend, &routed, self.me));
             if before == after {
                 continue;
             }
             changed = true;
 
             let table = Arc::make_mut(&mut self.table);
-            let key = (task, (protocol, routed.target));
-            let claim_key = |ingress| ClaimKey {
-                target: (protocol, ingress),
-                task,
-                published_port,
-            };
+            let key = (task, (frontend.protocol(), routed.target));
 
             // The old target drains until `prune_draining_targets` removes it.
             if let Some(LocalTarget { address, ingress }) = before {
                 table.local_targets.remove(&key);
                 table.draining_targets.insert(key, address);
-                if let Some(ingress) = ingress {
-                    self.ingress_claims.remove(claim_key(ingress), table);
+                if let Some(claim_key) = ingress {
+                    self.ingress_claims.remove(claim_key, table);
                 }
             }
 
             if let Some(LocalTarget { address, ingress }) = after {
                 table.draining_targets.remove(&key);
                 table.local_targets.insert(key, address);
-                if let Some(ingress) = ingress {
+                if let Some(claim_key) = ingress {
                     let last = routed.last;
                     let claim = Claim { address, last };
-                    self.ingress_claims.insert(claim_key(ingress), claim, table);
+                    self.ingress_claims.insert(claim_key, claim, table);
                 }
             }
         }
         changed
     }
 
-    /// Replaces the ports of a service that has no endpoints.
+    /// Replaces the frontends of a service that has no endpoints.
     fn replace_layout(&mut self, service: ServiceId, new: PortLayout) {
         let old_routes = self.service_routes.remove(&service).unwrap_or_default();
         let old = old_routes.layout;
@@ -636,7 +692,8 @@ impl Router {
         }
 
         let affected_ports = self.affected_ports(&old, &new);
-        if !new.ports.is_empty() {
+        self.replace_route_targets(&old, &new);
+        if !new.is_empty() {
             let routes = ServiceRoutes {
                 layout: new,
                 ..ServiceRoutes::default()
@@ -645,6 +702,20 @@ impl Router {
         }
         for port in affected_ports {
             self.assign_port(port);
+        }
+    }
+
+    /// Replaces the destinations of a service's routes in the table. They have no backends yet.
+    fn replace_route_targets(&mut self, old: &PortLayout, new: &PortLayout) {
+        let table = Arc::make_mut(&mut self.table);
+
+        for target in &old.route_targets {
+            table.route_backends.remove(target);
+            table.route_splits.remove(target);
+            table.no_keep_alive.remove(&Frontend::Route(*target));
+        }
+        for target in &new.route_targets {
+            table.route_backends.insert(*target, Backends::default());
         }
     }
 
@@ -704,7 +775,7 @@ impl Router {
         if let Some(handover) = routed.handover {
             table.handovers.insert(port, handover);
         }
-        routes.route_port(port, table);
+        routes.route(Frontend::Port(port), table);
     }
 
     /// Removes the routes and the conflicts of `port`.
@@ -715,7 +786,7 @@ impl Router {
         table.ranges.remove(&port);
         table.options.remove(&port);
         table.handovers.remove(&port);
-        table.no_keep_alive.remove(&port);
+        table.no_keep_alive.remove(&Frontend::Port(port));
 
         self.conflicts.retain(|(other, _), _| *other != port);
     }
@@ -755,6 +826,13 @@ impl Router {
         !stale.is_empty()
     }
 
+    /// Sets [`RouteTable::edge`]. Returns true if the table changed.
+    pub fn set_edge_settings(&mut self, settings: EdgeSettings) -> bool {
+        let changed = *self.table.edge != settings;
+        Arc::make_mut(&mut self.table).edge = Arc::new(settings);
+        changed
+    }
+
     /// Sets [`RouteTable::subnets`]. Returns true if the table changed.
     pub fn set_subnets(&mut self, subnets: Subnets) -> bool {
         let changed = self.table.subnets != subnets;
@@ -775,6 +853,12 @@ impl Router {
         Arc::make_mut(&mut self.table).direct_peers = Arc::new(peers);
         changed
     }
+}
+
+/// Returns true if `frontend` is a port that `service` has lost to another service. The destination
+/// of a route belongs to one service, so it has no conflicts.
+fn is_lost(frontend: Frontend, service: ServiceId, conflicts: &PortConflicts) -> bool {
+    matches!(frontend, Frontend::Port(port) if conflicts.contains_key(&(port, service)))
 }
 
 /// Returns the ports from `first` to the number `last`, with the protocol of `first`.

@@ -27,6 +27,7 @@ mod ports;
 mod records;
 pub mod references;
 mod roster;
+mod routes;
 pub mod sealing;
 mod seed;
 mod specs;

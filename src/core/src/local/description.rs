@@ -248,6 +248,21 @@ impl LocalDescription {
         self.write(store, now);
     }
 
+    /// Records the ports of the edge that the data plane cannot open, each with the reason.
+    pub fn set_blocked_edge_ports(
+        &mut self,
+        ports: &BTreeMap<u16, String>,
+        store: &mut Store,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        let problems = ports
+            .iter()
+            .map(|(port, reason)| blocked_edge_port(*port, reason))
+            .collect();
+        self.set_problems(ConditionKind::EdgePortBlocked, problems, store, outbox, now);
+    }
+
     /// Logs how `ports`, with the reason for each, differ from the ports in the description.
     fn log_blocked_ports(
         &self,
@@ -275,6 +290,17 @@ impl LocalDescription {
             }
         }
     }
+}
+
+fn blocked_edge_port(port: u16, reason: &str) -> NodeProblem {
+    NodeProblem::error(
+        ConditionKind::EdgePortBlocked,
+        format!("port {port} cannot be opened for the routes: {reason}"),
+        format!(
+            "if another program uses it, find that with `ss -tlpn 'sport = :{port}'` on the node, \
+             or choose another port with `peer tls settings`"
+        ),
+    )
 }
 
 /// Returns "port N of service S", or `None` if no service publishes the port.

@@ -1,6 +1,7 @@
 //! Incremental maintenance of the tables of this node's two data planes:
 //!
-//! - The *route table* has the backends of each published port. The routing mesh applies it.
+//! - The *route table* has the HTTP routes, and the backends of each published port and route.
+//!   The routing mesh applies it.
 //! - The *network table* has the peers, addresses and names on cluster networks. The router
 //!   applies it.
 //!
@@ -37,12 +38,13 @@ use peer_model::node::{EngineState, Liveness, NodeDescription};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::Key;
 use peer_model::service::Service;
-use peer_model::spec::{PortOptions, Protocol, PublishedPort};
+use peer_model::spec::{PortOptions, Protocol, PublishedPort, Route};
 use peer_model::task::Task;
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{
-    CanaryTraffic, Endpoint, Port, PortConflicts, PortOwner, Router, ServicePorts, Subnets,
+    CanaryTraffic, Endpoint, Frontend, Port, PortConflicts, PortOwner, RouteTarget, Router,
+    ServicePorts, Subnets,
 };
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,6 +93,8 @@ pub struct Routes {
     changed_addresses: BTreeSet<TaskId>,
     /// True if the set of members or their liveness may have changed.
     members_dirty: bool,
+    /// True if the settings of the edge may have changed.
+    edge_dirty: bool,
 
     /// The port conflicts that have already been logged.
     port_conflicts: PortConflicts,
@@ -125,6 +129,7 @@ impl Routes {
             dirty_tasks: BTreeSet::new(),
             changed_addresses: BTreeSet::new(),
             members_dirty: true,
+            edge_dirty: false,
             port_conflicts: BTreeMap::new(),
             blocked_direct_ports: BTreeMap::new(),
             impaired: BTreeSet::new(),
@@ -143,7 +148,7 @@ impl Routes {
 
         match *key {
             Key::Task(id) | Key::TaskStatus(id) => self.mark_task(id, store),
-            // The revision contains the options for the service's ports.
+            // The revision contains the service's routes and the options for its ports.
             Key::Service(id) | Key::Revision(id, _) => self.mark_service(id),
             // A rollout changes with every replaced task, but matters only in these two cases.
             Key::Rollout(id) if self.involves_rollback(id, store) => self.mark_service(id),
@@ -151,6 +156,7 @@ impl Routes {
                 self.mark_service(id)
             }
             Key::NodeDescription(node) => self.track_description(node, store),
+            Key::EdgeSettings => self.edge_dirty = true,
             _ => {}
         }
     }
@@ -194,9 +200,9 @@ impl Routes {
             None => self.service_of.remove(&id),
         };
 
-        // A service without ports has no routes. Its first port marks the whole service.
+        // A service without frontends has no backends. Its first one marks the whole service.
         for service in [old_service, service].into_iter().flatten() {
-            if self.router.has_ports(service) {
+            if self.router.has_frontends(service) {
                 self.dirty_tasks.insert((service, id));
             }
         }
@@ -299,7 +305,6 @@ impl Routes {
     }
 
     /// Returns the current table.
-    #[cfg(test)]
     pub fn router_table(&self) -> &std::sync::Arc<peer_routing::RouteTable> {
         self.router.table()
     }
@@ -448,8 +453,12 @@ impl Routes {
             changed |= self.router.prune_draining_targets(task, address);
         }
 
-        // The data plane needs the down nodes only if a port is published.
-        if self.members_dirty && !self.router.table().ports.is_empty() {
+        if std::mem::take(&mut self.edge_dirty) {
+            changed |= self.router.set_edge_settings(cluster.store.edge_settings());
+        }
+
+        // The data plane needs the down nodes only if it forwards anything.
+        if self.members_dirty && self.router.table().frontends().next().is_some() {
             self.members_dirty = false;
             let down = cluster
                 .members
@@ -462,7 +471,8 @@ impl Routes {
         changed
     }
 
-    /// Recomputes the ports and the backends of a service. Returns true if the table has changed.
+    /// Recomputes the ports, routes and backends of a service. Returns true if the table has
+    /// changed.
     fn update_service(
         &mut self,
         id: ServiceId,
@@ -480,7 +490,8 @@ impl Routes {
             return self.remove_routes(id);
         };
         let ports = cluster.specs.effective_ports(service, store);
-        if !ports.iter().any(peer_routing::is_routed) {
+        let routes = cluster.specs.effective_routes(service, store);
+        if routes.is_empty() && !ports.iter().any(peer_routing::is_routed) {
             return self.remove_routes(id);
         }
 
@@ -490,9 +501,11 @@ impl Routes {
             .collect();
         let spec = cluster.specs.get(store.effective_revision(service));
         let published = ServicePorts {
+            name: &service.name,
             created: service.created,
             ports: &ports,
             options: port_options(service, &ports, cluster),
+            routes,
             canary: canary_traffic(id, store),
             handover: spec.and_then(|spec| PortOwner::from_labels(&spec.labels)),
         };
@@ -572,8 +585,8 @@ impl Routes {
         self.mark_task(task, store);
     }
 
-    /// Returns true if a port or a virtual IP of this deregistered task has no backend left, so
-    /// that clients must wait for the replacement.
+    /// Returns true if a port, a route or a virtual IP of this deregistered task has no backend
+    /// left, so that clients must wait for the replacement.
     fn is_last_backend(&self, id: TaskId, cluster: &ClusterState) -> bool {
         let store = &cluster.store;
         let Some(service) = store.task(id).and_then(|task| store.service(task.service)) else {
@@ -581,7 +594,20 @@ impl Routes {
         };
 
         let ports = cluster.specs.effective_ports(service, store);
-        if ports.iter().any(|port| self.has_emptied(port, id, store)) {
+        let has_emptied_port = |port: &PublishedPort| {
+            let frontend = Frontend::Port((port.protocol, port.published));
+            self.has_emptied(frontend, port.target, id, store)
+        };
+        if ports.iter().any(has_emptied_port) {
+            return true;
+        }
+
+        let routes = cluster.specs.effective_routes(service, store);
+        let has_emptied_route = |route: &Route| {
+            RouteTarget::of(service.id, route)
+                .is_some_and(|to| self.has_emptied(Frontend::Route(to), to.target, id, store))
+        };
+        if routes.iter().any(has_emptied_route) {
             return true;
         }
 
@@ -594,26 +620,25 @@ impl Routes {
             .any(|ip| self.lacks_backends(*ip))
     }
 
-    /// Returns true if the deregistration of `task` has left `port` without a backend.
-    fn has_emptied(&self, port: &PublishedPort, task: TaskId, store: &Store) -> bool {
+    /// Returns true if the deregistration of `task` has left `frontend` without a backend. `target`
+    /// is the container's port behind it.
+    fn has_emptied(&self, frontend: Frontend, target: u16, task: TaskId, store: &Store) -> bool {
         let table = self.router.table();
-        let key = (port.protocol, port.published);
 
         // A preview port is empty while the canary starts, which must not shorten a drain.
-        if table.options(key).preview {
+        if table.options(frontend).preview {
             return false;
         }
 
         // The task did not listen on the port, so it was no backend before either.
         let status = store.status(task);
-        let was_closed = status.is_some_and(|status| status.closed_ports.contains(&port.target));
-        if port.protocol == Protocol::Tcp && was_closed {
+        let was_closed = status.is_some_and(|status| status.closed_ports.contains(&target));
+        if frontend.protocol() == Protocol::Tcp && was_closed {
             return false;
         }
 
         table
-            .ports
-            .get(&key)
+            .backends(frontend)
             .is_some_and(|backends| backends.is_empty())
     }
 

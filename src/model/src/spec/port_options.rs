@@ -21,7 +21,7 @@ const TARGET_PREFIX: &str = "target.";
 const MAX_TEXT_BYTES: usize = 256;
 
 /// Load balancing options of one published port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct PortOptions {
     /// The application protocol.
     pub protocol: AppProtocol,
@@ -39,7 +39,7 @@ pub struct PortOptions {
 }
 
 /// The application protocol that the mesh assumes for a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum AppProtocol {
     /// An opaque byte stream, balanced per connection.
     #[default]
@@ -52,7 +52,7 @@ pub enum AppProtocol {
 }
 
 /// Version of the PROXY protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProxyProtocol {
     /// The text format.
     V1,
