@@ -1,5 +1,7 @@
 //! Tests of the route table.
 
+mod routes;
+
 use super::*;
 use peer_model::record::{Hlc, RevisionId};
 use peer_model::task::{DesiredState, Slot};
@@ -47,9 +49,7 @@ fn service_ports(ports: &[PublishedPort]) -> ServicePorts<'_> {
     ServicePorts {
         created: WallTime(7),
         ports,
-        options: BTreeMap::new(),
-        canary: None,
-        handover: None,
+        ..ServicePorts::default()
     }
 }
 
