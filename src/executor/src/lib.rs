@@ -105,10 +105,10 @@ pub struct Assignment {
     pub spec: Option<Arc<ServiceSpec>>,
     /// The `X-Registry-Auth` header for pulling the image.
     pub auth: Option<String>,
-    /// Whether the service currently publishes ports through the routing mesh. The task's own
-    /// revision may differ.
+    /// Whether the service currently has ports or routes that lead to the task through the routing
+    /// mesh. The task's own revision may differ.
     pub ingress: bool,
-    /// The ports to probe if the container has no health check.
+    /// The ports to probe.
     pub readiness: ReadinessPorts,
     /// The secrets and configs to provide to the container.
     pub files: Vec<ResolvedFile>,

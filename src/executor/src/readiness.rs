@@ -1,13 +1,17 @@
 //! Readiness of a container that has no health check.
 //!
-//! The executor probes the container's published TCP ports and lists the open ones in the task's
-//! status. Every node routes a port as soon as it is listed. A closed port never fails the task. It
-//! is probed until it opens, and an open port is not probed again.
+//! The executor probes the container's published TCP ports and the targets of its HTTP routes, and
+//! lists the open ones in the task's status. Every node routes a port as soon as it is listed. A
+//! closed port never fails the task. It is probed until it opens, and an open port is not probed
+//! again.
 //!
 //! The phase `Running` lets an update stop the next old task, so the task stays in `Starting` until
 //! it can take that task's place: it has opened one port, and every port that the service's other
 //! tasks have open. A port that is closed in all tasks therefore delays no update. The wait ends
 //! after [`PORT_WAIT`].
+//!
+//! A health check alone decides whether its task is ready. The targets of that task's routes are
+//! still probed, but only to report those that are closed.
 //!
 //! A *run* is a sequence of consecutive port numbers.
 //!
@@ -58,8 +62,10 @@ impl ServedPorts {
 /// The ports that decide whether a task without a health check is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReadinessPorts {
-    /// The result of [`probed_ports`].
+    /// The result of [`probed_ports`], and the `route_targets`.
     probed: BTreeSet<u16>,
+    /// The ports to which the service's routes forward.
+    route_targets: BTreeSet<u16>,
     /// The lowest TCP ports, if all of them are in runs that are not probed. They are tested only
     /// while the task starts.
     start_of_run: BTreeSet<u16>,
@@ -68,19 +74,25 @@ pub struct ReadinessPorts {
 }
 
 impl ReadinessPorts {
-    /// Selects from the service's current `ports`. `others` describes the service's other tasks.
-    pub fn new<'a>(ports: &[PublishedPort], others: impl Iterator<Item = &'a ServedPorts>) -> Self {
+    /// Selects from the service's current `ports` and `route_targets`. `others` describes the
+    /// service's other tasks.
+    pub fn new<'a>(
+        ports: &[PublishedPort],
+        route_targets: BTreeSet<u16>,
+        others: impl Iterator<Item = &'a ServedPorts>,
+    ) -> Self {
         let tcp: BTreeSet<u16> = ports
             .iter()
             .filter(|p| p.protocol == Protocol::Tcp)
             .map(|p| p.target)
             .collect();
-        if tcp.is_empty() {
+        if tcp.is_empty() && route_targets.is_empty() {
             return Self::default();
         }
 
         let mut readiness = Self {
-            probed: probed_ports(ports),
+            probed: &probed_ports(ports) | &route_targets,
+            route_targets,
             ..Self::default()
         };
         if readiness.probed.is_empty() {
@@ -185,11 +197,14 @@ impl TaskMachine {
 
     /// Probes the ports of a running task that have not opened yet, including newly published ones.
     pub(super) fn probe_closed_ports(&mut self, ctx: &mut TaskContext<'_>) {
-        let (Some(assignment), Some(open)) = (&self.assignment, &self.status.open_ports) else {
+        let Some(assignment) = &self.assignment else {
             return;
         };
 
-        let closed = &assignment.readiness.probed - open;
+        let closed = match &self.status.open_ports {
+            Some(open) => &assignment.readiness.probed - open,
+            None => &assignment.readiness.route_targets - &self.attempt.open_route_targets,
+        };
         self.status
             .closed_ports
             .retain(|port| closed.contains(port));
@@ -255,8 +270,11 @@ impl TaskMachine {
         // After a port has opened, the others are probed again at once.
         self.attempt.next_probe_at = opened.is_empty().then(|| ctx.now.mono + interval);
 
-        let open_ports = self.status.open_ports.get_or_insert_default();
-        open_ports.extend(opened);
+        // A list of open ports in the status would override the task's health check.
+        match &mut self.status.open_ports {
+            Some(open_ports) => open_ports.extend(opened),
+            None => self.attempt.open_route_targets.extend(opened),
+        }
         self.status.closed_ports = closed;
     }
 

@@ -133,6 +133,8 @@ pub(super) struct AttemptState {
     pub next_probe_at: Option<MonoTime>,
     /// The latest delay between two probes.
     pub probe_interval: Duration,
+    /// With a health check, the targets of routes that have accepted a connection.
+    pub open_route_targets: BTreeSet<u16>,
 }
 
 /// The state machine of one task.
@@ -251,6 +253,9 @@ impl TaskMachine {
         // The desired state only advances. A delayed older record must not move it backward.
         new.task.desired = assignment.task.desired.max(new.task.desired);
         new.readiness.keep_all_closed(&assignment.readiness);
+
+        // Other nodes may not have the change that removes the last port or route yet.
+        new.ingress |= assignment.ingress;
 
         if new.spec.is_some() {
             *assignment = new;

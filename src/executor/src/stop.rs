@@ -91,7 +91,7 @@ impl TaskMachine {
         matches!(state, Some(ContainerState::Exited { .. }))
     }
 
-    /// Returns true if a published port, a virtual IP or a DNS name can lead to the task.
+    /// Returns true if a published port, a route, a virtual IP or a DNS name can lead to the task.
     fn may_be_routed_to(&self) -> bool {
         if self.step != Step::Serve && !self.is_routed_while_starting() {
             return false;
@@ -105,13 +105,12 @@ impl TaskMachine {
             return true;
         }
 
-        // The task's own revision may publish ports that the service no longer has.
+        // The task's own revision may have ports or routes that the service no longer has.
         let Some(spec) = &assignment.spec else {
             return false;
         };
-        spec.ports
-            .iter()
-            .any(|port| port.mode == PublishMode::Ingress)
+        let mut ports = spec.ports.iter();
+        spec.has_route_target() || ports.any(|port| port.mode == PublishMode::Ingress)
     }
 
     fn enter_deregister(&mut self, ctx: &mut TaskContext<'_>) {

@@ -268,8 +268,8 @@ pub struct TaskStatus {
     /// The TCP ports on which the current attempt has accepted a connection. `None` if its ports
     /// are not probed, because it has a health check or is not running yet.
     pub open_ports: Option<BTreeSet<u16>>,
-    /// The published TCP ports that were probed and have accepted no connection so far. The numbers
-    /// are those in the container (the targets).
+    /// The targets of published TCP ports and of routes that were probed and have accepted no
+    /// connection so far. The numbers are those in the container.
     pub closed_ports: BTreeSet<u16>,
     /// The numbers that the engine chose for the host-mode ports without a published port, in the
     /// order of the spec. Empty until they are known.

@@ -37,13 +37,20 @@ impl ServedPortsIndex {
         }
     }
 
-    /// Returns the ports that decide whether `task` is ready. `ports` are its service's ports.
-    pub fn readiness(&self, task: &Task, ports: &[PublishedPort], store: &Store) -> ReadinessPorts {
+    /// Returns the ports that decide whether `task` is ready. `ports` and `route_targets` are those
+    /// of its service.
+    pub fn readiness(
+        &self,
+        task: &Task,
+        ports: &[PublishedPort],
+        route_targets: BTreeSet<u16>,
+        store: &Store,
+    ) -> ReadinessPorts {
         // Only a task that is still starting is compared with the others.
         let status = store.status_of(task);
         let is_running = status.is_some_and(|status| status.phase == TaskPhase::Running);
         if is_running || !task.desired.is_live() {
-            return ReadinessPorts::new(ports, std::iter::empty());
+            return ReadinessPorts::new(ports, route_targets, std::iter::empty());
         }
 
         // A replaced task that is stopping needs no protection, so it counts only if it had no open
@@ -53,7 +60,8 @@ impl ServedPortsIndex {
             .and_then(|id| served_by(store.task(id)?, store))
             .filter(|served| *served == ServedPorts::Open(BTreeSet::new()));
 
-        ReadinessPorts::new(ports, self.served_by_others(task).chain(&replaced))
+        let others = self.served_by_others(task).chain(&replaced);
+        ReadinessPorts::new(ports, route_targets, others)
     }
 
     /// Returns the distinct sets of ports that the other live tasks of the service serve.

@@ -199,7 +199,7 @@ impl LocalTasks {
         let previous = self.effective_revisions.insert(service.id, effective);
 
         // A rollout changes often. It matters only if a rollback changes the effective revision,
-        // on which the ports and the claimed volumes depend.
+        // on which the ports, the routes and the claimed volumes depend.
         if matches!(key, Key::Rollout(_)) && previous == Some(effective) {
             return;
         }
@@ -254,7 +254,8 @@ impl LocalTasks {
             .service_name(task.service, task.revision, store)
             .unwrap_or_default();
 
-        // The task's record can arrive before the service's. Its own spec then supplies the ports.
+        // The task's record can arrive before the service's. Its own spec then supplies the ports
+        // and the routes.
         let service = store.service(task.service);
         let published = service.map(|service| specs.effective_ports(service, store));
         let ports = match (&published, spec) {
@@ -262,10 +263,15 @@ impl LocalTasks {
             (None, Some(spec)) => spec.ports.as_slice(),
             (None, None) => &[],
         };
+        let effective = service.and_then(|service| specs.get(store.effective_revision(service)));
+        let route_targets = match effective.or(spec) {
+            Some(spec) => spec.route_targets(),
+            None => BTreeSet::new(),
+        };
 
         // The task receives traffic through the routing mesh only while its service exists.
-        let ingress =
-            service.is_some() && ports.iter().any(|port| port.mode == PublishMode::Ingress);
+        let has_ingress_port = ports.iter().any(|port| port.mode == PublishMode::Ingress);
+        let ingress = service.is_some() && (has_ingress_port || !route_targets.is_empty());
 
         let config = self.container_config(task, spec, service_name, store);
         if config.create_blocked.is_some() {
@@ -307,7 +313,9 @@ impl LocalTasks {
             spec: config.spec,
             auth: config.auth,
             ingress,
-            readiness: self.served_ports.readiness(task, ports, store),
+            readiness: self
+                .served_ports
+                .readiness(task, ports, route_targets, store),
             files: config.files,
             networks: config.networks,
             create_blocked: config.create_blocked.or(data_wait.clone()),

@@ -99,7 +99,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         },
         service_name: spec.name.clone(),
         ingress: spec.ports.iter().any(|p| p.mode == PublishMode::Ingress),
-        readiness: ReadinessPorts::new(&spec.ports, std::iter::empty()),
+        readiness: ReadinessPorts::new(&spec.ports, spec.route_targets(), std::iter::empty()),
         spec: Some(Arc::new(spec)),
         auth: None,
         files: Vec::new(),

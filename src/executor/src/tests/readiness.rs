@@ -30,7 +30,7 @@ fn assignment_beside(
 ) -> Assignment {
     let others: Vec<_> = others.iter().filter_map(ServedPorts::of).collect();
     Assignment {
-        readiness: ReadinessPorts::new(&spec.ports, others.iter()),
+        readiness: ReadinessPorts::new(&spec.ports, spec.route_targets(), others.iter()),
         ..assignment(1, desired, spec)
     }
 }
@@ -194,6 +194,7 @@ fn ports_published_later_are_probed_at_once() {
     let mut publish = |ports: &[u16]| {
         let readiness = ReadinessPorts::new(
             &publishing_all(ports.iter().copied()).ports,
+            BTreeSet::new(),
             std::iter::empty(),
         );
         harness.assign(Assignment {
@@ -264,4 +265,60 @@ fn container_paused_while_starting_keeps_its_start_period() {
         let status = harness.status(1);
         assert_eq!((status.attempt, status.phase), (0, phase));
     }
+}
+
+fn routing_to(target: u16) -> ServiceSpec {
+    let route = peer_model::spec::Route::parse(&format!("host=a.com,target={target}")).unwrap();
+    ServiceSpec {
+        routes: vec![route],
+        ..spec()
+    }
+}
+
+#[test]
+fn task_with_only_a_route_waits_for_its_target() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.closed_ports = [4000].into();
+    harness.assign(assignment(1, DesiredState::Running, routing_to(4000)));
+    harness.run(secs(20));
+    assert_eq!(state(&harness), (Starting, vec![], vec![4000]));
+
+    harness.engine.behaviour.closed_ports.clear();
+    harness.run(secs(1));
+    assert_eq!(state(&harness), (Running, vec![4000], vec![]));
+}
+
+#[test]
+fn closed_route_target_of_healthy_task_is_reported_but_decides_nothing() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.health = Health::Healthy;
+    harness.engine.behaviour.closed_ports = [4000].into();
+    harness.assign(assignment(1, DesiredState::Running, routing_to(4000)));
+    harness.run(secs(20));
+    assert_eq!(state(&harness), (Running, vec![], vec![4000]));
+
+    harness.engine.behaviour.closed_ports.clear();
+    harness.run(secs(6));
+    assert!(harness.status(1).closed_ports.is_empty());
+    assert_eq!(harness.status(1).open_ports, None);
+
+    let ops = harness.ops.len();
+    harness.run(secs(60));
+    assert_eq!(harness.ops.len(), ops, "an open target is not probed again");
+}
+
+/// The task's own revision has no route, and its service has just lost the route.
+#[test]
+fn task_is_deregistered_after_its_later_route_was_removed() {
+    let mut harness = Harness::running(spec());
+    harness.assign(Assignment {
+        ingress: true,
+        ..assignment(1, DesiredState::Running, spec())
+    });
+
+    harness.assign(assignment(1, DesiredState::Shutdown, spec()));
+    harness.run(secs(1));
+
+    assert_eq!(harness.phase(1), Shutdown);
+    assert_eq!(harness.deregistrations.len(), 1);
 }
