@@ -63,8 +63,9 @@ pub const MAX_PROBED_RUN: usize = 4;
 /// Maximum number of ingress ports in the cluster, where a range counts as one port. The kernel's
 /// time to load the rules grows quadratically: 0.25 s for 1,024 ports, and 4 s for 4,096.
 pub const MAX_CLUSTER_PORTS: usize = 2_048;
-/// Maximum product of a service's replicas and its ports, where a range counts as one port. Every
-/// node holds these routes, and the kernel data plane reloads them with each update of its rules.
+/// Maximum product of a service's replicas and its ports, where a range or the destination of HTTP
+/// routes counts as one port. Every node holds these backends, and the kernel data plane reloads
+/// those of the ports with each update of its rules.
 pub const MAX_SERVICE_ROUTES: usize = 20_000;
 /// Maximum number of HTTP routes of one service.
 pub const MAX_ROUTES_PER_SERVICE: usize = 1_024;

@@ -94,6 +94,9 @@ impl Query<'_> {
         if current.task != earlier.task || current.ports != earlier.ports {
             return false;
         }
+        if current.routes != earlier.routes {
+            return false;
+        }
         if current.mode == earlier.mode {
             return true;
         }

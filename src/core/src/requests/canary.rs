@@ -64,8 +64,8 @@ pub fn check_running_tasks(
     ))
 }
 
-/// Refuses an update that starts or continues a canary release if its `ports` lack a port of the
-/// stable revision. Ports apply to all tasks at once, so no step would limit the damage.
+/// Refuses an update that starts or continues a canary release if it lacks a port or a route of the
+/// stable revision. Both apply to all tasks at once, so no step would limit the damage.
 ///
 /// `stable_in_progress` is the stable revision of the release in progress, if there is one.
 pub fn check_stable_ports(
@@ -97,6 +97,34 @@ pub fn check_stable_ports(
         let is_kept = kept.contains(&(port.protocol, port.published, port.target));
         if !is_kept && !stable_spec.port_options(port).preview {
             return Err(lost_port_error(port, ports));
+        }
+    }
+
+    check_stable_routes(stable_spec, new)
+}
+
+/// Fails if `new` removes or retargets a route that forwards to the tasks of `stable`.
+fn check_stable_routes(stable: &ServiceSpec, new: &ServiceSpec) -> Result<(), RequestError> {
+    let kept: BTreeSet<_> = new
+        .routes
+        .iter()
+        .filter_map(|route| Some((route.address(), route.proxy()?.target)))
+        .collect();
+
+    for route in &stable.routes {
+        let Some(proxy) = route.proxy().filter(|proxy| !proxy.options.preview) else {
+            continue;
+        };
+
+        if !kept.contains(&(route.address(), proxy.target)) {
+            let reason = format!(
+                "the update removes or retargets the route for {}, which the stable revision serves \
+                 during the canary release: change the route in a separate update before or after \
+                 the release, or remove the label {CANARY_LABEL} (--canary off)",
+                route.address()
+            );
+            let field = format!("Labels.{}", route.label_key());
+            return Err(RequestError::invalid_field(&field, reason));
         }
     }
     Ok(())

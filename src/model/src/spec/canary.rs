@@ -11,7 +11,8 @@
 
 use super::json_cursor::quoted;
 use super::{
-    EndpointMode, Mode, PortOptions, Protocol, PublishMode, PublishedPort, ServiceSpec, SpecError,
+    EndpointMode, Mode, PortOptions, Protocol, PublishMode, PublishedPort, Route, ServiceSpec,
+    SpecError,
 };
 use crate::units::{Nanos, format_duration};
 use peer_api_types::{Warning, WarningCode};
@@ -326,7 +327,9 @@ pub(super) fn parse_policy(
         .ports
         .iter()
         .any(|port| is_analyzed_http_port(spec, port));
-    if policy.analysis.is_some() && gets_traffic && !has_http_port {
+    let mut proxies = spec.routes.iter().filter_map(Route::proxy);
+    let has_http_traffic = has_http_port || proxies.any(|proxy| !proxy.options.preview);
+    if policy.analysis.is_some() && gets_traffic && !has_http_traffic {
         warnings.push(missing_http_port_warning(spec));
     }
 
@@ -352,7 +355,7 @@ fn missing_http_port_warning(spec: &ServiceSpec) -> Warning {
              {}=protocol=http",
             PortOptions::label_key(port.published, port.target)
         ),
-        None => "publish a port with protocol=http".to_owned(),
+        None => "add a route, or publish a port with protocol=http".to_owned(),
     };
 
     let reason = format!(

@@ -5,13 +5,14 @@
 //! products with the number of replicas afterwards.
 
 use super::json_cursor::JsonCursor;
-use super::{Mode, ServiceSpec, SpecError, template};
+use super::{Mode, Route, ServiceSpec, SpecError, template};
 use crate::limits::{
     MAX_ALIASES, MAX_LIST, MAX_LONG_LIST, MAX_PLACEMENT_RULES, MAX_PORTS, MAX_PROXIED_RANGE,
     MAX_SERVICE_BYTES, MAX_SERVICE_NETWORKS, MAX_SERVICE_PORTS, MAX_SERVICE_ROUTES,
     MAX_TEMPLATE_STEPS,
 };
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// The maximum number of entries at each path. `*` stands for every item of a list.
 const LIST_LIMITS: &[(&str, usize)] = &[
@@ -140,6 +141,11 @@ pub(super) fn check_totals(
         }
         Mode::Global | Mode::GlobalJob => return Ok(()),
     };
+
+    // Routes with the same target and options share their backends, and cost as much as one port.
+    let proxies = spec.routes.iter().filter_map(Route::proxy);
+    let destinations: BTreeSet<_> = proxies.map(|proxy| (proxy.target, proxy.options)).collect();
+    let ports = ports + destinations.len();
 
     // Both the routes and the size of the spec limit the replicas. The lower limit applies.
     let bytes = json_bytes + template_steps * BYTES_PER_TEMPLATE_STEP;

@@ -303,6 +303,7 @@ impl ServiceSpec {
             && first.hostname == second.hostname
             && first.files == second.files
             && self.ports == other.ports
+            && self.routes == other.routes
             && self.task.placement.constraints == other.task.placement.constraints
     }
 

@@ -169,3 +169,16 @@ fn policy_change_replaces_no_task() {
     let with_policy = spec(json!({ "peer.canary": "10", "peer.port.80": "preview=true" }));
     assert!(with_policy.canary.is_some() && !with_policy.needs_replacement(&spec(json!({}))));
 }
+
+#[test]
+fn route_gives_the_analysis_traffic_unless_it_is_a_preview_or_redirect() {
+    let warns = |route: &str| {
+        let spec = service(json!({"peer.canary": "10", "peer.route.web": route}));
+        let (_, warnings) = parse_with_warnings(&spec.to_string()).unwrap();
+        !warnings.is_empty()
+    };
+
+    assert!(!warns("host=a.com,target=80"));
+    assert!(warns("host=a.com,target=80,preview=true"));
+    assert!(warns("host=a.com,redirect=b.com"));
+}
