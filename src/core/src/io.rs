@@ -29,12 +29,13 @@
 //! The [crate's documentation](crate#terms) defines the other terms.
 
 pub use crate::batch::Batch;
-pub use crate::request_error::{AdmissionError, CanaryError, QueueError, RequestError};
+pub use crate::request_error::{AdmissionError, CanaryError, EdgeError, QueueError, RequestError};
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
 use peer_model::access::{ClientCertificate, UnsealedApiCa};
 use peer_model::audit::Actor;
+use peer_model::edge::EdgeSettingsChange;
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use peer_model::limits;
@@ -705,6 +706,8 @@ pub enum Request {
     Withdraw,
     /// Cancels a request in this node's queue, or deletes its outcome. It needs no quorum.
     RemoveQueued(CommandId),
+    /// Changes some settings of the edge, which serves the HTTP routes.
+    UpdateEdgeSettings(EdgeSettingsChange),
 }
 
 impl Request {

@@ -11,6 +11,7 @@
 
 use crate::ticket::Ticket;
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
+use peer_model::edge::EdgeSettingsError;
 use peer_model::ids::{CommandId, NodeId, PublicId, TokenId};
 use peer_model::limits::{self, MAX_MEMBERS};
 use peer_model::object::{ObjectKind, ObjectMetaError};
@@ -379,6 +380,9 @@ pub enum RequestError {
         /// The service's name.
         service: String,
     },
+    /// A route, a port or a setting conflicts with the rules of the edge.
+    #[error(transparent)]
+    Edge(#[from] EdgeError),
 }
 
 impl RequestError {
@@ -430,6 +434,7 @@ impl RequestError {
             Self::OutcomeUnknown { .. } => ErrorCode::OutcomeUnknown,
             Self::Queued { .. } => ErrorCode::Queued,
             Self::Queue(error) => error.code(),
+            Self::Edge(error) => error.code(),
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)
@@ -475,6 +480,8 @@ impl RequestError {
             Self::ReferenceNotFound { kind, .. } => Some(references_field(*kind)),
             Self::PortInUse { .. } => Some(PORTS_FIELD),
             Self::ObjectRenamed => Some("Name"),
+            Self::Edge(EdgeError::RouteInUse { field, .. }) => Some(field),
+            Self::Edge(EdgeError::PortNeededByRoutes { .. }) => Some(PORTS_FIELD),
             _ => None,
         }
     }
@@ -533,6 +540,67 @@ impl AdmissionError {
             | Self::InvalidToken(_)
             | Self::InvalidLifetime
             | Self::InvalidUseLimit => ErrorCode::InvalidArgument,
+        }
+    }
+}
+
+/// The reason why the edge, which serves the HTTP routes, cannot accept a change.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum EdgeError {
+    /// Another service has a route for the same host and path.
+    #[error(
+        "{field}: service '{service}' already has the route for {address}: remove it there first, \
+         or use another host or path"
+    )]
+    RouteInUse {
+        /// The JSON path of the route's label.
+        field: String,
+        /// The host and the path.
+        address: String,
+        /// The name of the other service.
+        service: String,
+    },
+    /// The routes would need a port that a service publishes.
+    #[error(
+        "routes need port {port}/tcp on every node, but service '{service}' publishes it: remove \
+         that port, or give the routes another one with `peer tls settings`"
+    )]
+    PortPublished {
+        /// The port of the edge.
+        port: u16,
+        /// The name of the service that publishes it.
+        service: String,
+    },
+    /// The service would publish a port that the routes need.
+    #[error(
+        "{PORTS_FIELD}: port {port}/tcp cannot be published, because the routes of service \
+         '{service}' need it on every node: use a route instead, or publish another port"
+    )]
+    PortNeededByRoutes {
+        /// The port of the edge.
+        port: u16,
+        /// The name of one service that has a route.
+        service: String,
+    },
+    /// The cluster would have this many routes, which is too many.
+    #[error(
+        "the cluster would have {0} routes, more than the {max} allowed: remove routes, or use \
+         wildcard hosts",
+        max = limits::MAX_CLUSTER_ROUTES
+    )]
+    TooManyRoutes(usize),
+    /// The settings are invalid.
+    #[error(transparent)]
+    InvalidSettings(#[from] EdgeSettingsError),
+}
+
+impl EdgeError {
+    /// Returns the code that the API sends for this error.
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::RouteInUse { .. } => ErrorCode::Conflict,
+            Self::PortPublished { .. } | Self::PortNeededByRoutes { .. } => ErrorCode::PortInUse,
+            Self::TooManyRoutes(_) | Self::InvalidSettings(_) => ErrorCode::InvalidArgument,
         }
     }
 }

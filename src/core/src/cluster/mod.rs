@@ -35,7 +35,7 @@ mod specs;
 pub use discarded::DiscardedChanges;
 pub use keys::ClusterKeys;
 pub use members::Members;
-pub use ports::{dynamic_ports, reserved_ports};
+pub use ports::{dynamic_ports, publishes_tcp, reserved_ports};
 pub use records::StoreExt;
 pub use roster::RosterPublisher;
 pub use specs::SpecCache;

@@ -32,6 +32,17 @@ impl SpecCache {
         self.ports_of(service, store.effective_revision(service))
     }
 
+    /// Iterates over the services whose effective revision publishes this TCP port, in any mode.
+    pub fn tcp_publishers<'a>(
+        &'a self,
+        port: u16,
+        store: &'a Store,
+    ) -> impl Iterator<Item = &'a Service> {
+        store
+            .services()
+            .filter(move |service| publishes_tcp(&self.effective_ports(service, store), port))
+    }
+
     /// Returns the ports that the service publishes if it returns to `revision`. The result is
     /// borrowed if they are those of the record.
     ///
@@ -112,6 +123,14 @@ pub fn reserved_ports<'a>(service: &'a Service, store: &Store) -> &'a [Published
         return &[];
     }
     &service.retired_ports
+}
+
+/// Returns true if one of `ports` is the TCP port `published`, in any mode.
+pub fn publishes_tcp(ports: &[PublishedPort], published: u16) -> bool {
+    ports
+        .iter()
+        .map(number)
+        .any(|port| port == (Protocol::Tcp, published))
 }
 
 fn number(port: &PublishedPort) -> PortNumber {

@@ -68,6 +68,7 @@ fn can_be_part(request: &Request) -> bool {
             | Request::RotateNodeKeys
             | Request::RotateClusterKey
             | Request::UpdateSwarm { .. }
+            | Request::UpdateEdgeSettings(_)
             | Request::SetApiCa { .. }
             | Request::SetUnlockKey(_)
             | Request::SetRebalancePolicy(_)

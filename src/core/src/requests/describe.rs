@@ -166,6 +166,7 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
         | Request::SetRebalancePolicy(_)
         | Request::WriteUnknown { .. } => "cluster.update",
         Request::SetNetworkSettings(_) => "cluster.update-network",
+        Request::UpdateEdgeSettings(_) => "cluster.update-edge",
         Request::RecordContainerAccess { access, .. } => access.action(),
         Request::RecordBackup => "cluster.backup",
         Request::Recover => "cluster.recover",

@@ -24,6 +24,7 @@ mod pins;
 mod placement;
 mod ports;
 pub mod queue;
+mod routes;
 mod services;
 mod start;
 mod unbound_data;
@@ -216,6 +217,7 @@ fn to_write(
         Request::CreateIngress { spec_json } => networks::create_ingress(spec_json, cluster, now)?,
         Request::RemoveIngress => networks::remove_ingress(cluster)?,
         Request::SetNetworkSettings(change) => networks::set_settings(&change, cluster)?,
+        Request::UpdateEdgeSettings(change) => routes::update_settings(change, earlier, cluster)?,
 
         // Placement and images.
         Request::UpdateVolumes { volumes, change } => {

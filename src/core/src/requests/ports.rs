@@ -173,6 +173,7 @@ fn assign_dynamic_ports(
         .iter()
         .map(|port| (port.protocol, port.published))
         .collect();
+    let edge_ports = users.store.edge_settings().ports();
 
     for port in &mut ports {
         if port.mode != PublishMode::Ingress || port.published != 0 {
@@ -187,8 +188,9 @@ fn assign_dynamic_ports(
             .map(|old| old.published);
         let is_free =
             |key: Port| !taken.contains(&key) && users.others_on(key, id).next().is_none();
+        let new_numbers = DYNAMIC_PORTS.filter(|number| !edge_ports.contains(number));
         let number = previous_numbers
-            .chain(DYNAMIC_PORTS)
+            .chain(new_numbers)
             .find(|number| is_free((port.protocol, *number)))
             .ok_or(RequestError::NoFreePort)?;
 

@@ -20,6 +20,7 @@
 
 use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
+use super::routes::RouteCheck;
 use super::unbound_data;
 use super::write::ValidatedWrite;
 use super::writers::check_writers;
@@ -665,8 +666,8 @@ impl<'a> ServiceValidator<'a> {
         retired
     }
 
-    /// Validates the spec's ports, and returns them with their numbers. `previous` are the ports
-    /// that the service publishes now.
+    /// Validates the spec's ports and routes, and returns the ports with their numbers. `previous`
+    /// are the ports that the service publishes now.
     fn assign_ports(
         &self,
         id: ServiceId,
@@ -682,6 +683,15 @@ impl<'a> ServiceValidator<'a> {
             self.members,
         )?;
         check_cluster_ports(id, spec, &ports, self.store, self.specs)?;
+
+        let routes = RouteCheck {
+            id,
+            spec,
+            ports: &ports,
+            store: self.store,
+            specs: self.specs,
+        };
+        routes.run()?;
         Ok(ports)
     }
 

@@ -93,6 +93,7 @@ fn route(request: &Request) -> Route {
         | Request::CreateIngress { .. }
         | Request::RemoveIngress
         | Request::SetNetworkSettings(_)
+        | Request::UpdateEdgeSettings(_)
         | Request::UpdateVolumes { .. }
         | Request::Rebalance { .. }
         | Request::SetRebalancePolicy(_)

@@ -1,0 +1,186 @@
+//! Validation of HTTP routes and of the settings of the edge.
+//!
+//! The *edge* consists of every node's listeners on the HTTP port and the HTTPS port. They are open
+//! while the cluster has a route.
+//!
+//! # Invariants
+//!
+//! - A host and a path belong to one service.
+//! - While the cluster has a route, no service publishes a TCP port of the edge, in any mode.
+//!
+//! An automatic rollback passes no check, so it can break both. The route table then selects a
+//! winner, and a condition reports it. A service is checked only for what it adds, so that it
+//! remains updatable in that state.
+
+use super::write::ValidatedWrite;
+use crate::cluster::{ClusterState, SpecCache, StoreExt, publishes_tcp};
+use crate::entries::Changes;
+use crate::io::{EdgeError, RequestError};
+use peer_model::edge::{EdgeSettings, EdgeSettingsChange};
+use peer_model::host::HostName;
+use peer_model::ids::ServiceId;
+use peer_model::limits::MAX_CLUSTER_ROUTES;
+use peer_model::record::{Key, Value};
+use peer_model::service::Service;
+use peer_model::spec::{PublishedPort, Route, ServiceSpec};
+use peer_store::Store;
+use std::collections::BTreeMap;
+
+/// The new state of one service, which may not exist yet, beside the cluster's records.
+pub struct RouteCheck<'a> {
+    /// The service.
+    pub id: ServiceId,
+    /// Its new spec.
+    pub spec: &'a ServiceSpec,
+    /// The ports of `spec`, with their numbers.
+    pub ports: &'a [PublishedPort],
+    /// The records before the change.
+    pub store: &'a Store,
+    /// The specs of those records.
+    pub specs: &'a SpecCache,
+}
+
+/// Routes by their host and path.
+type RoutesByAddress<'a> = BTreeMap<(&'a HostName, &'a str), &'a Route>;
+
+fn address(route: &Route) -> (&HostName, &str) {
+    (&route.host, route.path.as_str())
+}
+
+impl<'a> RouteCheck<'a> {
+    /// Rejects routes and ports that conflict with each other, or with those of other services.
+    pub fn run(&self) -> Result<(), EdgeError> {
+        let added = self.added_routes();
+        if !added.is_empty() {
+            self.check_addresses(&added)?;
+            self.check_total()?;
+        }
+
+        for port in self.store.edge_settings().ports() {
+            if publishes_tcp(self.ports, port) {
+                self.check_published_edge_port(port)?;
+            }
+            if !added.is_empty() {
+                check_unpublished(port, Some(self.id), self.store, self.specs)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn old_routes(&self) -> &'a [Route] {
+        match self.store.service(self.id) {
+            Some(service) => self.specs.effective_routes(service, self.store),
+            None => &[],
+        }
+    }
+
+    /// Returns the routes whose host and path the service does not have yet.
+    fn added_routes(&self) -> RoutesByAddress<'a> {
+        let routes = self.spec.routes.iter();
+        let mut added: RoutesByAddress<'a> = routes.map(|route| (address(route), route)).collect();
+
+        for old in self.old_routes() {
+            added.remove(&address(old));
+        }
+        added
+    }
+
+    fn routes_of_others(&self) -> impl Iterator<Item = (&'a Service, &'a Route)> + use<'a> {
+        let id = self.id;
+        let routes = self.specs.all_routes(self.store);
+        routes.filter(move |(service, _)| service.id != id)
+    }
+
+    fn check_addresses(&self, added: &RoutesByAddress<'a>) -> Result<(), EdgeError> {
+        for (owner, other) in self.routes_of_others() {
+            if let Some(route) = added.get(&address(other)) {
+                return Err(EdgeError::RouteInUse {
+                    field: format!("Labels.{}", route.label_key()),
+                    address: route.address().to_string(),
+                    service: owner.name.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn check_total(&self) -> Result<(), EdgeError> {
+        let total = self.routes_of_others().count() + self.spec.routes.len();
+        if total > MAX_CLUSTER_ROUTES {
+            return Err(EdgeError::TooManyRoutes(total));
+        }
+        Ok(())
+    }
+
+    /// Rejects the service's publication of the edge's `port` if the cluster would have a route.
+    fn check_published_edge_port(&self, port: u16) -> Result<(), EdgeError> {
+        let needed_by = |service: &str| EdgeError::PortNeededByRoutes {
+            port,
+            service: service.to_owned(),
+        };
+        if !self.spec.routes.is_empty() {
+            return Err(needed_by(&self.spec.name));
+        }
+
+        if let Some(service) = self.store.service(self.id)
+            && publishes_tcp(&self.specs.effective_ports(service, self.store), port)
+        {
+            return Ok(());
+        }
+
+        match self.routes_of_others().next() {
+            Some((other, _)) => Err(needed_by(&other.name)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Fails if a service other than `own` publishes the TCP port `port`.
+fn check_unpublished(
+    port: u16,
+    own: Option<ServiceId>,
+    store: &Store,
+    specs: &SpecCache,
+) -> Result<(), EdgeError> {
+    let mut publishers = specs.tcp_publishers(port, store);
+    match publishers.find(|service| Some(service.id) != own) {
+        Some(service) => Err(EdgeError::PortPublished {
+            port,
+            service: service.name.clone(),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Validates a change of the edge's settings. `earlier` are the changes of the same batch.
+pub fn update_settings(
+    change: EdgeSettingsChange,
+    earlier: &Changes,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    let ClusterState { store, specs, .. } = cluster;
+    let old = settings_after(earlier, store);
+    let old_ports = old.ports();
+    let new = change.apply_to(old).map_err(EdgeError::from)?;
+
+    let has_routes = specs.all_routes(store).next().is_some();
+    for port in new.ports() {
+        if has_routes && !old_ports.contains(&port) {
+            check_unpublished(port, None, store, specs)?;
+        }
+    }
+
+    let value = Value::EdgeSettings(new);
+    Ok(ValidatedWrite::put(cluster.id, Key::EdgeSettings, value))
+}
+
+/// Returns the settings as they are after the changes `earlier`.
+fn settings_after(earlier: &Changes, store: &Store) -> EdgeSettings {
+    for (_, value) in earlier {
+        if let Some(Value::EdgeSettings(settings)) = value {
+            return settings.clone();
+        }
+    }
+
+    store.edge_settings()
+}
