@@ -240,6 +240,8 @@ string_enum! {
         PortConflict = "port-conflict",
         /// Another service has the host and path of a route, or a port that the routes need.
         RouteConflict = "route-conflict",
+        /// No task accepts connections on the target of a route.
+        RouteUnreachable = "route-unreachable",
 
         // Operations.
         /// An update or a rollback is paused.

@@ -17,6 +17,7 @@ mod keys;
 mod networks;
 mod nodes;
 mod progress;
+mod routes;
 mod services;
 mod tasks;
 mod trust;

@@ -20,7 +20,7 @@ use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::{Hlc, RevisionId, SwarmSettings, Term};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
-use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::spec::{Mode, Route, ServiceSpec};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
@@ -329,6 +329,61 @@ pub struct ClusterView {
     pub disk_error: Option<String>,
     /// The number of received records that the store has rejected.
     pub rejected_records: u64,
+}
+
+/// An HTTP route and its state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouteView {
+    /// The id of the service that has the route.
+    pub service_id: PublicId,
+    /// The name of that service.
+    pub service_name: String,
+    /// The route.
+    pub route: Route,
+    /// The number of tasks to which this node can forward the route's requests. It is 0 for a
+    /// redirect.
+    pub ready_backends: usize,
+    /// The number of started tasks that have accepted no connection on the route's target so far.
+    pub closed_tasks: usize,
+    /// The service that keeps requests from the route.
+    pub conflict: Option<RouteConflict>,
+    /// The nodes that cannot open a port of the edge. It is the same for all routes.
+    pub blocked_nodes: Arc<[BlockedNode]>,
+}
+
+/// A conflict that an automatic rollback has caused. It is displayed as a clause.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RouteConflict {
+    /// An older service has a route for the same host and path.
+    Address {
+        /// The name of that service.
+        service: String,
+    },
+    /// A service publishes a port of the edge.
+    Port {
+        /// The TCP port.
+        port: u16,
+        /// The name of that service.
+        service: String,
+    },
+}
+
+impl std::fmt::Display for RouteConflict {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Address { service } => write!(f, "service {service} has the same host and path"),
+            Self::Port { port, service } => write!(f, "service {service} publishes port {port}"),
+        }
+    }
+}
+
+/// A port of the edge that one node cannot open.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BlockedNode {
+    /// The node's hostname.
+    pub hostname: String,
+    /// The port and the reason, as a clause.
+    pub cause: String,
 }
 
 /// The state of one node's command log.

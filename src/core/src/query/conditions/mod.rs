@@ -23,6 +23,7 @@
 mod cluster;
 mod local;
 mod nodes;
+mod routes;
 mod services;
 mod tasks;
 mod volumes;
@@ -49,6 +50,7 @@ impl Query<'_> {
         volumes::collect(self, &mut conditions);
         volumes::data_left_behind(self, &mut conditions);
         services::collect(self, &mut conditions);
+        routes::collect(self, &mut conditions);
         finish(conditions)
     }
 

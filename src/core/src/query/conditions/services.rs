@@ -3,6 +3,7 @@
 //! A service has at most one condition of each kind. It names one task as an example, so the length
 //! of the list does not depend on the number of replicas.
 
+use super::routes::unreachable_route;
 use super::tasks::{
     BLOCKED_GRACE, LiveTask, Obstacle, PROGRESS_GRACE, TaskHealth, placement_fix, replacement_pause,
 };
@@ -429,6 +430,12 @@ impl<'a> ServiceSurvey<'a> {
     fn closed_ports(&self) -> Option<Condition> {
         if self.closed_ports.is_empty() {
             return None;
+        }
+
+        // A failing route is the more serious effect of the same cause.
+        let route = unreachable_route(&self.query, self.service, self.spec, &self.closed_ports);
+        if route.is_some() {
+            return route;
         }
 
         let ports = list(self.closed_ports.iter().map(u16::to_string));

@@ -1,0 +1,142 @@
+//! Queries for HTTP routes and the settings of the edge, which serves them.
+
+use super::Query;
+use super::view::{BlockedNode, RouteConflict, RouteView};
+use crate::cluster::{ClusterState, StoreExt};
+use peer_model::edge::EdgeSettings;
+use peer_model::node::Liveness;
+use peer_model::problem::{ConditionKind, MAX_PROBLEMS, printable};
+use peer_model::service::Service;
+use peer_model::spec::Route;
+use peer_routing::RouteTarget;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The tasks behind the destination of a route.
+#[derive(Clone, Copy, Default)]
+pub(super) struct TargetTasks {
+    /// See [`RouteView::ready_backends`].
+    pub ready: usize,
+    /// See [`RouteView::closed_tasks`].
+    pub closed: usize,
+}
+
+impl Query<'_> {
+    /// Returns the settings of the edge.
+    pub fn edge_settings(&self) -> EdgeSettings {
+        self.cluster.store.edge_settings()
+    }
+
+    /// Returns the routes of all services, ordered by host and path.
+    pub fn routes(&self) -> Vec<RouteView> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let blocked_nodes: Arc<[BlockedNode]> = self.blocked_edge_nodes().into();
+        let port_conflict = self.edge_port_conflict();
+
+        // Many routes can have one destination.
+        let mut counted = BTreeMap::new();
+        let mut views = Vec::new();
+        for (service, route) in specs.all_routes(store) {
+            let tasks = match RouteTarget::of(service.id, route) {
+                Some(target) => *counted
+                    .entry(target)
+                    .or_insert_with(|| self.target_tasks(target)),
+                None => TargetTasks::default(),
+            };
+            let address_conflict = self.address_conflict(service, route);
+
+            views.push(RouteView {
+                service_id: service.public_id(),
+                service_name: service.name.clone(),
+                route: route.clone(),
+                ready_backends: tasks.ready,
+                closed_tasks: tasks.closed,
+                conflict: address_conflict.or_else(|| port_conflict.clone()),
+                blocked_nodes: blocked_nodes.clone(),
+            });
+        }
+
+        views.sort_by_cached_key(|view| view.route.address());
+        views
+    }
+
+    /// Counts the live tasks of the destination's service that serve it, and those that refuse it.
+    pub(super) fn target_tasks(&self, target: RouteTarget) -> TargetTasks {
+        let store = &self.cluster.store;
+        let backends = self.routes.router_table().backends(target);
+
+        let mut tasks = TargetTasks::default();
+        for task in store.tasks_of(target.service) {
+            let status = store.status_of(task).filter(|status| !status.has_ended());
+            let Some(status) = status.filter(|_| task.desired.is_live()) else {
+                continue;
+            };
+
+            // A task with a health check is a backend even while its port is closed.
+            if status.closed_ports.contains(&target.target) {
+                tasks.closed += 1;
+            } else if backends.is_some_and(|backends| backends.contains(task.id)) {
+                tasks.ready += 1;
+            }
+        }
+        tasks
+    }
+
+    /// Returns the conflict if another service has the host and the path of `route`.
+    pub(super) fn address_conflict(
+        &self,
+        service: &Service,
+        route: &Route,
+    ) -> Option<RouteConflict> {
+        let owner = self.routes.router_table().hosts.owner_of(route)?;
+        if owner.service == service.id {
+            return None;
+        }
+
+        Some(RouteConflict::Address {
+            service: owner.service_name.clone(),
+        })
+    }
+
+    /// Returns the conflict if the cluster has routes, and a service publishes a port of the edge.
+    pub(super) fn edge_port_conflict(&self) -> Option<RouteConflict> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        if self.routes.router_table().hosts.is_empty() {
+            return None;
+        }
+
+        store.edge_settings().ports().into_iter().find_map(|port| {
+            let publisher = specs.tcp_publishers(port, store).next()?;
+            Some(RouteConflict::Port {
+                port,
+                service: publisher.name.clone(),
+            })
+        })
+    }
+
+    /// Returns an entry for each port of the edge that a node cannot open.
+    fn blocked_edge_nodes(&self) -> Vec<BlockedNode> {
+        let ClusterState { store, members, .. } = self.cluster;
+
+        let mut blocked = Vec::new();
+        for node in store.nodes() {
+            // The reports of a node that is down are outdated.
+            if members.is_removed(node) || members.liveness(node) == Liveness::Down {
+                continue;
+            }
+            let Some(description) = store.description(node) else {
+                continue;
+            };
+
+            for problem in description.problems.iter().take(MAX_PROBLEMS) {
+                if problem.kind == ConditionKind::EdgePortBlocked {
+                    blocked.push(BlockedNode {
+                        hostname: description.hostname.clone(),
+                        cause: printable(&problem.cause),
+                    });
+                }
+            }
+        }
+        blocked
+    }
+}
