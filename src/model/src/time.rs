@@ -5,7 +5,8 @@
 //!
 //! Timeouts and deadlines use [`MonoTime`]. [`WallTime`] is for display and for the timestamps of
 //! replicated records. The store rejects a record whose timestamp is too far ahead of the local
-//! clock. Wall time never decides when something expires on another node.
+//! clock. Wall time never decides when something expires on another node, except for certificates
+//! and the waits between their orders.
 
 use serde::{Deserialize, Serialize};
 use std::ops::{Add, Sub};
@@ -62,6 +63,26 @@ impl Sub<Duration> for MonoTime {
     }
 }
 
+impl Add<Duration> for WallTime {
+    type Output = WallTime;
+
+    fn add(self, duration: Duration) -> WallTime {
+        WallTime(self.0.saturating_add(saturating_millis(duration)))
+    }
+}
+
+impl Sub<Duration> for WallTime {
+    type Output = WallTime;
+
+    fn sub(self, duration: Duration) -> WallTime {
+        WallTime(self.0.saturating_sub(saturating_millis(duration)))
+    }
+}
+
+fn saturating_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 fn saturating_micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
@@ -69,10 +90,20 @@ fn saturating_micros(duration: Duration) -> u64 {
 impl WallTime {
     /// Formats the time as RFC 3339 with nanoseconds, as Docker does.
     pub fn rfc3339(self) -> String {
+        self.format(9)
+    }
+
+    /// Formats the time as RFC 3339 in whole seconds, for messages.
+    pub fn rfc3339_seconds(self) -> String {
+        self.format(0)
+    }
+
+    /// Formats the time as RFC 3339 with this many fractional digits.
+    fn format(self, digits: usize) -> String {
         let ms = i64::try_from(self.0).unwrap_or(i64::MAX);
 
         match jiff::Timestamp::from_millisecond(ms) {
-            Ok(timestamp) => format!("{timestamp:.9}"),
+            Ok(timestamp) => format!("{timestamp:.digits$}"),
             // The time is out of range. This is Go's zero time.
             Err(_) => "0001-01-01T00:00:00Z".to_owned(),
         }
