@@ -107,6 +107,26 @@ pub const MAX_ERROR_CHARS: usize = 1_024;
 pub const MAX_PAST_ATTEMPTS: usize = 4;
 /// Maximum number of revisions kept for each service.
 pub const MAX_REVISIONS: usize = 20;
+/// Maximum number of certificates that operators have added.
+pub const MAX_ADDED_CERTIFICATES: usize = 1_024;
+/// Maximum length of the name of an added certificate.
+pub const MAX_CERTIFICATE_NAME_BYTES: usize = 64;
+/// Maximum number of DNS names in one certificate. Same as the limit of Let's Encrypt.
+pub const MAX_CERTIFICATE_HOSTS: usize = 100;
+/// Maximum size of a certificate with its intermediates, as PEM.
+pub const MAX_CHAIN_BYTES: usize = 32 * 1024;
+/// Maximum size of a private key as PEM. An RSA key with 8,192 bits takes about 6 KiB.
+pub const MAX_PRIVATE_KEY_BYTES: usize = 16 * 1024;
+/// Maximum size of the root certificates for the connection to an ACME server, as PEM.
+pub const MAX_ACME_CA_BYTES: usize = 256 * 1024;
+/// Maximum length of every other text in the ACME settings and records, such as a URL.
+pub const MAX_ACME_TEXT_BYTES: usize = 512;
+/// Maximum number of concurrent orders, and also of concurrent requests for renewal windows.
+pub const MAX_ACME_JOBS: usize = 4;
+/// Maximum number of attempts to order in three hours. Same as the limit of Let's Encrypt.
+pub const MAX_ACME_ORDERS: usize = 300;
+/// Maximum number of certificates in one request for their data keys.
+pub const MAX_REQUESTED_CERTIFICATES: usize = 256;
 /// Maximum number of entries in the audit log. Every node stores all of them.
 pub const MAX_AUDIT_ENTRIES: usize = 5_000;
 /// How long an entry of the audit log is kept.
