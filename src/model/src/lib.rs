@@ -9,6 +9,7 @@
 //!   [`traffic`], [`node`], [`problem`], [`network`], [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
 //! - Which nodes are members, and with which rights: [`trust`].
 //! - Which clients may use the TCP API: [`access`].
+//! - The certificates of routes: [`tls`].
 //! - Encrypted values and the cluster key: [`sealed`].
 //! - How it is stored and sent: [`record`], [`command_log`] and [`wire`].
 //! - Records of the past: [`audit`] and [`backup`].
@@ -84,6 +85,7 @@ pub mod spec;
 pub mod task;
 pub mod ticket;
 pub mod time;
+pub mod tls;
 pub mod traffic;
 pub mod trust;
 pub mod units;
