@@ -283,6 +283,10 @@ fn redacted_record(record: &Record) -> TraceEvent {
             | Value::Unknown(_)
             | Value::ClusterKey(_)
             | Value::KeyGrant(_)
+            | Value::AcmeSettings(_)
+            | Value::AcmeAccount(_)
+            | Value::Certificate(_)
+            | Value::CertificateOrder(_)
             | Value::MetricsToken(_),
         ) => None,
         Some(Value::Revision(revision)) => Some(Value::Revision(Revision {

@@ -31,6 +31,7 @@ use crate::backup::FormerNode;
 use crate::canary::{CanaryCommand, CanaryReport};
 use crate::disk::DiskSpace;
 use crate::edge::EdgeSettings;
+use crate::host::HostName;
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use crate::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use crate::object::{Object, ObjectKind};
@@ -39,6 +40,10 @@ use crate::pushed_image::PushedImage;
 use crate::rebalance::{Rebalance, RebalancePolicy};
 use crate::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken};
 use crate::time::WallTime;
+use crate::tls::{
+    AcmeAccount, AcmeSettings, AcmeState, Certificate, CertificateId, CertificateOrder,
+    KeyGenerations,
+};
 use crate::trust::{Admission, JoinToken, TokenGenerations};
 use crate::volume::{VolumeBinding, is_valid_volume_name};
 use crate::wire::envelope::{RawKey, RawValue, Writer};
@@ -218,6 +223,18 @@ pub enum Key {
     /// A cluster key for a node that became a full node after the key was created. Written by the
     /// leader.
     KeyGrant(KeyId, NodeId),
+    /// The settings with which the cluster orders certificates. Written by operators.
+    AcmeSettings,
+    /// The backoff of the ACME account, and the recent orders. Written by the leader.
+    AcmeState,
+    /// The current generations of the TLS keys. Written by operators and by the leader.
+    KeyGenerations,
+    /// The account at the CA with this directory URL. Written by the leader.
+    AcmeAccount(String),
+    /// A certificate for routes. Written by operators and by the leader.
+    Certificate(CertificateId),
+    /// The state of the order for this host. Written by operators and by the leader.
+    CertificateOrder(HostName),
     /// The pushed image with this name and tag. Written by operators.
     PushedImage(String),
     /// The requests to promote or abort a service's canary release. Written by operators.
@@ -313,6 +330,18 @@ pub enum Value {
     ClusterKey(ClusterKey),
     /// Value of [`Key::KeyGrant`].
     KeyGrant(KeyGrant),
+    /// Value of [`Key::AcmeSettings`].
+    AcmeSettings(Box<AcmeSettings>),
+    /// Value of [`Key::AcmeState`].
+    AcmeState(Box<AcmeState>),
+    /// Value of [`Key::KeyGenerations`].
+    KeyGenerations(KeyGenerations),
+    /// Value of [`Key::AcmeAccount`].
+    AcmeAccount(Box<AcmeAccount>),
+    /// Value of [`Key::Certificate`].
+    Certificate(Box<Certificate>),
+    /// Value of [`Key::CertificateOrder`].
+    CertificateOrder(Box<CertificateOrder>),
     /// Value of [`Key::PushedImage`].
     PushedImage(PushedImage),
     /// Value of [`Key::CanaryCommand`].
@@ -430,6 +459,9 @@ impl Key {
             (Key::NodeBlocks(id), Value::NodeBlocks(blocks)) => blocks.node == *id,
             (Key::Rebalance(id), Value::Rebalance(rebalance)) => rebalance.service == *id,
             (Key::ApiClient(name), Value::ApiClient(client)) => client.name == *name,
+            (Key::AcmeAccount(url), Value::AcmeAccount(account)) => account.directory == *url,
+            (Key::Certificate(id), Value::Certificate(certificate)) => certificate.id == *id,
+            (Key::CertificateOrder(host), Value::CertificateOrder(order)) => order.host == *host,
             (Key::PushedImage(name), Value::PushedImage(image)) => image.name == *name,
             (Key::CanaryCommand(id), Value::CanaryCommand(command)) => command.service == *id,
             (Key::CanaryReport(service, id), Value::CanaryReport(report)) => {
@@ -456,6 +488,9 @@ impl Key {
             | (Key::DiskPressure(_), Value::DiskPressure(_))
             | (Key::RebalancePolicy, Value::RebalancePolicy(_))
             | (Key::ApiCa, Value::ApiCa(_))
+            | (Key::AcmeSettings, Value::AcmeSettings(_))
+            | (Key::AcmeState, Value::AcmeState(_))
+            | (Key::KeyGenerations, Value::KeyGenerations(_))
             | (Key::SwarmSettings, Value::SwarmSettings(_))
             | (Key::NodeName(_), Value::NodeName(_))
             | (Key::IngressNetwork, Value::IngressNetwork(_))
@@ -472,6 +507,19 @@ impl Key {
     /// Returns true if this key changes only through the command log.
     pub fn is_ordered(&self) -> bool {
         self.writer() == Writer::CommandLog
+    }
+
+    /// Returns true for the keys of the records in [`crate::tls`].
+    pub fn is_tls(&self) -> bool {
+        matches!(
+            self,
+            Key::AcmeSettings
+                | Key::AcmeState
+                | Key::KeyGenerations
+                | Key::AcmeAccount(_)
+                | Key::Certificate(_)
+                | Key::CertificateOrder(_)
+        )
     }
 
     /// Returns true if only the leader writes this key, under its term.

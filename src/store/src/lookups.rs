@@ -9,6 +9,7 @@ use peer_model::access::{ApiCa, ApiClient};
 use peer_model::audit::AuditEntry;
 use peer_model::backup::FormerNode;
 use peer_model::canary::{CanaryCommand, CanaryReport};
+use peer_model::host::HostName;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{NodeBlocks, Subnet};
 use peer_model::object::{Object, ObjectKind};
@@ -22,6 +23,10 @@ use peer_model::sealed::{ClusterKey, KeyId};
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{Slot, Task, TaskStatus};
+use peer_model::tls::{
+    AcmeAccount, AcmeSettings, AcmeState, Certificate, CertificateId, CertificateOrder,
+    KeyGenerations,
+};
 use peer_model::trust::{Admission, JoinToken};
 use peer_model::volume::VolumeBinding;
 use std::collections::BTreeSet;
@@ -325,6 +330,81 @@ impl Store {
             Value::ApiCa(ca) => Some(ca),
             _ => None,
         }
+    }
+
+    /// Returns the ACME settings, if an operator has changed them.
+    pub fn acme_settings(&self) -> Option<&AcmeSettings> {
+        match self.get(&Key::AcmeSettings)? {
+            Value::AcmeSettings(value) => Some(value.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Returns the leader's ACME state, once it has started an attempt.
+    pub fn acme_state(&self) -> Option<&AcmeState> {
+        match self.get(&Key::AcmeState)? {
+            Value::AcmeState(value) => Some(value.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Returns the current generations of the TLS keys.
+    pub fn key_generations(&self) -> KeyGenerations {
+        match self.get(&Key::KeyGenerations) {
+            Some(Value::KeyGenerations(generations)) => *generations,
+            _ => KeyGenerations::default(),
+        }
+    }
+
+    /// Returns the account at the CA with this directory URL.
+    pub fn acme_account(&self, directory: &str) -> Option<&AcmeAccount> {
+        match self.get(&Key::AcmeAccount(directory.to_owned()))? {
+            Value::AcmeAccount(value) => Some(value.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Iterates over the accounts at all CAs.
+    pub fn acme_accounts(&self) -> impl Iterator<Item = &AcmeAccount> {
+        let values = self.records.values(KeyKind::Acme);
+        values.filter_map(|value| match value {
+            Value::AcmeAccount(value) => Some(value.as_ref()),
+            _ => None,
+        })
+    }
+
+    /// Returns a certificate for routes.
+    pub fn certificate(&self, id: &CertificateId) -> Option<&Certificate> {
+        match self.get(&Key::Certificate(id.clone()))? {
+            Value::Certificate(value) => Some(value.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Iterates over the certificates for routes, sorted by id.
+    pub fn certificates(&self) -> impl Iterator<Item = &Certificate> {
+        let values = self.records.values(KeyKind::Certificate);
+        values.filter_map(|value| match value {
+            Value::Certificate(value) => Some(value.as_ref()),
+            _ => None,
+        })
+    }
+
+    /// Returns the state of a host's order.
+    pub fn certificate_order(&self, host: &HostName) -> Option<&CertificateOrder> {
+        match self.get(&Key::CertificateOrder(host.clone()))? {
+            Value::CertificateOrder(value) => Some(value.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Iterates over the states of all orders, sorted by host.
+    pub fn certificate_orders(&self) -> impl Iterator<Item = &CertificateOrder> {
+        let values = self.records.values(KeyKind::CertificateOrder);
+        values.filter_map(|value| match value {
+            Value::CertificateOrder(value) => Some(value.as_ref()),
+            _ => None,
+        })
     }
 
     /// Iterates over the latest rebalancing of each service.

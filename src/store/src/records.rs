@@ -49,6 +49,9 @@ pub(super) enum KeyKind {
     KeyState,
     ClusterKey,
     KeyGrant,
+    Acme,
+    Certificate,
+    CertificateOrder,
     PushedImage,
     CanaryCommand,
     CanaryReport,
@@ -88,6 +91,11 @@ impl KeyKind {
             Key::CurrentKey => KeyKind::KeyState,
             Key::ClusterKey(_) => KeyKind::ClusterKey,
             Key::KeyGrant(..) => KeyKind::KeyGrant,
+            Key::AcmeSettings | Key::AcmeState | Key::KeyGenerations | Key::AcmeAccount(_) => {
+                KeyKind::Acme
+            }
+            Key::Certificate(_) => KeyKind::Certificate,
+            Key::CertificateOrder(_) => KeyKind::CertificateOrder,
             Key::Unknown(_) => KeyKind::Unknown,
         }
     }

@@ -14,6 +14,7 @@ mod data_dir;
 mod messages;
 mod records;
 mod schema;
+mod tls;
 
 use peer_model::command_log::{LeaderTerm, LogPosition};
 use peer_model::ids::{NodeId, TaskId};

@@ -591,6 +591,7 @@ fn every_record_kind_matches_golden_bytes() {
         network_samples(),
         trust_samples(),
         key_samples(),
+        super::tls::samples(),
     ]
     .concat();
 

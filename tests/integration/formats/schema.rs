@@ -19,6 +19,7 @@ use peer_model::record::Value;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{DesiredState, Slot, TaskPhase};
+use peer_model::tls::CertificateId;
 use peer_model::trust::Role;
 use peer_model::volume::HoldPurpose;
 use peer_model::wire::message::{LeaseMessage, MemberState, Message, RecoveryState, Scope};
@@ -28,7 +29,9 @@ use serde_reflection::{
 use std::net::{IpAddr, SocketAddr};
 
 fn trace() -> Registry {
-    let mut tracer = Tracer::new(TracerConfig::default());
+    // The tracer decodes this text for every string, and a host name must not be empty.
+    let config = TracerConfig::default().default_string_value("example.com".to_owned());
+    let mut tracer = Tracer::new(config);
     macro_rules! trace_enums {
         ($($name:ty),+) => { $(tracer.trace_simple_type::<$name>().unwrap();)+ };
     }
@@ -39,6 +42,7 @@ fn trace() -> Registry {
         MemberState,
         RecoveryState,
         Scope,
+        CertificateId,
         LeaseMessage,
         LogMessage,
         Message

@@ -13,7 +13,8 @@
 //!
 //! - A sealed value is bound to its *context*, and opens in no other: a secret or config to its id,
 //!   and an environment or registry credentials to their service.
-//! - A node receives data keys only for the live tasks that a leader has assigned to it.
+//! - A node receives data keys only for the live tasks that a leader has assigned to it, and for
+//!   certificates as [`crate::tls::key_holders`] describes.
 
 use super::keys::ClusterKeys;
 use super::{ClusterState, SpecCache};
@@ -28,6 +29,7 @@ use peer_model::sealed::{DataKey, MetricsToken, Sealed};
 use peer_model::service::Revision;
 use peer_model::spec;
 use peer_model::task::Task;
+use peer_model::tls::{AcmeAccount, ExternalAccount, PendingOrder, SecretText};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,6 +61,15 @@ pub fn auth_context(service: ServiceId) -> Vec<u8> {
 /// Converts an opened value to the text that was sealed.
 pub fn into_text(plaintext: Vec<u8>) -> Result<String, SealError> {
     String::from_utf8(plaintext).map_err(|_| SealError::Damaged)
+}
+
+/// Opens a key that was sealed as text.
+pub fn open_secret_text(
+    context: &[u8],
+    sealed: &Sealed,
+    keyring: &Keyring,
+) -> Result<SecretText, SealError> {
+    into_text(keyring.open(context, sealed)?).map(SecretText)
 }
 
 /// Returns a revision's spec with its environment, given the plaintext of [`Revision::env`].
@@ -249,6 +260,21 @@ fn sealed_field(value: &mut Value) -> Option<(Vec<u8>, &mut Vec<u8>)> {
         }
         Value::UnlockKey(Some(key)) => Some((UNLOCK_KEY_CONTEXT.to_vec(), &mut key.0)),
         Value::ApiCa(ca) => Some((ApiCa::SEAL_CONTEXT.to_vec(), &mut ca.key.0)),
+        Value::AcmeSettings(settings) => Some((
+            ExternalAccount::SEAL_CONTEXT.to_vec(),
+            &mut settings.eab.as_mut()?.key.0,
+        )),
+        Value::AcmeAccount(account) => Some((
+            AcmeAccount::seal_context(&account.directory),
+            &mut account.key.0,
+        )),
+        Value::Certificate(certificate) => {
+            Some((certificate.id.seal_context(), &mut certificate.key.0))
+        }
+        Value::CertificateOrder(order) => Some((
+            PendingOrder::seal_context(&order.host),
+            &mut order.pending.as_mut()?.key.0,
+        )),
         _ => None,
     }
 }

@@ -252,6 +252,12 @@ impl EventRecorder {
             | Key::ClusterKey(_)
             | Key::KeyGrant(..)
             | Key::ApiCa
+            | Key::AcmeSettings
+            | Key::AcmeState
+            | Key::KeyGenerations
+            | Key::AcmeAccount(_)
+            | Key::Certificate(_)
+            | Key::CertificateOrder(_)
             | Key::JoinToken(_)
             | Key::VoterSet
             | Key::Cluster

@@ -244,6 +244,12 @@ impl Planner {
             | Key::ApiClient(_)
             | Key::ApiCa
             | Key::PushedImage(_)
+            | Key::AcmeSettings
+            | Key::AcmeState
+            | Key::KeyGenerations
+            | Key::AcmeAccount(_)
+            | Key::Certificate(_)
+            | Key::CertificateOrder(_)
             | Key::CanaryReport(..)
             | Key::JoinToken(_)
             | Key::SwarmSettings

@@ -209,6 +209,12 @@ record_kinds! {
     46 => Audit(id), version 1, Feature::BASE;
     47 => MinProtocol(version), version 1, Feature::BASE;
     48 => EdgeSettings, version 1, Feature::BASE;
+    50 => AcmeSettings, version 1, Feature::BASE;
+    51 => AcmeState, version 1, Feature::BASE;
+    52 => KeyGenerations, version 1, Feature::BASE;
+    53 => AcmeAccount(directory), version 1, Feature::BASE;
+    54 => Certificate(id), version 1, Feature::BASE;
+    55 => CertificateOrder(host), version 1, Feature::BASE;
     101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;
