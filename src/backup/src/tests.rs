@@ -2,16 +2,21 @@
 
 use super::*;
 use peer_model::audit::Actor;
-use peer_model::backup::{BackupIngress, BackupObject, BackupRevision, BackupService, FormerNode};
+use peer_model::backup::{
+    BackupIngress, BackupObject, BackupRevision, BackupService, BackupTls, FormerNode,
+};
 use peer_model::edge::EdgeSettings;
+use peer_model::host::HostName;
 use peer_model::ids::{ClusterId, NodeId, ServiceId};
 use peer_model::network::NetworkSettings;
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::{Hlc, RevisionId, SwarmSettings};
+use peer_model::sealed::Sealed;
 use peer_model::service::Service;
 use peer_model::time::WallTime;
+use peer_model::tls::{AcmeSettings, Certificate, CertificateChain, CertificateId, KeyGenerations};
 
 const SPEC: &str = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"nginx","Env":["A=1"]}},"EndpointSpec":{"Ports":[{"TargetPort":80,"PublishedPort":8080}]}}"#;
 
@@ -93,6 +98,42 @@ fn sample(secret: Vec<u8>) -> Backup {
         }],
         nodes: [(node, former)].into(),
         volumes: [("data".into(), node)].into(),
+        tls: BackupTls::default(),
+    }
+}
+
+fn sample_with_certificate() -> Backup {
+    let certificate = Certificate {
+        id: CertificateId::Added("shop".into()),
+        chain: CertificateChain {
+            pem: "chain".into(),
+            hosts: [HostName::parse("*.example.com").unwrap()].into(),
+            serial: "0a".into(),
+            not_before: WallTime(4_000),
+            not_after: WallTime(5_000),
+        },
+        key: Sealed(b"key".to_vec()),
+        key_generation: 1,
+        stored: WallTime(4_500),
+        issuance: None,
+    };
+    let settings = AcmeSettings {
+        email: Some("ops@example.com".into()),
+        directory: "https://ca.example".into(),
+        ..AcmeSettings::default()
+    };
+
+    Backup {
+        tls: BackupTls {
+            settings: Some(settings),
+            key_generations: KeyGenerations {
+                site: 3,
+                account: 2,
+            },
+            accounts: Vec::new(),
+            certificates: vec![certificate],
+        },
+        ..sample(Vec::new())
     }
 }
 
@@ -100,10 +141,13 @@ fn sample(secret: Vec<u8>) -> Backup {
 fn plaintext_matches_golden_text() {
     let backup = sample(b"s3cret".to_vec());
     let plaintext = encode(&backup).unwrap();
+    let with_tls = encode(&sample_with_certificate()).unwrap();
     peer_golden::check("backup.txt", |golden| {
-        golden.text("version-1", str::from_utf8(&plaintext).unwrap())
+        golden.text("version-1", str::from_utf8(&plaintext).unwrap());
+        golden.text("version-1-tls", str::from_utf8(&with_tls).unwrap());
     });
     assert_eq!(decode(&plaintext), Ok(backup));
+    assert_eq!(decode(&with_tls), Ok(sample_with_certificate()));
 }
 
 #[test]

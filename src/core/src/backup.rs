@@ -17,7 +17,7 @@
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::RequestError;
 use peer_model::backup::{
-    Backup, BackupIngress, BackupObject, BackupRevision, BackupService, FormerNode,
+    Backup, BackupIngress, BackupObject, BackupRevision, BackupService, BackupTls, FormerNode,
 };
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId};
 use peer_model::limits;
@@ -29,6 +29,7 @@ use peer_model::service::{JobSlot, RestoredRun, Revision, Service};
 use peer_model::spec::{self, Mode, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
+use peer_model::tls::KeyGenerations;
 use peer_model::volume::VolumeBinding;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,7 +86,30 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         services,
         nodes: capture_nodes(cluster),
         volumes,
+        tls: capture_tls(cluster)?,
     })
+}
+
+/// Returns the TLS records in plaintext form.
+fn capture_tls(cluster: &ClusterState) -> Result<BackupTls, RequestError> {
+    let mut tls = BackupTls::default();
+
+    let records = cluster.store.ordered_records();
+    for record in records.filter(|record| record.key.is_tls()) {
+        let Some(value) = record.value.clone() else {
+            continue;
+        };
+
+        match open(value, cluster)? {
+            Value::AcmeSettings(settings) => tls.settings = Some(*settings),
+            Value::KeyGenerations(generations) => tls.key_generations = generations,
+            Value::AcmeAccount(account) => tls.accounts.push(*account),
+            Value::Certificate(certificate) => tls.certificates.push(*certificate),
+            // Unfinished orders and their backoffs are outdated by the time of a restore.
+            _ => {}
+        }
+    }
+    Ok(tls)
 }
 
 /// Returns the plaintext form of a value. The kind of the value stays the same.
@@ -371,6 +395,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         };
         values.push((Key::Volume(name), Value::Volume(binding)));
     }
+    restore_tls(backup.tls, &mut values)?;
 
     for (key, value) in &values {
         if !is_storable(key, value) {
@@ -378,6 +403,38 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         }
     }
     Ok(values)
+}
+
+/// Validates the TLS records, and appends them to `values`.
+fn restore_tls(tls: BackupTls, values: &mut Vec<(Key, Value)>) -> Result<(), InvalidBackup> {
+    if let Some(settings) = tls.settings {
+        if settings.validate().is_err() {
+            return Err(InvalidBackup("ACME setting".to_owned()));
+        }
+        values.push((Key::AcmeSettings, Value::AcmeSettings(Box::new(settings))));
+    }
+    if tls.key_generations != KeyGenerations::default() {
+        let value = Value::KeyGenerations(tls.key_generations);
+        values.push((Key::KeyGenerations, value));
+    }
+
+    for account in tls.accounts {
+        if account.validate().is_err() {
+            return Err(InvalidBackup("ACME account".to_owned()));
+        }
+        let key = Key::AcmeAccount(account.directory.clone());
+        values.push((key, Value::AcmeAccount(Box::new(account))));
+    }
+
+    for certificate in tls.certificates {
+        if !certificate.is_well_formed() {
+            let name = certificate.id.name();
+            return Err(InvalidBackup(format!("certificate {name:?}")));
+        }
+        let key = Key::Certificate(certificate.id.clone());
+        values.push((key, Value::Certificate(Box::new(certificate))));
+    }
+    Ok(())
 }
 
 /// Returns true if the value belongs to the key, and still fits into a record once it is sealed.

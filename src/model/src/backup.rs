@@ -19,11 +19,12 @@ use crate::rebalance::RebalancePolicy;
 use crate::record::{RevisionId, SwarmSettings};
 use crate::service::Service;
 use crate::time::WallTime;
+use crate::tls::{AcmeAccount, AcmeSettings, Certificate, KeyGenerations};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The definitions of one cluster. It has no keys, tokens, votes or tasks.
+/// The definitions of one cluster. It has no tokens, votes or tasks, and only the keys in `tls`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     /// The cluster's id. A restored cluster keeps it, because the ids of objects derive from it.
@@ -51,13 +52,16 @@ pub struct Backup {
     pub nodes: BTreeMap<NodeId, FormerNode>,
     /// The node that has the data of each bound volume.
     pub volumes: BTreeMap<String, NodeId>,
+    /// The certificates of the routes, and what is needed to renew them.
+    #[serde(default, skip_serializing_if = "BackupTls::is_empty")]
+    pub tls: BackupTls,
 }
 
 impl Backup {
     /// Returns the number of objects of each type, such as "2 services, 1 secret".
     pub fn summary(&self) -> String {
         let nodes = self.nodes.values().filter(|node| !node.is_settled).count();
-        let counts = [
+        let mut counts = vec![
             (self.services.len(), "service"),
             (self.count_objects(ObjectKind::Secret), "secret"),
             (self.count_objects(ObjectKind::Config), "config"),
@@ -65,12 +69,15 @@ impl Backup {
             (nodes, "node"),
             (self.volumes.len(), "volume binding"),
         ];
+        if !self.tls.certificates.is_empty() {
+            counts.push((self.tls.certificates.len(), "certificate"));
+        }
 
-        let phrases = counts.map(|(count, noun)| match count {
+        let phrases = counts.into_iter().map(|(count, noun)| match count {
             1 => format!("1 {noun}"),
             _ => format!("{count} {noun}s"),
         });
-        phrases.join(", ")
+        Vec::from_iter(phrases).join(", ")
     }
 
     fn count_objects(&self, kind: ObjectKind) -> usize {
@@ -84,6 +91,26 @@ impl Backup {
 impl fmt::Debug for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Backup({}, {})", self.cluster, self.summary())
+    }
+}
+
+/// The TLS records, except for unfinished orders. Each sealed field holds its plaintext.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupTls {
+    /// The ACME settings, if an operator has changed them.
+    pub settings: Option<AcmeSettings>,
+    /// The generations, by which an exposed key is still known after a restore.
+    pub key_generations: KeyGenerations,
+    /// The ACME accounts.
+    pub accounts: Vec<AcmeAccount>,
+    /// The added and the issued certificates.
+    pub certificates: Vec<Certificate>,
+}
+
+impl BackupTls {
+    /// Returns true for a cluster that has no TLS records.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
     }
 }
 
