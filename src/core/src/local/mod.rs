@@ -3,6 +3,7 @@
 mod binding_check;
 mod description;
 mod disk_pressure;
+mod key_requests;
 mod permits;
 mod served_ports;
 mod task_keys;
@@ -11,5 +12,6 @@ mod tasks;
 pub use binding_check::BARRIER_TOKEN;
 pub use description::LocalDescription;
 pub use disk_pressure::DiskMonitor;
+pub use key_requests::KeyRequests;
 pub use permits::{PermitClient, PermitGrant};
 pub use tasks::LocalTasks;

@@ -9,6 +9,7 @@
 //!
 //! Invariant: data keys are kept only in memory, so a worker's disk opens nothing.
 
+use super::KeyRequests;
 use crate::cluster::sealing::{
     self, MAX_REQUESTED_TASKS, auth_context, env_context, object_context,
 };
@@ -27,11 +28,6 @@ use peer_model::wire::message::Message;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
-
-/// The delay before the first repetition of a request. It doubles up to [`MAX_RETRY_DELAY`].
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The keys for this node's tasks, and the tasks that wait for one.
 #[derive(Default)]
@@ -43,10 +39,7 @@ pub struct TaskKeys {
     opened_specs: BTreeMap<RevisionId, Weak<ServiceSpec>>,
     /// The tasks whose sealed values this node cannot open.
     waiting: BTreeSet<TaskId>,
-    /// When their keys are next requested.
-    request_at: MonoTime,
-    /// The number of requests since a task last began to wait.
-    attempts: u32,
+    requests: KeyRequests,
 }
 
 /// The plaintext of a task's sealed values, except for its files.
@@ -65,7 +58,7 @@ impl TaskKeys {
 
     /// Returns when [`TaskKeys::send_requests`] must next run.
     pub fn deadline(&self) -> Option<MonoTime> {
-        (!self.waiting.is_empty()).then_some(self.request_at)
+        (!self.waiting.is_empty()).then_some(self.requests.deadline())
     }
 
     /// Replaces the cluster keys.
@@ -77,8 +70,7 @@ impl TaskKeys {
     pub fn start_waiting(&mut self, task: TaskId, now: MonoTime) {
         let is_new = self.waiting.insert(task);
         if is_new {
-            self.request_at = now;
-            self.attempts = 0;
+            self.requests.restart(now);
         }
     }
 
@@ -177,7 +169,7 @@ impl TaskKeys {
             return;
         }
 
-        if let Some(node) = self.key_source(cluster, now) {
+        if let Some(node) = self.requests.next_recipient(cluster, now) {
             let waiting: Vec<TaskId> = self.waiting().collect();
             for tasks in waiting.chunks(MAX_REQUESTED_TASKS) {
                 let request = Message::DataKeyRequest {
@@ -186,35 +178,6 @@ impl TaskKeys {
                 cluster.members.send(node, &request, outbox);
             }
         }
-
-        let backoff = FIRST_RETRY_DELAY.saturating_mul(2u32.saturating_pow(self.attempts));
-        self.request_at = now + backoff.min(MAX_RETRY_DELAY);
-        self.attempts = self.attempts.wrapping_add(1);
-    }
-
-    /// Returns the node that gets the next request.
-    fn key_source(&self, cluster: &ClusterState, now: MonoTime) -> Option<NodeId> {
-        // The first request goes to the leader, which is certain to have the tasks' records.
-        if self.attempts == 0
-            && let Some((leader, _)) = cluster.leader(now)
-            && leader != cluster.me()
-        {
-            return Some(leader);
-        }
-
-        // Later requests go to each full node in turn.
-        let nodes: Vec<NodeId> = cluster
-            .members
-            .reachable()
-            .filter(|node| cluster.is_full_member(*node))
-            .collect();
-        if nodes.is_empty() {
-            return None;
-        }
-
-        // Each node starts at another position, which spreads the load.
-        let start = usize::from(cluster.me().as_u128() as u16);
-        Some(nodes[(start + self.attempts as usize) % nodes.len()])
     }
 }
 
