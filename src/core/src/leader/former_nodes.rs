@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - A former node's settings are passed on once. The same write marks the former node as settled.
-//! - A worker does not inherit from a full node.
+//! - A worker does not inherit from a full node, and never inherits the label `peer.tls`.
 //! - Volume bindings are not passed on. A hostname does not show that a machine has the data, so an
 //!   operator must bind each volume.
 
@@ -19,6 +19,7 @@ use peer_model::limits::FORMER_NODE_RETENTION;
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
+use peer_model::tls::TLS_LABEL;
 use peer_model::trust::{Admission, Role};
 use peer_store::Store;
 use std::cell::LazyCell;
@@ -55,7 +56,7 @@ pub fn inheritance_changes(cluster: &ClusterState, now: Now) -> Changes {
         }
 
         let node = successor.node;
-        let spec = inherit(store.node_spec(node), former);
+        let spec = inherit(store.node_spec(node), former, successor.role);
         changes.push((Key::NodeSpec(node), Some(Value::NodeSpec(spec))));
         if !former.name.is_empty() {
             let name = Value::NodeName(former.name.clone());
@@ -88,15 +89,39 @@ fn members_by_hostname(cluster: &ClusterState) -> BTreeMap<&str, &Admission> {
 
 /// Adds a former node's settings to a member's `spec`. The member's own labels take precedence, and
 /// so does any availability other than active.
-fn inherit(mut spec: NodeSpec, former: &FormerNode) -> NodeSpec {
-    spec.labels = former
-        .labels
-        .clone()
-        .into_iter()
-        .chain(spec.labels)
-        .collect();
+fn inherit(mut spec: NodeSpec, former: &FormerNode, role: Role) -> NodeSpec {
+    let mut labels = former.labels.clone();
+
+    // A worker chooses its own hostname, which must not give it the keys of the certificates.
+    if role == Role::Worker {
+        labels.remove(TLS_LABEL);
+    }
+
+    labels.extend(spec.labels);
+    spec.labels = labels;
     if spec.availability == Availability::Active {
         spec.availability = former.availability;
     }
     spec
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_inherits_all_labels_except_the_one_for_tls_keys() {
+        let labels = [("zone", "east"), (TLS_LABEL, "true")];
+        let former = FormerNode {
+            hostname: "edge".into(),
+            was_worker: true,
+            name: String::new(),
+            availability: Availability::Active,
+            labels: labels.map(|(key, value)| (key.into(), value.into())).into(),
+            is_settled: false,
+        };
+
+        let spec = inherit(NodeSpec::new(NodeId::from_u128(1)), &former, Role::Worker);
+        assert_eq!(Vec::from_iter(spec.labels.into_keys()), ["zone"]);
+    }
 }
