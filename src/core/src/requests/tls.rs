@@ -1,0 +1,246 @@
+//! Validation of the operators' requests about certificates.
+//!
+//! [`peer_model::tls`] defines *added*, *issued*, *attempt* and *key generation*.
+
+use super::write::ValidatedWrite;
+use crate::cluster::ClusterState;
+use crate::cluster::sealing::open_secret_text;
+use crate::entries::Changes;
+use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
+use crate::tls::schedule::AT_ONCE;
+use crate::tls::{Provider, TlsRecords};
+use peer_model::host::HostName;
+use peer_model::limits::MAX_ADDED_CERTIFICATES;
+use peer_model::record::{Key, Value};
+use peer_model::time::WallTime;
+use peer_model::tls::{
+    AcmeSettings, AcmeSettingsChange, AcmeState, Attempts, Certificate, CertificateId,
+    CertificateOrder, ExternalAccount, TlsError, UnsealedCertificate, UnsealedExternalAccount,
+};
+use peer_store::Store;
+
+/// Validates a change of the ACME settings, after the changes `earlier` of the same batch.
+pub fn update_settings(
+    change: AcmeSettingsChange,
+    earlier: &Changes,
+    cluster: &mut ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    let old = settings_after(earlier, &cluster.store);
+    let mut new = change.apply_to(old.clone())?;
+    if let Some(eab) = change.eab {
+        new.eab = eab.map(|eab| seal_eab(eab, cluster)).transpose()?;
+    }
+
+    // A script that repeats its settings must not end the backoffs.
+    if new == old {
+        let unchanged = ValidatedWrite::new(cluster.id, Key::AcmeSettings, Changes::new());
+        return Ok(unchanged);
+    }
+    new.version = old.version.saturating_add(1);
+
+    // Another CA has its own rate limit.
+    let mut changes = Changes::new();
+    if new.directory != old.directory && cluster.store.acme_state().is_some() {
+        changes.push((Key::AcmeState, None));
+    }
+
+    let value = Value::AcmeSettings(Box::new(new));
+    Ok(ValidatedWrite::put(cluster.id, Key::AcmeSettings, value).with(changes, Vec::new()))
+}
+
+fn settings_after(earlier: &Changes, store: &Store) -> AcmeSettings {
+    for (_, value) in earlier {
+        if let Some(Value::AcmeSettings(settings)) = value {
+            return settings.as_ref().clone();
+        }
+    }
+
+    store.acme_settings().cloned().unwrap_or_default()
+}
+
+/// Seals an external account binding. Returns the stored one if that is the same.
+fn seal_eab(
+    eab: UnsealedExternalAccount,
+    cluster: &mut ClusterState,
+) -> Result<ExternalAccount, RequestError> {
+    eab.validate()?;
+    let context = ExternalAccount::SEAL_CONTEXT;
+
+    let settings = cluster.store.acme_settings();
+    if let Some(old) = settings.and_then(|settings| settings.eab.as_ref())
+        && old.key_id == eab.key_id
+        && open_secret_text(context, &old.key, cluster.keys.keyring()).as_ref() == Ok(&eab.key)
+    {
+        return Ok(old.clone());
+    }
+
+    Ok(ExternalAccount {
+        key: cluster.keys.seal(context, eab.key.0.as_bytes())?,
+        key_id: eab.key_id,
+    })
+}
+
+/// Validates a new certificate, or the replacement of the one with this name.
+pub fn add(
+    name: String,
+    certificate: UnsealedCertificate,
+    cluster: &mut ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let id = CertificateId::Added(name);
+    id.validate()?;
+    certificate.validate()?;
+
+    let UnsealedCertificate { chain, key } = certificate;
+    if chain.is_expired(now) {
+        let reason = format!("it expired at {}", chain.not_after.rfc3339_seconds());
+        return Err(TlsError::invalid("certificate", reason).into());
+    }
+
+    let old = cluster.store.certificate(&id);
+    if old.is_none() && added_count(&cluster.store) >= MAX_ADDED_CERTIFICATES {
+        return Err(TlsError::TooManyCertificates.into());
+    }
+
+    // A new certificate for an exposed key is still exposed.
+    let context = id.seal_context();
+    let mut key_generation = cluster.store.key_generations().site;
+    if let Some(old) = old
+        && open_secret_text(&context, &old.key, cluster.keys.keyring()).as_ref() == Ok(&key)
+    {
+        key_generation = old.key_generation;
+    }
+
+    let mut warnings = Vec::new();
+    if now < chain.not_before {
+        let start = chain.not_before.rfc3339_seconds();
+        let text = format!("clients refuse the certificate until its validity starts at {start}");
+        warnings.push(Warning::new(WarningCode::General, text));
+    }
+
+    let write = put_certificate(Certificate {
+        id,
+        chain,
+        key: cluster.keys.seal(&context, key.0.as_bytes())?,
+        key_generation,
+        stored: now,
+        issuance: None,
+    });
+    Ok(write.warn(warnings))
+}
+
+fn added_count(store: &Store) -> usize {
+    let certificates = store.certificates();
+    certificates
+        .filter(|certificate| certificate.issuance.is_none())
+        .count()
+}
+
+/// Validates the removal of the added certificate `name`, or else of the issued one for that host.
+pub fn remove(
+    name: &str,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let records = TlsRecords::new(&cluster.store, now);
+    let added = CertificateId::Added(name.to_owned());
+    let certificate = cluster
+        .store
+        .certificate(&added)
+        .or_else(|| records.issued(&HostName::parse(name).ok()?))
+        .ok_or_else(|| RequestError::not_found(ResourceKind::Certificate, name))?;
+
+    let mut warnings = Vec::new();
+    let served = records.all_served(&cluster.route_hosts());
+    if let Some((host, _)) = served
+        .iter()
+        .find(|(_, served)| served.id == certificate.id)
+    {
+        let text = format!("the certificate was in use for {host}: check `peer route ls`");
+        warnings.push(Warning::new(WarningCode::General, text));
+    }
+
+    let key = Key::Certificate(certificate.id.clone());
+    Ok(ValidatedWrite::delete(certificate.id.name(), key).warn(warnings))
+}
+
+/// Validates the request to order a host's certificate now. It ends the backoffs of the host and of
+/// the account, but not a wait that the CA has requested.
+pub fn renew(
+    host: HostName,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let store = &cluster.store;
+    let records = TlsRecords::new(store, now);
+
+    let provider = match cluster.route_hosts().get(&host) {
+        Some(mode) => records.provider(&host, *mode),
+        None => Provider::Off,
+    };
+    if let Some(obstacle) = provider.obstacle() {
+        let reason = obstacle.to_owned();
+        return Err(TlsError::NotOrdered { host, reason }.into());
+    }
+
+    let mut warnings = Vec::new();
+    let limited_until = rate_limited_until(&host, &records);
+    if now < limited_until {
+        let time = limited_until.rfc3339_seconds();
+        let text = format!("the order waits until {time} because of the CA's rate limits");
+        warnings.push(Warning::new(WarningCode::General, text));
+    }
+
+    let mut changes = Changes::new();
+    if let Some(state) = store.acme_state()
+        && let Some(attempts) = &state.account_attempts
+    {
+        changes.push(state_change(AcmeState {
+            account_attempts: Some(without_backoff(attempts)),
+            ..state.clone()
+        }));
+    }
+
+    let old = store.certificate_order(&host).cloned();
+    let mut order = old.unwrap_or_else(|| CertificateOrder::new(host));
+    order.attempts = order.attempts.as_ref().map(without_backoff);
+    order.is_requested = true;
+    Ok(put_order(order).with(changes, warnings))
+}
+
+/// Returns the end of the waits that an operator cannot skip.
+fn rate_limited_until(host: &HostName, records: &TlsRecords<'_>) -> WallTime {
+    let attempts = [records.order_attempts(host), records.account_attempts()];
+    attempts
+        .into_iter()
+        .flatten()
+        .map(|attempts| attempts.retry_after)
+        .fold(records.rate_limited_until(), WallTime::max)
+}
+
+fn without_backoff(attempts: &Attempts) -> Attempts {
+    Attempts {
+        count: 0,
+        backoff_until: AT_ONCE,
+        ..attempts.clone()
+    }
+}
+
+/// Returns the write that stores a certificate.
+pub fn put_certificate(certificate: Certificate) -> ValidatedWrite {
+    let name = certificate.id.name().to_owned();
+    let key = Key::Certificate(certificate.id.clone());
+    ValidatedWrite::put(name, key, Value::Certificate(Box::new(certificate)))
+}
+
+/// Returns the write that stores the state of a host's order.
+pub fn put_order(order: CertificateOrder) -> ValidatedWrite {
+    let host = order.host.clone();
+    let key = Key::CertificateOrder(host.clone());
+    ValidatedWrite::put(host, key, Value::CertificateOrder(Box::new(order)))
+}
+
+/// Returns the change that stores the leader's ACME state.
+pub fn state_change(state: AcmeState) -> (Key, Option<Value>) {
+    (Key::AcmeState, Some(Value::AcmeState(Box::new(state))))
+}
