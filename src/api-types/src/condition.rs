@@ -98,6 +98,11 @@ impl Subject {
         Self::new(SubjectKind::Network, name)
     }
 
+    /// Returns the added certificate with this name, or the certificate of this host.
+    pub fn certificate(name: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Certificate, name)
+    }
+
     fn new(kind: SubjectKind, name: impl Into<String>) -> Self {
         Self {
             kind,
@@ -129,6 +134,8 @@ string_enum! {
         Volume = "volume",
         /// A service.
         Service = "service",
+        /// A certificate for routes.
+        Certificate = "certificate",
     }
 }
 
@@ -260,5 +267,23 @@ string_enum! {
         RequestsQueued = "requests-queued",
         /// Queued requests were refused, expired or have no known outcome.
         RequestsFailed = "requests-failed",
+
+        // Certificates. They come last, so that those of many hosts displace no other condition.
+        /// Hosts need certificates, but no ACME email address is set.
+        AcmeEmailMissing = "acme-email-missing",
+        /// The ACME account cannot be created or updated.
+        AcmeAccountFailed = "acme-account-failed",
+        /// A wildcard needs a certificate, but no DNS hook is set.
+        DnsHookMissing = "dns-hook-missing",
+        /// A host needs an added certificate, or the validity of its certificate has not started.
+        CertificateMissing = "certificate-missing",
+        /// The latest attempt to order a host's certificate failed.
+        CertificateOrderFailed = "certificate-order-failed",
+        /// A certificate that is in use expires soon.
+        CertificateExpiring = "certificate-expiring",
+        /// A certificate that is in use has expired.
+        CertificateExpired = "certificate-expired",
+        /// A node that is no longer trusted may have the key of an added certificate.
+        CertificateKeyExposed = "certificate-key-exposed",
     }
 }

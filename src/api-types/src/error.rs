@@ -87,6 +87,8 @@ string_enum! {
         Volume = "volume",
         /// An image that was pushed to the cluster.
         Image = "image",
+        /// A certificate for routes.
+        Certificate = "certificate",
     }
 }
 
