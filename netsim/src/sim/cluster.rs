@@ -501,6 +501,8 @@ impl Cluster {
                     .mesh
                     .publish(ctx, &mut self.rng, version, table)
             }
+            // The simulator has no TLS and no certificate authority.
+            Effect::UpdateCertificates(_) | Effect::UpdateAcmeJobs(_) => {}
             Effect::AwaitMeshDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
             Effect::UpdateNetwork { version, changes } => {
                 let node = &mut self.nodes[n];

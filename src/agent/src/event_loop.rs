@@ -654,6 +654,8 @@ impl EventLoop {
                     .in_scope(|| self.drivers.engine.submit(op, operation));
             }
             Effect::UpdateRoutes { version, table } => self.drivers.mesh.apply(version, table),
+            // The agent serves no TLS and orders no certificate.
+            Effect::UpdateCertificates(_) | Effect::UpdateAcmeJobs(_) => {}
             Effect::AwaitMeshDrained {
                 task,
                 deregistered_everywhere,

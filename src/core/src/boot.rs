@@ -23,6 +23,7 @@ use crate::requests::OpenRequests;
 use crate::requests::queue::RequestQueue;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
+use crate::tls::CertificatePublisher;
 use crate::{Core, disk, entries};
 use peer_executor::Executor;
 use peer_lease::{DurableState, Lease};
@@ -227,6 +228,7 @@ impl Core {
             local: LocalTasks::new(owner, executor, now.mono),
             permits: PermitClient::default(),
             routes: Routes::new(boot.cluster, me, &boot.network),
+            certificates: CertificatePublisher::default(),
             traffic: crate::canary::TrafficReporter::default(),
             roster: RosterPublisher::default(),
             deregistrations: Deregistrations::default(),
@@ -368,6 +370,7 @@ impl Core {
         }
 
         self.cluster.members.restore(members, now.mono);
+        self.update_certificates(now);
 
         // The data plane starts with an empty route table and reports when it has applied it.
         self.outbox.push_now(Effect::UpdateRoutes {

@@ -37,6 +37,7 @@ use peer_model::access::{ClientCertificate, UnsealedApiCa};
 use peer_model::audit::Actor;
 use peer_model::edge::EdgeSettingsChange;
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
+use peer_model::host::HostName;
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NetworkSettingsChange, NetworkSupport};
@@ -46,6 +47,9 @@ use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, Key, RevisionId, SwarmSettings, Value};
 use peer_model::time::WallTime;
+use peer_model::tls::{
+    AcmeJob, AcmeReport, AcmeSettingsChange, CertificateTable, UnsealedCertificate,
+};
 use peer_model::trust::{NodeKeys, PublicKey, Role, RosterEntry};
 use peer_model::volume::HoldPurpose;
 use peer_model::wire::envelope::{RawKey, RawValue};
@@ -313,6 +317,12 @@ pub enum Effect {
         /// The complete table.
         table: Arc<RouteTable>,
     },
+    /// Replaces the certificates that the data plane serves. The first table of a generation
+    /// precedes the first [`Effect::UpdateRoutes`].
+    UpdateCertificates(Arc<CertificateTable>),
+    /// Replaces the set of jobs that this node's issuer runs. The set starts empty, and is empty
+    /// while the node is not the leader. The issuer responds with [`Request::ReportAcme`].
+    UpdateAcmeJobs(Vec<AcmeJob>),
     /// Requests a [`MeshEvent::Drained`] as soon as a task has no open connections through this
     /// node's published ports. The router's counterpart is [`Effect::AwaitNetworkDrained`].
     AwaitMeshDrained {
@@ -704,6 +714,23 @@ pub enum Request {
     /// Changes nothing, and fails with [`RequestError::Withdrawn`]. It uses up its ticket, so an
     /// earlier attempt cannot take effect later. If one already has, the reply is that attempt's.
     Withdraw,
+    /// Changes some of the settings with which the cluster orders certificates.
+    UpdateAcmeSettings(AcmeSettingsChange),
+    /// Adds a certificate for routes, or replaces the one with this name.
+    AddCertificate {
+        /// The certificate's name.
+        name: String,
+        /// The certificate, with its key in plaintext. The core seals the key.
+        certificate: Box<UnsealedCertificate>,
+    },
+    /// Removes the added certificate with this name, or else the one that was issued for this host.
+    RemoveCertificate(String),
+    /// Orders a host's certificate now. It ends the backoff, but not a wait that the CA has
+    /// requested. Fails if the cluster does not order for the host.
+    RenewCertificate(HostName),
+    /// Records the progress or the result of a job in [`Effect::UpdateAcmeJobs`]. A report that no
+    /// longer matters fails with [`peer_model::tls::TlsError::JobOutdated`].
+    ReportAcme(Box<AcmeReport>),
     /// Cancels a request in this node's queue, or deletes its outcome. It needs no quorum.
     RemoveQueued(CommandId),
     /// Changes some settings of the edge, which serves the HTTP routes.

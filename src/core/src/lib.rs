@@ -67,6 +67,7 @@
 //! | `local` | This node's tasks, run permits and description |
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
 //! | `canary` | The traffic counts of canary releases, and their analysis on the leader |
+//! | `tls` | The certificates of routes: their orders, and the table of the data plane |
 //! | `autolock` | The unlock key |
 //! | `housekeeping`, `shutdown`, `machine_shutdown` | Periodic cleanup, and the agent's exit |
 //! | [`Query`], [`view`], [`cluster_events`] | Read-only access for the API |
@@ -102,6 +103,7 @@ mod shutdown;
 #[cfg(test)]
 mod tests;
 mod ticket;
+mod tls;
 pub mod trace;
 mod worker_filter;
 
@@ -152,6 +154,8 @@ pub struct Core {
     permits: local::PermitClient,
 
     routes: routing::Routes,
+    /// Passes the certificates of the routes to the data plane.
+    certificates: tls::CertificatePublisher,
     /// Sends this node's traffic counts of canary releases to the leader.
     traffic: canary::TrafficReporter,
     /// Passes the members' keys and roles to the transport.
@@ -229,6 +233,7 @@ impl Core {
             self.local.executor.deadline(),
             self.permits.deadline(),
             self.traffic.deadline(),
+            self.certificates.deadline(),
             self.deregistrations.deadline(),
             Some(self.housekeeping.deadline()),
             self.shutdown.deadline(),
@@ -356,8 +361,8 @@ impl Core {
     /// The second phase makes decisions. It starts only when every component has seen the current
     /// records:
     ///
-    /// 6. Permit requests come before the leader, which can then respond to its own
-    ///    requests in this pass.
+    /// 6. Certificates are published before the routes that need them. Permit requests come before
+    ///    the leader, which can then respond to its own requests in this pass.
     /// 7. The leader decides commands, plans and grants permits. Without a leader, this node may
     ///    start provisional replicas. The node then ends its wait for current records if it can,
     ///    and requests the keys that its tasks lack.
@@ -450,6 +455,8 @@ impl Core {
 
     /// Runs steps 6 to 9 of [`Core::run_to_fixpoint`]. Returns true if any of them made progress.
     fn make_decisions(&mut self, now: Now) -> bool {
+        self.update_certificates(now);
+
         let mut progressed = self.send_to_leader(now);
         self.disk_age
             .step(&mut self.cluster, &mut self.rng, &mut self.outbox, now.mono);
@@ -489,6 +496,14 @@ impl Core {
             .queue
             .step(&mut self.cluster, &mut self.outbox, now);
         progressed
+    }
+
+    /// Publishes the certificate table if it has changed, and reports new hosts to the leader.
+    fn update_certificates(&mut self, now: Now) {
+        let has_new_hosts = self.certificates.step(&self.cluster, &mut self.outbox, now);
+        if has_new_hosts {
+            self.leader.route_hosts_changed();
+        }
     }
 
     /// Sends the permit request and the traffic counts that are due. Returns

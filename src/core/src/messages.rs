@@ -15,11 +15,13 @@
 //!   of other nodes.
 
 use crate::local::PermitGrant;
+use crate::tls::key_holders;
 use crate::{Core, replication, worker_filter};
 use peer_membership::MembersPart;
 use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::record::LogId;
+use peer_model::sealed::DataKey;
 use peer_model::time::Now;
 use peer_model::wire::codec;
 use peer_model::wire::message::{Message, Scope, VersionVector, is_from_later_version};
@@ -238,18 +240,27 @@ impl Core {
             // Keys.
             Message::DataKeyRequest { tasks } => {
                 let keys = cluster.data_keys_for(from, &tasks);
-                if !keys.is_empty() {
-                    cluster
-                        .members
-                        .send(from, &Message::DataKeys { keys }, outbox);
-                }
+                self.send_data_keys(from, keys);
+            }
+            Message::CertificateKeyRequest { certificates } => {
+                let keys = key_holders::data_keys_for(from, &certificates, cluster);
+                self.send_data_keys(from, keys);
             }
             Message::DataKeys { keys } => {
                 if cluster.is_full_member(from) {
+                    self.certificates.add_data_keys(&keys);
                     self.local
                         .add_data_keys(keys, &cluster.store, &cluster.specs);
                 }
             }
+        }
+    }
+
+    /// Responds to a request for data keys, unless there is no key to send.
+    fn send_data_keys(&mut self, to: NodeId, keys: Vec<DataKey>) {
+        if !keys.is_empty() {
+            let response = Message::DataKeys { keys };
+            self.cluster.members.send(to, &response, &mut self.outbox);
         }
     }
 

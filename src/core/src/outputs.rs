@@ -65,6 +65,7 @@ impl Core {
         self.changes.liveness_changed(node);
         self.routes.node_changed(node, store);
         self.leader.liveness_changed();
+        self.certificates.members_changed();
 
         // Gossip may first report a new or returning member as suspect, so that counts as up too.
         let was_up = matches!(from, Some(Liveness::Alive | Liveness::Suspect));
@@ -336,6 +337,7 @@ impl Core {
         if self.cluster.keys.depends_on(&key) {
             self.refresh_keys();
         }
+        self.certificates.record_changed(&key, &self.cluster);
 
         let ClusterState { store, lease, .. } = &mut self.cluster;
         self.changes.record_changed(&key);

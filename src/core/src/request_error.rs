@@ -16,6 +16,7 @@ use peer_model::ids::{CommandId, NodeId, PublicId, TokenId};
 use peer_model::limits::{self, MAX_MEMBERS};
 use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
+use peer_model::tls::TlsError;
 use peer_model::trust::{MAX_TOKEN_USES, TokenState};
 use peer_model::volume::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
 use peer_network::allocator::SubnetError;
@@ -374,6 +375,9 @@ pub enum RequestError {
          `peer leave --force` here, and join again"
     )]
     JoinDiscarded,
+    /// A request about certificates is invalid or outdated.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     /// The leader has other tasks than the node that planned a rebalancing.
     #[error("the tasks of {service} changed while its moves were planned: run the command again")]
     MovesOutdated {
@@ -430,6 +434,8 @@ impl RequestError {
             | Self::OutdatedAgent(_)
             | Self::UnknownRequest
             | Self::VolumeHeld { .. } => ErrorCode::Conflict,
+            Self::Tls(TlsError::JobOutdated | TlsError::NotOrdered { .. }) => ErrorCode::Conflict,
+            Self::Tls(_) => ErrorCode::InvalidArgument,
             Self::NoQuorum { .. } => ErrorCode::NoQuorum,
             Self::OutcomeUnknown { .. } => ErrorCode::OutcomeUnknown,
             Self::Queued { .. } => ErrorCode::Queued,

@@ -125,6 +125,8 @@ pub fn admit(
 
         // The receiver checks that each task is assigned to the worker.
         Message::DataKeyRequest { .. } => true,
+        // The receiver checks that an operator has given the worker the label.
+        Message::CertificateKeyRequest { .. } => true,
         // Listing another node's task, and then omitting it, would release that task's permit.
         Message::RequestPermits { requests, .. } => {
             requests.retain(|request| {

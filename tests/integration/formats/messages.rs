@@ -7,6 +7,7 @@ use peer_model::command_log::{LogMessage, Nonce};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, LogId, RevisionId, Value};
 use peer_model::sealed::{DataKey, DataKeyId, KeyId};
+use peer_model::tls::CertificateId;
 use peer_model::traffic::{LatencyHistogram, SplitCounts, TrafficCounts};
 use peer_model::wire::message::{
     LeaseMessage, MemberEntry, MemberState, Message, PermitRequest, RecoveryState, Scope,
@@ -174,6 +175,9 @@ fn messages() -> Vec<Message> {
         Message::MemberLeaving {
             node: NODE,
             generation: 1_015,
+        },
+        Message::CertificateKeyRequest {
+            certificates: vec![CertificateId::Added("shop".into())],
         },
     ]
 }

@@ -11,6 +11,7 @@
 //! | [`former_nodes`] | Gives new nodes the settings of the nodes in a restored backup |
 //! | [`commands`] | Decides the requests of operators |
 //! | [`planner`] | Runs a *plan*, which decides the tasks and their addresses |
+//! | [`acme`] | Starts the orders of certificates |
 //! | [`garbage`] | Deletes unused records |
 //! | [`permits`] | Responds to requests for run permits |
 //!
@@ -36,6 +37,7 @@
 //! - A new leader continues from the replicated records alone. Only the count of this node's
 //!   handovers survives a term.
 
+mod acme;
 mod clock_check;
 mod commands;
 mod former_nodes;
@@ -50,6 +52,7 @@ use crate::consensus;
 use crate::entries::{self, Changes};
 use crate::io::Notice;
 use crate::outbox::Outbox;
+use acme::AcmeScheduler;
 use clock_check::ClockCheck;
 use commands::{CommandDecider, Handovers};
 use garbage::GarbageCollector;
@@ -93,6 +96,7 @@ struct LeaderState {
     garbage: GarbageCollector,
     planner: Planner,
     canaries: CanaryMonitor,
+    acme: AcmeScheduler,
     permit_issuer: PermitIssuer,
     /// True at the start of the term, and after a node's description has changed. That node may be
     /// new, and may have the hostname of a node in a restored backup. See [`former_nodes`].
@@ -155,6 +159,7 @@ impl Leader {
                 self.rebalance_delay,
             ),
             canaries: CanaryMonitor::default(),
+            acme: AcmeScheduler::new(),
             permit_issuer: PermitIssuer::new(rng.random_range(1..u64::MAX)),
             is_inheritance_check_due: true,
         }));
@@ -165,6 +170,7 @@ impl Leader {
         outbox.notice(Notice::LeaseLost { term: term.round });
         if let Some(state) = self.state.take() {
             self.handovers = state.commands.handovers;
+            state.acme.stop(outbox);
         }
         lease.forbid_changes();
     }
@@ -200,6 +206,7 @@ impl Leader {
             state.commands.deadline(),
             state.garbage.deadline(),
             state.canaries.deadline(),
+            state.acme.deadline(),
             state.permit_issuer.deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -267,6 +274,16 @@ impl Leader {
         state.is_inheritance_check_due |= matches!(key, Key::NodeDescription(_));
         if matches!(key, Key::Task(_)) {
             state.permit_issuer.recheck();
+        }
+        if key.is_tls() {
+            state.acme.schedule();
+        }
+    }
+
+    /// Schedules a plan of the certificates, because the hosts of the routes have changed.
+    pub fn route_hosts_changed(&mut self) {
+        if let Some(state) = &mut self.state {
+            state.acme.schedule();
         }
     }
 
@@ -417,8 +434,9 @@ impl LeaderState {
 
         self.commands.handle_deadline(now.mono);
         self.garbage.schedule(now.mono);
+        self.acme.handle_deadline(now);
         if !progressed && cluster.log.can_append() {
-            progressed = self.append_next_entry(cluster, now);
+            progressed = self.append_next_entry(cluster, outbox, now);
         }
 
         let permits = self.planner.permits();
@@ -433,10 +451,21 @@ impl LeaderState {
     /// Appends the most urgent entry, if there is one. Returns true if anything has changed.
     ///
     /// The leader's own entries come first. They are few, so they cannot starve the commands.
-    fn append_next_entry(&mut self, cluster: &mut ClusterState, now: Now) -> bool {
+    fn append_next_entry(
+        &mut self,
+        cluster: &mut ClusterState,
+        outbox: &mut Outbox,
+        now: Now,
+    ) -> bool {
         let planned = self.planner.take_ordered_changes(&cluster.store);
         if !planned.is_empty() {
             self.append(planned, cluster, now);
+            return true;
+        }
+
+        let attempts = self.acme.step(self.term, cluster, outbox, now);
+        if !attempts.is_empty() {
+            self.append(attempts, cluster, now);
             return true;
         }
 

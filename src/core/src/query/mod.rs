@@ -10,6 +10,8 @@
 mod access;
 mod audit;
 mod canary;
+mod certificate_view;
+mod certificates;
 mod conditions;
 mod disk;
 mod images;

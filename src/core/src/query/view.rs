@@ -9,6 +9,9 @@
 //! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
 //!   that belong to its slot alone.
 
+pub use super::certificate_view::{
+    AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
+};
 use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};

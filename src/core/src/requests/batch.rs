@@ -70,6 +70,7 @@ fn can_be_part(request: &Request) -> bool {
             | Request::UpdateSwarm { .. }
             | Request::UpdateEdgeSettings(_)
             | Request::SetApiCa { .. }
+            | Request::UpdateAcmeSettings(_)
             | Request::SetUnlockKey(_)
             | Request::SetRebalancePolicy(_)
             | Request::Rebalance { .. }

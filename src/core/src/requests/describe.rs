@@ -14,6 +14,7 @@ use peer_model::ids::{NodeId, TokenId};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Term, Value, WriteId};
 use peer_model::time::Now;
+use peer_model::tls::AcmeReport;
 use peer_model::trust::Role;
 use peer_model::volume::HoldPurpose;
 
@@ -156,6 +157,19 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
         Request::AddClientCertificate { .. } => "cert.issue",
         Request::RevokeClient { .. } => "cert.revoke",
         Request::SetApiCa { .. } => "cluster.set-ca",
+        Request::UpdateAcmeSettings(_) => "tls.update-acme",
+        Request::AddCertificate { .. } => "tls.add",
+        Request::RemoveCertificate(_) => "tls.remove",
+        Request::RenewCertificate(_) => "tls.renew",
+        Request::ReportAcme(report) => match report.as_ref() {
+            AcmeReport::Account { .. } => "tls.set-account",
+            AcmeReport::Issued { .. } => "tls.issue",
+            // These are frequent, and would displace the changes of operators.
+            AcmeReport::AccountFailed { .. }
+            | AcmeReport::OrderStarted { .. }
+            | AcmeReport::OrderFailed { .. }
+            | AcmeReport::RenewalInfo { .. } => return None,
+        },
         Request::SetUnlockKey(Some(_)) => "cluster.set-unlock-key",
         Request::SetUnlockKey(None) => "cluster.disable-autolock",
         Request::RotateNodeKeys => "cluster.rotate-node-keys",

@@ -11,6 +11,7 @@
 //!   "outcome unknown" means that it never takes effect.
 
 mod access;
+mod acme_reports;
 pub mod admission;
 pub mod batch;
 pub mod canary;
@@ -27,6 +28,7 @@ pub mod queue;
 mod routes;
 mod services;
 mod start;
+mod tls;
 mod unbound_data;
 mod versions;
 mod write;
@@ -177,8 +179,10 @@ fn to_write(
             name,
             role,
         } => {
+            let key_changes = nodes::key_access_changes(id, role, labels.as_ref(), cluster);
             let write = nodes::update(id, version, availability, labels, cluster)?
-                .with(nodes::rename(id, name, cluster), Vec::new());
+                .with(nodes::rename(id, name, cluster), Vec::new())
+                .with(key_changes, Vec::new());
             nodes::with_role(write, id, role, cluster)?
         }
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
@@ -238,6 +242,15 @@ fn to_write(
             let value = crate::autolock::value(key.as_ref(), cluster)?;
             ValidatedWrite::put(cluster.id, Key::UnlockKey, value)
         }
+
+        // The certificates of routes.
+        Request::UpdateAcmeSettings(change) => tls::update_settings(change, earlier, cluster)?,
+        Request::AddCertificate { name, certificate } => {
+            tls::add(name, *certificate, cluster, now.wall)?
+        }
+        Request::RemoveCertificate(name) => tls::remove(&name, cluster, now.wall)?,
+        Request::RenewCertificate(host) => tls::renew(host, cluster, now.wall)?,
+        Request::ReportAcme(report) => acme_reports::validate(*report, cluster, now.wall)?,
 
         // A record of a later release, for tests.
         Request::WriteUnknown { key, value } => {

@@ -22,6 +22,7 @@ use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind};
+use crate::tls::key_holders::{self, KeyAccess};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
@@ -63,6 +64,19 @@ pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Chang
         }
         _ => Changes::new(),
     }
+}
+
+/// Returns the changes that follow if a new role or new labels take TLS keys from a node.
+pub fn key_access_changes(
+    id: NodeId,
+    role: Option<Role>,
+    labels: Option<&BTreeMap<String, String>>,
+    cluster: &ClusterState,
+) -> Changes {
+    let old = cluster.store.node_spec(id);
+    let role = role.unwrap_or_else(|| cluster.role(id));
+    let access = KeyAccess::new(role, labels.unwrap_or(&old.labels));
+    key_holders::access_changes(id, access, cluster)
 }
 
 /// Adds a promotion or a demotion to `write`, unless the node already has the role.
@@ -182,6 +196,7 @@ pub fn validate_removal(
 /// Returns the changes that remove a node which is not a voter.
 pub fn removal_changes(id: NodeId, cluster: &mut ClusterState) -> Changes {
     let mut changes = vec![(Key::NodeSpec(id), Some(removal_record(id, cluster)))];
+    changes.extend(key_holders::access_changes(id, KeyAccess::None, cluster));
     if !cluster.is_worker(id) {
         changes.extend(cluster.rotate_key(Some(id)));
     }

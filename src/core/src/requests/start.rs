@@ -103,6 +103,11 @@ fn route(request: &Request) -> Route {
         | Request::AddClientCertificate { .. }
         | Request::RevokeClient { .. }
         | Request::SetApiCa { .. }
+        | Request::UpdateAcmeSettings(_)
+        | Request::AddCertificate { .. }
+        | Request::RemoveCertificate(_)
+        | Request::RenewCertificate(_)
+        | Request::ReportAcme(_)
         | Request::WriteUnknown { .. }
         | Request::Batch(_)
         | Request::Withdraw => Route::Command,

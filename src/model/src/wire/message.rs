@@ -24,6 +24,7 @@ use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::record::{LogId, Record, RevisionId, Term};
 use crate::sealed::DataKey;
 use crate::time::WallTime;
+use crate::tls::CertificateId;
 use crate::traffic::SplitCounts;
 use crate::voter_set::VoterSet;
 use serde::{Deserialize, Serialize};
@@ -222,9 +223,10 @@ pub enum Message {
         /// The tasks whose sealed values the sender cannot open.
         tasks: Vec<TaskId>,
     },
-    /// Response to `DataKeyRequest`.
+    /// Response to `DataKeyRequest` or `CertificateKeyRequest`.
     DataKeys {
-        /// The keys of the tasks' secrets, configs, environments and registry credentials.
+        /// The keys of the tasks' secrets, configs, environments and registry credentials, or those
+        /// of the certificates.
         keys: Vec<DataKey>,
     },
     /// Sent to the leader every second by a node that has carried traffic of a canary release.
@@ -236,6 +238,13 @@ pub enum Message {
         node: NodeId,
         /// Its generation. The message does not apply to a later one.
         generation: u64,
+    },
+
+    /// Requests the data keys of certificates from a full node, which checks the sender's label in
+    /// its own records. It responds with `DataKeys`, unless it has no key to send.
+    CertificateKeyRequest {
+        /// The certificates whose keys the sender cannot open.
+        certificates: Vec<CertificateId>,
     },
 }
 
@@ -273,7 +282,7 @@ pub fn traffic_category(bytes: &[u8]) -> &'static str {
     // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
     match bytes.get(2) {
         Some(0..=2 | 13 | 14 | 25) => "membership",
-        Some(3 | 7..=12 | 15 | 16 | 22 | 23) => "records",
+        Some(3 | 7..=12 | 15 | 16 | 22 | 23 | 26) => "records",
         Some(4 | 5 | 24) => "routing",
         Some(6 | 17 | 18 | 20 | 21) => "lease",
         Some(19) => "commands",
@@ -523,6 +532,12 @@ mod tests {
             ),
             (Message::ClockRequest, "lease"),
             (Message::DataKeyRequest { tasks: Vec::new() }, "records"),
+            (
+                Message::CertificateKeyRequest {
+                    certificates: Vec::new(),
+                },
+                "records",
+            ),
             (Message::CanaryTraffic(traffic), "routing"),
             (
                 Message::Lease(LeaseMessage::Release {

@@ -20,6 +20,7 @@
 //! The last two end up in the node's description, and so reach every node. A restart of the agent
 //! clears them.
 
+mod certificates;
 mod cluster;
 mod local;
 mod nodes;
@@ -45,6 +46,7 @@ impl Query<'_> {
         let mut conditions = Vec::new();
         cluster::collect(self, &mut conditions);
         nodes::collect(self, &mut conditions);
+        certificates::collect(self, &mut conditions);
         cluster::missing_subnets(self, &mut conditions);
         cluster::held_addresses(self, &mut conditions);
         volumes::collect(self, &mut conditions);
