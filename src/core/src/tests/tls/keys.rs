@@ -1,0 +1,139 @@
+//! Tests of the nodes that hold private keys, and of the keys in backups.
+
+use super::*;
+use crate::tls::key_holders;
+use peer_model::tls::{CertificateId, TLS_LABEL, UnsealedExternalAccount};
+
+fn set_label(node: usize, value: &str) -> Request {
+    Request::UpdateNode {
+        id: id(node),
+        version: None,
+        availability: None,
+        labels: Some([(TLS_LABEL.to_owned(), value.to_owned())].into()),
+        name: None,
+        role: None,
+    }
+}
+
+#[test]
+fn worker_without_label_gets_no_key_and_relays_to_reachable_full_nodes() {
+    let mut cluster = Cluster::with_certificate(&[Full, Full, Worker], 9 * HOUR);
+    assert_eq!(cluster.served(2, HOST), None);
+    assert_eq!(cluster.certificates[&2].relays, [id(0), id(1)]);
+    assert_eq!(
+        cluster.certificates[&2].challenge_thumbprint(HOST),
+        Some("first")
+    );
+
+    let requested = [CertificateId::Issued(host(HOST))];
+    let keys = key_holders::data_keys_for(id(2), &requested, &cluster.cores[0].cluster);
+    assert_eq!(keys, []);
+    assert_eq!(
+        cluster.request(2, set_label(2, "true")),
+        Err(RequestError::WorkerNode)
+    );
+
+    cluster.stopped.insert(1);
+    cluster.run_until(|cluster| cluster.certificates[&2].relays == [id(0)]);
+}
+
+#[test]
+fn labelled_worker_holds_keys_in_memory_until_the_label_goes() {
+    let mut cluster = Cluster::with_certificate(&[Full, Worker], 9 * HOUR);
+    cluster.submit(set_label(1, "true")).unwrap();
+    cluster.run_until(|cluster| cluster.served(1, HOST) == Some("01"));
+    assert_eq!(cluster.certificates[&1].relays, []);
+    assert!(!cluster.disk_contains(1, KEY_MARKER));
+
+    // The old certificate serves while the key of the new one is lost.
+    cluster.loss = Some(|_, _, message| matches!(message, Message::DataKeys { .. }));
+    cluster
+        .submit(Request::RenewCertificate(host(HOST)))
+        .unwrap();
+    let job = cluster.await_order();
+    cluster.issue(&job, "02", 9 * HOUR).unwrap();
+    cluster.run(SEC);
+    assert_eq!(cluster.served(1, HOST), Some("01"));
+
+    cluster.restart(1);
+    assert_eq!(cluster.served(1, HOST), None);
+    cluster.loss = None;
+    cluster.run_until(|cluster| cluster.served(1, HOST) == Some("02"));
+
+    // The worker never had the account's key, so only the certificate is replaced.
+    cluster.submit(set_label(1, "false")).unwrap();
+    cluster.run_until(|cluster| cluster.served(1, HOST).is_none());
+    assert_eq!(cluster.order_jobs().len(), 1);
+}
+
+#[test]
+fn demotion_replaces_account_key_and_issued_certificate_and_reports_added_one() {
+    let mut cluster = Cluster::with_certificate(&[Full, Full], 9 * HOUR);
+    cluster.add_certificate("own.test", "0a", 9 * HOUR);
+
+    cluster.set_role(0, 1, Worker).unwrap();
+    cluster.run_until(|cluster| cluster.served(1, HOST).is_none());
+    let account_job = cluster.complete_account_job("second");
+    assert!(account_job.replaces_key);
+
+    let job = cluster.await_order();
+    assert_eq!(job.account.key, key("second"));
+    cluster.issue(&job, "02", 9 * HOUR).unwrap();
+    assert_eq!(cluster.order_jobs(), []);
+
+    // Only a new key ends the condition.
+    cluster.add_certificate("own.test", "0a", 9 * HOUR);
+    assert_eq!(
+        cluster.tls_conditions(),
+        [ConditionKind::CertificateKeyExposed]
+    );
+    cluster.add_certificate("own.test", "0b", 9 * HOUR);
+    assert_eq!(cluster.tls_conditions(), []);
+}
+
+#[test]
+fn key_rotation_and_removal_of_plain_worker_replace_nothing() {
+    let mut cluster = Cluster::with_certificate(&[Full, Worker], 9 * HOUR);
+    cluster.submit(Request::RotateClusterKey).unwrap();
+    let removal = Request::RemoveNode {
+        id: id(1),
+        force: true,
+    };
+    cluster.submit(removal).unwrap();
+
+    cluster.restart(0);
+    cluster.skip(SEC);
+    assert_eq!(cluster.served(0, HOST), Some("01"));
+    assert!(matches!(cluster.jobs(), [AcmeJob::RenewalInfo(_)]));
+}
+
+#[test]
+fn restored_cluster_has_all_keys_and_certificates_before_its_routes() {
+    let mut cluster = Cluster::with_certificate(&[Full], 9 * HOUR);
+    cluster.change_acme(AcmeSettingsChange {
+        eab: Some(Some(UnsealedExternalAccount {
+            key_id: "kid".to_owned(),
+            key: SecretText(KEY_MARKER.to_owned()),
+        })),
+        ..AcmeSettingsChange::default()
+    });
+    assert!(!cluster.disk_contains(0, KEY_MARKER));
+
+    let backup = cluster.cores[0].query().backup().unwrap();
+    let tls = backup.tls.clone();
+    assert_eq!(tls.accounts[0].key.0, key("first").0.as_bytes());
+
+    let mut boot = SingleNode::boot_config();
+    boot.node = NodeId::from_u128(9);
+    boot.first_boot.as_mut().unwrap().initial_values = restored_values(backup).unwrap();
+    let mut core = Core::boot(boot, cluster.now()).unwrap();
+    assert!(core.query().backup().unwrap().tls == tls);
+
+    let first_table = std::iter::from_fn(|| core.poll_effect())
+        .take_while(|effect| !matches!(effect, Effect::UpdateRoutes { .. }))
+        .find_map(|effect| match effect {
+            Effect::UpdateCertificates(table) => Some(table),
+            _ => None,
+        });
+    assert_eq!(first_table.as_ref(), Some(&cluster.certificates[&0]));
+}

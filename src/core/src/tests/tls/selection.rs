@@ -1,0 +1,168 @@
+//! Tests of the certificate that each host gets, and of the conditions if it gets none.
+
+use super::*;
+use peer_model::tls::{CertificateId, Challenge, TlsError};
+
+#[test]
+fn cluster_without_routes_creates_no_account_and_sets_no_timer() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.submit(create_service("web")).unwrap();
+    cluster.change_acme(email_change("ops@example.com"));
+
+    let core = &cluster.cores[0];
+    let term = core.cluster.lease.held_term(cluster.mono).unwrap();
+    let plan = crate::tls::planner::plan(&core.cluster, term, cluster.now().wall);
+    assert_eq!(plan.wake_at, None);
+    assert_eq!(core.certificates.deadline(), None);
+    assert_eq!(cluster.jobs(), []);
+}
+
+#[test]
+fn hosts_that_cannot_be_ordered_have_conditions_until_settings_allow_it() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.create_routes(&["*.example.com", "own.test,tls=custom", "plain.test,tls=off"]);
+    assert_eq!(
+        cluster.tls_conditions(),
+        [
+            ConditionKind::AcmeEmailMissing,
+            ConditionKind::CertificateMissing
+        ]
+    );
+
+    cluster.change_acme(email_change("ops@example.com"));
+    assert_eq!(
+        cluster.tls_conditions(),
+        [
+            ConditionKind::DnsHookMissing,
+            ConditionKind::CertificateMissing
+        ]
+    );
+    assert!(matches!(
+        cluster.submit(Request::RenewCertificate(host("own.test"))),
+        Err(RequestError::Tls(TlsError::NotOrdered { .. }))
+    ));
+
+    let hook = "/bin/hook".to_owned();
+    cluster.change_acme(AcmeSettingsChange {
+        dns_hook: Some(hook.clone()),
+        ..AcmeSettingsChange::default()
+    });
+    cluster.complete_account_job("first");
+
+    let job = cluster.await_order();
+    assert_eq!(job.challenge, Challenge::Dns { hook });
+    cluster.issue(&job, "01", 9 * HOUR).unwrap();
+    assert_eq!(cluster.served(0, HOST), Some("01"));
+    assert_eq!(cluster.served(0, "a.b.example.com"), None);
+    assert!(cluster.certificates[&0].challenge_hosts.is_empty());
+}
+
+#[test]
+fn added_certificate_prevents_order_until_shortly_before_it_expires() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.add_certificate("*.example.com", "0a", 10 * HOUR);
+    cluster.create_routes(&[HOST]);
+    cluster.change_acme(email_change("ops@example.com"));
+    assert_eq!(cluster.served(0, HOST), Some("0a"));
+    assert_eq!(cluster.jobs(), []);
+
+    cluster.skip(9 * HOUR);
+    assert_eq!(
+        cluster.tls_conditions(),
+        [ConditionKind::CertificateExpiring]
+    );
+    cluster.complete_account_job("first");
+    let job = cluster.await_order();
+    assert!(
+        cluster.certificates[&0]
+            .challenge_thumbprint(HOST)
+            .is_some()
+    );
+    cluster.issue(&job, "01", 9 * HOUR).unwrap();
+    assert_eq!(cluster.served(0, HOST), Some("0a"));
+
+    cluster.skip(HOUR);
+    assert_eq!(cluster.served(0, HOST), Some("01"));
+
+    let views = cluster.cores[0].query().certificates();
+    let states = Vec::from_iter(views.into_iter().map(|view| (view.id, view.status.state)));
+    assert_eq!(
+        states,
+        [
+            (
+                CertificateId::Added("own".to_owned()),
+                CertificateState::Expired
+            ),
+            (CertificateId::Issued(host(HOST)), CertificateState::Valid),
+        ]
+    );
+}
+
+#[test]
+fn expired_certificate_is_served_and_reported_until_it_is_removed() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.create_routes(&["*.example.com,tls=custom"]);
+    cluster.add_certificate(HOST, "0a", HOUR);
+    assert_eq!(cluster.served(0, HOST), Some("0a"));
+    assert_eq!(cluster.tls_conditions(), []);
+
+    cluster.skip(HOUR);
+    assert_eq!(cluster.served(0, HOST), Some("0a"));
+    assert_eq!(
+        cluster.tls_conditions(),
+        [ConditionKind::CertificateExpired]
+    );
+
+    let removal = Request::RemoveCertificate("own".to_owned());
+    assert_eq!(cluster.submit(removal.clone()).unwrap().warnings.len(), 1);
+    assert_eq!(cluster.served(0, HOST), None);
+    assert!(matches!(
+        cluster.submit(removal),
+        Err(RequestError::NotFound(_))
+    ));
+}
+
+#[test]
+fn unchanged_certificate_is_shared_between_hosts_and_tables() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.create_routes(&[HOST, "www.example.com"]);
+    cluster.add_certificate("*.example.com", "0a", HOUR);
+    let first = cluster.certificates[&0].clone();
+
+    let spec_json = SPEC.replace("web", "api").replacen(
+        '{',
+        r#"{"Labels": {"peer.route.api": "host=api.example.com,target=8080"}, "#,
+        1,
+    );
+    cluster
+        .submit(Request::CreateService {
+            spec_json,
+            auth: None,
+        })
+        .unwrap();
+
+    let shared = first.certificate(HOST).unwrap();
+    let second = &cluster.certificates[&0].certificates;
+    assert_eq!(second.len(), 3);
+    assert!(second.values().all(|other| Arc::ptr_eq(shared, other)));
+}
+
+#[test]
+fn batch_with_invalid_part_changes_no_setting() {
+    let mut cluster = Cluster::new(&[Full]);
+    let batch = |hook: &str| {
+        let hook_change = AcmeSettingsChange {
+            dns_hook: Some(hook.to_owned()),
+            ..AcmeSettingsChange::default()
+        };
+        let parts = [email_change("ops@example.com"), hook_change];
+        Request::batch(parts.map(Request::UpdateAcmeSettings).into())
+    };
+
+    cluster.submit(batch("hook")).unwrap_err();
+    assert_eq!(cluster.cores[0].query().acme().email, None);
+
+    cluster.submit(batch("/bin/hook")).unwrap();
+    let settings = cluster.cores[0].query().acme();
+    assert!(settings.email.is_some() && settings.dns_hook.is_some());
+}
