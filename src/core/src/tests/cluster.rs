@@ -3,6 +3,7 @@
 use super::*;
 use crate::io::Candidate;
 use peer_model::record::{Hlc, Record, Stamp};
+use peer_model::tls::{AcmeJob, CertificateTable};
 use peer_model::trust::{NodeKeys, PublicKey, Role};
 use peer_model::wire::message::MemberEntry;
 use std::collections::VecDeque;
@@ -56,6 +57,10 @@ pub struct Cluster {
     pub warnings: Vec<String>,
     /// The operations that the nodes have requested from their engines.
     pub engine_ops: Vec<(usize, OpId, EngineOp)>,
+    /// The latest certificate table of each node.
+    pub certificates: BTreeMap<usize, Arc<CertificateTable>>,
+    /// The jobs that each node's issuer should run.
+    pub acme_jobs: BTreeMap<usize, Vec<AcmeJob>>,
 }
 
 /// The state of a node outside its core.
@@ -82,6 +87,8 @@ impl Cluster {
             replies: BTreeMap::new(),
             warnings: Vec::new(),
             engine_ops: Vec::new(),
+            certificates: BTreeMap::new(),
+            acme_jobs: BTreeMap::new(),
         };
 
         cluster.add_machine(Role::Full, None);
@@ -145,6 +152,7 @@ impl Cluster {
     pub fn restart(&mut self, i: usize) {
         self.cores[i] = Core::boot(self.boot_config(i), self.now_on(i)).unwrap();
         self.stopped.remove(&i);
+        self.acme_jobs.remove(&i);
         self.connect_engine(i);
     }
 
@@ -196,6 +204,16 @@ impl Cluster {
         self.stopped.remove(&i);
     }
 
+    /// Returns true if any value on the disk of node `i` contains `text`.
+    pub fn disk_contains(&self, i: usize, text: &str) -> bool {
+        let mut values = self.machines[i].disk.values();
+        values.any(|bytes| {
+            bytes
+                .windows(text.len())
+                .any(|window| window == text.as_bytes())
+        })
+    }
+
     /// Cuts all links between `group` and the other nodes.
     pub fn isolate(&mut self, group: &[usize]) {
         for inside in group {
@@ -235,6 +253,12 @@ impl Cluster {
             Effect::Send { to, bytes, .. } => return self.transmit(i, index(to), bytes),
             Effect::Ban(bans) => self.machines[i].bans.extend(bans),
             Effect::Engine { op, operation } => self.engine_ops.push((i, op, operation)),
+            Effect::UpdateCertificates(table) => {
+                self.certificates.insert(i, table);
+            }
+            Effect::UpdateAcmeJobs(jobs) => {
+                self.acme_jobs.insert(i, jobs);
+            }
             Effect::Reply { id, reply } => {
                 let earlier = self.replies.insert(id, reply);
                 assert_eq!(earlier, None, "a request got two replies");

@@ -22,6 +22,7 @@ mod removal;
 mod restored_ports;
 mod sealing;
 mod services;
+mod tls;
 mod versions;
 mod volumes;
 mod workers;
@@ -244,12 +245,7 @@ impl SingleNode {
     /// Commits changes of ordered records, which no request has validated.
     fn commit(&mut self, changes: entries::Changes) {
         let now = self.now();
-        let cluster = &mut self.core.cluster;
-        let term = cluster.lease.held_term(now.mono).unwrap();
-        let stamp = entries::next_stamp(term, cluster, now);
-        let changes = entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
-
-        cluster.log.append(changes, now.mono);
+        append_entry(&mut self.core, changes, now);
         self.handle(Event::Wake);
     }
 
@@ -315,6 +311,16 @@ impl SingleNode {
             self.handle(Event::Persisted(id));
         }
     }
+}
+
+/// Makes a leader append changes that no request has validated.
+fn append_entry(core: &mut Core, changes: entries::Changes, now: Now) {
+    let cluster = &mut core.cluster;
+    let term = cluster.lease.held_term(now.mono).unwrap();
+    let stamp = entries::next_stamp(term, cluster, now);
+    let changes = entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
+
+    cluster.log.append(changes, now.mono);
 }
 
 /// Returns the time of a node whose two clocks have the same origin.
