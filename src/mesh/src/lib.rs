@@ -15,10 +15,10 @@
 //! There are two implementations of [`DataPlane`]:
 //!
 //! - [`kernel`] forwards with nftables rules.
-//! - `userspace` proxies TCP (`copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
-//!   `udp_framing`). `routing`, `load_balancer` and `retry` select a replica, and `connector`
-//!   reaches it, through a `tunnel` if it is on another node. `traffic` counts the results during
-//!   a canary release.
+//! - `userspace` proxies TCP (`tcp`, `copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
+//!   `udp_framing`) on the sockets that `listeners` opens. `routing`, `load_balancer` and `retry`
+//!   select a replica, and `connector` reaches it, through a `tunnel` if it is on another node.
+//!   `traffic` counts the results during a canary release.
 //!
 //! Both report their state with the types in `view`.
 //!
@@ -59,11 +59,13 @@ pub mod kernel;
 #[cfg(not(target_os = "linux"))]
 #[path = "no_kernel.rs"]
 pub mod kernel;
+mod listeners;
 mod load_balancer;
 mod proxy_protocol;
 mod retry;
 mod routing;
 mod swarm_flows;
+mod tcp;
 #[cfg(test)]
 mod tests;
 mod traffic;

@@ -39,8 +39,8 @@ pub use usage::ConnectionUsage;
 
 use super::connector::Connector;
 use super::copy::{IDLE_TIMEOUT, close_gracefully, limit_unsent_bytes, reset_on_close};
+use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
-use super::userspace::ConnectionPermits;
 use futures_util::FutureExt;
 use hyper::Request;
 use hyper::body::Incoming;

@@ -41,7 +41,7 @@ mod tests;
 mod view;
 
 use super::{DataPlane, MeshEventSender, MeshView, TunnelKind, TunnelOpener, UserspaceDataPlane};
-use crate::userspace::Ranges;
+use crate::listeners::Ranges;
 pub use error::AcquireError;
 use error::SyncError;
 use futures_util::future::BoxFuture;
