@@ -19,6 +19,7 @@ mod error;
 mod json_cursor;
 mod parse;
 mod placement;
+mod port_access;
 mod port_groups;
 mod port_options;
 mod references;
@@ -48,6 +49,7 @@ pub use edit::{with_image, with_replaced_file_refs, with_replicas};
 pub use error::{SpecError, SwarmError};
 pub use parse::{parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
+pub use port_access::{PortAccess, PortAccessError, PortLabel};
 pub use port_groups::{PortGroup, group_ports, probed_ports};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
 pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
@@ -64,6 +66,7 @@ use crate::object::{FileRef, NetworkRef};
 use peer_api_types as api;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// With a restart delay of at least this, a task that exits with 0 runs periodically on purpose.
@@ -219,6 +222,9 @@ pub struct ContainerSpec {
     /// True if the container uses the host network. It then has no other network, and it listens
     /// directly on the node's ports.
     pub host_network: bool,
+    /// The node's addresses for each port in host mode that has `listen` in the service's labels.
+    /// The engine binds the other ports on all addresses.
+    pub host_port_addresses: BTreeMap<PublishedPort, Vec<IpAddr>>,
     /// Devices and privileges, from the service's labels.
     pub hardware: HardwareAccess,
     /// What a mount of the engine's socket provides. It comes from [`DOCKER_SOCKET_LABEL`].
@@ -640,10 +646,15 @@ impl ServiceSpec {
         PortOptions::from_labels(&self.labels, port)
     }
 
+    /// Returns the restrictions of `port`, whether or not its number has been assigned.
+    pub fn port_access(&self, port: &PublishedPort) -> PortAccess {
+        PortAccess::from_labels(&self.labels, port.published, port.target)
+    }
+
     /// Groups `ports`, which are this spec's ports with or without their assigned numbers.
     pub fn port_groups<'a>(&self, ports: &'a [PublishedPort]) -> Vec<PortGroup<'a>> {
         group_ports(ports, |port| {
-            self.port_options(port) != PortOptions::default()
+            self.port_options(port) != PortOptions::default() || self.port_access(port).is_private()
         })
     }
 

@@ -13,6 +13,7 @@ use super::docker_socket::docker_socket;
 use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
+use super::port_access::check_private_ports;
 use super::references::parse_network_refs;
 use super::route::parse_routes;
 use super::size;
@@ -98,6 +99,7 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
     spec.routes = parse_routes(&spec)?;
     check_storage(&spec, &mut findings.warnings)?;
     check_port_labels(&spec, findings)?;
+    spec.task.container.host_port_addresses = check_private_ports(&spec)?;
 
     if matches!(spec.mode, Mode::Global | Mode::GlobalJob) && spec.task.placement.max_replicas > 0 {
         findings.warn(SpecError::new(

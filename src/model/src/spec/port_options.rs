@@ -5,11 +5,11 @@
 //! stays in Docker's format. `peer.port.80` applies to published port 80. `peer.port.target.8080`
 //! applies to every published port with target port 8080, which is the only way to name a port
 //! whose number the cluster assigns. If both labels exist, only the label for the published port is
-//! used.
+//! used. The same labels hold the restrictions of a private port: see [`super::PortAccess`].
 //!
 //! The [crate's documentation](crate#terms) defines *routing mesh* and *canary release*.
 
-use super::{Protocol, PublishMode, PublishedPort};
+use super::{PortLabel, Protocol, PublishMode, PublishedPort};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
@@ -73,7 +73,10 @@ pub enum PortOptionsError {
     #[error("{0} is given twice")]
     DuplicateOption(String),
     /// This option does not exist.
-    #[error("unknown option {0:?}: expected protocol, sticky, prefer, proxy-protocol or preview")]
+    #[error(
+        "unknown option {0:?}: expected protocol, sticky, prefer, proxy-protocol, preview, listen \
+         or allow"
+    )]
     UnknownOption(String),
     /// An option has an invalid value.
     #[error("invalid {key} {value:?}: expected {expected}")]
@@ -100,6 +103,15 @@ pub enum PortOptionsError {
     /// An option that requires TCP is set on another kind of port.
     #[error("protocol and proxy-protocol require a TCP port")]
     RequiresTcp,
+    /// `listen` and `allow` appear more often than this.
+    #[error("too many options: listen and allow can be given at most {0} times together")]
+    TooManyNetworks(usize),
+    /// A label with `listen` or `allow` names no port, while this port has no restriction.
+    #[error(
+        "listen and allow apply to no published port, so port {0} stays open to everyone: \
+         correct the number in the label's key, or remove the label"
+    )]
+    RestrictsNoPort(u16),
 }
 
 impl PortOptions {
@@ -176,20 +188,31 @@ impl PortOptions {
     /// Returns the options of `port` from a service's labels. An invalid label gives the defaults,
     /// but the spec parser rejects such labels.
     pub fn from_labels(labels: &BTreeMap<String, String>, port: &PublishedPort) -> Self {
-        // Fast path: without any port label, there is no need to format the two keys.
-        let first_candidate = labels
-            .range::<str, _>((Bound::Included(LABEL_PREFIX), Bound::Unbounded))
-            .next();
-        let has_port_labels = first_candidate.is_some_and(|(key, _)| key.starts_with(LABEL_PREFIX));
-        if !has_port_labels {
+        Self::from_numbers(labels, port.published, port.target)
+    }
+
+    /// Like [`Self::from_labels`], for the port with these numbers.
+    pub(super) fn from_numbers(
+        labels: &BTreeMap<String, String>,
+        published: u16,
+        target: u16,
+    ) -> Self {
+        if !Self::has_labels(labels) {
             return Self::default();
         }
 
-        let by_number = labels.get(&Self::label_key(port.published, port.target));
-        let label = by_number.or_else(|| labels.get(&Self::label_key(0, port.target)));
-        label
-            .and_then(|text| Self::parse(text).ok())
-            .unwrap_or_default()
+        let by_number = labels.get(&Self::label_key(published, target));
+        let text = by_number.or_else(|| labels.get(&Self::label_key(0, target)));
+        let label = text.and_then(|text| PortLabel::parse(text).ok());
+        label.unwrap_or_default().options
+    }
+
+    /// Returns true if there is any port label. This is faster than formatting a port's keys.
+    pub(super) fn has_labels(labels: &BTreeMap<String, String>) -> bool {
+        let first_candidate = labels
+            .range::<str, _>((Bound::Included(LABEL_PREFIX), Bound::Unbounded))
+            .next();
+        first_candidate.is_some_and(|(key, _)| key.starts_with(LABEL_PREFIX))
     }
 
     /// Validates one service label against the published ports. Returns an error if it is an
@@ -203,7 +226,13 @@ impl PortOptions {
             return Ok(None);
         };
         let selector = PortSelector::parse(name)?;
-        let options = Self::parse(value)?;
+        let PortLabel { options, access } = PortLabel::parse(value)?;
+
+        // Unlike the other options, `listen` also applies in host mode.
+        let only_restricts = access.is_private() && options == Self::default();
+        if only_restricts && ports.iter().any(|port| selector.matches(port)) {
+            return Ok(None);
+        }
 
         let routed: Vec<&PublishedPort> = ports
             .iter()
@@ -222,6 +251,16 @@ impl PortOptions {
         }
 
         Ok(None)
+    }
+
+    /// Returns true if a label has `listen` or `allow`, but applies to none of `ports`.
+    pub(super) fn restricts_no_port(key: &str, value: &str, ports: &[PublishedPort]) -> bool {
+        let Some(Ok(selector)) = key.strip_prefix(LABEL_PREFIX).map(PortSelector::parse) else {
+            return false;
+        };
+
+        let restricts = PortLabel::parse(value).is_ok_and(|label| label.access.is_private());
+        restricts && !ports.iter().any(|port| selector.matches(port))
     }
 }
 
