@@ -203,6 +203,8 @@ string_enum! {
         PortBlocked = "port-blocked",
         /// A node cannot open the HTTP port or the HTTPS port of the routes.
         EdgePortBlocked = "edge-port-blocked",
+        /// The option `listen` of a published port matches no address of any live node.
+        ListenUnmatched = "listen-unmatched",
         /// A node cannot connect to the direct ports of another node.
         DirectPortBlocked = "direct-port-blocked",
         /// A network has no subnet.

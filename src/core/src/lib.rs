@@ -720,6 +720,11 @@ impl Core {
                 self.description
                     .set_blocked_edge_ports(&ports, store, &mut self.outbox, now);
             }
+            MeshEvent::PortsUnmatched(ports) => {
+                let ClusterState { store, specs, .. } = &mut self.cluster;
+                self.description
+                    .set_unmatched_ports(&ports, store, specs, &mut self.outbox, now);
+            }
             // With direct ports, nodes forward to each other's published ports. A firewall can
             // block that.
             MeshEvent::DirectPortsBlocked(ports) => {

@@ -25,6 +25,7 @@
 //! - A **frontend** is a published port, or the destination of routes.
 //! - An **endpoint** is a task of a service that has frontends. It is a **backend** of a frontend
 //!   while it may receive that frontend's new connections.
+//! - A **private** port has `listen` or `allow`. Only the agents' proxies carry its traffic.
 //! - A **target** is a port inside a container. A **local target** is one on this node.
 //! - A **deregistered** task is no longer a backend. It **drains** until its open connections have
 //!   ended.
@@ -58,7 +59,7 @@ use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::network::Ipv4Net;
 use peer_model::node::Liveness;
 use peer_model::service::PORT_OWNER_LABEL;
-use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort, Route};
+use peer_model::spec::{PortAccess, PortOptions, Protocol, PublishMode, PublishedPort, Route};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::traffic::TrafficCounts;
@@ -104,6 +105,9 @@ pub struct RouteTable {
     pub no_keep_alive: OrdSet<Frontend>,
     /// Options of the ports that do not use the defaults.
     pub options: OrdMap<Port, PortOptions>,
+    /// The restrictions of the private ports. Such a port is in no range, and adds nothing to
+    /// `ingress_targets`.
+    pub access: OrdMap<Port, PortAccess>,
     /// The ports of the services that move from or to Swarm, each with the cluster that serves it.
     pub handovers: OrdMap<Port, PortOwner>,
     /// The ingress addresses and target ports of the local replicas. Each forwards to one address
@@ -170,6 +174,9 @@ pub enum MeshEvent {
     /// in [`MeshEvent::PortsBlocked`], where TCP and UDP share an entry. Replaces the previous
     /// report.
     EdgePortsBlocked(BTreeMap<u16, String>),
+    /// The private ports whose `listen` matches no address of this node. Replaces the previous
+    /// report.
+    PortsUnmatched(BTreeSet<u16>),
     /// The published TCP ports on which other nodes do not accept this node's direct connections.
     /// Replaces the previous report.
     DirectPortsBlocked(BTreeMap<NodeId, BTreeSet<u16>>),
@@ -384,6 +391,8 @@ pub struct ServicePorts<'a> {
     pub options: BTreeMap<Port, PortOptions>,
     /// The routes.
     pub routes: &'a [Route],
+    /// The restrictions of the private ports.
+    pub access: BTreeMap<Port, PortAccess>,
     /// The traffic for the canary slots, if the service has any.
     pub canary: Option<CanaryTraffic>,
     /// See [`RouteTable::handovers`].

@@ -14,7 +14,9 @@ use crate::{
 use peer_model::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::Liveness;
-use peer_model::spec::{PortOptions, Protocol, PublishedPort, group_ports, probed_ports};
+use peer_model::spec::{
+    PortAccess, PortOptions, Protocol, PublishedPort, group_ports, probed_ports,
+};
 use peer_model::time::WallTime;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +54,10 @@ impl ServicePorts<'_> {
     fn options_of(&self, port: &PublishedPort) -> PortOptions {
         let options = self.options.get(&(port.protocol, port.published));
         options.copied().unwrap_or_default()
+    }
+
+    fn is_private(&self, port: &PublishedPort) -> bool {
+        self.access.contains_key(&(port.protocol, port.published))
     }
 }
 
@@ -175,6 +181,7 @@ struct PortLayout {
     created: WallTime,
     ports: BTreeMap<Port, RoutedPort>,
     route_targets: BTreeSet<RouteTarget>,
+    access: BTreeMap<Port, PortAccess>,
 }
 
 /// A single published port, a range, or the destination of routes.
@@ -186,6 +193,7 @@ struct RoutedPort {
     last: Option<u16>,
     /// True if a probe of the target port decides whether a task without a health check is ready.
     is_probed: bool,
+    is_private: bool,
     handover: Option<PortOwner>,
     options: PortOptions,
 }
@@ -196,6 +204,7 @@ impl From<RouteTarget> for RoutedPort {
             target: route.target,
             last: None,
             is_probed: true,
+            is_private: false,
             handover: None,
             options: route.options,
         }
@@ -205,8 +214,9 @@ impl From<RouteTarget> for RoutedPort {
 impl PortLayout {
     fn new(service: ServiceId, published: &ServicePorts<'_>) -> Self {
         let probed = probed_ports(published.ports);
-        let has_options =
-            |port: &PublishedPort| published.options_of(port) != PortOptions::default();
+        let has_options = |port: &PublishedPort| {
+            published.options_of(port) != PortOptions::default() || published.is_private(port)
+        };
 
         let mut ports = BTreeMap::new();
         for group in group_ports(published.ports, has_options) {
@@ -219,6 +229,7 @@ impl PortLayout {
                 target: port.target,
                 last: group.last,
                 is_probed: port.protocol == Protocol::Tcp && probed.contains(&port.target),
+                is_private: published.is_private(port),
                 handover: published.handover,
                 options: published.options_of(port),
             };
@@ -229,6 +240,7 @@ impl PortLayout {
         let layout = Self {
             created: published.created,
             ports,
+            access: published.access.clone(),
             route_targets: routes
                 .filter_map(|route| RouteTarget::of(service, route))
                 .collect(),
@@ -471,6 +483,8 @@ impl Endpoint {
         }
 
         let ingress = match frontend {
+            // Containers can connect to ingress addresses, which would bypass the restrictions.
+            Frontend::Port(_) if routed.is_private => None,
             Frontend::Port((protocol, published_port)) => self.ingress_ip.map(|ip| ClaimKey {
                 target: (protocol, SocketAddrV4::new(ip, routed.target)),
                 task: self.task,
@@ -772,6 +786,9 @@ impl Router {
         if routed.options != PortOptions::default() {
             table.options.insert(port, routed.options);
         }
+        if let Some(access) = routes.layout.access.get(&port) {
+            table.access.insert(port, access.clone());
+        }
         if let Some(handover) = routed.handover {
             table.handovers.insert(port, handover);
         }
@@ -785,6 +802,7 @@ impl Router {
         table.splits.remove(&port);
         table.ranges.remove(&port);
         table.options.remove(&port);
+        table.access.remove(&port);
         table.handovers.remove(&port);
         table.no_keep_alive.remove(&Frontend::Port(port));
 

@@ -253,6 +253,35 @@ fn liveness_preference_applies_per_port() {
     assert_eq!(backend_tasks(router.table(), 81), [1]);
 }
 
+#[test]
+fn private_port_has_no_ingress_target_until_it_is_opened() {
+    let ports = [port(80, 8080)];
+    let access = peer_model::spec::PortLabel::parse("allow=::1")
+        .unwrap()
+        .access;
+    let private = ServicePorts {
+        access: BTreeMap::from([((Protocol::Tcp, 80), access.clone())]),
+        ..service_ports(&ports)
+    };
+    let local = Endpoint {
+        node: ME,
+        local_ip: Some(Ipv4Addr::new(172, 17, 0, 2).into()),
+        ingress_ip: Some(Ipv4Addr::new(10, 192, 0, 9)),
+        ..endpoint(1, 1)
+    };
+    let mut router = Router::new(ME);
+
+    router.update(WEB, &private, [local.clone()].into_iter());
+    let table = router.table();
+    assert_eq!(table.access.get(&(Protocol::Tcp, 80)), Some(&access));
+    assert_eq!(table.local_targets.len(), 1);
+    assert!(table.ingress_targets.is_empty());
+
+    assert!(router.update(WEB, &service_ports(&ports), [local].into_iter()));
+    assert!(router.table().access.is_empty());
+    assert_eq!(router.table().ingress_targets.len(), 1);
+}
+
 /// Mixing two services on one port would be worse than leaving one of them unreachable.
 #[test]
 fn port_conflict_is_won_by_oldest_service_on_every_node() {

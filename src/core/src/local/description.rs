@@ -15,12 +15,15 @@ use peer_model::engine::EngineInfo;
 use peer_model::limits::{MAX_NODE_ROUTES, MAX_STANDALONE_CONTAINERS};
 use peer_model::network::{Attachments, Ipv4Net, NetworkSupport};
 use peer_model::node::{EngineState, NodeDescription};
-use peer_model::problem::{ConditionKind, MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND, NodeProblem};
+use peer_model::problem::{
+    ConditionKind, MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND, NodeProblem, Subject,
+};
 use peer_model::record::{Key, Term, Value};
+use peer_model::service::Service;
 use peer_model::time::Now;
 use peer_model::trust::PublicKey;
 use peer_store::Store;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// The current description of this node. A node is the only writer of its description.
@@ -263,6 +266,35 @@ impl LocalDescription {
         self.set_problems(ConditionKind::EdgePortBlocked, problems, store, outbox, now);
     }
 
+    /// Records the private ports whose `listen` matches no address of this node. A port becomes a
+    /// condition only if all live nodes report the same problem, so the text must not depend on
+    /// the node.
+    pub fn set_unmatched_ports(
+        &mut self,
+        ports: &BTreeSet<u16>,
+        store: &mut Store,
+        specs: &SpecCache,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        let mut problems = Vec::new();
+        for &port in ports.iter().take(MAX_PROBLEMS_PER_KIND) {
+            let Some(service) = publisher_of(port, store, specs) else {
+                continue;
+            };
+
+            let problem = NodeProblem::warning(
+                ConditionKind::ListenUnmatched,
+                format!("port {port} is closed, because its option listen matches no address"),
+                "unless that is intended, compare listen with `ip address` and the agent's \
+                 --publish-addr, and correct it with `peer service update --publish-add`",
+            );
+            problems.push(problem.about(Subject::service(&service.name)));
+        }
+
+        self.set_problems(ConditionKind::ListenUnmatched, problems, store, outbox, now);
+    }
+
     /// Logs how `ports`, with the reason for each, differ from the ports in the description.
     fn log_blocked_ports(
         &self,
@@ -305,11 +337,16 @@ fn blocked_edge_port(port: u16, reason: &str) -> NodeProblem {
 
 /// Returns "port N of service S", or `None` if no service publishes the port.
 fn describe_published(number: u16, store: &Store, specs: &SpecCache) -> Option<String> {
-    let service = store.services().find(|service| {
+    let service = publisher_of(number, store, specs)?;
+    Some(format!("port {number} of service {}", service.name))
+}
+
+/// Returns a service that publishes the port.
+fn publisher_of<'a>(number: u16, store: &'a Store, specs: &SpecCache) -> Option<&'a Service> {
+    store.services().find(|service| {
         // These are the ports of the revision that the service should run, including the
         // automatically assigned ones.
         let ports = specs.effective_ports(service, store);
         ports.iter().any(|port| port.published == number)
-    })?;
-    Some(format!("port {number} of service {}", service.name))
+    })
 }

@@ -38,7 +38,7 @@ use peer_model::node::{EngineState, Liveness, NodeDescription};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::Key;
 use peer_model::service::Service;
-use peer_model::spec::{PortOptions, Protocol, PublishedPort, Route};
+use peer_model::spec::{PortAccess, PortOptions, Protocol, PublishedPort, Route, ServiceSpec};
 use peer_model::task::Task;
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
@@ -495,19 +495,24 @@ impl Routes {
             return self.remove_routes(id);
         }
 
+        // Only the spec shows which ports are private, so no port may open without it.
+        let Some(spec) = cluster.specs.get(store.effective_revision(service)) else {
+            return false;
+        };
+
         let endpoints: Vec<Endpoint> = store
             .tasks_of(id)
             .filter_map(|task| self.endpoint(task, cluster, executor))
             .collect();
-        let spec = cluster.specs.get(store.effective_revision(service));
         let published = ServicePorts {
             name: &service.name,
             created: service.created,
             ports: &ports,
             options: port_options(service, &ports, cluster),
             routes,
+            access: port_access(spec, &ports),
             canary: canary_traffic(id, store),
-            handover: spec.and_then(|spec| PortOwner::from_labels(&spec.labels)),
+            handover: PortOwner::from_labels(&spec.labels),
         };
         self.router.update(id, &published, endpoints.into_iter())
     }
@@ -714,6 +719,16 @@ fn port_options(
         .iter()
         .map(|port| ((port.protocol, port.published), spec.port_options(port)))
         .filter(|(_, options)| *options != PortOptions::default())
+        .collect()
+}
+
+/// Returns the restrictions of those of `ports` that are private.
+fn port_access(spec: &ServiceSpec, ports: &[PublishedPort]) -> BTreeMap<Port, PortAccess> {
+    ports
+        .iter()
+        .filter(|port| peer_routing::is_routed(port))
+        .map(|port| ((port.protocol, port.published), spec.port_access(port)))
+        .filter(|(_, access)| access.is_private())
         .collect()
 }
 

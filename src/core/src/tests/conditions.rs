@@ -574,6 +574,23 @@ fn blocked_port_is_condition_of_its_service() {
 }
 
 #[test]
+fn unmatched_listen_is_condition_only_if_all_nodes_report_it() {
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    let ports = r#""EndpointSpec": {"Ports": [{"PublishedPort": 80, "TargetPort": 80}]},"#;
+    cluster.request(0, create(spec_with(ports, ""))).unwrap();
+    cluster.run(SEC);
+
+    for node in 0..3 {
+        assert!(texts(&cluster.cores[0], ConditionKind::ListenUnmatched).is_empty());
+        cluster.handle(node, Event::Mesh(MeshEvent::PortsUnmatched([80].into())));
+        cluster.run(SEC);
+    }
+
+    let expected = "service web: on every live node, port 80 is closed";
+    assert_reports(&cluster.cores[0], ConditionKind::ListenUnmatched, expected);
+}
+
+#[test]
 fn too_few_full_nodes_are_one_condition() {
     for roles in [&[Full, Full][..], &[Full, Worker], &[Full, Full, Worker]] {
         let cluster = Cluster::new(roles);

@@ -333,7 +333,7 @@ impl Reconciler {
                     drain.userspace_drained = true;
                 }
             }
-            MeshEvent::Traffic(_) => {
+            MeshEvent::Traffic(_) | MeshEvent::PortsUnmatched(_) => {
                 let _ = self.events.send(event).await;
             }
             MeshEvent::DirectPortsBlocked(_) => {}

@@ -6,13 +6,14 @@ use crate::query::Query;
 use crate::query::view::NodeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::node::{EngineState, Liveness, NodeDescription};
-use peer_model::problem::{MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND};
+use peer_model::problem::{MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND, NodeProblem};
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 /// Adds the conditions of all nodes.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let port_owners = LazyCell::new(|| port_owners(query.cluster));
+    let mut unmatched_everywhere: Option<Vec<NodeProblem>> = None;
 
     for node in query.nodes() {
         let hostname = query.hostname(node.id);
@@ -33,12 +34,23 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             conditions.push(blocked_port(*port, reason, &hostname, service));
         }
 
+        // It is normal that a private port is open on only some nodes.
+        let unmatched = unmatched_everywhere.get_or_insert_with(|| unmatched_ports(description));
+        unmatched.retain(|problem| description.problems.contains(problem));
+
         // This node's own observations are newer than its record.
         for problem in description.problems.iter().take(MAX_PROBLEMS) {
+            if problem.kind == ConditionKind::ListenUnmatched {
+                continue;
+            }
             if !node.is_self || !local::OBSERVED_KINDS.contains(&problem.kind) {
                 conditions.push(problem.to_condition(&hostname));
             }
         }
+    }
+
+    for problem in unmatched_everywhere.unwrap_or_default() {
+        conditions.push(problem.to_condition("every live node"));
     }
 
     let hostname = query.hostname(query.cluster.me());
@@ -46,6 +58,16 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     for problem in own.into_iter().chain(local::failing_disk(query)) {
         conditions.push(problem.to_condition(&hostname));
     }
+}
+
+/// Returns a node's reports of private ports that match none of its addresses.
+fn unmatched_ports(description: &NodeDescription) -> Vec<NodeProblem> {
+    let problems = description.problems.iter();
+    problems
+        .filter(|problem| problem.kind == ConditionKind::ListenUnmatched)
+        .take(MAX_PROBLEMS_PER_KIND)
+        .cloned()
+        .collect()
 }
 
 /// Reports a node that is down or shuts down, or whose agent was stopped.
