@@ -170,7 +170,7 @@ fn lost_port_error(lost: &PublishedPort, ports: &[PublishedPort]) -> RequestErro
 }
 
 /// Iterates over the specs of the live tasks that `new` replaces.
-fn replaced_specs<'a>(
+pub(super) fn replaced_specs<'a>(
     service: &'a Service,
     new: &'a ServiceSpec,
     store: &Store,

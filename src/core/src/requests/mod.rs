@@ -24,6 +24,7 @@ pub mod open;
 mod pins;
 mod placement;
 mod ports;
+mod private_ports;
 pub mod queue;
 mod routes;
 mod services;

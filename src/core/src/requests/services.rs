@@ -20,6 +20,7 @@
 
 use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
+use super::private_ports::{check_rollback_target, opening_warning};
 use super::routes::RouteCheck;
 use super::unbound_data;
 use super::write::ValidatedWrite;
@@ -236,6 +237,15 @@ impl<'a> ServiceValidator<'a> {
             self.store,
             self.specs,
         )?;
+        let target = self.rollback_target(&service, effective, false);
+        check_rollback_target(
+            &service,
+            target,
+            &new.parsed,
+            &ports,
+            self.store,
+            self.specs,
+        )?;
 
         // Do not repeat the warnings that were already reported for the old spec.
         self.drop_known_warnings(&mut warnings, id, effective);
@@ -247,6 +257,13 @@ impl<'a> ServiceValidator<'a> {
         if let Some(warning) = binding_warning {
             warnings.push(warning);
         }
+        warnings.extend(opening_warning(
+            &service,
+            effective,
+            &new.parsed,
+            &ports,
+            self.specs,
+        ));
 
         service.retired_ports = self.retired_ports(&service, effective, &new.parsed, &ports);
         service.ports = ports;
@@ -457,6 +474,10 @@ impl<'a> ServiceValidator<'a> {
         )?;
 
         let ports = self.assign_ports(id, spec, &self.own_ports(&service, effective))?;
+        let warnings = Vec::from_iter(opening_warning(
+            &service, effective, spec, &ports, self.specs,
+        ));
+
         service.retired_ports = self.retired_ports(&service, effective, spec, &ports);
         service.ports = ports;
         service.before_last_write = Some(effective);
@@ -480,11 +501,11 @@ impl<'a> ServiceValidator<'a> {
                 ..old
             };
             service.current = revision.id;
-            return Ok(write_service(service, Some(revision)));
+            return Ok(write_service(service, Some(revision)).warn(warnings));
         }
 
         service.current = target;
-        Ok(write_service(service, None))
+        Ok(write_service(service, None).warn(warnings))
     }
 
     /// Returns the spec of `revision`, if the service can return to that revision.

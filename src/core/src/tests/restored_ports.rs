@@ -131,6 +131,34 @@ fn automatic_rollback_restores_ports_options_and_reservations() {
     );
 }
 
+const PRIVATE: &str = r#""peer.port.80": "listen=127.0.0.1""#;
+
+#[test]
+fn opening_a_private_port_warns_and_automatic_rollback_closes_it() {
+    let is_private = |web: &Web| !web.node.core.routes.router_table().access.is_empty();
+    let mut web = Web::create(&[(80, 5000)], PRIVATE);
+    assert!(is_private(&web));
+
+    let warnings = web.update("web:2", &[(80, 5000)], "").unwrap().warnings;
+    assert!(warnings[0].message.contains("port 80/tcp was private"));
+    assert!(!is_private(&web));
+
+    web.roll_back_automatically();
+    assert!(is_private(&web));
+}
+
+#[test]
+fn release_cannot_make_a_port_private_because_its_abort_would_open_it() {
+    let mut web = Web::create(&[(80, 5000)], "");
+    let labels = format!("{CANARY}, {PRIVATE}");
+
+    let error = web.update("web:2", &[(80, 5000)], &labels).unwrap_err();
+    assert!(error.to_string().contains("would open the port again"));
+
+    web.update("web:1", &[(80, 5000)], PRIVATE).unwrap();
+    web.update("web:2", &[(80, 5000)], &labels).unwrap();
+}
+
 #[test]
 fn restored_dynamic_ports_keep_their_numbers() {
     let stable = [(0, 5000), (0, 7000)];
