@@ -256,8 +256,7 @@ impl ContainerStore {
     /// Binds the container's own address, followed by its host-mode ports.
     async fn bind_listeners(&self, process: &ProcessConfig) -> Result<Vec<TcpListener>, OpError> {
         let mut listeners = vec![self.bind_container_address(process.port).await?];
-        for port in &process.host_ports {
-            let addr = SocketAddr::new(process.publish_on, *port);
+        for &addr in &process.host_ports {
             let listener = TcpListener::bind(addr)
                 .await
                 .map_err(|error| match error.kind() {
@@ -595,11 +594,23 @@ struct ProcessConfig {
     image: Image,
     port: u16,
     late_port: Option<u16>,
-    host_ports: Vec<u16>,
-    publish_on: IpAddr,
+    host_ports: Vec<SocketAddr>,
     greeting: String,
     behavior: Arc<Behavior>,
     check: Option<SimulatedHealthCheck>,
+}
+
+/// Returns the socket addresses of the host-mode ports. Those without `listen` use `publish_on`.
+fn host_port_addresses(plan: &ContainerPlan, publish_on: IpAddr) -> Vec<SocketAddr> {
+    let mut addresses = Vec::new();
+    for port in plan.host_ports.iter().filter(|port| port.published != 0) {
+        let ips = match plan.spec.container.host_port_addresses.get(port) {
+            Some(ips) => ips.as_slice(),
+            None => std::slice::from_ref(&publish_on),
+        };
+        addresses.extend(ips.iter().map(|ip| SocketAddr::new(*ip, port.published)));
+    }
+    addresses
 }
 
 impl ProcessConfig {
@@ -632,13 +643,7 @@ impl ProcessConfig {
                 .or(first_target)
                 .unwrap_or(DEFAULT_PORT),
             late_port: env_port(plan, "LATE_PORT"),
-            host_ports: plan
-                .host_ports
-                .iter()
-                .map(|port| port.published)
-                .filter(|port| *port != 0)
-                .collect(),
-            publish_on: container.host.publish_on,
+            host_ports: host_port_addresses(plan, container.host.publish_on),
             behavior: Behavior::new(&version, greeting.clone(), env_value(plan, "DELAY_MS")),
             greeting,
             check: SimulatedHealthCheck::resolve(

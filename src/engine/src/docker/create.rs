@@ -133,7 +133,7 @@ fn host_config(
             typ: Some(log.name.clone()),
             config: non_empty_map(&log.options),
         }),
-        port_bindings: bindings(bound_ports(plan)),
+        port_bindings: bindings(plan),
         // The worker handles restarts. An engine restart policy would conflict with it.
         restart_policy: Some(RestartPolicy {
             name: Some(RestartPolicyNameEnum::NO),
@@ -322,23 +322,31 @@ fn port_key(port: &PublishedPort) -> String {
 }
 
 /// Returns the port bindings. For a published port of 0, the engine chooses the port.
-fn bindings(ports: &[PublishedPort]) -> Option<PortMap> {
+fn bindings(plan: &ContainerPlan) -> Option<PortMap> {
     let mut bindings = PortMap::new();
-    for port in ports {
+    for port in bound_ports(plan) {
         let number = if port.published == 0 {
             String::new()
         } else {
             port.published.to_string()
         };
-        let binding = PortBinding {
-            host_ip: None,
-            host_port: Some(number),
+
+        // A binding without an address is for all addresses.
+        let host_ips = match plan.spec.container.host_port_addresses.get(port) {
+            Some(addresses) => addresses.iter().map(|ip| Some(ip.to_string())).collect(),
+            None => vec![None],
         };
-        bindings
+
+        let of_target = bindings
             .entry(port_key(port))
             .or_default()
-            .get_or_insert_default()
-            .push(binding);
+            .get_or_insert_default();
+        for host_ip in host_ips {
+            of_target.push(PortBinding {
+                host_ip,
+                host_port: Some(number.clone()),
+            });
+        }
     }
 
     if bindings.is_empty() {
@@ -505,6 +513,23 @@ mod tests {
                 slot: Slot::Replica(1),
             },
         }
+    }
+
+    #[test]
+    fn private_port_is_bound_on_each_of_its_addresses() {
+        let mut plan = full_plan();
+        let addresses = vec!["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()];
+        let container = &mut Arc::make_mut(&mut plan.spec).container;
+        container
+            .host_port_addresses
+            .insert(plan.host_ports[0].clone(), addresses);
+
+        let expected = json!({"5000/tcp": [
+            {"HostIp": "127.0.0.1", "HostPort": "8080"},
+            {"HostIp": "::1", "HostPort": "8080"},
+            {"HostPort": ""},
+        ]});
+        assert_eq!(json!(bindings(&plan)), expected);
     }
 
     #[test]

@@ -491,8 +491,8 @@ fn awaits_check_after_pause(inspect: &ContainerInspectResponse) -> bool {
     failures.is_some_and(|failures| failures < retries.unwrap_or(DEFAULT_HEALTH_RETRIES))
 }
 
-/// Returns the ports that are bound on the node's IPv4 addresses. Some engines choose another
-/// number for IPv6.
+/// Returns the ports that are bound on the node, except on the IPv6 wildcard address. Some engines
+/// choose another number for that than for IPv4.
 fn bound_ports(inspect: &ContainerInspectResponse) -> Vec<BoundPort> {
     let settings = inspect.network_settings.as_ref();
     let Some(port_map) = settings.and_then(|settings| settings.ports.as_ref()) else {
@@ -502,8 +502,8 @@ fn bound_ports(inspect: &ContainerInspectResponse) -> Vec<BoundPort> {
     let mut ports = Vec::new();
     for (key, bindings) in port_map {
         for binding in bindings.iter().flatten() {
-            let is_ipv6 = binding.host_ip.as_ref().is_some_and(|ip| ip.contains(':'));
-            if !is_ipv6 && let Some(port) = parse_binding(key, binding) {
+            let is_ipv6_wildcard = binding.host_ip.as_deref() == Some("::");
+            if !is_ipv6_wildcard && let Some(port) = parse_binding(key, binding) {
                 ports.push(port);
             }
         }
