@@ -5,7 +5,8 @@
 //! the ids in log lines. [`problems`] collects what is wrong with this node.
 //! [`engine_config`] reads the settings of the Docker Engine that its API does not show.
 //! [`engine_socket`] keeps connections from starting a stopped engine.
-//! [`descriptors`] keeps some file descriptors in reserve.
+//! [`descriptors`] keeps some file descriptors in reserve. [`held_sockets`] passes the sockets of
+//! published ports from one agent to the next.
 
 #![allow(
     clippy::disallowed_methods,
@@ -19,6 +20,7 @@ pub mod conn_limit;
 pub mod descriptors;
 pub mod engine_config;
 pub mod engine_socket;
+pub mod held_sockets;
 pub mod log_names;
 pub mod log_throttle;
 pub mod problems;

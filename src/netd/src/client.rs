@@ -4,6 +4,7 @@
 //! *drained*.
 
 use crate::protocol::{Call, Reply};
+use peer_io_util::held_sockets::SocketHolder;
 use peer_model::ids::{NodeId, ObjectId, TaskId};
 use peer_model::network::{Ipv4Net, PublicKey, bridge_name};
 use peer_network::{Change, NetworkEvent};
@@ -133,6 +134,8 @@ pub struct RouterHandle {
     pub(crate) public_key: PublicKey,
     pub(crate) routes: Arc<[Ipv4Net]>,
     pub(crate) data_dir: Arc<Path>,
+    /// Makes the daemon close its copies of the ports' sockets.
+    pub(crate) release_ports: CancellationToken,
     /// Ends the supervising task.
     pub(crate) stop: CancellationToken,
 }
@@ -231,6 +234,26 @@ impl RouterHandle {
             Some(Reply::Stats(stats)) => Ok(stats),
             _ => Err(RouterError::Disconnected),
         }
+    }
+
+    /// Takes the sockets of the previous agent's ports from the daemon, and makes the daemon hold
+    /// this agent's. Call this once, before the first [`Self::update`], which may replace the
+    /// daemon.
+    pub async fn hold_ports(&self) -> SocketHolder {
+        #[cfg(target_os = "linux")]
+        return crate::held_ports::start(
+            self.data_dir.clone(),
+            self.release_ports.clone(),
+            self.stop.clone(),
+        )
+        .await;
+        #[cfg(not(target_os = "linux"))]
+        SocketHolder::default()
+    }
+
+    /// Makes the ports close together with this agent, because no agent will follow soon.
+    pub fn release_ports(&self) {
+        self.release_ports.cancel();
     }
 
     /// Stops the daemon and removes every device, route and rule. Called when the node leaves.

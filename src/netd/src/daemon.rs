@@ -15,9 +15,10 @@ use crate::connections::{self, Job};
 use crate::process::{self, Resources, SOCKET_FILE, Settings};
 use crate::protocol::{Call, Connection, Reply, Report, Reporter, Request};
 use crate::router::{self, Router};
-use crate::{Context, RouterStats, SharedTable, dns, forwarding, host, probe, read};
+use crate::{Context, RouterStats, SharedTable, dns, forwarding, held_ports, host, probe, read};
 use ipnet::Ipv4Net;
 use peer_io_util::clock::aligned_interval;
+use peer_io_util::held_sockets::HOLD_TIME;
 use peer_model::ids::ObjectId;
 use peer_model::problem::NodeProblem;
 use peer_network::table::{AmbiguousName, Target};
@@ -75,7 +76,7 @@ pub fn run_daemon() -> io::Result<()> {
     })
 }
 
-/// Forwarded DNS queries can use more descriptors than the usual soft limit allows.
+/// Forwarded DNS queries and held ports can use more descriptors than the usual soft limit allows.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -218,8 +219,16 @@ async fn run(
     resources.lock.set_nonblocking(true)?;
     let lock = UnixListener::from_std(resources.lock.try_clone()?)?;
 
-    let listener = process::listen(&settings.config.data_dir)
-        .context("cannot listen in the data directory")?;
+    // An agent that has received the greeting expects the other socket to exist.
+    let listen = |file| {
+        process::listen(&settings.config.data_dir, file)
+            .context("cannot listen in the data directory")
+    };
+    tokio::spawn(held_ports::serve(
+        listen(held_ports::SOCKET_FILE)?,
+        HOLD_TIME,
+    ));
+    let listener = listen(SOCKET_FILE)?;
     let (input_sender, mut inputs) = mpsc::unbounded_channel();
     tokio::spawn(serve_agents(
         listener,

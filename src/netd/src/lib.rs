@@ -9,6 +9,7 @@
 //! - `daemon` is the main loop. `router` applies the table, and `host` watches the node.
 //! - `connections` reports when a change is in effect and when a task is drained.
 //! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
+//! - `held_ports` keeps the sockets of published ports open between two agents.
 //! - `forwarding` checks that the node itself forwards the containers' packets.
 //!
 //! # Terms
@@ -38,9 +39,13 @@ mod connections;
 #[cfg(target_os = "linux")]
 mod daemon;
 #[cfg(target_os = "linux")]
+mod descriptors;
+#[cfg(target_os = "linux")]
 pub mod dns;
 #[cfg(target_os = "linux")]
 mod forwarding;
+#[cfg(target_os = "linux")]
+mod held_ports;
 #[cfg(target_os = "linux")]
 mod host;
 #[cfg(target_os = "linux")]

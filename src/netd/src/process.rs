@@ -11,18 +11,14 @@
 //! *lock* ensures that the node's own namespace has only one router. A daemon's *identity*
 //! describes its executable and its settings.
 
+use crate::descriptors::{receive_descriptors, send_descriptors};
 use crate::protocol::{read_frame, write_frame};
-use crate::{Context, RouterConfig, Unavailable, dns, router};
+use crate::{Context, RouterConfig, Unavailable, dns, held_ports, router};
 use peer_linux::namespace::Namespace;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags,
-};
 use rustix::process::{Pid, PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -132,20 +128,7 @@ impl Resources {
             self.lock.as_fd(),
         ];
 
-        // Descriptors can only be sent together with data, so they go with one zero byte.
-        let send = || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            control.push(SendAncillaryMessage::ScmRights(&descriptors));
-            Ok(rustix::net::sendmsg(
-                &*stream,
-                &[IoSlice::new(&[0])],
-                &mut control,
-                SendFlags::NOSIGNAL,
-            )?)
-        };
-
-        stream.async_io(Interest::WRITABLE, send).await?;
+        send_descriptors(stream, &descriptors).await?;
         write_frame(stream, message).await
     }
 
@@ -153,22 +136,7 @@ impl Resources {
     pub async fn receive<T: serde::de::DeserializeOwned>(
         stream: &mut UnixStream,
     ) -> io::Result<(Self, T)> {
-        let receive = || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-            let mut control = RecvAncillaryBuffer::new(&mut space);
-            rustix::net::recvmsg(
-                &*stream,
-                &mut [IoSliceMut::new(&mut [0])],
-                &mut control,
-                RecvFlags::CMSG_CLOEXEC,
-            )?;
-            Ok(match control.drain().next() {
-                Some(RecvAncillaryMessage::ScmRights(descriptors)) => descriptors.collect(),
-                _ => Vec::new(),
-            })
-        };
-
-        let descriptors = stream.async_io(Interest::READABLE, receive).await?;
+        let descriptors = receive_descriptors(stream).await?;
         let [namespace, udp, tcp, lock]: [OwnedFd; DESCRIPTORS] = descriptors
             .try_into()
             .map_err(|_| io::Error::other("the router's descriptors are missing"))?;
@@ -217,16 +185,26 @@ fn try_lock() -> io::Result<Option<blocking::UnixListener>> {
     }
 }
 
-/// Returns a path to the daemon's socket that is short enough for a socket address. It is valid
-/// while `data_dir` is open.
-fn socket_path(data_dir: &File) -> String {
-    format!("/proc/self/fd/{}/{SOCKET_FILE}", data_dir.as_raw_fd())
+/// Returns a path to the socket `file` that is short enough for a socket address. It is valid while
+/// `data_dir` is open.
+fn socket_path(data_dir: &File, file: &str) -> String {
+    format!("/proc/self/fd/{}/{file}", data_dir.as_raw_fd())
 }
 
-/// Creates the daemon's socket, replacing that of an earlier daemon.
-pub fn listen(data_dir: &Path) -> io::Result<UnixListener> {
+/// Connects to the daemon's socket `file`. Fails if it belongs to another user.
+pub async fn connect(data_dir: &Path, file: &str) -> io::Result<UnixStream> {
     let directory = File::open(data_dir)?;
-    let path = socket_path(&directory);
+    let stream = UnixStream::connect(socket_path(&directory, file)).await?;
+    if !is_trusted(&stream) {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    Ok(stream)
+}
+
+/// Creates the daemon's socket `file`, replacing that of an earlier daemon.
+pub fn listen(data_dir: &Path, file: &str) -> io::Result<UnixListener> {
+    let directory = File::open(data_dir)?;
+    let path = socket_path(&directory, file);
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
@@ -282,12 +260,7 @@ impl Process {
 
     /// Connects to the daemon's socket without reading the greeting.
     async fn open(data_dir: &Path) -> Option<(Self, UnixStream)> {
-        let directory = File::open(data_dir).ok()?;
-        let stream = UnixStream::connect(socket_path(&directory)).await.ok()?;
-        if !is_trusted(&stream) {
-            return None;
-        }
-
+        let stream = connect(data_dir, SOCKET_FILE).await.ok()?;
         let pidfd = open_peer_process(&stream);
         Some((Self { pidfd }, stream))
     }
@@ -401,7 +374,8 @@ pub async fn uninstall(data_dir: &Path) -> io::Result<()> {
         router::uninstall().await?;
     }
 
-    // The daemon may never have written this file.
+    // The daemon may never have created these files.
+    let _ = fs::remove_file(data_dir.join(held_ports::SOCKET_FILE));
     let _ = fs::remove_file(data_dir.join(crate::forwarding::RULES_FILE));
     fs::remove_file(data_dir.join(SOCKET_FILE))
 }

@@ -78,6 +78,7 @@ pub async fn start(
         public_key,
         routes,
         data_dir: data_dir.into(),
+        release_ports: CancellationToken::new(),
         stop,
     })
 }
