@@ -58,7 +58,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -78,6 +78,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time that requests in progress get to finish when the port is removed or the agent stops.
 const CLOSE_GRACE: Duration = Duration::from_secs(10);
+/// Time that a new connection gets to send its first request in the same cases. Clients retry a
+/// request that fails on a reused connection, but not one that fails on a new connection.
+const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 
 /// Resources shared by all connections and requests of the userspace data plane.
 pub struct ProxyContext {
@@ -139,8 +142,11 @@ pub async fn serve(
     });
 
     let client_info = Arc::new(client_info);
+    let first_request = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {
-        activity.received_request.store(true, Ordering::Relaxed);
+        if !activity.received_request.swap(true, Ordering::Relaxed) {
+            first_request.notify_one();
+        }
 
         // Admit the request before its task is spawned, so that a burst of streams counts at once.
         let usage = client_info.usage.admit(&request);
@@ -152,6 +158,10 @@ pub async fn serve(
     let mut connection = pin!(server.serve_connection_with_upgrades(io, service));
     let mut timer = pin!(tokio::time::sleep(HEAD_TIMEOUT));
     let mut evicted = pin!(client_info.usage.watch(&context.routing, client_info.port));
+    let mut may_close = pin!(async {
+        stop.cancelled().await;
+        let _ = tokio::time::timeout(FIRST_REQUEST_GRACE, first_request.notified()).await;
+    });
     let mut closing = false;
 
     let may_be_truncated = loop {
@@ -164,7 +174,7 @@ pub async fn serve(
             // The client detects errors on its own connection. But if the response body failed, a
             // body that is delimited by end of file would look complete.
             result = connection.as_mut() => break result.is_err_and(|e| is_body_error(&*e)),
-            () = stop.cancelled(), if !closing => {
+            () = may_close.as_mut(), if !closing => {
                 closing = true;
                 connection.as_mut().graceful_shutdown();
                 timer.as_mut().reset(Instant::now() + CLOSE_GRACE);
