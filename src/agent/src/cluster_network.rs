@@ -83,7 +83,8 @@ pub async fn start(
             tracing::info!(
                 %reason,
                 "the cluster network is unavailable: containers reach only containers on this \
-                 node, and services have no virtual IPs; published ports work"
+                 node, and services have no virtual IPs; published ports work, but those that \
+                 the agent proxies refuse connections while it restarts"
             );
             Ok((None, NetworkSupport::Unavailable(reason.to_string())))
         }

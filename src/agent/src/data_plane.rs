@@ -4,6 +4,7 @@ use super::StartError;
 use super::options::{AgentConfig, EngineChoice, MeshChoice};
 use anyhow::Context;
 use peer_io_util::clock::aligned_interval;
+use peer_io_util::held_sockets::SocketHolder;
 use peer_io_util::problems::ProblemReporter;
 use peer_mesh::kernel::{self, KernelAccess, KernelDataPlane, RuleConfig};
 use peer_mesh::{DataPlane, MeshEventSender, TunnelOpener, UserspaceDataPlane};
@@ -141,6 +142,7 @@ impl DataPlaneSelection {
     pub async fn start(
         self,
         publish_on: IpAddr,
+        holder: SocketHolder,
         tunnels: Arc<dyn TunnelOpener>,
         events: MeshEventSender,
         stop: CancellationToken,
@@ -148,12 +150,13 @@ impl DataPlaneSelection {
         Ok(match self {
             DataPlaneSelection::Kernel(support) => {
                 let plane =
-                    KernelDataPlane::start(support, publish_on, tunnels, events, stop).await;
+                    KernelDataPlane::start(support, publish_on, holder, tunnels, events, stop)
+                        .await;
                 Arc::new(plane.context("cannot start the kernel data plane")?)
             }
-            DataPlaneSelection::Userspace(_) => {
-                Arc::new(UserspaceDataPlane::start(publish_on, tunnels, events, stop))
-            }
+            DataPlaneSelection::Userspace(_) => Arc::new(UserspaceDataPlane::start(
+                publish_on, holder, tunnels, events, stop,
+            )),
         })
     }
 }

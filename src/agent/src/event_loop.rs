@@ -256,6 +256,9 @@ impl EventLoop {
                 }
                 Some(event) = inputs.seed.recv() => self.handle_event(event),
                 Some(()) = inputs.machine_shutdown.recv() => {
+                    if let Some(router) = &self.drivers.router {
+                        router.release_ports();
+                    }
                     self.handle_event(Event::MachineShutdown);
                 }
                 Some(command) = inputs.commands.recv(), if accepts_command => {

@@ -33,6 +33,7 @@ use peer_engine::AnyEngine;
 use peer_engine::volumes::Volumes;
 use peer_identity::{DataDir, Identity, random};
 use peer_io_util::clock::Clock;
+use peer_io_util::held_sockets::SocketHolder;
 use peer_io_util::log_names;
 use peer_mesh::{TunnelFuture, TunnelOpener};
 use peer_model::engine::ContainerOwner;
@@ -418,12 +419,16 @@ impl Startup {
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
 
+        let holder = match &parts.router {
+            Some(router) => router.hold_ports().await,
+            None => SocketHolder::default(),
+        };
         let (mesh_sink, mesh_events) = mpsc::channel(MAX_EVENTS);
         let tunnels = Arc::new(NetTunnels(net.clone()));
         let mesh_description = parts.data_plane.describe();
         let mesh = parts
             .data_plane
-            .start(config.publish_on, tunnels, mesh_sink, stop.clone())
+            .start(config.publish_on, holder, tunnels, mesh_sink, stop.clone())
             .await?;
 
         // Diagnostics, which the dashboard and the API serve.

@@ -36,6 +36,7 @@
 //!   to the other agent.
 //! - A **range** is a long run of consecutive published ports, which only the kernel forwards.
 //! - An **HTTP-aware** port balances each request, and not each connection.
+//! - A **private** port has the option `listen` or `allow`. Only the userspace proxy serves it.
 //! - A **flow** is the UDP traffic of one client.
 //! - A port is **blocked** if this node cannot open it, for example because another program uses
 //!   it.
@@ -111,7 +112,8 @@ pub trait DataPlane: Send + Sync {
     }
 
     /// Shuts down gracefully. Stops accepting connections, closes HTTP connections between
-    /// requests, and waits a bounded time for traffic in progress.
+    /// requests, and waits a bounded time for traffic in progress. If the network daemon holds the
+    /// sockets, new clients wait for the next agent.
     fn close(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }

@@ -1,6 +1,7 @@
 //! Stub of the kernel data plane for platforms without nftables. [`acquire`] always fails.
 
 use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
+use peer_io_util::held_sockets::SocketHolder;
 use peer_model::ids::TaskId;
 use peer_routing::{Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,6 +60,7 @@ impl KernelDataPlane {
     pub async fn start(
         access: KernelAccess,
         _: IpAddr,
+        _: SocketHolder,
         _: Arc<dyn TunnelOpener>,
         _: MeshEventSender,
         _: CancellationToken,

@@ -33,6 +33,8 @@ pub struct RoutingState {
     started: Instant,
     inner: Mutex<Inner>,
     table_changed: Notify,
+    /// Every connection waits for this, so it is separate from the frequent `table_changed`.
+    access_changed: Notify,
 }
 
 struct Inner {
@@ -57,6 +59,8 @@ struct Inner {
     blocked: BTreeMap<Port, String>,
     /// The addresses on which another program listens, for the ports that are open on the others.
     taken: BTreeSet<(Port, IpAddr)>,
+    /// The private ports whose `listen` matches no address of this node.
+    unmatched: BTreeSet<Port>,
 }
 
 /// The live counters behind [`PortTotals`].
@@ -195,12 +199,14 @@ impl RoutingState {
             replicas: BTreeMap::new(),
             blocked: BTreeMap::new(),
             taken: BTreeSet::new(),
+            unmatched: BTreeSet::new(),
         };
 
         Arc::new(Self {
             started: Instant::now(),
             inner: Mutex::new(inner),
             table_changed: Notify::new(),
+            access_changed: Notify::new(),
         })
     }
 
@@ -217,6 +223,7 @@ impl RoutingState {
     /// the previous table is established or has failed.
     pub fn replace_table(&self, table: Arc<RouteTable>) -> mpsc::Receiver<()> {
         let mut inner = self.lock();
+        let has_new_access = inner.table.access != table.access;
         inner.table = table.clone();
 
         // Forget the ports and the unused replicas that have left the table.
@@ -237,6 +244,9 @@ impl RoutingState {
         drop(inner);
 
         self.table_changed.notify_waiters();
+        if has_new_access {
+            self.access_changed.notify_waiters();
+        }
         earlier_connects
     }
 
@@ -269,6 +279,25 @@ impl RoutingState {
                 return;
             }
             table_changed.await;
+        }
+    }
+
+    /// Returns true if `client` may use `port` on this node's address `local`.
+    pub fn admits(&self, port: Port, client: IpAddr, local: IpAddr) -> bool {
+        let inner = self.lock();
+        let access = inner.table.access.get(&port);
+        access.is_none_or(|access| access.admits(client, local))
+    }
+
+    /// Completes when [`Self::admits`] no longer holds.
+    pub async fn wait_until_denied(&self, port: Port, client: IpAddr, local: IpAddr) {
+        loop {
+            // Subscribe before reading the table, so that no update is missed.
+            let access_changed = self.access_changed.notified();
+            if !self.admits(port, client, local) {
+                return;
+            }
+            access_changed.await;
         }
     }
 
@@ -436,6 +465,12 @@ impl RoutingState {
         self.lock().blocked = blocked;
     }
 
+    /// Replaces the private ports whose `listen` matches no address. Returns true if they changed.
+    pub fn set_unmatched(&self, ports: &BTreeSet<Port>) -> bool {
+        let previous = std::mem::replace(&mut self.lock().unmatched, ports.clone());
+        previous != *ports
+    }
+
     /// Records the addresses of open ports on which another program listens.
     pub fn set_taken_addresses(&self, taken: BTreeSet<(Port, IpAddr)>) {
         self.lock().taken = taken;
@@ -509,6 +544,8 @@ impl Inner {
             port: number,
             last_port: self.table.ranges.get(&port).copied(),
             options: self.table.options(port),
+            access: self.table.access.get(&port).cloned().unwrap_or_default(),
+            is_unmatched: self.unmatched.contains(&port),
             path: "userspace",
             blocked: self.blocked.get(&port).cloned(),
             totals: totals.unwrap_or_default(),

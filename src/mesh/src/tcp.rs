@@ -18,6 +18,7 @@ use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Returns true if the client has already sent data.
 fn has_pending_data(client: &TcpStream) -> bool {
@@ -32,12 +33,18 @@ pub fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// Proxies one client connection to a replica, and tries others if it is unreachable.
+/// Proxies the connection of the client at `from` to a replica, and tries others if it is
+/// unreachable. `to` is the address to which the client connected.
+///
+/// `connecting` delays a graceful shutdown until the connection has a replica. From then on, its
+/// traffic does.
 pub async fn proxy_connection(
     mut client: TcpStream,
     port: Port,
     from: SocketAddr,
+    to: SocketAddr,
     context: &ProxyContext,
+    connecting: TaskTrackerToken,
 ) {
     let routing = &context.routing;
     let mut attempts = Attempts::new();
@@ -61,6 +68,7 @@ pub async fn proxy_connection(
             Ok(mut replica) => {
                 drop(connect_guard);
                 drop(attempts);
+                drop(connecting);
                 Box::pin(transfer(
                     routing,
                     &backend,
@@ -68,6 +76,7 @@ pub async fn proxy_connection(
                     &mut client,
                     &mut replica,
                     traffic,
+                    routing.wait_until_denied(port, from.ip(), to.ip()),
                 ))
                 .await;
                 return;
@@ -113,8 +122,8 @@ async fn connect_replica(
     Ok(replica)
 }
 
-/// Copies in both directions. If that fails or the replica's node goes down, both sides are reset,
-/// so that truncated data does not look complete.
+/// Copies in both directions. If that fails, the replica's node goes down or `denied` completes,
+/// both sides are reset, so that truncated data does not look complete.
 async fn transfer(
     routing: &RoutingState,
     backend: &Backend,
@@ -122,6 +131,7 @@ async fn transfer(
     client: &mut TcpStream,
     replica: &mut ReplicaStream,
     traffic: Option<Arc<TaskCounters>>,
+    denied: impl Future<Output = ()>,
 ) {
     // Reset by default until the copy succeeds, because the agent may exit during the transfer.
     reset_on_close(client);
@@ -130,6 +140,10 @@ async fn transfer(
     }
 
     let copied = tokio::select! {
+        biased;
+        () = denied => Err(io::ErrorKind::PermissionDenied.into()),
+        // A tunnel is slow to detect a dead node, so also watch the membership state.
+        () = routing.wait_for_node_down(backend) => Err(io::ErrorKind::NotConnected.into()),
         copied = copy_with_timeout(
             connection,
             &mut *client,
@@ -137,8 +151,6 @@ async fn transfer(
             IDLE_TIMEOUT,
             |client| cork_until_close(client),
         ) => copied,
-        // A tunnel is slow to detect a dead node, so also watch the membership state.
-        () = routing.wait_for_node_down(backend) => Err(io::ErrorKind::NotConnected.into()),
     };
 
     if copied.is_err() {

@@ -7,6 +7,7 @@ use super::tunnel::TunnelKind;
 use super::{
     DataPlane, ReplicaState, TunnelFuture, TunnelOpener, UserspaceDataPlane, tunnel, udp_framing,
 };
+use peer_io_util::held_sockets::SocketHolder;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol, ProxyProtocol};
 use peer_model::traffic::TrafficCounts;
@@ -51,11 +52,20 @@ impl Mesh {
         Self::start_on(LOCALHOST)
     }
 
-    fn start_on(bind: IpAddr) -> Self {
+    pub fn start_on(bind: IpAddr) -> Self {
+        Self::start_with(bind, SocketHolder::default())
+    }
+
+    pub fn start_with(bind: IpAddr, holder: SocketHolder) -> Self {
         let (event_sender, events) = mpsc::channel(16);
         let stop = CancellationToken::new();
-        let plane =
-            UserspaceDataPlane::start(bind, Arc::new(NoTunnels), event_sender, stop.clone());
+        let plane = UserspaceDataPlane::start(
+            bind,
+            holder,
+            Arc::new(NoTunnels),
+            event_sender,
+            stop.clone(),
+        );
         Self {
             plane,
             events,
@@ -149,7 +159,7 @@ pub fn with_split(table: Arc<RouteTable>, canaries: usize, percent: u8) -> Arc<R
 
 /// Starts a replica that reads until the client's half-close, then responds with its name and the
 /// data.
-async fn replica(name: &'static str) -> u16 {
+pub async fn replica(name: &'static str) -> u16 {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -165,7 +175,7 @@ async fn replica(name: &'static str) -> u16 {
     port
 }
 
-async fn round_trip(port: u16, payload: &str) -> String {
+pub async fn round_trip(port: u16, payload: &str) -> String {
     let exchange = async {
         let mut client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
         client.write_all(payload.as_bytes()).await.unwrap();
@@ -428,7 +438,7 @@ async fn idle_connection_times_out_only_when_half_closed() {
 }
 
 /// Starts a replica that responds to each datagram with its name and the payload.
-async fn udp_replica(name: &'static str) -> u16 {
+pub async fn udp_replica(name: &'static str) -> u16 {
     let socket = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
     let port = socket.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -442,12 +452,12 @@ async fn udp_replica(name: &'static str) -> u16 {
 }
 
 /// Returns a connected socket, which accepts replies only from the address that it sends to.
-async fn udp_client(to: &str, port: u16) -> UdpSocket {
+pub async fn udp_client(to: &str, port: u16) -> UdpSocket {
     let to = SocketAddr::new(to.parse().unwrap(), port);
     udp_framing::connect(to).await.unwrap()
 }
 
-async fn udp_round_trip(client: &UdpSocket, payload: &str) -> String {
+pub async fn udp_round_trip(client: &UdpSocket, payload: &str) -> String {
     client.send(payload.as_bytes()).await.unwrap();
     let response = udp_framing::receive(client, |response| {
         String::from_utf8(response.to_vec()).unwrap()
@@ -455,7 +465,7 @@ async fn udp_round_trip(client: &UdpSocket, payload: &str) -> String {
     within("a reply to a datagram", response).await.unwrap()
 }
 
-fn udp_table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
+pub fn udp_table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
     let mut table = (*table(published, targets)).clone();
     let backends = table.ports.remove(&(Protocol::Tcp, published)).unwrap();
     let local = |b: &Backend| {

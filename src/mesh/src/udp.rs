@@ -17,7 +17,8 @@ use peer_routing::{Backend, BackendAddress, Port};
 use quinn::udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -50,6 +51,8 @@ const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
 const MAX_QUEUED_BYTES_PER_PORT: usize = 4 * 1024 * 1024;
 /// Ended flows are removed from a port's map once per this many new flows.
 const CLEANUP_EVERY_FLOWS: usize = 256;
+/// How long the flows still pass replies on after the agent has stopped reading from the socket.
+const REPLY_GRACE: Duration = Duration::from_millis(500);
 const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Node-wide limits on UDP flows and queued bytes. Clones share their state.
@@ -207,38 +210,32 @@ pub struct Listener {
     socket: UdpSocket,
     /// Reports the destination address of each datagram, and sets the source address of replies.
     state: UdpSocketState,
+    /// The address to which the socket is bound.
+    ip: IpAddr,
+}
+
+impl AsFd for Listener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
 }
 
 impl Listener {
-    /// Binds the socket. For `0.0.0.0`, first tries a dual-stack socket, so that IPv6 clients are
-    /// also served.
-    pub fn bind(addr: SocketAddr) -> io::Result<Self> {
-        if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
-            match Self::bind_to(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port())) {
-                // The machine has no IPv6.
-                Err(error) if error.kind() != io::ErrorKind::AddrInUse => {}
-                result => return result,
-            }
-        }
-
-        Self::bind_to(addr)
-    }
-
-    fn bind_to(addr: SocketAddr) -> io::Result<Self> {
-        use socket2::{Domain, Socket, Type};
-
-        let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, None)?;
-        if addr.is_ipv6() {
-            socket.set_only_v6(!addr.ip().is_unspecified())?;
-        }
-        socket.bind(&addr.into())?;
-
+    /// Wraps a socket that is bound to `ip`.
+    pub fn new(socket: socket2::Socket, ip: IpAddr) -> io::Result<Self> {
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
-        allow_fragmentation(&socket, addr.is_ipv6());
+        allow_fragmentation(&socket, ip.is_ipv6());
+
         Ok(Self {
             socket: UdpSocket::from_std(socket.into())?,
             state,
+            ip,
         })
+    }
+
+    /// Returns the address to which the client of `flow` has sent.
+    fn destination(&self, flow: FlowKey) -> IpAddr {
+        flow.local_ip.unwrap_or(self.ip)
     }
 
     /// Receives one datagram, or a batch from one client (GRO). In a batch, all datagrams except
@@ -290,16 +287,23 @@ fn allow_fragmentation(socket: &socket2::Socket, v6: bool) {
     let _ = (socket, v6);
 }
 
-/// Proxies datagrams on `port` until `stop` is cancelled.
+/// Proxies datagrams on `port` until `stop` is cancelled. If `closing` is cancelled too, the agent
+/// is stopping, and replies that are under way are still delivered.
 pub async fn serve(
-    listener: Listener,
+    listener: Arc<Listener>,
     port: Port,
     context: Arc<ProxyContext>,
     limits: FlowLimits,
     stop: CancellationToken,
+    closing: CancellationToken,
 ) {
+    // Each flow keeps the socket open, so the flows must end with this function.
+    let ended = CancellationToken::new();
+    let _end_flows = ended.clone().drop_guard();
+
     let mut proxy = PortProxy {
-        listener: Arc::new(listener),
+        listener,
+        ended,
         port,
         context,
         limits,
@@ -312,7 +316,8 @@ pub async fn serve(
 
     loop {
         let received = tokio::select! {
-            () = stop.cancelled() => return,
+            biased;
+            () = stop.cancelled() => break,
             received = proxy.listener.receive(&mut buffer) => received,
         };
 
@@ -324,11 +329,19 @@ pub async fn serve(
             }
         }
     }
+
+    let has_flows = proxy.flows.values().any(|queue| !queue.is_closed());
+    if closing.is_cancelled() && has_flows {
+        let grace = tokio::time::sleep(REPLY_GRACE);
+        proxy.context.stop.run_until_cancelled(grace).await;
+    }
 }
 
 /// The flows of one published port. Each flow has a task, and a queue of datagrams for it.
 struct PortProxy {
     listener: Arc<Listener>,
+    /// Cancelled to end all flows.
+    ended: CancellationToken,
     port: Port,
     context: Arc<ProxyContext>,
     limits: FlowLimits,
@@ -355,6 +368,15 @@ impl PortProxy {
             rest = more;
 
             if let Some(first_of_flow) = self.enqueue(key, datagram) {
+                let local = self.listener.destination(key);
+                if !self
+                    .context
+                    .routing
+                    .admits(self.port, key.client.ip(), local)
+                {
+                    return;
+                }
+
                 let Some(slot) = self.limits.allocate_slot() else {
                     self.warn_about_flow_limit();
                     return;
@@ -397,10 +419,15 @@ impl PortProxy {
         let context = self.context.clone();
         let listener = self.listener.clone();
         let limits = self.limits.clone();
+        let ended = self.ended.child_token();
         tokio::spawn(async move {
+            let local = listener.destination(key);
             tokio::select! {
-                () = proxy_flow(&listener, key, queue, port, &context, &slot) => {}
+                biased;
+                () = ended.cancelled() => {}
+                () = context.routing.wait_until_denied(port, key.client.ip(), local) => {}
                 () = slot.evicted.cancelled() => {}
+                () = proxy_flow(&listener, key, queue, port, &context, &slot) => {}
             }
             limits.release_slot(&slot);
         });

@@ -9,16 +9,16 @@
 
 use super::connector::Connector;
 use super::http::{self, NodeBudget, Pool, ProxyContext};
-use super::listeners::{Listeners, MAX_CONNECTIONS, Ranges};
+use super::listeners::{Listeners, MAX_CONNECTIONS, Ranges, Server};
 use super::routing::RoutingState;
-use super::swarm_flows::SwarmFlows;
 use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, traffic, udp};
 use futures_util::future::BoxFuture;
+use peer_io_util::held_sockets::SocketHolder;
 use peer_model::ids::TaskId;
 use peer_routing::{MeshEvent, RouteTable};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +35,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The data plane that proxies all traffic through this process.
 pub struct UserspaceDataPlane {
     routing: Arc<RoutingState>,
-    /// The tasks that serve client connections on HTTP-aware ports.
-    http_clients: TaskTracker,
+    /// The tasks that own sockets, serve HTTP clients, or connect TCP clients to a replica.
+    tasks: TaskTracker,
     /// Cancelled to stop listening and to close HTTP connections between requests.
     closing: CancellationToken,
     /// The latest table and its version. A table that is replaced before it is applied is skipped.
@@ -48,19 +48,21 @@ pub struct UserspaceDataPlane {
 
 impl UserspaceDataPlane {
     /// Starts the data plane. It binds the published ports on `bind` and runs until `stop` is
-    /// cancelled.
+    /// cancelled. `holder` keeps the ports open while the agent restarts.
     pub fn start(
         bind: IpAddr,
+        holder: SocketHolder,
         tunnels: Arc<dyn TunnelOpener>,
         events: MeshEventSender,
         stop: CancellationToken,
     ) -> Self {
-        Self::start_with(bind, tunnels, events, stop, Ranges::Blocked)
+        Self::start_with(bind, holder, tunnels, events, stop, Ranges::Blocked)
     }
 
     /// Like [`Self::start`], with a choice of how ranges are handled.
     pub(super) fn start_with(
         bind: IpAddr,
+        holder: SocketHolder,
         tunnels: Arc<dyn TunnelOpener>,
         events: MeshEventSender,
         stop: CancellationToken,
@@ -77,23 +79,19 @@ impl UserspaceDataPlane {
             stop: stop.clone(),
         });
 
-        let http_clients = TaskTracker::new();
+        let tasks = TaskTracker::new();
         let closing = stop.child_token();
-        let listeners = Listeners {
-            bind,
-            ranges,
+        let server = Server {
             context,
-            events: events.clone(),
             connection_permits: connection_permits.clone(),
             udp_limits: udp::FlowLimits::new(),
-            http_clients: http_clients.clone(),
-            stop: closing.clone(),
-            open: BTreeMap::new(),
-            problems: BTreeMap::new(),
-            swarm_flows: SwarmFlows::default(),
+            tasks: tasks.clone(),
+            closing: closing.clone(),
         };
+        let listeners = Listeners::new(bind, ranges, server, events.clone(), holder);
         let (tables, latest_table) = watch::channel((0, Arc::default()));
-        tokio::spawn(listeners.run(latest_table));
+        let listen = listeners.run(latest_table);
+        tasks.spawn(closing.clone().run_until_cancelled_owned(listen));
 
         let report_traffic = traffic::report(routing.clone(), events.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(report_traffic));
@@ -108,7 +106,7 @@ impl UserspaceDataPlane {
 
         Self {
             routing,
-            http_clients,
+            tasks,
             closing,
             tables,
             drains,
@@ -170,13 +168,13 @@ impl DataPlane for UserspaceDataPlane {
 
     fn close(&self) -> BoxFuture<'static, ()> {
         self.closing.cancel();
-        self.http_clients.close();
+        self.tasks.close();
 
         let routing = self.routing.clone();
-        let http_clients = self.http_clients.clone();
+        let tasks = self.tasks.clone();
         Box::pin(async move {
             let finished = async {
-                http_clients.wait().await;
+                tasks.wait().await;
                 while !routing.is_all_idle() {
                     tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
                 }

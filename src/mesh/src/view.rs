@@ -4,7 +4,7 @@
 //! An HTTP-aware port is proxied in userspace, which balances each request separately.
 
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::spec::{PortOptions, Protocol};
+use peer_model::spec::{PortAccess, PortOptions, Protocol};
 
 /// The current state of this node's data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -27,6 +27,10 @@ pub struct PortView {
     pub last_port: Option<u16>,
     /// The port's proxy and load-balancing options.
     pub options: PortOptions,
+    /// The restrictions of a private port.
+    pub access: PortAccess,
+    /// True if the port is closed here, because its `listen` matches no address of this node.
+    pub is_unmatched: bool,
     /// The component that currently forwards this port's connections: `kernel` or `userspace`.
     pub path: &'static str,
     /// The error, if the port could not be bound on this node.

@@ -108,6 +108,8 @@ mod tests {
             port: 8080,
             last_port: None,
             options: PortOptions::default(),
+            access: Default::default(),
+            is_unmatched: false,
             path,
             blocked: None,
             totals: PortTotals::default(),

@@ -159,7 +159,10 @@ impl DoctorService {
         {
             findings.push(Finding::warning(
                 Check::Kernel,
-                format!("the agent started without the cluster network: {reason}"),
+                format!(
+                    "the agent started without the cluster network: {reason}; the ports that it \
+                     proxies therefore refuse connections while it restarts"
+                ),
                 "remove the cause, and then run `systemctl restart peer`",
             ));
         }

@@ -103,6 +103,8 @@ impl DataPlane for FakeDataPlane {
                 prefer_local: true,
                 ..PortOptions::default()
             },
+            access: Default::default(),
+            is_unmatched: false,
             path: "userspace",
             blocked: None,
             totals: PortTotals {

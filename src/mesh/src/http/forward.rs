@@ -615,6 +615,7 @@ fn proxy_response(
         tokio::select! {
             () = relay_upgraded(connection, client_upgrade, replica_upgrade) => {}
             () = client_info.usage.watch(&routing, client_info.port) => {}
+            () = client_info.wait_until_denied(&routing) => {}
             () = stop.cancelled() => {}
         }
 

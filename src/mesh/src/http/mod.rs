@@ -6,7 +6,8 @@
 //! - An idle pooled connection does not count as open. It is closed when its replica leaves the
 //!   route table.
 //! - A client connection closes only when the client closes it, when it times out, or between
-//!   requests when the port is removed or the agent stops.
+//!   requests when the port is removed or the agent stops. It is reset if a private port no longer
+//!   admits the client.
 //!
 //! A request without a response is retried on another replica if that is safe. See [`forward`].
 //! [`validate`] refuses ambiguous requests. [`usage`] and [`budget`] bound what slow clients hold.
@@ -114,6 +115,15 @@ pub struct ClientInfo {
     pub _permits: ConnectionPermits,
 }
 
+impl ClientInfo {
+    /// Completes when the port has become private, and does not admit this client.
+    async fn wait_until_denied(&self, routing: &RoutingState) {
+        routing
+            .wait_until_denied(self.port, self.remote_addr.ip(), self.local_addr.ip())
+            .await;
+    }
+}
+
 /// Serves one client connection. Cancelling `stop` closes it gracefully between requests.
 pub async fn serve(
     client: TcpStream,
@@ -158,6 +168,7 @@ pub async fn serve(
     let mut connection = pin!(server.serve_connection_with_upgrades(io, service));
     let mut timer = pin!(tokio::time::sleep(HEAD_TIMEOUT));
     let mut evicted = pin!(client_info.usage.watch(&context.routing, client_info.port));
+    let mut denied = pin!(client_info.wait_until_denied(&context.routing));
     let mut may_close = pin!(async {
         stop.cancelled().await;
         let _ = tokio::time::timeout(FIRST_REQUEST_GRACE, first_request.notified()).await;
@@ -171,6 +182,7 @@ pub async fn serve(
             () = context.stop.cancelled() => break true,
             // This comes first, because a flood can use up the task's budget in every poll.
             () = evicted.as_mut() => break true,
+            () = denied.as_mut() => break true,
             // The client detects errors on its own connection. But if the response body failed, a
             // body that is delimited by end of file would look complete.
             result = connection.as_mut() => break result.is_err_and(|e| is_body_error(&*e)),

@@ -48,6 +48,7 @@ use futures_util::future::BoxFuture;
 pub(crate) use handover::{delete_swarm_udp_flows, ports_served_by_swarm};
 use host::RulesLock;
 pub use host::{acquire, check_support, docker_uses_nftables};
+use peer_io_util::held_sockets::SocketHolder;
 use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
 use peer_model::ids::TaskId;
@@ -110,6 +111,7 @@ impl KernelDataPlane {
     pub async fn start(
         access: KernelAccess,
         bind: IpAddr,
+        holder: SocketHolder,
         tunnels: Arc<dyn TunnelOpener>,
         events: MeshEventSender,
         stop: CancellationToken,
@@ -128,6 +130,7 @@ impl KernelDataPlane {
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
         let userspace = UserspaceDataPlane::start_with(
             bind,
+            holder,
             tunnels,
             event_sender,
             stop.clone(),

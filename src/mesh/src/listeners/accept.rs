@@ -1,15 +1,16 @@
-//! The accept loop of a TCP port, and its connection limits.
+//! The tasks that serve the sockets of published ports, and their connection limits.
 
-use crate::copy::{configure_socket, reset_on_close};
+use super::socket::Socket;
+use crate::copy::reset_on_close;
 use crate::http::{self, ClientInfo, ConnectionUsage, PortBudget, ProxyContext};
 use crate::tcp::{canonical, proxy_connection};
+use crate::udp;
 use peer_io_util::descriptors;
 use peer_routing::Port;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +20,7 @@ use tokio_util::task::TaskTracker;
 pub const MAX_CONNECTIONS: usize = 16_384;
 /// Maximum number of concurrent connections per port. It is below the node's limit, so that one
 /// port cannot starve the others.
-pub const MAX_PORT_CONNECTIONS: usize = 12_288;
+const MAX_PORT_CONNECTIONS: usize = 12_288;
 /// A port may have this many connections for each one that the node has left, so that several full
 /// ports cannot starve the others either.
 const PORT_CONNECTIONS_PER_FREE: usize = 3;
@@ -28,43 +29,169 @@ const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval between warnings that a port has reached a connection limit.
 const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Binds a TCP listener. For `0.0.0.0`, first tries a dual-stack socket, so that IPv6 clients are
-/// also served.
-pub fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
-    if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
-        match listen_on(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port())) {
-            // The machine has no IPv6.
-            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {}
-            result => return result,
+/// What the sockets of all ports need to serve their clients.
+pub struct Server {
+    /// The resources of the proxies.
+    pub context: Arc<ProxyContext>,
+    /// Enforces [`MAX_CONNECTIONS`].
+    pub connection_permits: Arc<Semaphore>,
+    /// Limits on UDP flows.
+    pub udp_limits: udp::FlowLimits,
+    /// The tasks for which a graceful shutdown waits.
+    pub tasks: TaskTracker,
+    /// Cancelled when a graceful shutdown begins.
+    pub closing: CancellationToken,
+}
+
+impl Server {
+    /// Spawns a task that serves `socket` until the returned token is cancelled.
+    pub fn serve(&self, port: Port, socket: &Socket) -> CancellationToken {
+        let stop = self.closing.child_token();
+        let context = self.context.clone();
+
+        match socket {
+            Socket::Udp(listener) => {
+                let limits = self.udp_limits.clone();
+                let closing = self.closing.clone();
+                let serve = udp::serve(
+                    listener.clone(),
+                    port,
+                    context,
+                    limits,
+                    stop.clone(),
+                    closing,
+                );
+                self.tasks.spawn(serve);
+            }
+            Socket::Tcp(listener) => {
+                let limits = ConnectionLimits {
+                    port: port.1,
+                    port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
+                    node_permits: self.connection_permits.clone(),
+                    last_warning: None,
+                };
+                let acceptor = Acceptor {
+                    port,
+                    budget: PortBudget::new(context.budget.clone()),
+                    context,
+                    tasks: self.tasks.clone(),
+                    stop: stop.clone(),
+                };
+                self.tasks.spawn(acceptor.run(listener.clone(), limits));
+            }
+        }
+
+        stop
+    }
+}
+
+/// The accept loop of one TCP socket.
+struct Acceptor {
+    port: Port,
+    context: Arc<ProxyContext>,
+    budget: Arc<PortBudget>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+/// A connection that its port admits.
+struct Client {
+    stream: TcpStream,
+    /// The client's address.
+    from: SocketAddr,
+    /// The address to which the client connected.
+    to: SocketAddr,
+}
+
+impl Acceptor {
+    /// Accepts clients until `stop` is cancelled. Later ones stay in the backlog, for the next
+    /// agent.
+    async fn run(self, listener: Arc<TcpListener>, mut limits: ConnectionLimits) {
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                () = self.stop.cancelled() => return,
+                accepted = listener.accept() => accepted,
+            };
+
+            let (stream, from) = match accepted {
+                Ok(accepted) => accepted,
+                // The socket has just been shut down.
+                Err(_) if self.stop.is_cancelled() => return,
+                Err(error) => {
+                    // The likely cause is a lack of file descriptors. Clients wait in the backlog
+                    // until other connections close.
+                    tracing::warn!(port = self.port.1, %error, "cannot accept a connection");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            };
+            let Some(client) = self.admit(stream, from) else {
+                continue;
+            };
+
+            // A client that was accepted is served even if the shutdown has begun meanwhile.
+            let permits = tokio::select! {
+                biased;
+                permits = limits.acquire() => permits,
+                () = self.stop.cancelled() => return,
+            };
+            let Some(permits) = permits else {
+                return;
+            };
+            self.dispatch(client, permits);
         }
     }
 
-    listen_on(addr)
-}
+    /// Resets a connection that the port must not serve, or else returns it with its addresses.
+    fn admit(&self, stream: TcpStream, from: SocketAddr) -> Option<Client> {
+        // This fails if the client has already disconnected.
+        let to = canonical(stream.local_addr().ok()?);
+        let from = canonical(from);
 
-fn listen_on(addr: SocketAddr) -> io::Result<TcpListener> {
-    use socket2::{Domain, Socket, Type};
+        let is_allowed = self.context.routing.admits(self.port, from.ip(), to.ip());
+        if !is_allowed || descriptors::check(&stream).is_err() {
+            reset_on_close(&stream);
+            return None;
+        }
 
-    let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
-    if addr.is_ipv6() {
-        socket.set_only_v6(!addr.ip().is_unspecified())?;
+        Some(Client { stream, from, to })
     }
 
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    configure_socket(&socket);
+    /// Passes an accepted connection to the proxy for its kind of port.
+    fn dispatch(&self, client: Client, permits: ConnectionPermits) {
+        let Client { stream, from, to } = client;
+        let port = self.port;
+        let context = self.context.clone();
 
-    socket.bind(&addr.into())?;
-    socket.listen(4096)?;
-    TcpListener::from_std(socket.into())
+        if context.routing.options(port).is_http() {
+            let client_info = ClientInfo {
+                port,
+                remote_addr: from,
+                local_addr: to,
+                usage: ConnectionUsage::new(self.budget.clone()),
+                end: Arc::default(),
+                _permits: permits,
+            };
+            let serve = http::serve(stream, context, client_info, self.stop.clone());
+            self.tasks.spawn(serve);
+            return;
+        }
+
+        let connecting = self.tasks.token();
+        tokio::spawn(async move {
+            proxy_connection(stream, port, from, to, &context, connecting).await;
+            drop(permits);
+        });
+    }
 }
 
 /// The per-port and per-node connection limits of one listener.
-pub struct ConnectionLimits {
-    pub port: u16,
-    pub port_permits: Arc<Semaphore>,
-    pub node_permits: Arc<Semaphore>,
-    pub last_warning: Option<Instant>,
+struct ConnectionLimits {
+    port: u16,
+    port_permits: Arc<Semaphore>,
+    node_permits: Arc<Semaphore>,
+    last_warning: Option<Instant>,
 }
 
 /// Counts one connection against both limits until it is dropped.
@@ -114,72 +241,6 @@ impl ConnectionLimits {
             "{scope} has reached its connection limit ({MAX_PORT_CONNECTIONS} per port, \
              {MAX_CONNECTIONS} per node); new connections must wait"
         );
-    }
-}
-
-/// Accepts the clients of a TCP port until `stop` is cancelled, and spawns a task for each.
-pub async fn accept_loop(
-    listener: TcpListener,
-    port: Port,
-    context: Arc<ProxyContext>,
-    mut limits: ConnectionLimits,
-    http_clients: TaskTracker,
-    stop: CancellationToken,
-) {
-    let budget = PortBudget::new(context.budget.clone());
-
-    loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
-        };
-
-        let (client, from) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                // The likely cause is a lack of file descriptors. Clients wait in the backlog until
-                // other connections close.
-                tracing::warn!(port = port.1, %error, "cannot accept a connection");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            }
-        };
-
-        if descriptors::check(&client).is_err() {
-            reset_on_close(&client);
-            continue;
-        }
-
-        let permits = tokio::select! {
-            () = stop.cancelled() => return,
-            permits = limits.acquire() => permits,
-        };
-        let Some(permits) = permits else {
-            return;
-        };
-
-        let from = canonical(from);
-        let context = context.clone();
-        if context.routing.options(port).is_http() {
-            // This fails if the client has already disconnected.
-            let Ok(to) = client.local_addr().map(canonical) else {
-                continue;
-            };
-            let client_info = ClientInfo {
-                port,
-                remote_addr: from,
-                local_addr: to,
-                usage: ConnectionUsage::new(budget.clone()),
-                end: Arc::default(),
-                _permits: permits,
-            };
-            http_clients.spawn(http::serve(client, context, client_info, stop.clone()));
-        } else {
-            tokio::spawn(async move {
-                proxy_connection(client, port, from, &context).await;
-                drop(permits);
-            });
-        }
     }
 }
 

@@ -1,30 +1,36 @@
 //! The task that applies route tables, and opens and closes the sockets of published ports.
 //!
-//! If another program listens on a port at one address, the wildcard address cannot be bound. The
-//! port then gets one socket for each other address of the machine.
+//! [`desired_sockets`] computes where each port should listen, and `socket_set` opens those
+//! sockets. `accept` serves them, and passes each connection to its proxy.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*, *range*, *private* and
+//! *blocked*.
 
 mod accept;
+mod socket;
+mod socket_set;
+#[cfg(test)]
+mod tests;
 
-pub use accept::{ConnectionPermits, MAX_CONNECTIONS};
+pub use accept::{ConnectionPermits, MAX_CONNECTIONS, Server};
 
-use crate::http::ProxyContext;
 use crate::swarm_flows::SwarmFlows;
-use crate::{MeshEventSender, kernel, udp};
-use accept::{ConnectionLimits, MAX_PORT_CONNECTIONS, accept_loop, listen};
+use crate::{MeshEventSender, kernel};
+use peer_io_util::held_sockets::{HOLD_TIME, SocketHolder};
 use peer_model::limits::MAX_PROXIED_RANGE;
-use peer_model::spec::Protocol;
+use peer_model::spec::PortAccess;
 use peer_routing::{MeshEvent, Port, RouteTable};
+use socket_set::{Addresses, SocketSet, machine_addresses};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 
-/// Interval between attempts to bind a port that another program owns.
+/// Interval between attempts to bind a port that another program owns, and between checks of the
+/// machine's addresses.
 const REBIND_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time for which connection attempts that used an older route table delay
 /// [`MeshEvent::Applied`].
@@ -41,24 +47,78 @@ pub enum Ranges {
 
 /// The background task that applies route tables and opens and closes listeners.
 pub struct Listeners {
-    pub bind: IpAddr,
-    pub ranges: Ranges,
-    pub context: Arc<ProxyContext>,
-    pub events: MeshEventSender,
-    pub connection_permits: Arc<Semaphore>,
-    /// Limits on UDP flows, shared by all ports.
-    pub udp_limits: udp::FlowLimits,
-    pub http_clients: TaskTracker,
-    pub stop: CancellationToken,
-    /// The ports that have a listener.
-    pub open: BTreeMap<Port, Sockets>,
+    /// The agent's `--publish-addr`.
+    bind: IpAddr,
+    ranges: Ranges,
+    server: Server,
+    events: MeshEventSender,
+    sockets: SocketSet,
+    /// The machine's addresses when they were last read. Only `listen` needs them.
+    addresses: BTreeSet<IpAddr>,
     /// The ports that some or all clients cannot reach, each with the reason.
-    pub problems: BTreeMap<Port, String>,
-    pub swarm_flows: SwarmFlows,
+    problems: BTreeMap<Port, String>,
+    swarm_flows: SwarmFlows,
 }
 
-/// The sockets of one port by their address. Dropping a guard closes its socket.
-pub type Sockets = BTreeMap<IpAddr, DropGuard>;
+/// Returns the addresses on which each port should have a socket. `machine` has the machine's
+/// addresses, and `bind` is the agent's `--publish-addr`.
+fn desired_sockets(
+    table: &RouteTable,
+    bind: IpAddr,
+    machine: &BTreeSet<IpAddr>,
+) -> BTreeMap<Port, Addresses> {
+    let mut desired = BTreeMap::new();
+
+    for port in table.ports.keys() {
+        if table.ranges.contains_key(port) {
+            continue;
+        }
+
+        let addresses = match table.access.get(port) {
+            Some(access) if !access.listen.is_empty() => {
+                Addresses::Only(listen_addresses(access, bind, machine))
+            }
+            _ => Addresses::Published,
+        };
+        desired.insert(*port, addresses);
+    }
+
+    desired
+}
+
+/// Returns the addresses of this node that a port's `listen` selects.
+fn listen_addresses(
+    access: &PortAccess,
+    bind: IpAddr,
+    machine: &BTreeSet<IpAddr>,
+) -> BTreeSet<IpAddr> {
+    // A service must not open an outside address that the node's operator has excluded.
+    let is_permitted = |ip: &IpAddr| bind.is_unspecified() || *ip == bind || ip.is_loopback();
+
+    let mut selected: BTreeSet<IpAddr> = machine
+        .iter()
+        .copied()
+        .filter(|ip| is_permitted(ip) && access.listens_on(*ip))
+        .collect();
+
+    // Every address in 127.0.0.0/8 can be bound, although the interface lists only one.
+    for network in &access.listen {
+        let ip = network.addr();
+        if ip.is_ipv4() && ip.is_loopback() && network.prefix_len() == network.max_prefix_len() {
+            selected.insert(ip);
+        }
+    }
+
+    selected
+}
+
+/// Returns true if any port has the option `listen`.
+fn has_listen_option(table: &RouteTable) -> bool {
+    table
+        .access
+        .values()
+        .any(|access| !access.listen.is_empty())
+}
 
 /// An active route table for which [`MeshEvent::Applied`] has not been sent yet.
 struct PendingTable {
@@ -80,19 +140,46 @@ async fn wait_until_applied(oldest: Option<&mut PendingTable>) {
 }
 
 impl Listeners {
+    /// Creates the state. `holder` has the sockets of the previous agent.
+    pub fn new(
+        bind: IpAddr,
+        ranges: Ranges,
+        server: Server,
+        events: MeshEventSender,
+        holder: SocketHolder,
+    ) -> Self {
+        Self {
+            bind,
+            ranges,
+            server,
+            events,
+            sockets: SocketSet::new(bind, holder),
+            addresses: BTreeSet::new(),
+            problems: BTreeMap::new(),
+            swarm_flows: SwarmFlows::default(),
+        }
+    }
+
+    /// Applies each of `tables`. The caller drops the future to stop.
     pub async fn run(mut self, mut tables: watch::Receiver<(u64, Arc<RouteTable>)>) {
-        let mut rebind = Instant::now() + REBIND_INTERVAL;
+        // The core starts with an empty table of version 0, which must not close inherited sockets.
+        // If the cluster has no port any more, it may never send another table.
+        let mut awaits_table = !self.sockets.is_empty();
+        let mut rebind = Instant::now() + HOLD_TIME;
+
         // Each table stays in this queue until all connections that were routed with earlier tables
         // have connected.
         let mut pending: VecDeque<PendingTable> = VecDeque::new();
 
         loop {
             tokio::select! {
-                () = self.stop.cancelled() => return,
                 changed = tables.changed() => {
                     let Ok(()) = changed else { return };
                     let (version, table) = tables.borrow_and_update().clone();
                     pending.push_back(self.activate_table(version, &table));
+                    if awaits_table && version == 0 {
+                        continue;
+                    }
                 }
                 () = wait_until_applied(pending.front_mut()) => {
                     let version = pending.pop_front().map_or(0, |pending| pending.version);
@@ -101,9 +188,10 @@ impl Listeners {
                     }
                     continue;
                 }
-                () = tokio::time::sleep_until(rebind), if self.must_rebind() => {}
+                () = tokio::time::sleep_until(rebind), if awaits_table || self.must_rebind() => {}
             }
 
+            awaits_table = false;
             rebind = Instant::now() + REBIND_INTERVAL;
             self.reconcile_listeners().await;
         }
@@ -111,8 +199,8 @@ impl Listeners {
 
     /// Routes new connections and requests with `table`.
     fn activate_table(&self, version: u64, table: &Arc<RouteTable>) -> PendingTable {
-        let earlier_connects = self.context.routing.replace_table(table.clone());
-        self.context.pool.retain_routable(table);
+        let earlier_connects = self.server.context.routing.replace_table(table.clone());
+        self.server.context.pool.retain_routable(table);
 
         PendingTable {
             version,
@@ -121,17 +209,21 @@ impl Listeners {
         }
     }
 
-    /// Opens a listener for each single port in the route table and closes all others.
+    /// Opens the desired sockets, closes all others, and reports the ports that have a problem.
     async fn reconcile_listeners(&mut self) {
-        let table = self.context.routing.table();
-        let desired: BTreeSet<Port> = table
-            .ports
-            .keys()
-            .filter(|port| !table.ranges.contains_key(port))
-            .copied()
-            .collect();
+        let table = self.server.context.routing.table();
 
-        self.open.retain(|port, _| desired.contains(port));
+        // A failure, for example a lack of descriptors, must not close any port.
+        if has_listen_option(&table) {
+            match machine_addresses() {
+                Ok(addresses) => self.addresses = addresses,
+                Err(error) => tracing::warn!(%error, "cannot read the machine's addresses"),
+            }
+        }
+
+        let desired = desired_sockets(&table, self.bind, &self.addresses);
+        let results = self.sockets.reconcile(&desired, &self.server).await;
+        self.report_unmatched(&desired).await;
 
         let mut blocked = BTreeMap::new();
         if self.ranges == Ranges::Blocked {
@@ -142,9 +234,8 @@ impl Listeners {
 
         let mut problems = BTreeMap::new();
         let mut taken = BTreeSet::new();
-        for port in desired {
-            let mut sockets = self.open.remove(&port).unwrap_or_default();
-            match self.open_sockets(port, &mut sockets) {
+        for (port, result) in results {
+            match result {
                 Ok(addresses) if addresses.is_empty() => {}
                 Ok(addresses) => {
                     problems.insert(port, taken_reason(port, &addresses));
@@ -153,10 +244,6 @@ impl Listeners {
                 Err(error) => {
                     blocked.insert(port, blocked_reason(port, &error));
                 }
-            }
-
-            if !sockets.is_empty() {
-                self.open.insert(port, sockets);
             }
         }
 
@@ -170,13 +257,15 @@ impl Listeners {
         // The sockets stay open, so that connections survive if the address returns.
         if self.has_lost_address() {
             for port in table.ports.keys() {
-                problems.insert(*port, lost_address_reason(*port, self.bind));
+                if !matches!(desired.get(port), Some(Addresses::Only(_))) {
+                    problems.insert(*port, lost_address_reason(*port, self.bind));
+                }
             }
         }
 
         if problems != self.problems {
-            self.context.routing.set_taken_addresses(taken);
-            self.context.routing.set_blocked(blocked);
+            self.server.context.routing.set_taken_addresses(taken);
+            self.server.context.routing.set_blocked(blocked);
             self.report_problems(problems).await;
         }
     }
@@ -184,7 +273,7 @@ impl Listeners {
     /// Moves the clients of the open UDP ports that a migration has given to peer. Returns the
     /// ports whose clients still reach Swarm, each with the reason.
     async fn move_swarm_flows(&mut self, table: &RouteTable) -> BTreeMap<Port, String> {
-        let is_open = |port: &Port| self.open.contains_key(port);
+        let is_open = |port: &Port| self.sockets.is_open(port);
         let mut pending = self.swarm_flows.pending(table, is_open);
         if pending.is_empty() {
             return BTreeMap::new();
@@ -215,12 +304,27 @@ impl Listeners {
 
     /// Returns true if a port's state may change with another program or the machine's addresses.
     fn must_rebind(&self) -> bool {
-        if self.depends_on_address() {
+        if self.depends_on_address() || has_listen_option(&self.server.context.routing.table()) {
             return true;
         }
 
-        let is_partial = |sockets: &Sockets| !sockets.contains_key(&self.bind);
-        !self.problems.is_empty() || self.open.values().any(is_partial)
+        !self.problems.is_empty() || self.sockets.has_split_port()
+    }
+
+    /// Sends [`MeshEvent::PortsUnmatched`] if the ports without a desired address have changed.
+    async fn report_unmatched(&self, desired: &BTreeMap<Port, Addresses>) {
+        let nowhere = Addresses::Only(BTreeSet::new());
+        let mut unmatched = BTreeSet::new();
+        for (port, addresses) in desired {
+            if *addresses == nowhere {
+                unmatched.insert(*port);
+            }
+        }
+
+        if self.server.context.routing.set_unmatched(&unmatched) {
+            let numbers = unmatched.iter().map(|(_, number)| *number).collect();
+            let _ = self.events.send(MeshEvent::PortsUnmatched(numbers)).await;
+        }
     }
 
     /// Sends [`MeshEvent::PortsBlocked`]. TCP and UDP share the entry of their port number.
@@ -237,103 +341,6 @@ impl Listeners {
         self.problems = problems;
         let _ = self.events.send(MeshEvent::PortsBlocked(reasons)).await;
     }
-
-    /// Adds the missing sockets of `port`. Returns the addresses that another program has, except
-    /// for loopback addresses, which no client of the cluster uses.
-    ///
-    /// A port with separate sockets never returns to the wildcard address. That would keep the
-    /// other program from restarting.
-    fn open_sockets(&self, port: Port, sockets: &mut Sockets) -> io::Result<Vec<IpAddr>> {
-        if sockets.is_empty() {
-            // Other systems let a single address take the traffic of a program's wildcard socket.
-            let may_split = cfg!(target_os = "linux") && self.bind.is_unspecified();
-            match self.open_socket(port, self.bind) {
-                Ok(socket) => {
-                    sockets.insert(self.bind, socket);
-                }
-                Err(error) if may_split && error.kind() == io::ErrorKind::AddrInUse => {}
-                Err(error) => return Err(error),
-            }
-        }
-        if sockets.contains_key(&self.bind) {
-            return Ok(Vec::new());
-        }
-
-        let addresses = machine_addresses()?;
-        sockets.retain(|ip, _| addresses.contains(ip));
-
-        let mut taken = Vec::new();
-        for ip in addresses {
-            // IPv4 comes first. If another program has all of it, the port is that program's.
-            let is_port_lost = ip.is_ipv6() && sockets.is_empty();
-            if is_port_lost || sockets.contains_key(&ip) {
-                continue;
-            }
-
-            match self.open_socket(port, ip) {
-                Ok(socket) => {
-                    sockets.insert(ip, socket);
-                }
-                // The address is not usable yet, or has just been removed.
-                Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
-                Err(_) if ip.is_loopback() => {}
-                Err(_) => taken.push(ip),
-            }
-        }
-
-        if sockets.is_empty() {
-            return Err(io::ErrorKind::AddrInUse.into());
-        }
-        Ok(taken)
-    }
-
-    /// Serves `port` on `ip` until the returned guard is dropped.
-    fn open_socket(&self, port: Port, ip: IpAddr) -> io::Result<DropGuard> {
-        let stop = self.stop.child_token();
-        self.open_listener(port, ip, stop.clone())?;
-        Ok(stop.drop_guard())
-    }
-
-    /// Binds `port` on `ip`, and spawns a task that serves it until `stop` is cancelled.
-    fn open_listener(&self, port: Port, ip: IpAddr, stop: CancellationToken) -> io::Result<()> {
-        let (protocol, number) = port;
-        let addr = SocketAddr::new(ip, number);
-        let context = self.context.clone();
-
-        if protocol == Protocol::Udp {
-            let listener = udp::Listener::bind(addr)?;
-            let limits = self.udp_limits.clone();
-            tokio::spawn(udp::serve(listener, port, context, limits, stop));
-            return Ok(());
-        }
-
-        let listener = listen(addr)?;
-        let limits = ConnectionLimits {
-            port: number,
-            port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
-            node_permits: self.connection_permits.clone(),
-            last_warning: None,
-        };
-        let http_clients = self.http_clients.clone();
-        tokio::spawn(accept_loop(
-            listener,
-            port,
-            context,
-            limits,
-            http_clients,
-            stop,
-        ));
-        Ok(())
-    }
-}
-
-/// Returns the addresses of this machine, except for link-local ones.
-fn machine_addresses() -> io::Result<BTreeSet<IpAddr>> {
-    let interfaces = if_addrs::get_if_addrs()?;
-    let usable = interfaces
-        .iter()
-        .filter(|interface| !interface.is_link_local());
-    Ok(usable.map(if_addrs::Interface::ip).collect())
 }
 
 fn blocked_reason((protocol, number): Port, error: &io::Error) -> String {

@@ -72,7 +72,13 @@ fn steady_udp_client_follows_port_from_swarm_to_userspace_data_plane() {
     let (event_sender, mut events) = mpsc::channel(16);
     let bind = Ipv4Addr::UNSPECIFIED.into();
     let stop = CancellationToken::new();
-    let plane = UserspaceDataPlane::start(bind, Arc::new(NoTunnels), event_sender, stop);
+    let plane = UserspaceDataPlane::start(
+        bind,
+        Default::default(),
+        Arc::new(NoTunnels),
+        event_sender,
+        stop,
+    );
 
     plane.apply(1, dns_owned_by(PortOwner::Peer));
     let reasons = [(DNS.1, "5353/udp is served by Swarm".to_owned())].into();

@@ -314,6 +314,7 @@ impl Node {
             KernelDataPlane::start(
                 access,
                 address.into(),
+                Default::default(),
                 Arc::new(NoTunnels),
                 event_sender,
                 stop.clone(),
