@@ -548,6 +548,30 @@ async fn shutdown_completes_responses_and_sends_connection_close() {
 }
 
 #[tokio::test]
+async fn connection_without_request_is_served_during_shutdown() {
+    let a = server("a").await;
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
+    mesh.activate(1, http_table(port, &[a.port])).await;
+
+    // Connections are accepted in order, so the second response shows that the first one was.
+    let mut silent = Client::connect(port).await;
+    let mut idle = Client::connect(port).await;
+    idle.get("/").await;
+
+    let closing = tokio::spawn(mesh.plane.close());
+    within("the idle connection to close", async {
+        while !idle.0.is_closed() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+
+    assert_eq!(replica_name(&silent.get("/").await), "a");
+    within("the shutdown", closing).await.unwrap();
+}
+
+#[tokio::test]
 async fn oversized_request_head_is_rejected() {
     let a = server("a").await;
     let port = free_port().await;
