@@ -74,6 +74,8 @@ const MAX_DEREGISTERED_PER_PORT: usize = 64;
 /// or `until` passes.
 struct AdoptedRules {
     until: Instant,
+    /// The published ports that those rules forward.
+    ports: BTreeSet<Port>,
     /// The ingress addresses and ports in those rules. Other nodes send to them, but this agent may
     /// not have discovered its containers yet.
     ingress_ports: BTreeSet<Target>,
@@ -172,6 +174,7 @@ impl Reconciler {
             .filter(|rules| *rules != Listing::default())
             .map(|rules| AdoptedRules {
                 until: Instant::now() + ADOPTION_TIMEOUT,
+                ports: rules.ports.into_keys().collect(),
                 ingress_ports: rules.ingress_ports,
             });
 
@@ -400,6 +403,7 @@ impl Reconciler {
             }
             self.record_installed(rules);
         }
+        self.delete_private_entries();
         self.delete_swarm_flows().await;
 
         let newest_pending = self.tracker.newest_pending();
@@ -409,6 +413,17 @@ impl Reconciler {
 
         // The rules decide whether a port in a handover is blocked.
         self.report_blocked_ports().await;
+    }
+
+    /// Ends the connections that earlier rules have forwarded from ports that are now private.
+    fn delete_private_entries(&mut self) {
+        // A rule that is still installed would create new entries.
+        if self.adopted.is_some() || self.needs_rewrite {
+            return;
+        }
+
+        self.cleaner
+            .delete_private(&mut self.netfilter, &self.installed, &self.table);
     }
 
     /// Deletes Swarm's flows to the UDP ports that were taken from it.
@@ -436,6 +451,16 @@ impl Reconciler {
             return false;
         };
         if Instant::now() >= adopted.until {
+            return false;
+        }
+
+        // Closing a port that has become private is more urgent.
+        if self
+            .table
+            .access
+            .keys()
+            .any(|port| adopted.ports.contains(port))
+        {
             return false;
         }
 
@@ -580,6 +605,7 @@ impl Reconciler {
             self.install_rules().await;
         }
 
+        self.delete_private_entries();
         if self.installed.has_targets() {
             let scan = if tick.is_multiple_of(FULL_SCAN_TICKS) {
                 Scan::Full

@@ -172,6 +172,11 @@ fn forwarded_targets(
     open_ports: &BTreeSet<Port>,
     direct_peers: &BTreeSet<Ipv4Addr>,
 ) -> Option<Vec<SocketAddrV4>> {
+    // Only the userspace proxy enforces `listen` and `allow`.
+    if table.access.contains_key(&port) {
+        return None;
+    }
+
     // No listener can take over a range, so use the replicas that the kernel can reach.
     if table.ranges.contains_key(&port) {
         return Some(backends.iter().filter_map(dnat_target).collect());

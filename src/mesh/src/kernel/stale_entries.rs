@@ -14,7 +14,7 @@ use super::rules::{self, Rules, Target};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
 use peer_model::ids::NodeId;
 use peer_model::limits::DRAIN_GRACE;
-use peer_routing::{BackendAddress, RouteTable};
+use peer_routing::{BackendAddress, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
@@ -45,6 +45,8 @@ pub struct StaleEntryCleaner {
     /// The node behind each remote target in the route table, the rules and `removed_targets`.
     nodes_by_target_ip: BTreeMap<Ipv4Addr, NodeId>,
     has_stale_udp_flows: bool,
+    /// The private ports whose entries have been deleted.
+    private_ports: BTreeSet<Port>,
 }
 
 impl StaleEntryCleaner {
@@ -171,6 +173,33 @@ impl StaleEntryCleaner {
             | ConnectionState::FinWait
             | ConnectionState::CloseWait => false,
         }
+    }
+
+    /// Deletes all entries of the ports that have become private in `table`. Their connections
+    /// would otherwise continue without a rule. After a failed dump, the next call tries again.
+    pub fn delete_private(
+        &mut self,
+        netfilter: &mut Netfilter,
+        installed: &Rules,
+        table: &RouteTable,
+    ) {
+        self.private_ports
+            .retain(|port| table.access.contains_key(port));
+        if self.private_ports.len() == table.access.len() {
+            return;
+        }
+        let Some(dump) = netfilter.dump(EntryFilter::All) else {
+            return;
+        };
+
+        for entry in &dump.entries {
+            if let Some(port) = installed.port_of(entry)
+                && table.access.contains_key(&port)
+            {
+                netfilter.delete(entry);
+            }
+        }
+        self.private_ports = table.access.keys().copied().collect();
     }
 
     /// Deletes the entries for containers that have stopped and for nodes that have gone down since

@@ -245,3 +245,45 @@ fn lost_publish_address_is_reported_until_it_returns() {
     assert_eq!(client.responders(1, NODE, WEB.1), ["one"]);
     agent.exit();
 }
+
+#[test]
+fn port_that_becomes_private_loses_its_rule_and_its_forwarded_connections() {
+    let [node, one, _, _, _, client] = create_namespaces();
+    let listener = one.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap());
+    let replica = bind_udp(&one, 53);
+    let mut agent = node.run(Node::start);
+    agent.apply(1, &[ONE]);
+
+    let mut stream = client.run(|| TcpStream::connect((NODE, WEB.1)).unwrap());
+    let _server = listener.accept().unwrap();
+    let sender = bind_udp(&client, 0);
+    sender.connect((NODE, DNS.1)).unwrap();
+    sender.send(b"open").unwrap();
+    assert_eq!(replica.recv(&mut [0; 8]).unwrap(), 4);
+
+    let label = peer_model::spec::PortLabel::parse("listen=127.0.0.1").unwrap();
+    let mut routes = RouteTable::clone(&table(&[ONE]));
+    routes.access.insert(WEB, label.access.clone());
+    routes.access.insert(DNS, label.access);
+    agent.apply_table(2, Arc::new(routes));
+
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.write_all(b"x").unwrap();
+    let error = stream.read(&mut [0]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+    assert_eq!(
+        client.read_greeting(NODE, WEB.1),
+        Err(ErrorKind::ConnectionRefused)
+    );
+
+    sender.send(b"closed").unwrap();
+    let error = sender.recv(&mut [0]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+
+    let local = bind_udp(&node, 0);
+    local
+        .send_to(b"local", (Ipv4Addr::LOCALHOST, DNS.1))
+        .unwrap();
+    assert_eq!(replica.recv(&mut [0; 8]).unwrap(), 5);
+    agent.exit();
+}
