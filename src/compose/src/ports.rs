@@ -1,18 +1,24 @@
 //! Conversion of a service's `ports`.
 //!
-//! A cluster cannot publish a port on one address. Like Swarm, peer publishes such a port on all
-//! addresses, and a warning explains the consequence.
+//! An entry's address becomes the option `listen`. `docker stack deploy` does not support addresses,
+//! so a warning suggests the label that works with both tools.
 
 use crate::context::LoadReport;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::syntax::{Port, PortError, Ports};
-use peer_api_types::PublishMode;
+use peer_model::spec::{PortAccess, PortLabel};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Returns the service's ports, ordered by published port as in Docker.
-pub fn convert(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Port>, ComposeError> {
+/// Returns the service's ports, ordered by published port as in Docker. `labels` are the service's
+/// own labels.
+pub fn convert(
+    service: &Field<'_>,
+    labels: &BTreeMap<String, String>,
+    report: &mut LoadReport,
+) -> Result<Vec<Port>, ComposeError> {
     let mut all = Vec::new();
     for entry in service.optional_items("ports")? {
         if entry.value.is_object() {
@@ -20,39 +26,73 @@ pub fn convert(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Port>
             entry.check_keys(&known, &["name", "app_protocol"], report)?;
         }
 
-        let (ports, address) = parse(&entry)?;
-        if let Some(address) = address
-            && !address.is_unspecified()
-            && let Some(port) = ports.first()
-        {
-            report.warn(&entry.path, ignored_address_warning(port, address));
+        let (mut ports, address) = parse(&entry)?;
+        if let Some(address) = address.filter(|address| !address.is_unspecified()) {
+            let label = PortLabel::parse(&format!("listen={address}"))
+                .map_err(|reason| entry.error(PortError::from(reason)))?;
+            for port in &mut ports {
+                port.access = label.access.clone();
+            }
+
+            if let Some(port) = ports.iter().find(|port| !has_listen_label(port, labels)) {
+                report.warn(&entry.path, missing_label_warning(port, address));
+            }
         }
         all.extend(ports);
     }
 
     all.sort_by_key(|port| port.published);
-    Ok(all)
+    Ok(join_addresses(all))
 }
 
-fn ignored_address_warning(port: &Port, address: IpAddr) -> String {
-    let nodes = if port.mode == PublishMode::Host {
-        "each node that runs a task"
-    } else {
-        "every node"
-    };
+fn has_listen_label(port: &Port, labels: &BTreeMap<String, String>) -> bool {
+    let access = PortAccess::from_labels(labels, port.published, port.target);
+    !access.listen.is_empty()
+}
 
+fn missing_label_warning(port: &Port, address: IpAddr) -> String {
     format!(
-        "the port is open on all addresses of {nodes}, not only on {address}: anyone who can \
-         reach such a node can connect to it; block it with a firewall, or remove it and connect \
-         over a network of the stack"
+        "the port opens only on {address}, but docker stack deploy does not support the address \
+         and can open the port to everyone: to be safe with both tools, add \
+         \"{}: listen={address}\" to deploy.labels",
+        port.options_label()
     )
+}
+
+/// Joins the entries that publish the same port on different addresses, such as `127.0.0.1:80:80`
+/// and `[::1]:80:80`. `ports` are ordered by published port.
+fn join_addresses(ports: Vec<Port>) -> Vec<Port> {
+    let mut joined: Vec<Port> = Vec::new();
+
+    for port in ports {
+        let same_port = joined
+            .iter_mut()
+            .rev()
+            .take_while(|other| other.published == port.published)
+            .find(|other| differs_only_in_addresses(other, &port));
+
+        match same_port {
+            Some(other) => other.access.listen.extend(port.access.listen),
+            None => joined.push(port),
+        }
+    }
+
+    joined
+}
+
+fn differs_only_in_addresses(a: &Port, b: &Port) -> bool {
+    if a.access.listen.is_empty() || b.access.listen.is_empty() {
+        return false;
+    }
+
+    a.to_config() == b.to_config() && a.options == b.options && a.access.allow == b.access.allow
 }
 
 /// An entry of `ports`, rewritten for the parser of the `--publish` flag.
 struct PublishFlag {
     /// The value of the equivalent flag.
     value: String,
-    /// The address in the entry, which the flag does not accept.
+    /// The address in the entry, which the flag's short form does not accept.
     address: Option<String>,
 }
 

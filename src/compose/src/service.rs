@@ -7,7 +7,7 @@ use crate::field::Field;
 use crate::resources::{
     FileKind, FileObject, Network, is_predefined_network, labels_with_namespace,
 };
-use crate::syntax::{Port, apply_security_option, parse_capability};
+use crate::syntax::{Port, PortError, apply_security_option, parse_capability, store_restrictions};
 use crate::volumes::{Volume, mounts};
 use crate::{IMAGE_LABEL, deploy, devices, environment, ports};
 use peer_api_types::{
@@ -236,9 +236,10 @@ pub fn convert_service(
     let image = image(short_name, field, report);
     let image_name = image.as_deref().unwrap_or_default();
 
+    let labels = service_labels(image_name, field, context, report)?;
     let mut spec = ServiceSpec {
         name: Some(name.clone()),
-        labels: Some(service_labels(image_name, field, context, report)?),
+        labels: Some(labels.clone()),
         ..ServiceSpec::default()
     };
 
@@ -247,11 +248,11 @@ pub fn convert_service(
         image_name, field, declared, used, context, report,
     )?);
     task.log_driver = field.optional("logging", |logging| log_driver(logging, report))?;
-    let ports = ports::convert(field, report)?;
+    let ports = ports::convert(field, &labels, report)?;
     task.networks = Some(networks(short_name, field, &ports, declared, used, report)?);
 
     deploy::convert_deploy(field, &mut spec, report)?;
-    publish(&ports, &mut spec);
+    publish(&ports, &mut spec).map_err(|reason| field.error(reason))?;
     let depends_on = dependencies::parse(field, report)?;
 
     image?;
@@ -280,8 +281,8 @@ fn service_labels(
     Ok(labels)
 }
 
-/// Writes `ports` and their routing mesh options to `spec`.
-fn publish(ports: &[Port], spec: &mut ServiceSpec) {
+/// Writes `ports`, their routing mesh options and their restrictions to `spec`.
+fn publish(ports: &[Port], spec: &mut ServiceSpec) -> Result<(), PortError> {
     let configs = ports.iter().map(Port::to_config).collect();
     spec.endpoint_spec.get_or_insert_default().ports = omit_empty(configs);
 
@@ -291,6 +292,8 @@ fn publish(ports: &[Port], spec: &mut ServiceSpec) {
             port.store_options(spec);
         }
     }
+
+    store_restrictions(ports, spec)
 }
 
 fn container(

@@ -397,6 +397,40 @@ fn port_options_become_service_labels() {
 }
 
 #[test]
+fn port_addresses_become_listen_and_keep_the_rest_of_the_label() {
+    let file = "services: {db: {image: x, ports: ['127.0.0.1:80:81', '[::1]:80:81', '0.0.0.0:82:82'], \
+                deploy: {labels: {peer.port.80: 'protocol=http,listen=127.0.0.1,allow=::1'}}}}";
+    let stack = TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap();
+    let db = spec(&stack, "db");
+
+    assert_eq!(
+        db["Labels"]["peer.port.80"],
+        "protocol=http,listen=127.0.0.1,listen=::1,allow=::1"
+    );
+    assert_eq!(db["Labels"].get("peer.port.82"), None);
+    assert_eq!(db["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
+    assert!(stack.warnings.is_empty(), "{:?}", stack.warnings);
+}
+
+#[test]
+fn different_addresses_for_tcp_and_udp_are_refused() {
+    let load = |ports: &str| {
+        let file = format!("services: {{dns: {{image: x, ports: [{ports}]}}}}");
+        let result = TestFiles::new(&[("c.yml", &file)]).load(&["c.yml"]);
+        result.err().map(|error| error.to_string())
+    };
+
+    assert_eq!(load("'[::1]:53:53', '[::1]:53:53/udp'"), None);
+    for tcp in ["53:53", "127.0.0.1:53:53"] {
+        let error = load(&format!("'{tcp}', '[::1]:53:53/udp'")).unwrap();
+        assert!(
+            error.contains("would also change port 53:53/tcp"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn profiles_select_services() {
     let files = TestFiles::new(&[(
         "c.yml",
@@ -629,15 +663,12 @@ fn mistakes_that_docker_accepts_are_warnings() {
         ("ports: !reset []", "c.yml:1: the tag !reset has no effect"),
         (
             "ports: ['127.0.0.1:80:80']",
-            "ports[0]: the port is open on all addresses of every node, not only on 127.0.0.1",
+            "ports[0]: the port opens only on 127.0.0.1, but docker stack deploy",
         ),
-        (
-            "ports: ['[::1]::80']",
-            "not only on ::1: anyone who can reach",
-        ),
+        ("ports: ['[::1]::80']", "peer.port.target.80: listen=::1"),
         (
             "ports: [{target: 80, host_ip: 10.0.0.1, mode: host}]",
-            "each node that runs a task, not only on 10.0.0.1",
+            "opens only on 10.0.0.1",
         ),
     ] {
         let file = format!("services: {{ a: {{ image: x, {service} }} }}");

@@ -99,6 +99,20 @@ fn is_host_port(port: &PortConfig) -> bool {
     port.publish_mode == Some(PublishMode::Host)
 }
 
+/// Returns a problem if an ingress port is private, which peer refuses during a migration.
+fn private_port_problem(spec: &model::ServiceSpec) -> Option<String> {
+    let mut ports = spec.ports.iter();
+    let port = ports.find(|port| {
+        port.mode == model::PublishMode::Ingress && spec.port_access(port).is_private()
+    })?;
+
+    Some(format!(
+        "its port {} has listen or allow, which Swarm ignores while it shares the port: remove \
+         them from the label, and add them again after the migration",
+        port.published
+    ))
+}
+
 /// Returns true if two services cannot both publish these ports. Two ports in host mode can have
 /// the same number, because their tasks can run on different nodes.
 fn ports_conflict(a: &PortConfig, b: &PortConfig) -> bool {
@@ -234,6 +248,7 @@ impl ServicePlan {
             plan.stop_grace = parsed.task.container.stop_grace();
             plan.locate_data(&parsed, &tasks, nodes);
             plan.may_run_twice = has_only_overlays && plan.can_start_early(&parsed);
+            plan.problems.extend(private_port_problem(&parsed));
             plan.parsed = Some(parsed);
         }
 

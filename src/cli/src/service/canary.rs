@@ -9,9 +9,9 @@ use crate::error::CliError;
 use crate::progress::Operation;
 use clap::Args;
 use peer_api_types::{PortConfig, PublishMode, ServiceSpec, UpdateResponse, percent_encode};
-use peer_compose::syntax::{mesh_options, options_label_of, remove_options};
+use peer_compose::syntax::{options_label_of, port_label, remove_options};
 use peer_model::spec::{
-    BLUE_GREEN_STEPS, CANARY_LABEL, CanaryStepsError, PortOptions, parse_canary_steps,
+    BLUE_GREEN_STEPS, CANARY_LABEL, CanaryStepsError, PortLabel, parse_canary_steps,
 };
 
 /// The flags of `service create` and `service update` for canary releases.
@@ -70,7 +70,7 @@ fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError>
         .filter(|port| port.publish_mode != Some(PublishMode::Host));
     let (previews, others): (Vec<PortConfig>, Vec<PortConfig>) = ingress
         .cloned()
-        .partition(|port| port_options(spec, port).preview);
+        .partition(|port| label_of(spec, port).options.preview);
 
     let Some(main) = others
         .first()
@@ -89,10 +89,18 @@ fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError>
         )));
     }
 
-    let options = PortOptions {
-        preview: true,
-        ..port_options(spec, main)
-    };
+    // The preview port leads to the same target, so it must not be more open than the others.
+    let mut label = label_of(spec, main);
+    label.options.preview = true;
+    for port in &others {
+        label.access = label.access.or(label_of(spec, port).access);
+    }
+    for old in &previews {
+        label.access = label_of(spec, old).access.or(label.access);
+    }
+    let own = port_label(spec, number, main.target());
+    label.access = own.access.or(label.access);
+
     let preview = PortConfig {
         name: None,
         published_port: Some(number),
@@ -102,7 +110,7 @@ fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError>
     for old in &previews {
         remove_options(spec, &options_label_of(old));
     }
-    set_label(spec, &options_label_of(&preview), &options.to_string());
+    set_label(spec, &options_label_of(&preview), &label.to_string());
 
     // A preview port that stays the same keeps its position, so that the spec does not change.
     let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
@@ -115,10 +123,9 @@ fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError>
     Ok(())
 }
 
-/// Returns the routing mesh options of one of the spec's ports.
-fn port_options(spec: &ServiceSpec, port: &PortConfig) -> PortOptions {
-    let text = mesh_options(spec, port.published(), port.target()).unwrap_or_default();
-    PortOptions::parse(text).unwrap_or_default()
+/// Returns the options and the restrictions of one of the spec's ports.
+fn label_of(spec: &ServiceSpec, port: &PortConfig) -> PortLabel {
+    port_label(spec, port.published(), port.target())
 }
 
 const PROMOTE_EXAMPLES: &str = "\

@@ -10,7 +10,7 @@ use peer_api_types::{
     PlacementPreference, ReplicatedJob, ResolutionMode, ResourceRequirements, Resources,
     ServiceMode, ServiceSpec, TaskSpec, Ulimit, omit_empty,
 };
-use peer_compose::syntax::{Port, Ports, parse_ulimit};
+use peer_compose::syntax::{Port, Ports, parse_ulimit, store_restrictions};
 use peer_model::spec::PortOptions;
 use peer_model::spec::devices::{self, Device};
 use std::path::PathBuf;
@@ -49,7 +49,8 @@ pub struct Create {
     mode: String,
     /// Publish a port on every node (e.g. 80:8080[/udp] or published=80,target=8080,mode=host). The
     /// long form also accepts routing mesh options: protocol=http|h2c, sticky=source, prefer=local,
-    /// proxy-protocol=v1|v2, preview=true
+    /// proxy-protocol=v1|v2, preview=true. For a private port, listen=ADDRESS|CIDR selects the
+    /// nodes' addresses and allow=CIDR the clients; both can be repeated
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<Ports>,
     /// Set an environment variable (KEY alone copies the value from the current environment)
@@ -149,10 +150,16 @@ impl Create {
             ..Default::default()
         };
 
-        for port in ports.filter(|port| port.options != PortOptions::default()) {
+        for port in ports
+            .clone()
+            .filter(|port| port.options != PortOptions::default())
+        {
             // Docker's spec has no field for routing mesh options, so they become labels.
             port.store_options(&mut spec);
         }
+        store_restrictions(ports, &mut spec)
+            .map_err(|error| CliError::usage(format!("--publish: {error}")))?;
+
         if !self.device.is_empty() {
             let label = devices::format_devices(&self.device);
             set_label(&mut spec, devices::DEVICES_LABEL, &label);

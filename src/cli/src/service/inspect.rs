@@ -13,7 +13,7 @@ use peer_api_types::{
     CanaryStatus, ContainerSpec, Driver, FileTarget, HealthConfig, Limit, ModeKind, Placement,
     ResourceRequirements, Service, ServiceSpec, StringMap, UpdateConfig, UpdateState, UpdateStatus,
 };
-use peer_compose::syntax::mesh_options;
+use peer_compose::syntax::port_label;
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
 use peer_model::units::{format_duration, format_size};
 use std::fmt::Write;
@@ -444,7 +444,8 @@ fn write_ports(out: &mut PrettyWriter, service: &Service) {
         out.field("  Protocol = ", port.protocol_name());
         out.field("  TargetPort = ", port.target());
         out.field("  PublishMode = ", port.mode_name());
-        if let Some(options) = mesh_options(&service.spec, port.published(), port.target()) {
+        let options = port_label(&service.spec, port.published(), port.target()).to_string();
+        if !options.is_empty() {
             out.field("  Options = ", options);
         }
     }

@@ -9,7 +9,8 @@ use crate::list::{self as listing, ListArgs, Row, short_id};
 use crate::table::natural_cmp;
 use clap::Args;
 use peer_api_types::{ModeKind, PortConfig, PublishMode, Service};
-use peer_compose::syntax::mesh_options;
+use peer_compose::syntax::port_label;
+use peer_model::spec::PortLabel;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -142,8 +143,8 @@ fn has_completed(service: &Service) -> bool {
 /// A range of consecutive published ports. The target ports are either consecutive or all the same.
 struct PortRange<'a> {
     protocol: &'a str,
-    /// The routing mesh options.
-    options: &'a str,
+    /// The routing mesh options and the restrictions.
+    label: PortLabel,
     published: Span,
     target: Span,
 }
@@ -179,7 +180,7 @@ impl Span {
 impl PortRange<'_> {
     /// Returns true if `next`, which is a single port, continues this range.
     fn is_continued_by(&self, next: &Self) -> bool {
-        if self.protocol != next.protocol || self.options != next.options {
+        if self.protocol != next.protocol || self.label != next.label {
             return false;
         }
         if next.published.first != self.published.last + 1 {
@@ -199,13 +200,18 @@ impl PortRange<'_> {
     }
 
     fn format(&self) -> String {
-        let options = if self.options.is_empty() {
+        let options = if self.label == PortLabel::default() {
             String::new()
         } else {
-            format!(" [{}]", self.options)
+            format!(" [{}]", self.label)
         };
+
+        // The asterisk means all addresses.
+        let is_everywhere = self.label.access.listen.is_empty();
+        let addresses = if is_everywhere { "*:" } else { "" };
+
         format!(
-            "*:{}->{}/{}{options}",
+            "{addresses}{}->{}/{}{options}",
             self.published.format(),
             self.target.format(),
             self.protocol
@@ -224,8 +230,7 @@ fn ports_cell(service: &Service) -> String {
     for port in ports {
         let next = PortRange {
             protocol: port.protocol_name(),
-            options: mesh_options(&service.spec, port.published(), port.target())
-                .unwrap_or_default(),
+            label: port_label(&service.spec, port.published(), port.target()),
             published: Span::single(port.published()),
             target: Span::single(port.target()),
         };
@@ -312,15 +317,16 @@ mod tests {
             "*:80->8080/tcp, *:443->8443/tcp"
         );
         let http = json!({
-            "Spec": { "Labels": { "peer.port.81": "protocol=http" } },
+            "Spec": { "Labels": { "peer.port.81": "protocol=http", "peer.port.target.82": "listen=::1" } },
             "Endpoint": { "Ports": [
                 { "Protocol": "tcp", "PublishedPort": 80, "TargetPort": 80, "PublishMode": "ingress" },
                 { "Protocol": "tcp", "PublishedPort": 81, "TargetPort": 81, "PublishMode": "ingress" },
+                { "Protocol": "tcp", "PublishedPort": 82, "TargetPort": 82, "PublishMode": "ingress" },
             ] },
         });
         assert_eq!(
             ports_cell(&from_json(http)),
-            "*:80->80/tcp, *:81->81/tcp [protocol=http]"
+            "*:80->80/tcp, *:81->81/tcp [protocol=http], 82->82/tcp [listen=::1]"
         );
     }
 }

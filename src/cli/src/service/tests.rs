@@ -249,6 +249,45 @@ fn health_flags_set_healthcheck() {
 }
 
 #[test]
+fn private_port_opens_only_if_it_is_removed_and_added_again() {
+    let tcp = "published=53,target=53,listen=127.0.0.1";
+    let udp = "published=53,target=53,listen=127.0.0.1,protocol=udp";
+    let private = create_spec(&["-p", tcp, "-p", udp, "x"]).unwrap();
+    let labels_after = |line: &str| {
+        let args: Vec<&str> = line.split(' ').collect();
+        updated_spec(private.clone(), &args).map(|spec| spec["Labels"].clone())
+    };
+
+    for (line, expected) in [
+        ("--publish-add 53:53", "listen=127.0.0.1"),
+        ("--publish-rm 53/udp", "listen=127.0.0.1"),
+        (
+            "--publish-add published=53,target=53,prefer=local",
+            "prefer=local,listen=127.0.0.1",
+        ),
+        (
+            "--publish-rm 53/udp --publish-add published=53,target=53,allow=::1",
+            "listen=127.0.0.1,allow=::1",
+        ),
+    ] {
+        assert_eq!(
+            labels_after(line).unwrap()["peer.port.53"],
+            expected,
+            "{line}"
+        );
+    }
+
+    let preview = labels_after("--preview-port 54").unwrap();
+    assert_eq!(preview["peer.port.54"], "preview=true,listen=127.0.0.1");
+
+    // This would also move the UDP port.
+    assert!(labels_after("--publish-add published=53,target=53,listen=10.0.0.0/8").is_err());
+
+    let open = labels_after("--publish-rm 53 --publish-rm 53/udp --publish-add 53:53").unwrap();
+    assert_eq!(open.get("peer.port.53"), None);
+}
+
+#[test]
 fn add_and_rm_flags_edit_single_list_entries() {
     let spec = json!({ "Labels": { "a": "1", "b": "2" }, "Unknown": { "kept": [1.5] }, "TaskTemplate": {
         "ForceUpdate": 3,

@@ -12,9 +12,11 @@ use peer_api_types::{
     TaskSpec, Ulimit, omit_empty,
 };
 use peer_compose::syntax::{
-    Port, Ports, ShellWords, options_label_of, parse_ulimit, remove_options,
+    Port, Ports, ShellWords, options_label_of, parse_ulimit, remove_options, store_restrictions,
 };
+use peer_model::spec::PortOptions;
 use peer_model::spec::devices::{self, Device};
+use std::collections::BTreeSet;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -86,7 +88,8 @@ struct ListEdits {
     mount_rm: Vec<String>,
     /// Add or update a published port (e.g. 80:8080[/udp] or
     /// published=80,target=8080,mode=host,protocol=http). Replaces all routing mesh options of an
-    /// existing port
+    /// existing port. Its listen and allow stay unless they are given; to open a private port,
+    /// also pass --publish-rm
     #[arg(long, value_name = "PORT")]
     publish_add: Vec<Ports>,
     /// Remove a published port by its target port
@@ -181,7 +184,7 @@ impl Update {
 
         self.lists.edit_placement(spec.task_mut());
         self.lists.edit_generic_resources(spec.task_mut());
-        self.lists.edit_ports(spec);
+        self.lists.edit_ports(spec)?;
 
         if self.force {
             let count = spec.task_mut().force_update.get_or_insert_default();
@@ -420,18 +423,12 @@ impl ListEdits {
         });
     }
 
-    fn edit_ports(&self, spec: &mut ServiceSpec) {
+    fn edit_ports(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         if self.publish_add.is_empty() && self.publish_rm.is_empty() {
-            return;
+            return Ok(());
         }
 
-        // The routing mesh options of each port are in a label.
-        let removed_labels: Vec<_> = spec
-            .ports()
-            .iter()
-            .filter(|entry| self.removes_port(entry))
-            .map(options_label_of)
-            .collect();
+        let unused_labels = self.labels_of_removed_ports(spec);
 
         let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
         edit_list(ports, |list| {
@@ -444,12 +441,33 @@ impl ListEdits {
             list.sort_by_cached_key(port_sort_key);
         });
 
-        for label in &removed_labels {
+        for label in &unused_labels {
             remove_options(spec, label);
         }
         for port in all_ports(&self.publish_add) {
             port.store_options(spec);
         }
+
+        store_restrictions(all_ports(&self.publish_add), spec)
+            .map_err(|error| CliError::usage(format!("--publish-add: {error}")))
+    }
+
+    /// Returns the keys of the labels with the options of the removed ports, except for those that
+    /// also apply to a remaining port. Removing such a label could open that port.
+    fn labels_of_removed_ports(&self, spec: &ServiceSpec) -> BTreeSet<String> {
+        let mut of_removed = BTreeSet::new();
+        let mut of_remaining = BTreeSet::new();
+
+        for entry in spec.ports() {
+            if self.removes_port(entry) {
+                of_removed.insert(options_label_of(entry));
+            } else {
+                of_remaining.insert(options_label_of(entry));
+                of_remaining.insert(PortOptions::label_key(0, entry.target()));
+            }
+        }
+
+        &of_removed - &of_remaining
     }
 
     fn removes_port(&self, entry: &PortConfig) -> bool {

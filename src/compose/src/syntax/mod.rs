@@ -7,7 +7,9 @@ mod process;
 mod security;
 mod words;
 
-pub use ports::{Port, PortError, Ports, mesh_options, options_label_of, remove_options};
+pub use ports::{
+    Port, PortError, Ports, options_label_of, port_label, remove_options, store_restrictions,
+};
 pub use process::{EmptyCapability, UlimitError, parse_capability, parse_ulimit};
 pub use security::{SecurityOptionError, apply_security_option};
 pub use words::{ShellWords, UnclosedQuote, split_fields};

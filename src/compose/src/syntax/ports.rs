@@ -1,12 +1,13 @@
 //! Parser for published ports, in Docker's short form (`9000:5000/udp`, `8080-8082:80-82`) and
 //! long form (`published=9000,target=5000`).
 //!
-//! The long form also accepts routing mesh options (`protocol=http,sticky=source`). They are stored
-//! in a service label.
+//! The long form also accepts routing mesh options (`protocol=http,sticky=source`), and the
+//! restrictions of a private port (`listen=127.0.0.1`). Both are stored in a service label.
 
 use super::words::{UnclosedQuote, split_fields};
 use peer_api_types::{PortConfig, Protocol, PublishMode, ServiceSpec, omit_empty};
-use peer_model::spec::{PortOptions, PortOptionsError};
+use peer_model::spec::{PortAccess, PortAccessError, PortLabel, PortOptions, PortOptionsError};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 /// An invalid port specification.
@@ -21,7 +22,7 @@ pub enum PortError {
     /// The long form has no field with this name.
     #[error(
         "unknown field {0:?}: expected target, published, protocol, mode, sticky, prefer, \
-         proxy-protocol or preview"
+         proxy-protocol, preview, listen or allow"
     )]
     UnknownField(String),
     /// The long form has no `target`.
@@ -42,6 +43,24 @@ pub enum PortError {
     /// A port in host mode has routing mesh options.
     #[error("routing mesh options cannot be used in host mode, because the port bypasses the mesh")]
     OptionsInHostMode,
+    /// The restrictions of a private port cannot be enforced.
+    #[error(transparent)]
+    Access(#[from] PortAccessError),
+    /// The label in which restrictions are to be stored is invalid.
+    #[error("the label {key} is invalid: {reason}")]
+    InvalidLabel {
+        /// The label's key.
+        key: String,
+        /// What is wrong with its value.
+        reason: PortOptionsError,
+    },
+    /// Restrictions would also change this port, given as `53:53/tcp`.
+    #[error(
+        "listen and allow would also change port {0}, because ports with the same number share \
+         them, and so do ports with the target of an unnumbered port: give all of these ports the \
+         same listen and allow, or publish them on different numbers"
+    )]
+    SharedRestrictions(String),
     /// The PROXY protocol is enabled on a port with this transport protocol.
     #[error("proxy-protocol requires a TCP port, but this port has protocol={0}")]
     ProxyProtocolWithoutTcp(Protocol),
@@ -60,7 +79,8 @@ pub enum PortError {
     InvalidPort(String),
     /// The short form includes an address.
     #[error(
-        "publishing on a specific address is not supported: the port is published on every node"
+        "the short form has no address: use the long form, as in \
+         published=5432,target=5432,listen=127.0.0.1"
     )]
     AddressNotSupported,
     /// A range ends before it starts.
@@ -93,6 +113,8 @@ pub struct Port {
     pub mode_given: bool,
     /// The port's routing mesh options.
     pub options: PortOptions,
+    /// The port's `listen` and `allow`.
+    pub access: PortAccess,
 }
 
 /// The ports of one `--publish` flag, which may specify a range.
@@ -129,7 +151,7 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
                 options.push(format!("protocol={value}"))
             }
             "protocol" => port.protocol = parse_protocol(&value)?,
-            key @ ("sticky" | "prefer" | "proxy-protocol" | "preview") => {
+            key @ ("sticky" | "prefer" | "proxy-protocol" | "preview" | "listen" | "allow") => {
                 options.push(format!("{key}={value}"))
             }
             "mode" => match PublishMode::from(value.as_str()) {
@@ -143,9 +165,15 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
         }
     }
 
-    port.options = PortOptions::parse(&options.join(","))?;
-    if port.options != PortOptions::default() && port.mode == PublishMode::Host {
-        return Err(PortError::OptionsInHostMode);
+    let label = PortLabel::parse(&options.join(","))?;
+    port.options = label.options;
+    port.access = label.access;
+
+    if port.mode == PublishMode::Host {
+        if port.options != PortOptions::default() {
+            return Err(PortError::OptionsInHostMode);
+        }
+        port.access.host_addresses()?;
     }
     if port.options.proxy_protocol.is_some() && port.protocol != Protocol::Tcp {
         return Err(PortError::ProxyProtocolWithoutTcp(port.protocol));
@@ -235,6 +263,7 @@ impl Port {
             mode: PublishMode::Ingress,
             mode_given: false,
             options: PortOptions::default(),
+            access: PortAccess::default(),
         }
     }
 
@@ -254,14 +283,40 @@ impl Port {
         PortOptions::label_key(self.published, self.target)
     }
 
-    /// Stores the port's options in a service label, or removes the label if there are no options.
+    /// Replaces the routing mesh options in the port's label, and removes a label that becomes
+    /// empty. The label keeps its `listen` and `allow`, so that this never opens a private port.
     pub fn store_options(&self, spec: &mut ServiceSpec) {
-        let options = self.options.to_string();
-        if options.is_empty() {
-            remove_options(spec, &self.options_label());
+        let key = self.options_label();
+
+        // An invalid label may have been meant to restrict the port. The agent refuses it.
+        let Ok(mut label) = PortLabel::parse(spec.label(&key).unwrap_or_default()) else {
+            return;
+        };
+        label.options = self.options;
+
+        if label == PortLabel::default() {
+            remove_options(spec, &key);
         } else {
-            spec.labels_mut().insert(self.options_label(), options);
+            spec.labels_mut().insert(key, label.to_string());
         }
+    }
+
+    /// Writes the port's `listen` and `allow` to its label. One that it lacks stays as it is.
+    fn store_access(&self, spec: &mut ServiceSpec) -> Result<(), PortError> {
+        let key = self.options_label();
+        let mut label = match spec.label(&key).map(PortLabel::parse) {
+            Some(Ok(label)) => label,
+            Some(Err(reason)) => return Err(PortError::InvalidLabel { key, reason }),
+            // The new label hides the options of the label for the target, so it repeats them.
+            None => PortLabel {
+                options: port_label(spec, self.published, self.target).options,
+                access: PortAccess::default(),
+            },
+        };
+
+        label.access = self.access.clone().or(label.access);
+        spec.labels_mut().insert(key, label.to_string());
+        Ok(())
     }
 
     /// Returns true if this port, given to `--publish-rm`, matches a port entry of a spec. The
@@ -300,12 +355,55 @@ pub fn options_label_of(entry: &PortConfig) -> String {
     PortOptions::label_key(entry.published(), entry.target())
 }
 
-/// Returns the routing mesh options of a published port, from the service's labels. For an
-/// automatically assigned port, the label is keyed by the target port.
-pub fn mesh_options(spec: &ServiceSpec, published: u16, target: u16) -> Option<&str> {
-    spec.label(&PortOptions::label_key(published, target))
-        .or_else(|| spec.label(&PortOptions::label_key(0, target)))
-        .filter(|text| !text.is_empty())
+/// Stores the `listen` and `allow` of `ports` in the labels of `spec`, which already lists them.
+///
+/// # Errors
+/// Fails if that would change a port in a way that was not requested, because it shares a label.
+pub fn store_restrictions<'a>(
+    ports: impl IntoIterator<Item = &'a Port>,
+    spec: &mut ServiceSpec,
+) -> Result<(), PortError> {
+    let old_labels = spec.labels.clone().unwrap_or_default();
+
+    let mut requested = BTreeMap::new();
+    for port in ports.into_iter().filter(|port| port.access.is_private()) {
+        port.store_access(spec)?;
+        requested.insert(entry_name(&port.to_config()), &port.access);
+    }
+    if requested.is_empty() {
+        return Ok(());
+    }
+
+    for entry in spec.ports() {
+        let name = entry_name(entry);
+        let old = PortAccess::from_labels(&old_labels, entry.published(), entry.target());
+        let expected = match requested.get(&name) {
+            Some(&access) => access.clone().or(old),
+            None => old,
+        };
+
+        if port_label(spec, entry.published(), entry.target()).access != expected {
+            return Err(PortError::SharedRestrictions(name));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a port entry in the short form of `--publish`.
+fn entry_name(entry: &PortConfig) -> String {
+    let target = format!("{}/{}", entry.target(), entry.protocol_name());
+    match entry.published() {
+        0 => target,
+        published => format!("{published}:{target}"),
+    }
+}
+
+/// Returns the options and the restrictions that the service's labels give a published port.
+pub fn port_label(spec: &ServiceSpec, published: u16, target: u16) -> PortLabel {
+    match &spec.labels {
+        Some(labels) => PortLabel::from_labels(labels, published, target),
+        None => PortLabel::default(),
+    }
 }
 
 #[cfg(test)]
@@ -388,12 +486,10 @@ mod tests {
             .store_options(&mut spec);
         let labels = json!({ "peer.port.80": "protocol=http,prefer=local", "peer.port.target.9": "sticky=source" });
         assert_eq!(json!(spec.labels), labels);
-        assert_eq!(
-            mesh_options(&spec, 80, 8080),
-            Some("protocol=http,prefer=local")
-        );
-        assert_eq!(mesh_options(&spec, 30_000, 9), Some("sticky=source"));
-        assert_eq!(mesh_options(&spec, 81, 8080), None);
+        let options = |published, target| port_label(&spec, published, target).to_string();
+        assert_eq!(options(80, 8080), "protocol=http,prefer=local");
+        assert_eq!(options(30_000, 9), "sticky=source");
+        assert_eq!(options(81, 8080), "");
         port("80:8080").unwrap().store_options(&mut spec);
         assert_eq!(spec.labels.unwrap().len(), 1);
         for (input, expected) in [
@@ -405,6 +501,9 @@ mod tests {
             ("target=53,protocol=udp,proxy-protocol=v2", "protocol=udp"),
             ("published=80,target=0", "from 1 to 65535"),
             ("published=80", "target is missing"),
+            ("target=80,listen=any", "an IP address or a network"),
+            ("target=80,mode=host,allow=::1", "allow cannot be used"),
+            ("127.0.0.1:80:80", "listen=127.0.0.1"),
             (
                 "published=80,target=80,mode=host,protocol=http",
                 "host mode",
