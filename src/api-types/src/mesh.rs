@@ -27,7 +27,7 @@ pub struct MeshPort {
     pub last_port: Option<u16>,
     /// The transport protocol.
     pub protocol: Protocol,
-    /// The load-balancing options, as `KEY=VALUE,...`.
+    /// The load-balancing options, and `listen` and `allow`, as `KEY=VALUE,...`.
     pub options: String,
     /// The component that forwards the traffic.
     pub path: ForwardingPath,
@@ -35,6 +35,9 @@ pub struct MeshPort {
     pub service: String,
     /// Why this node cannot open the port, or `""` if the port is open.
     pub blocked: String,
+    /// True if the port is closed on this node, because its `listen` matches no address here.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unmatched: bool,
     /// The total number of connections.
     pub connections: u64,
     /// The number of open connections.

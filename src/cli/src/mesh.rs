@@ -192,13 +192,15 @@ fn replica_cells(replica: &MeshReplica, no_trunc: bool) -> ReplicaCells<'_> {
     }
 }
 
-/// Returns the row of one replica of `port`. The state of a blocked port hides that of the replica.
+/// Returns the row of one replica of `port`. The state of a closed port hides that of the replica.
 fn row(port: &MeshPort, replica: ReplicaCells) -> Row {
     let numbers = match port.last_port {
         Some(last) => format!("{}-{last}", port.port),
         None => port.port.to_string(),
     };
-    let state = if port.blocked.is_empty() {
+    let state = if port.unmatched {
+        "unmatched"
+    } else if port.blocked.is_empty() {
         replica.state
     } else {
         "blocked"

@@ -315,6 +315,7 @@ fn port(view: &ServiceView, PortGroup { first, last }: PortGroup<'_>) -> Value {
         "mode": mode,
         "http": options.protocol != AppProtocol::Tcp,
         "preview": options.preview,
+        "private": view.spec.port_access(first).is_private(),
     })
 }
 

@@ -52,7 +52,7 @@ fn limit(mut closed: impl Iterator<Item = Finding>) -> Vec<Finding> {
     findings
 }
 
-/// Returns true if the agent itself passes the port's connections to replicas.
+/// Returns true if the agent itself passes the connections of a public port to replicas.
 fn is_proxied(view: &PortView) -> bool {
     if ForwardingPath::from(view.path) != ForwardingPath::Userspace {
         return false;
@@ -60,6 +60,12 @@ fn is_proxied(view: &PortView) -> bool {
 
     // The agent has no socket for a range, or for a port that it could not bind.
     if view.last_port.is_some() || view.blocked.is_some() {
+        return false;
+    }
+
+    // A firewall may admit only the clients of a private port, which the check cannot tell from a
+    // closed port. Its advice would open the port to everyone.
+    if view.access.is_private() {
         return false;
     }
 
@@ -131,6 +137,16 @@ mod tests {
             ..port("userspace", ReplicaState::Routable)
         };
         assert!(!is_proxied(&range));
+    }
+
+    #[test]
+    fn private_port_is_not_checked() {
+        let label = peer_model::spec::PortLabel::parse("listen=127.0.0.1").unwrap();
+        let private = PortView {
+            access: label.access,
+            ..port("userspace", ReplicaState::Routable)
+        };
+        assert!(!is_proxied(&private));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use crate::Snapshot;
 use peer_api_types::{self as api, Mesh, MeshPort, MeshReplica};
 use peer_core::view::TaskView;
 use peer_mesh::{MeshView, PortView, ReplicaState, ReplicaView};
+use peer_model::spec::PortLabel;
 use peer_model::task::Slot;
 
 /// Renders the data plane's state, using `snapshot` to resolve names.
@@ -24,14 +25,20 @@ pub fn mesh(view: &MeshView, snapshot: &Snapshot) -> Mesh {
 }
 
 fn port(port_view: &PortView, owner: Option<&str>, snapshot: &Snapshot) -> MeshPort {
+    let label = PortLabel {
+        options: port_view.options,
+        access: port_view.access.clone(),
+    };
+
     MeshPort {
         port: port_view.port,
         last_port: port_view.last_port,
         protocol: port_view.protocol.to_api().clone(),
-        options: port_view.options.to_string(),
+        options: label.to_string(),
         path: port_view.path.into(),
         service: owner.unwrap_or_default().to_owned(),
         blocked: port_view.blocked.clone().unwrap_or_default(),
+        unmatched: port_view.is_unmatched,
         connections: port_view.totals.connections,
         open: port_view.totals.open,
         retries: port_view.totals.retries,

@@ -90,11 +90,10 @@ const replicas = (running, desired) =>
 
 function portTags(service) {
   const text = (port) => {
-    const remarks = [port.mode === "host" && "host", port.preview && "preview"].filter(Boolean);
+    const remarks = [port.mode === "host" && "host", port.preview && "preview", port.private && "private"];
     const end = port.last ? `-${port.last}` : "";
-    return [`${port.published}${end} → ${port.target}${end}/${port.http ? "http" : port.protocol}`, ...remarks].join(
-      ", ",
-    );
+    const numbers = `${port.published}${end} → ${port.target}${end}/${port.http ? "http" : port.protocol}`;
+    return [numbers, ...remarks.filter(Boolean)].join(", ");
   };
   return inline(service.ports.map(text).map(tag));
 }
