@@ -372,6 +372,28 @@ async fn handwritten_files_give_the_same_objects() {
     }
 }
 
+#[tokio::test]
+async fn address_of_a_port_adds_only_a_label() {
+    require_program("docker");
+    assert!(is_intended("port-address"));
+
+    for (port, label) in [
+        ("127.0.0.1:8081:80", "Labels.peer.port.8081"),
+        ("127.0.0.1::85", "Labels.peer.port.target.85"),
+        ("[::1]:8082:80", "Labels.peer.port.8082"),
+    ] {
+        let file = format!("{{version: '3.9', services: {{a: {{image: x, ports: ['{port}']}}}}}}");
+        let comparison = Project::new(&[file]).compare().await.unwrap();
+
+        let differences = comparison.differences;
+        assert!(
+            matches!(&differences[..], [(path, _)] if path.ends_with(label)),
+            "{port}: {differences:#?}"
+        );
+        assert!(comparison.warnings.contains("deploy.labels"), "{port}");
+    }
+}
+
 /// This test also shows that the comparison detects differences.
 #[tokio::test]
 async fn keys_that_only_peer_applies_are_named_in_a_warning() {

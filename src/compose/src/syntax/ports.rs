@@ -52,7 +52,7 @@ pub enum PortError {
         /// The label's key.
         key: String,
         /// What is wrong with its value.
-        reason: PortOptionsError,
+        reason: Box<PortOptionsError>,
     },
     /// Restrictions would also change this port, given as `53:53/tcp`.
     #[error(
@@ -306,7 +306,10 @@ impl Port {
         let key = self.options_label();
         let mut label = match spec.label(&key).map(PortLabel::parse) {
             Some(Ok(label)) => label,
-            Some(Err(reason)) => return Err(PortError::InvalidLabel { key, reason }),
+            Some(Err(error)) => {
+                let reason = Box::new(error);
+                return Err(PortError::InvalidLabel { key, reason });
+            }
             // The new label hides the options of the label for the target, so it repeats them.
             None => PortLabel {
                 options: port_label(spec, self.published, self.target).options,
