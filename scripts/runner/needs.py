@@ -354,7 +354,7 @@ NEEDS = [
         tests=["*/network::names_resolve_from_the_first_query"],
         programs={"musl-gcc": "musl-tools", "pgrep": "procps"},
     ),
-    Need("IPv6", tests=["lab/mesh::*_mesh_balances_udp_*"], set_up=check_ipv6),
+    Need("IPv6", tests=["lab/mesh::*_mesh_balances_udp_*", "lab/private_ports::*"], set_up=check_ipv6),
     Need(
         "the images of the examples",
         tests=[

@@ -58,6 +58,8 @@ RULES = [
         paths=["src/mesh", "src/routing", "src/linux", "src/netd", "src/network", "src/tunnel"],
         tests=[
             "lab/mesh::*",
+            "lab/held_ports::*",
+            "lab/private_ports::*",
             "lab/network::*",
             "lab/attachments::*",
             "lab/canary_kernel::*",

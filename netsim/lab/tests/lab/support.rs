@@ -3,7 +3,8 @@
 
 use netsim_lab::{Lab, LabConfig, address, http, image, wait_until};
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -93,8 +94,32 @@ impl LabSlot {
 
 /// Requests a published port from outside the cluster and returns the body.
 pub fn get(node: usize, port: u16) -> Result<String, http::RequestError> {
-    let target = SocketAddr::new(address(node).parse().unwrap(), port);
-    http::get(target, Duration::from_secs(5))
+    http::get(port_address(node, port), Duration::from_secs(5))
+}
+
+/// Returns the address of a node's published port.
+pub fn port_address(node: usize, port: u16) -> SocketAddr {
+    SocketAddr::new(address(node).parse().unwrap(), port)
+}
+
+/// Returns true if a TCP port refuses a client from outside the cluster.
+pub fn refuses_tcp(node: usize, port: u16) -> bool {
+    let connected = TcpStream::connect_timeout(&port_address(node, port), Duration::from_secs(5));
+    connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// Returns a socket outside the cluster that sends to a UDP port, and waits `timeout` for a reply.
+pub fn udp_client(node: usize, port: u16, timeout: Duration) -> UdpSocket {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+    socket.set_read_timeout(Some(timeout)).unwrap();
+    socket.connect(port_address(node, port)).unwrap();
+    socket
+}
+
+/// Sends one datagram, and waits for the reply.
+pub fn ping_udp(socket: &UdpSocket) -> std::io::Result<()> {
+    socket.send(b"ping")?;
+    socket.recv(&mut [0; 256]).map(drop)
 }
 
 /// A lab whose agents form one cluster. Nodes are numbered from 1. The methods panic on failure.
