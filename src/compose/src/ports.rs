@@ -1,7 +1,7 @@
 //! Conversion of a service's `ports`.
 //!
-//! An entry's address becomes the option `listen`. `docker stack deploy` does not support addresses,
-//! so a warning suggests the label that works with both tools.
+//! An entry's address becomes the option `listen`. `docker stack deploy` does not support
+//! addresses, so a warning suggests the label that works with both tools.
 
 use crate::context::LoadReport;
 use crate::error::{ComposeError, KeyError};

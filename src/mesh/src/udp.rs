@@ -288,7 +288,7 @@ fn allow_fragmentation(socket: &socket2::Socket, v6: bool) {
 }
 
 /// Proxies datagrams on `port` until `stop` is cancelled. If `closing` is cancelled too, the agent
-/// is stopping, and replies that are under way are still delivered.
+/// is stopping, and replies in flight are still delivered.
 pub async fn serve(
     listener: Arc<Listener>,
     port: Port,

@@ -318,8 +318,8 @@ fn restart_under_load(
 
     let mut totals = Vec::new();
     for node in restarted {
-        // While an agent is stopped, only the ports that the kernel forwards are served on its node.
-        // Test the other ports on the other nodes only.
+        // While an agent is stopped, only the ports that the kernel forwards are served on its
+        // node. Test the other ports on the other nodes only.
         let others: Vec<usize> = nodes
             .iter()
             .copied()

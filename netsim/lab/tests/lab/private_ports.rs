@@ -9,7 +9,7 @@ const PORT: u16 = 9_080;
 const NODES: [usize; 2] = [1, 2];
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Publishes both ports anew, with `options` such as `,listen=::1`.
+/// Removes both ports and adds them again, with `options` such as `,listen=::1`.
 fn republish(cluster: &Cluster, options: &str) {
     let port = format!("published={PORT},target=5000{options}");
     let script = format!(

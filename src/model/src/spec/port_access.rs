@@ -34,7 +34,7 @@ pub struct PortAccess {
 pub struct PortLabel {
     /// How the port is balanced.
     pub options: PortOptions,
-    /// Who can reach the port.
+    /// The restrictions of a private port.
     pub access: PortAccess,
 }
 
