@@ -20,6 +20,7 @@ mod queue;
 mod recovery;
 mod removal;
 mod restored_ports;
+mod routes;
 mod sealing;
 mod services;
 mod tls;
@@ -35,7 +36,7 @@ use crate::inspect::PersistedState;
 use crate::io::{Boot, FirstBoot, Reply, Request, RequestError, RequestId, Timing};
 use crate::io::{Notice, PersistId, RequestOptions, Ticket};
 use crate::shutdown::REMOVAL_TIMEOUT;
-use peer_model::engine::EngineInfo;
+use peer_model::engine::{ContainerPlan, EngineInfo};
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId};
 use peer_model::injected_bugs::Bug;
@@ -328,6 +329,23 @@ fn time_at(mono: MonoTime) -> Now {
     Now {
         mono,
         wall: WallTime(mono.0 / 1_000),
+    }
+}
+
+/// Returns a container as the engine lists it before its start.
+fn created_container(plan: ContainerPlan) -> ObservedContainer {
+    ObservedContainer {
+        name: plan.name,
+        id: "c1".into(),
+        task: plan.task,
+        attempt: plan.attempt,
+        state: ContainerState::Created,
+        pid: None,
+        address: None,
+        named_resources: String::new(),
+        bound_ports: Vec::new(),
+        written_volumes: Vec::new(),
+        failed_check: String::new(),
     }
 }
 

@@ -21,19 +21,7 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
     for _ in 0..200 {
         for (op, operation) in std::mem::take(&mut node.ops) {
             match operation {
-                EngineOp::Create(plan) => containers.push(ObservedContainer {
-                    name: plan.name,
-                    id: "c1".into(),
-                    task: plan.task,
-                    attempt: plan.attempt,
-                    state: ContainerState::Created,
-                    pid: None,
-                    address: None,
-                    named_resources: String::new(),
-                    bound_ports: Vec::new(),
-                    written_volumes: Vec::new(),
-                    failed_check: String::new(),
-                }),
+                EngineOp::Create(plan) => containers.push(created_container(*plan)),
                 EngineOp::Start { .. } => {
                     containers[0].state = ContainerState::Running {
                         health: Health::None,

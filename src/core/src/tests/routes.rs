@@ -1,0 +1,391 @@
+//! Tests of HTTP routes and of the settings of the edge.
+
+use super::conditions::texts;
+use super::*;
+use crate::io::EdgeError;
+use crate::view::{RouteConflict, RouteView};
+use peer_model::edge::{EdgeSettings, EdgeSettingsChange};
+use peer_model::engine::OpError;
+use peer_model::spec::TlsMode;
+use peer_model::task::Task;
+
+const SHOP: &str = "host=shop.test,target=8080";
+
+/// Returns a spec with these routes. The `ports` are published TCP ports in ingress mode.
+fn spec_json(name: &str, routes: &[&str], ports: &[u16]) -> String {
+    let labels: Vec<String> = routes
+        .iter()
+        .enumerate()
+        .map(|(n, route)| format!(r#""peer.route.r{n}": "{route}""#))
+        .collect();
+    let ports: Vec<String> = ports
+        .iter()
+        .map(|port| format!(r#"{{"PublishedPort": {port}, "TargetPort": 8080}}"#))
+        .collect();
+
+    format!(
+        r#"{{"Name": "{name}", "Labels": {{{}}}, "EndpointSpec": {{"Ports": [{}]}},
+            "TaskTemplate": {{"ContainerSpec": {{"Image": "nginx"}}}}}}"#,
+        labels.join(","),
+        ports.join(",")
+    )
+}
+
+fn http_port(port: u16) -> Request {
+    Request::UpdateEdgeSettings(EdgeSettingsChange {
+        http_port: Some(port),
+        ..EdgeSettingsChange::default()
+    })
+}
+
+#[track_caller]
+fn refusal(reply: Reply) -> EdgeError {
+    match reply {
+        Err(RequestError::Edge(error)) => error,
+        other => panic!("expected a refusal by the edge: {other:?}"),
+    }
+}
+
+fn published_by(port: u16, service: &str) -> EdgeError {
+    let service = service.to_owned();
+    EdgeError::PortPublished { port, service }
+}
+
+fn needed_by(port: u16, service: &str) -> EdgeError {
+    let service = service.to_owned();
+    EdgeError::PortNeededByRoutes { port, service }
+}
+
+/// A single node with an engine that runs one container, which listens only on `open_ports`.
+struct Edge {
+    node: SingleNode,
+    containers: Vec<ObservedContainer>,
+    open_ports: BTreeSet<u16>,
+}
+
+impl Edge {
+    fn new() -> Self {
+        Self {
+            node: SingleNode::new_leader(),
+            containers: Vec::new(),
+            open_ports: [8080, 8081].into(),
+        }
+    }
+
+    /// Creates a service and runs its task.
+    fn with_running(spec_json: String) -> Self {
+        let mut edge = Self::new();
+        let reachable = EngineEvent::Reachable(EngineInfo::default());
+        edge.node.handle(Event::Engine(reachable));
+
+        edge.apply("web", spec_json).unwrap();
+        edge.run(20);
+        edge
+    }
+
+    fn service(&self, name: &str) -> Option<&Service> {
+        let cluster = &self.node.core.cluster;
+        cluster
+            .store
+            .service(ServiceId::from_name(cluster.id, name))
+    }
+
+    /// Creates or updates a service.
+    fn apply(&mut self, name: &str, spec_json: String) -> Reply {
+        let request = match self.service(name) {
+            Some(service) => Request::UpdateService {
+                id: service.id,
+                version: None,
+                spec_json,
+                auth: None,
+            },
+            None => Request::CreateService {
+                spec_json,
+                auth: None,
+            },
+        };
+
+        let reply = self.node.request(request);
+        self.node.advance(Duration::from_millis(100));
+        reply
+    }
+
+    fn deploy(&mut self, name: &str, routes: &[&str], ports: &[u16]) -> Reply {
+        self.apply(name, spec_json(name, routes, ports))
+    }
+
+    /// Returns a service from its latest update to the revision before it, as a failure would.
+    fn roll_back_automatically(&mut self, name: &str) {
+        let service = self.service(name).unwrap().clone();
+        let from = service.previous.unwrap();
+
+        let state = RolloutState::RollbackStarted;
+        self.node
+            .write_rollout(service.id, from, service.current, state);
+    }
+
+    fn run(&mut self, secs: u64) {
+        for _ in 0..secs * 4 {
+            for (op, operation) in std::mem::take(&mut self.node.ops) {
+                let result = self.execute(operation);
+                let listing = EngineEvent::Observed(self.containers.clone());
+                self.node
+                    .handle(Event::Engine(EngineEvent::Done { op, result }));
+                self.node.handle(Event::Engine(listing));
+            }
+            self.node.advance(Duration::from_millis(250));
+        }
+    }
+
+    fn execute(&mut self, operation: EngineOp) -> Result<(), OpError> {
+        match operation {
+            EngineOp::Create(plan) => self.containers.push(created_container(*plan)),
+            EngineOp::Start { .. } => {
+                self.containers[0].state = ContainerState::Running {
+                    health: Health::None,
+                };
+                self.containers[0].address = "172.17.0.2".parse().ok();
+            }
+            EngineOp::Probe { ports, .. } if !ports.is_subset(&self.open_ports) => {
+                return Err(OpError::PortsClosed(&ports - &self.open_ports));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn routes(&self) -> Vec<RouteView> {
+        self.node.core.query().routes()
+    }
+
+    fn tasks(&self) -> Vec<Task> {
+        self.node.core.cluster.store.tasks().cloned().collect()
+    }
+
+    fn conditions(&self, kind: ConditionKind) -> String {
+        texts(&self.node.core, kind).concat()
+    }
+
+    fn edge_ports(&self) -> [Option<u16>; 2] {
+        let table = self.node.core.routes.router_table();
+        [table.http_port(), table.https_port()]
+    }
+}
+
+#[test]
+fn route_of_another_service_is_refused_with_its_name() {
+    let mut edge = Edge::new();
+    edge.deploy("shop", &[SHOP], &[]).unwrap();
+
+    let error = edge.deploy("blog", &[SHOP], &[]).unwrap_err();
+    assert_eq!(error.code(), io::ErrorCode::Conflict);
+    assert_eq!(error.field(), Some("Labels.peer.route.r0"));
+    assert!(error.to_string().contains("service 'shop'"), "{error}");
+
+    let others = ["host=shop.test,path=/blog,target=1", "host=*.test,target=1"];
+    edge.deploy("blog", &others, &[]).unwrap();
+}
+
+#[test]
+fn route_is_refused_while_a_tcp_port_of_the_edge_is_published() {
+    for port in ["443/tcp/ingress", "443/tcp/host"] {
+        let mut edge = Edge::new();
+        edge.node.publish("proxy", port).unwrap();
+
+        let reply = edge.deploy("shop", &[SHOP], &[]);
+        assert_eq!(refusal(reply), published_by(443, "proxy"));
+    }
+}
+
+#[test]
+fn tcp_port_of_the_edge_is_refused_while_a_route_exists() {
+    let mut edge = Edge::new();
+    let reply = edge.deploy("shop", &[SHOP], &[80]);
+    assert_eq!(refusal(reply), needed_by(80, "shop"));
+
+    edge.deploy("shop", &[SHOP], &[]).unwrap();
+    let reply = edge.node.publish("proxy", "80/tcp/host");
+    assert_eq!(refusal(reply), needed_by(80, "shop"));
+
+    let range: Vec<u16> = (100..=500).collect();
+    let reply = edge.deploy("proxy", &[], &range);
+    assert_eq!(refusal(reply), needed_by(443, "shop"));
+
+    edge.node.publish("quic", "443/udp/ingress").unwrap();
+}
+
+#[test]
+fn one_update_swaps_published_port_and_route_in_both_directions() {
+    let mut edge = Edge::new();
+    edge.deploy("shop", &[], &[80]).unwrap();
+
+    edge.deploy("shop", &[SHOP], &[]).unwrap();
+    assert_eq!(edge.edge_ports(), [Some(80), Some(443)]);
+
+    edge.deploy("shop", &[], &[80]).unwrap();
+    assert_eq!(edge.edge_ports(), [None, None]);
+}
+
+#[test]
+fn edge_cannot_move_to_a_published_port_and_dynamic_ports_avoid_it() {
+    let mut edge = Edge::new();
+    edge.deploy("shop", &[SHOP], &[]).unwrap();
+    edge.deploy("db", &[], &[0]).unwrap();
+
+    let reply = edge.node.request(http_port(30_000));
+    assert_eq!(refusal(reply), published_by(30_000, "db"));
+
+    edge.node.request(http_port(30_001)).unwrap();
+    assert_eq!(edge.edge_ports(), [Some(30_001), Some(443)]);
+
+    edge.deploy("cache", &[], &[0]).unwrap();
+    assert_eq!(edge.service("cache").unwrap().ports[0].published, 30_002);
+}
+
+#[test]
+fn settings_of_one_batch_add_up_and_are_in_the_backup() {
+    let mut edge = Edge::new();
+    let access_log = Request::UpdateEdgeSettings(EdgeSettingsChange {
+        access_log: Some(true),
+        ..EdgeSettingsChange::default()
+    });
+    let batch = Request::batch(vec![http_port(81), access_log]);
+    edge.node.request(batch).unwrap();
+
+    let expected = EdgeSettings {
+        http_port: 81,
+        access_log: true,
+        ..EdgeSettings::default()
+    };
+    let query = edge.node.core.query();
+    assert_eq!(query.edge_settings(), expected);
+
+    let restored = restored_values(query.backup().unwrap()).unwrap();
+    assert!(restored.contains(&(Key::EdgeSettings, Value::EdgeSettings(expected))));
+}
+
+#[test]
+fn rollback_to_a_taken_route_gives_it_to_the_older_service() {
+    let mut edge = Edge::new();
+    edge.deploy("old", &["host=shop.test,target=8080,tls=off"], &[])
+        .unwrap();
+    edge.deploy("old", &[], &[]).unwrap();
+    edge.deploy("new", &[SHOP], &[]).unwrap();
+
+    edge.roll_back_automatically("old");
+
+    let conflicts: BTreeMap<String, Option<RouteConflict>> = edge
+        .routes()
+        .into_iter()
+        .map(|view| (view.service_name, view.conflict))
+        .collect();
+    let service = "old".to_owned();
+    assert_eq!(conflicts["old"], None);
+    assert_eq!(conflicts["new"], Some(RouteConflict::Address { service }));
+
+    let condition = edge.conditions(ConditionKind::RouteConflict);
+    assert!(condition.starts_with("service new: its route for shop.test"));
+    assert_eq!(
+        edge.node.core.cluster.route_hosts()["shop.test"],
+        TlsMode::Off
+    );
+
+    let retargeted = ["host=shop.test,target=8081"];
+    edge.deploy("new", &retargeted, &[])
+        .expect("the service remains updatable");
+}
+
+#[test]
+fn rollback_to_a_port_of_the_edge_keeps_that_port_and_is_reported() {
+    let mut edge = Edge::new();
+    edge.deploy("proxy", &[], &[80]).unwrap();
+    edge.deploy("proxy", &[], &[]).unwrap();
+    edge.deploy("shop", &[SHOP], &[]).unwrap();
+
+    edge.roll_back_automatically("proxy");
+
+    let condition = edge.conditions(ConditionKind::RouteConflict);
+    assert!(condition.starts_with("service proxy: it publishes port 80/tcp"));
+    assert!(edge.routes()[0].conflict.is_some());
+    assert_eq!(edge.edge_ports(), [None, Some(443)]);
+}
+
+#[test]
+fn host_has_the_strongest_tls_mode_of_its_routes() {
+    let mut edge = Edge::new();
+    let routes = [
+        "host=a.test,target=1,tls=off",
+        "host=a.test,path=/x,target=1,tls=custom",
+        "host=b.test,redirect=a.test",
+    ];
+    edge.deploy("shop", &routes, &[]).unwrap();
+
+    let modes: Vec<TlsMode> = edge.node.core.cluster.route_hosts().into_values().collect();
+    assert_eq!(modes, [TlsMode::Custom, TlsMode::Auto]);
+}
+
+#[test]
+fn only_the_report_of_the_edge_marks_routes_as_blocked() {
+    let mut edge = Edge::new();
+    edge.deploy("shop", &[SHOP], &[]).unwrap();
+    let in_use = || BTreeMap::from([(443, "address in use".to_owned())]);
+
+    edge.node
+        .handle(Event::Mesh(MeshEvent::PortsBlocked(in_use())));
+    assert!(edge.routes()[0].blocked_nodes.is_empty());
+
+    edge.node
+        .handle(Event::Mesh(MeshEvent::EdgePortsBlocked(in_use())));
+    assert_eq!(edge.routes()[0].blocked_nodes[0].hostname, "one");
+    let condition = edge.conditions(ConditionKind::EdgePortBlocked);
+    assert!(condition.starts_with("node one: port 443 cannot be opened"));
+
+    edge.node
+        .handle(Event::Mesh(MeshEvent::EdgePortsBlocked(BTreeMap::new())));
+    assert!(edge.routes()[0].blocked_nodes.is_empty());
+}
+
+#[test]
+fn running_task_becomes_backend_of_new_targets_without_replacement_or_canary() {
+    let with_canary = |routes: &[&str]| {
+        let labels = r#""Labels": {"peer.canary": "10:manual","#;
+        spec_json("web", routes, &[]).replace(r#""Labels": {"#, labels)
+    };
+    let mut edge = Edge::with_running(with_canary(&[SHOP]));
+    let tasks = edge.tasks();
+    assert_eq!(edge.routes()[0].ready_backends, 1);
+
+    edge.apply("web", with_canary(&["host=shop.test,target=8081"]))
+        .unwrap();
+    edge.run(1);
+
+    assert_eq!(edge.routes()[0].ready_backends, 1);
+    assert_eq!(edge.tasks(), tasks);
+
+    let new_image = with_canary(&[SHOP]).replace("nginx", "caddy");
+    let error = edge.apply("web", new_image).unwrap_err().to_string();
+    assert!(
+        error.contains("retargets the route for shop.test"),
+        "{error}"
+    );
+}
+
+#[test]
+fn target_that_never_opens_is_in_the_verdict_the_view_and_a_condition() {
+    let mut edge = Edge::with_running(spec_json("web", &[SHOP], &[]));
+    let progress = |edge: &Edge| edge.node.core.query().services().remove(0).progress;
+    let converged = progress(&edge).tasks;
+
+    edge.deploy("web", &["host=shop.test,target=9999"], &[])
+        .unwrap();
+    assert_ne!(progress(&edge).tasks, converged, "the probe has no result");
+
+    edge.run(65);
+    let view = edge.routes().remove(0);
+    assert_eq!((view.ready_backends, view.closed_tasks), (0, 1));
+    assert_eq!(progress(&edge).tasks, converged);
+    assert!(progress(&edge).warning.contains("target port of a route"));
+
+    let condition = edge.conditions(ConditionKind::RouteUnreachable);
+    assert!(condition.contains("target port 9999"), "{condition}");
+}
