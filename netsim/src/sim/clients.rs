@@ -1,4 +1,4 @@
-//! Simulated clients of the published ports.
+//! Simulated clients of the published ports and the routes.
 //!
 //! A request enters at a random node. It retries another backend after a refusal, and waits briefly
 //! if the port has no backends.
@@ -13,6 +13,7 @@ use super::plan::Plan;
 use crate::rng::Rng;
 use peer_model::ids::TaskId;
 use peer_model::spec::Protocol;
+use peer_routing::Frontend;
 use std::collections::{BTreeMap, BTreeSet};
 
 // These limits match those of the agent's real data plane.
@@ -26,8 +27,8 @@ const CONNECT_TIMEOUT_US: u64 = SECOND;
 /// A client request in progress.
 #[derive(Debug)]
 struct ClientRequest {
-    /// The published port.
-    port: u16,
+    /// The published port or the route.
+    frontend: Frontend,
     /// The node at which the request entered the cluster.
     node: usize,
     /// The generation of that node's agent.
@@ -48,7 +49,7 @@ struct ServingContainer {
     start_count: u32,
 }
 
-/// The simulated clients of the published ports.
+/// The simulated clients of the published ports and the routes.
 #[derive(Debug)]
 pub struct Clients {
     rng: Rng,
@@ -76,7 +77,7 @@ impl Clients {
         }
     }
 
-    /// Sends a request to a random port on a random node, and schedules the next request.
+    /// Sends a request to a random frontend on a random node, and schedules the next request.
     pub fn start_request(&mut self, ctx: &mut Context, nodes: &mut Nodes, net: &mut Net) {
         if self.interval_us == 0 {
             return;
@@ -92,22 +93,21 @@ impl Clients {
             return;
         };
 
-        let ports: Vec<u16> = nodes[node]
+        let frontends: Vec<Frontend> = nodes[node]
             .mesh
             .table
-            .ports
-            .keys()
-            .filter(|(protocol, _)| *protocol == Protocol::Tcp)
-            .map(|(_, port)| *port)
+            .frontends()
+            .map(|(frontend, _)| frontend)
+            .filter(|frontend| frontend.protocol() == Protocol::Tcp)
             .collect();
-        let Some(port) = self.rng.pick(&ports).copied() else {
+        let Some(frontend) = self.rng.pick(&frontends).copied() else {
             return;
         };
 
         self.last_id += 1;
         let id = self.last_id;
         let request = ClientRequest {
-            port,
+            frontend,
             node,
             generation: nodes[node].generation,
             tried: BTreeSet::new(),
@@ -151,8 +151,8 @@ impl Clients {
 
         let mesh = &mut nodes[node].mesh;
         let table = mesh.table.clone();
-        let Some(backends) = mesh.next_backends(&table, (Protocol::Tcp, request.port)) else {
-            // The port is no longer published.
+        let Some(backends) = mesh.next_backends(&table, request.frontend) else {
+            // The port or the route was removed.
             self.open.remove(&id);
             return;
         };
@@ -231,7 +231,7 @@ impl Clients {
                 .local_targets
                 .contains_key(&(task, (Protocol::Tcp, port)))
         {
-            if table.ports.contains_key(&(Protocol::Tcp, request.port)) {
+            if table.backends(request.frontend).is_some() {
                 let reason = format!("task {task} on n{target} is not in its node's route table");
                 self.refuse(ctx, id, MS, reason);
             } else {
@@ -313,7 +313,7 @@ impl Clients {
         check_failed_request(
             ctx,
             request.node,
-            request.port,
+            request.frontend,
             request.started_at,
             reason,
             &request.errors,

@@ -1,7 +1,8 @@
 //! Simulated data plane of the routing mesh.
 //!
 //! A route table takes effect after a short delay. Requests go round-robin to the backends of a
-//! port, or of the group that its split selects. Open connections are tracked for draining.
+//! port or a route, or of the group that its split selects. Open connections are tracked for
+//! draining.
 
 use super::clock::{MS, SECOND};
 use super::context::Context;
@@ -9,7 +10,7 @@ use super::event::{MeshSimEvent, SimEvent};
 use crate::rng::Rng;
 use peer_core::io::{Event, MeshEvent};
 use peer_model::ids::TaskId;
-use peer_routing::{Backend, Port, RouteTable, SplitCursor};
+use peer_routing::{Backend, Frontend, RouteTable, SplitCursor};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ pub struct Mesh {
     pub table: Arc<RouteTable>,
     /// The core's latest route table, which may not be active yet.
     pub published: Arc<RouteTable>,
-    cursors: BTreeMap<Port, SplitCursor>,
+    cursors: BTreeMap<Frontend, SplitCursor>,
     round_robin: usize,
     /// Ids of the requests that are waiting for their port to get a backend.
     pub waiting: Vec<u64>,
@@ -112,32 +113,32 @@ impl Mesh {
         None
     }
 
-    /// Returns the backends of `port` in the order in which the next request tries them, or `None`
-    /// if `table` does not publish the port.
+    /// Returns the backends of `frontend` in the order in which the next request tries them, or
+    /// `None` if `table` does not have it.
     pub fn next_backends<'a>(
         &mut self,
         table: &'a RouteTable,
-        port: Port,
+        frontend: Frontend,
     ) -> Option<Vec<&'a Backend>> {
-        let mut backends: Vec<&Backend> = table.ports.get(&port)?.iter().collect();
+        let mut backends: Vec<&Backend> = table.backends(frontend)?.iter().collect();
 
         self.round_robin = self.round_robin.wrapping_add(1);
         let first = self.round_robin.checked_rem(backends.len()).unwrap_or(0);
         backends.rotate_left(first);
 
         // The selected group comes first. The sort is stable, so it keeps the round-robin order.
-        if let Some(split) = table.splits.get(&port) {
-            let is_canary = self.next_is_canary(port, split.percent);
+        if let Some(split) = table.split(frontend) {
+            let is_canary = self.next_is_canary(frontend, split.percent);
             backends.sort_by_key(|backend| split.canary.contains(backend.task) != is_canary);
         }
 
         Some(backends)
     }
 
-    /// Returns whether the next request on a split port goes to the canary group.
-    pub fn next_is_canary(&mut self, port: Port, percent: u8) -> bool {
+    /// Returns whether the next request on a split frontend goes to the canary group.
+    pub fn next_is_canary(&mut self, frontend: Frontend, percent: u8) -> bool {
         self.cursors
-            .entry(port)
+            .entry(frontend)
             .or_default()
             .next_is_canary(percent)
     }

@@ -44,6 +44,9 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
     add_endpoint(&mut spec, params);
     add_placement(&mut spec, params);
     add_labels(&mut spec, params);
+    if params.has_route {
+        spec["Labels"]["peer.route.main"] = json!(format!("host={name}.test,target=80"));
+    }
     add_container_options(&mut spec["TaskTemplate"]["ContainerSpec"], params);
 
     spec.to_string()
@@ -225,6 +228,7 @@ mod tests {
             second_port: 8081,
             preview_port: 8082,
             http: true,
+            has_route: true,
             canary: None,
             min_requests: 100,
             health_check: true,

@@ -1,4 +1,4 @@
-//! Simulated load on the ports whose traffic a canary release splits.
+//! Simulated load on the ports and routes whose traffic a canary release splits.
 //!
 //! The analysis needs hundreds of requests per second, which would be too many events. Each node
 //! therefore routes the requests of a whole second at once, and reports their counts to its core
@@ -75,7 +75,7 @@ impl Traffic {
         n: usize,
     ) {
         let node = &nodes[n];
-        if !self.has_clients || node.mesh.table.splits.is_empty() {
+        if !self.has_clients || !node.mesh.table.has_splits() {
             return;
         }
         if !node.is_awake(ctx.now) {
@@ -85,13 +85,17 @@ impl Traffic {
         let table = node.mesh.table.clone();
         let generation = node.generation;
         let mut report: BTreeMap<TaskId, TrafficCounts> = BTreeMap::new();
-        for (port, split) in &table.splits {
+        for (frontend, _) in table.frontends() {
+            let Some(split) = table.split(frontend) else {
+                continue;
+            };
+
             let mut stable = targets(nodes, net, ctx.now, n, &split.stable, Group::Stable);
             let mut canary = targets(nodes, net, ctx.now, n, &split.canary, Group::Canary);
 
-            let is_http = table.options(*port).is_http();
+            let is_http = table.options(frontend).is_http();
             for _ in 0..REQUESTS_PER_SECOND {
-                let groups = if nodes[n].mesh.next_is_canary(*port, split.percent) {
+                let groups = if nodes[n].mesh.next_is_canary(frontend, split.percent) {
                     [&mut canary, &mut stable]
                 } else {
                     [&mut stable, &mut canary]

@@ -390,6 +390,24 @@ fn invariants_hold_with_late_and_closed_ports_and_faults() {
     }
 }
 
+/// The service has no port and no network, so only its route requires a deregistration (E1).
+#[test]
+fn update_of_service_with_only_a_route_fails_no_request() {
+    for seed in 1..5 {
+        let mut plan = two_port_update(seed, Profile::Calm, "slow");
+        let Op::Create { spec, .. } = &mut plan.ops[0].op else {
+            panic!("the plan starts with the service");
+        };
+        spec.port = 0;
+        spec.second_port = 0;
+        spec.has_route = true;
+
+        let outcome = run(&plan, TraceLevel::Off);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        assert!(outcome.requests > 100, "seed {seed}: the route had no use");
+    }
+}
+
 /// Regression: the majority accepted the minority's old reports about members that were not
 /// neighbors.
 #[test]

@@ -14,7 +14,7 @@ use peer_model::limits;
 use peer_model::record::{Key, LogId, Record, RevisionId, Term, Value};
 use peer_model::sealed::{ClusterKey, DataKeyId};
 use peer_model::service::Service;
-use peer_model::spec::{PublishedPort, ServiceSpec};
+use peer_model::spec::{PublishedPort, Route, ServiceSpec};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message, VersionVector, traffic_category};
@@ -56,6 +56,12 @@ impl<'a> Inspector<'a> {
             .specs
             .effective_ports(service, self.store())
             .into_owned()
+    }
+
+    /// Returns the routes of a service's effective revision.
+    pub fn routes(self, service: &Service) -> &'a [Route] {
+        let specs = &self.core.cluster.specs;
+        specs.effective_routes(service, self.store())
     }
 
     /// Returns this node's part in the election of a leader.

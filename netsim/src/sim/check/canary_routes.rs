@@ -1,6 +1,7 @@
 //! Checks of the routes during canary releases.
 //!
-//! - C1: a node's published ports and virtual IPs split the traffic as its records specify.
+//! - C1: a node's published ports, HTTP routes and virtual IPs split the traffic as its records
+//!   specify.
 //! - C2: until its release is promoted, a canary task receives traffic only as part of a canary
 //!   group with a share above 0, or on a preview port before the node has the abort.
 //!
@@ -18,7 +19,7 @@ use peer_model::service::Service;
 use peer_model::task::{Task, TaskPhase};
 use peer_network::NetworkTable;
 use peer_network::table::{Name, Target};
-use peer_routing::{Backends, Port, RouteTable};
+use peer_routing::{Backends, Frontend, RouteTable, RouteTarget};
 use std::net::Ipv4Addr;
 
 /// The split of a service's traffic that one node's records specify. It is computed without the
@@ -62,9 +63,9 @@ pub enum RouteKind {
 }
 
 impl RouteKind {
-    /// Returns the kind of a published port.
-    pub fn of(table: &RouteTable, port: Port) -> Self {
-        if table.options(port).preview {
+    /// Returns the kind of a published port or an HTTP route.
+    pub fn of(table: &RouteTable, frontend: Frontend) -> Self {
+        if table.options(frontend).preview {
             Self::Preview
         } else {
             Self::Ordinary
@@ -144,12 +145,18 @@ struct ServiceRoutes<'a> {
 }
 
 impl ServiceRoutes<'_> {
-    /// Returns the first violation in the published ports or the virtual IPs of the service.
+    /// Returns the first violation in the frontends or the virtual IPs of the service.
     fn check(&self, ctx: &mut Context, node: &Node, service: &Service) -> Option<Violation> {
         let ports = self.core.inspect().ports(service);
-        for port in ports.into_iter().filter(peer_routing::is_routed) {
-            let port = (port.protocol, port.published);
-            if let Some(violation) = self.check_port(ctx, &node.mesh.published, port) {
+        let routed_ports = ports.into_iter().filter(peer_routing::is_routed);
+        let routes = self.core.inspect().routes(service).iter();
+        let route_targets = routes.filter_map(|route| RouteTarget::of(service.id, route));
+
+        let frontends = routed_ports
+            .map(|port| Frontend::Port((port.protocol, port.published)))
+            .chain(route_targets.map(Frontend::Route));
+        for frontend in frontends {
+            if let Some(violation) = self.check_frontend(ctx, &node.mesh.published, frontend) {
                 return Some(violation);
             }
         }
@@ -223,26 +230,29 @@ impl ServiceRoutes<'_> {
         may_route(self.core, task, kind)
     }
 
-    /// Checks C2 and C1 for a published port.
-    fn check_port(&self, ctx: &mut Context, table: &RouteTable, port: Port) -> Option<Violation> {
+    /// Checks C2 and C1 for a published port or an HTTP route.
+    fn check_frontend(
+        &self,
+        ctx: &mut Context,
+        table: &RouteTable,
+        frontend: Frontend,
+    ) -> Option<Violation> {
         let store = self.core.inspect().store();
-        let backends = table.ports.get(&port)?;
-        let kind = RouteKind::of(table, port);
-        let (_, number) = port;
+        let backends = table.backends(frontend)?;
+        let kind = RouteKind::of(table, frontend);
 
         for task in backends
             .iter()
             .filter_map(|backend| store.task(backend.task))
         {
             if !self.may_receive(ctx, task, kind) {
-                return Some(forbidden_route(&format!("port {number}"), task));
+                return Some(forbidden_route(&frontend.to_string(), task));
             }
         }
 
-        let actual = table.splits.get(&port);
+        let actual = table.split(frontend);
         let Some(expected) = self.split else {
-            return actual
-                .map(|actual| Violation::new("C1", format!("port {number} has {actual:?}")));
+            return actual.map(|actual| Violation::new("C1", format!("{frontend} has {actual:?}")));
         };
         if kind == RouteKind::Preview && !expected.is_aborted && !backends.is_empty() {
             ctx.coverage.hit("a preview port led to a canary task");
@@ -255,14 +265,14 @@ impl ServiceRoutes<'_> {
             canary: self.select_backends(backends, |task| self.is_canary(task)),
         };
         if actual != (kind == RouteKind::Ordinary).then_some(&split) {
-            let message = format!("port {number} has {actual:?} instead of {split:?}");
+            let message = format!("{frontend} has {actual:?} instead of {split:?}");
             return Some(Violation::new("C1", message));
         }
 
         let missing = self
             .ready_tasks(ctx)
             .find(|task| may_route(self.core, task, kind) && !backends.contains(task.id))?;
-        let message = format!("port {number} lacks the ready {:?}", missing.id);
+        let message = format!("{frontend} lacks the ready {:?}", missing.id);
         Some(Violation::new("C1", message))
     }
 

@@ -18,8 +18,9 @@ use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::{Availability, Liveness};
 use peer_model::progress::RolloutVerdict;
 use peer_model::rollout::RolloutState;
-use peer_model::spec::{Mode, Protocol, PublishMode, PublishedPort, ServiceSpec};
+use peer_model::spec::{Mode, Protocol, PublishMode, ServiceSpec};
 use peer_model::task::{Slot, Task};
+use peer_routing::{Frontend, RouteTarget};
 use std::collections::BTreeSet;
 
 /// Time allowed for one failing attempt in one slot: up to a minute to start, plus time to stop the
@@ -419,18 +420,14 @@ pub fn stale_route(nodes: &Nodes, now: u64, core: &Core) -> Option<Violation> {
             continue;
         }
 
-        for port in &service.ports {
-            if port.mode != PublishMode::Ingress || port.protocol != Protocol::Tcp {
-                continue;
-            }
-
+        for (frontend, target) in tcp_frontends(&view) {
             let serving: BTreeSet<TaskId> = tasks
                 .iter()
                 .filter(|task| has_running_agent(nodes, task))
                 .map(|task| task.id)
-                .filter(|task| serves(nodes, now, *task, Some(port.target)))
+                .filter(|task| serves(nodes, now, *task, Some(target)))
                 .collect();
-            if let Some(violation) = wrong_backends(nodes, &service.name, port, &serving) {
+            if let Some(violation) = wrong_backends(nodes, &service.name, frontend, &serving) {
                 return Some(violation);
             }
         }
@@ -439,31 +436,48 @@ pub fn stale_route(nodes: &Nodes, now: u64, core: &Core) -> Option<Violation> {
     None
 }
 
+/// Returns a service's TCP ingress ports and its routes, each with the container's port.
+fn tcp_frontends(view: &ServiceView) -> Vec<(Frontend, u16)> {
+    let mut frontends = Vec::new();
+
+    for port in &view.service.ports {
+        if port.mode == PublishMode::Ingress && port.protocol == Protocol::Tcp {
+            frontends.push((Frontend::Port((port.protocol, port.published)), port.target));
+        }
+    }
+    for route in &view.spec.routes {
+        if let Some(to) = RouteTarget::of(view.service.id, route) {
+            frontends.push((Frontend::Route(to), to.target));
+        }
+    }
+
+    frontends
+}
+
 fn has_running_agent(nodes: &Nodes, task: &Task) -> bool {
     let node = task.node.and_then(|node| nodes.index_of(node));
     node.is_some_and(|n| nodes[n].core.is_some())
 }
 
-/// Describes a node that does not route a port of the service `name` to exactly the `serving`
+/// Describes a node that does not route a frontend of the service `name` to exactly the `serving`
 /// tasks.
 fn wrong_backends(
     nodes: &Nodes,
     name: &str,
-    port: &PublishedPort,
+    frontend: Frontend,
     serving: &BTreeSet<TaskId>,
 ) -> Option<Violation> {
     for (n, _) in nodes.running_cores() {
         let table = &nodes[n].mesh.table;
-        let routed: BTreeSet<TaskId> = match table.ports.get(&(port.protocol, port.published)) {
+        let routed: BTreeSet<TaskId> = match table.backends(frontend) {
             Some(backends) => backends.iter().map(|backend| backend.task).collect(),
             None => BTreeSet::new(),
         };
 
         if routed != *serving {
             let message = format!(
-                "n{n} routes port {} of {name} to {routed:?}, \
-                 but the serving tasks are {serving:?}",
-                port.published
+                "n{n} routes {frontend} of {name} to {routed:?}, \
+                 but the serving tasks are {serving:?}"
             );
             return Some(Violation::new("E3", message));
         }

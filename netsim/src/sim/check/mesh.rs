@@ -5,6 +5,8 @@
 //! - E4: a port never loses all its backends while one of them is serving and reachable, unless a
 //!   canary release excludes it from the port.
 //! - E5: without a health check, a port is routed only to a task that has opened it.
+//!
+//! All three apply to the target of an HTTP route as they do to a port.
 
 use super::canary_routes::{RouteKind, may_route};
 use super::is_reported_running;
@@ -14,7 +16,7 @@ use crate::sim::net::Net;
 use crate::sim::node::{Node, Nodes};
 use peer_model::engine::{ContainerState, Health};
 use peer_model::task::Task;
-use peer_routing::{Backend, RouteTable};
+use peer_routing::{Backend, Frontend, RouteTable};
 
 /// Time that a node gets after its start to learn the cluster state, before E4 applies to it.
 const STARTUP_GRACE_US: u64 = 15 * SECOND;
@@ -37,8 +39,8 @@ pub fn check_deregistered(ctx: &mut Context, nodes: &Nodes, n: usize, task: &Tas
     }
 
     for other in nodes.iter().filter(|other| other.core.is_some()) {
-        let ports = &other.mesh.table.ports;
-        if ports.values().any(|backends| backends.contains(task.id)) {
+        let mut frontends = other.mesh.table.frontends();
+        if frontends.any(|(_, backends)| backends.contains(task.id)) {
             ctx.report_violation("E1", || {
                 format!(
                     "n{n} stops task {:?} while n{} still routes to it",
@@ -53,22 +55,23 @@ pub fn check_deregistered(ctx: &mut Context, nodes: &Nodes, n: usize, task: &Tas
 /// Checks E4 when node `n` publishes the route table `next`. By the time the mesh applies it, the
 /// node can have later records, by which the table must not be judged.
 pub fn check_not_emptied(ctx: &mut Context, nodes: &Nodes, net: &Net, n: usize, next: &RouteTable) {
-    for (port, backends) in &nodes[n].mesh.published.ports {
-        let is_emptied = next.ports.get(port).is_some_and(|after| after.is_empty());
+    for (frontend, backends) in nodes[n].mesh.published.frontends() {
+        let is_emptied = next
+            .backends(frontend)
+            .is_some_and(|after| after.is_empty());
         if !is_emptied {
             continue;
         }
 
-        let kind = RouteKind::of(next, *port);
+        let kind = RouteKind::of(next, frontend);
         let usable = backends.iter().find(|backend| {
             is_serving_and_reachable(ctx, nodes, net, n, backend)
                 && records_allow_route(&nodes[n], backend, kind)
         });
         if let Some(Backend { task, .. }) = usable {
-            let (_, port) = port;
             ctx.report_violation("E4", || {
                 format!(
-                    "n{n} removed all backends of port {port}, \
+                    "n{n} removed all backends of {frontend}, \
                      but {task:?} is serving and reachable"
                 )
             });
@@ -80,9 +83,8 @@ pub fn check_not_emptied(ctx: &mut Context, nodes: &Nodes, net: &Net, n: usize, 
 /// Checks E5 before node `n` applies the route table `next`.
 pub fn check_ports_open(ctx: &mut Context, nodes: &Nodes, n: usize, next: &RouteTable) {
     let closed = next
-        .ports
-        .values()
-        .flat_map(|backends| backends.iter())
+        .frontends()
+        .flat_map(|(_, backends)| backends.iter())
         .find(|backend| has_never_opened(nodes, backend, ctx.now));
 
     if let Some(Backend { task, target, .. }) = closed {
@@ -158,13 +160,13 @@ fn records_allow_route(node: &Node, backend: &Backend, kind: RouteKind) -> bool 
 pub fn check_failed_request(
     ctx: &mut Context,
     node: usize,
-    port: u16,
+    frontend: Frontend,
     started_at: u64,
     reason: RequestFailure,
     errors: &[String],
 ) {
     ctx.log_verbose(Some(node), || {
-        format!("request to port {port} failed: {reason}; {errors:?}")
+        format!("request to {frontend} failed: {reason}; {errors:?}")
     });
 
     let was_fault_free = started_at >= ctx.disturbed_until && ctx.is_fault_free();
@@ -179,6 +181,6 @@ pub fn check_failed_request(
 
     let errors = errors.join("; ");
     ctx.report_violation("E1", || {
-        format!("a client request to port {port} on n{node} failed: {reason}; {errors}")
+        format!("a client request to {frontend} on n{node} failed: {reason}; {errors}")
     });
 }

@@ -111,15 +111,18 @@ impl Host<'_> {
         );
     }
 
-    /// Returns whether the service of a container publishes a port. Assumes that it does if the
-    /// agent is not running or does not have the service.
+    /// Returns whether the service of a container publishes a port or has a route. Assumes that it
+    /// does if the agent is not running or does not have the service.
     fn publishes_port(self, plan: &ContainerPlan) -> bool {
         let Some(core) = self.core else {
             return true;
         };
 
-        let service = core.inspect().store().service(plan.service);
-        service.is_none_or(|service| !core.inspect().ports(service).is_empty())
+        let core = core.inspect();
+        let Some(service) = core.store().service(plan.service) else {
+            return true;
+        };
+        !core.ports(service).is_empty() || !core.routes(service).is_empty()
     }
 
     /// Sends the result of an operation to the agent, unless the agent has restarted since it

@@ -11,6 +11,7 @@ mod networks;
 mod operations;
 mod placement;
 mod releases;
+mod routes;
 mod trust;
 
 use super::plan::{Conditions, Fault, Plan};
@@ -113,6 +114,9 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     trust::add_trust_operations(&mut plan, profile);
     canary::add_canary_releases(&mut plan, profile);
     faults::add_forced_recovery(&mut plan, profile);
+
+    // This comes last, because earlier steps select services by their ports.
+    routes::add_routes(&mut plan);
 
     plan.faults.sort_by_key(|fault| fault.at_ms);
     plan

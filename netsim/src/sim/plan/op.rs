@@ -274,6 +274,9 @@ pub struct ServiceParams {
     /// Whether `port` is an HTTP port, whose errors and latency are analyzed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub http: bool,
+    /// Whether the service has an HTTP route with the same target as `port`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_route: bool,
     /// The steps of the service's canary releases, such as `10:30s,50:manual`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<String>,
@@ -341,6 +344,7 @@ impl ServiceParams {
             second_port: 0,
             preview_port: 0,
             http: false,
+            has_route: false,
             canary: None,
             min_requests: 0,
             host_port: 0,
