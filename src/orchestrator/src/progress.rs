@@ -181,7 +181,7 @@ impl<'a> ServiceReconciler<'a> {
         }
     }
 
-    /// Returns whether a serving task of the slot has yet to report on one of the routes' `targets`.
+    /// Returns whether a serving task of the slot has yet to report on one of these `targets`.
     /// A new route replaces no task, so nothing else makes the verdict wait for its backends.
     fn awaits_probe(&self, slot: Slot, targets: &BTreeSet<u16>) -> bool {
         self.serving_statuses(slot).any(|status| {

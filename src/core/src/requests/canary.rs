@@ -118,9 +118,9 @@ fn check_stable_routes(stable: &ServiceSpec, new: &ServiceSpec) -> Result<(), Re
 
         if !kept.contains(&(route.address(), proxy.target)) {
             let reason = format!(
-                "the update removes or retargets the route for {}, which the stable revision serves \
-                 during the canary release: change the route in a separate update before or after \
-                 the release, or remove the label {CANARY_LABEL} (--canary off)",
+                "the update removes or retargets the route for {}, which the stable revision \
+                 serves during the canary release: change the route in a separate update before or \
+                 after the release, or remove the label {CANARY_LABEL} (--canary off)",
                 route.address()
             );
             let field = format!("Labels.{}", route.label_key());
