@@ -7,8 +7,8 @@
 //!
 //! [`credential`] defines what a node presents, and [`roster`] decides whether to accept it.
 //! [`token`] defines the join token. [`data_dir`] stores the identity on disk. [`certs`] creates
-//! the certificates of the API, and [`random`] reads the operating system's random number
-//! generator.
+//! the certificates of the API, and [`site_certs`] reads those of routes. [`random`] reads the
+//! operating system's random number generator.
 
 #![allow(
     clippy::disallowed_methods,
@@ -22,6 +22,7 @@ pub mod data_dir;
 mod key_file;
 pub mod random;
 pub mod roster;
+pub mod site_certs;
 pub mod token;
 
 pub use certs::CertError;
