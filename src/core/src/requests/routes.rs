@@ -15,14 +15,16 @@
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, SpecCache, StoreExt, publishes_tcp};
 use crate::entries::Changes;
-use crate::io::{EdgeError, RequestError};
+use crate::io::{EdgeError, RequestError, Warning, WarningCode};
+use crate::tls::{Provider, TlsRecords};
 use peer_model::edge::{EdgeSettings, EdgeSettingsChange};
 use peer_model::host::HostName;
 use peer_model::ids::ServiceId;
 use peer_model::limits::MAX_CLUSTER_ROUTES;
 use peer_model::record::{Key, Value};
 use peer_model::service::Service;
-use peer_model::spec::{PublishedPort, Route, ServiceSpec};
+use peer_model::spec::{PublishedPort, Route, ServiceSpec, TlsMode};
+use peer_model::time::WallTime;
 use peer_store::Store;
 use std::collections::BTreeMap;
 
@@ -149,6 +151,86 @@ fn check_unpublished(
             service: service.name.clone(),
         }),
         None => Ok(()),
+    }
+}
+
+/// Returns one warning for each reason why hosts of the service `id` get no certificate.
+pub fn certificate_warnings(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    store: &Store,
+    specs: &SpecCache,
+    now: WallTime,
+) -> Vec<Warning> {
+    let hosts = tls_hosts(id, spec, store, specs);
+    if hosts.is_empty() {
+        return Vec::new();
+    }
+
+    let records = TlsRecords::new(store, now);
+    let mut hosts_by_obstacle: BTreeMap<&str, Vec<&HostName>> = BTreeMap::new();
+    for (host, mode) in hosts {
+        if let Some(obstacle) = certificate_obstacle(host, mode, &records) {
+            hosts_by_obstacle.entry(obstacle).or_default().push(host);
+        }
+    }
+
+    let mut warnings = Vec::new();
+    for (obstacle, hosts) in hosts_by_obstacle {
+        let others = match hosts.len() - 1 {
+            0 => String::new(),
+            count => format!(" (and {count} more)"),
+        };
+        let text = format!(
+            "{}{others} gets no certificate, because {obstacle}",
+            hosts[0]
+        );
+        warnings.push(Warning::new(WarningCode::General, text));
+    }
+    warnings
+}
+
+/// Returns the hosts that `spec` serves with TLS, with the strongest mode among all their routes.
+fn tls_hosts<'a>(
+    id: ServiceId,
+    spec: &'a ServiceSpec,
+    store: &Store,
+    specs: &SpecCache,
+) -> BTreeMap<&'a HostName, TlsMode> {
+    let mut hosts = BTreeMap::new();
+    for route in spec.routes.iter().filter(|route| route.tls != TlsMode::Off) {
+        let mode = hosts.entry(&route.host).or_insert(route.tls);
+        *mode = route.tls.max(*mode);
+    }
+    if hosts.is_empty() {
+        return hosts;
+    }
+
+    for (service, route) in specs.all_routes(store) {
+        if service.id != id
+            && let Some(mode) = hosts.get_mut::<HostName>(&route.host)
+        {
+            *mode = route.tls.max(*mode);
+        }
+    }
+    hosts
+}
+
+/// Returns why a host has no valid certificate and gets none, and what to do.
+fn certificate_obstacle(
+    host: &HostName,
+    mode: TlsMode,
+    records: &TlsRecords<'_>,
+) -> Option<&'static str> {
+    let served = records.served(host);
+    if served.is_some_and(|certificate| certificate.is_valid(records.now)) {
+        return None;
+    }
+
+    match records.provider(host, mode) {
+        // The names below this wildcard have their own certificates.
+        Provider::Custom if served.is_none() && records.has_added(host) => None,
+        provider => provider.obstacle(),
     }
 }
 

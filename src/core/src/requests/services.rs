@@ -21,7 +21,7 @@
 use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
 use super::private_ports::{check_rollback_target, opening_warning};
-use super::routes::RouteCheck;
+use super::routes::{RouteCheck, certificate_warnings};
 use super::unbound_data;
 use super::write::ValidatedWrite;
 use super::writers::check_writers;
@@ -119,6 +119,9 @@ impl<'a> ServiceValidator<'a> {
             &self.nodes,
         )?);
         warnings.extend(unbound_data::check_spec(&spec, None, &self.nodes));
+        warnings.extend(certificate_warnings(
+            id, &spec, self.store, self.specs, now.wall,
+        ));
         let ports = self.assign_ports(id, &spec, &[])?;
         let new = self.seal(id, spec, spec_json, auth)?;
 
@@ -221,6 +224,9 @@ impl<'a> ServiceValidator<'a> {
             self.store,
             self.specs,
             &self.nodes,
+        ));
+        warnings.extend(certificate_warnings(
+            id, &spec, self.store, self.specs, now.wall,
         ));
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
         let binding_warning =

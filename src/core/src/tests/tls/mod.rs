@@ -73,7 +73,8 @@ impl Cluster {
     }
 
     /// Creates the service "web". Each route is a host, optionally followed by further options.
-    fn create_routes(&mut self, routes: &[&str]) {
+    /// Returns the texts of the warnings.
+    fn create_routes(&mut self, routes: &[&str]) -> Vec<String> {
         let mut labels = BTreeMap::new();
         for (number, route) in routes.iter().enumerate() {
             labels.insert(
@@ -87,11 +88,13 @@ impl Cluster {
             "Labels": labels,
             "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
         });
-        self.submit(Request::CreateService {
+        let reply = self.submit(Request::CreateService {
             spec_json: spec.to_string(),
             auth: None,
-        })
-        .unwrap();
+        });
+
+        let warnings = reply.unwrap().warnings.into_iter();
+        warnings.map(|warning| warning.message).collect()
     }
 
     #[track_caller]

@@ -166,3 +166,37 @@ fn batch_with_invalid_part_changes_no_setting() {
     let settings = cluster.cores[0].query().acme();
     assert!(settings.email.is_some() && settings.dns_hook.is_some());
 }
+
+#[test]
+fn service_with_hosts_that_get_no_certificate_has_one_warning_for_each_cause() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.add_certificate("added.test", "0a", 10 * HOUR);
+
+    let warnings = cluster.create_routes(&[
+        "a.test",
+        "b.test",
+        "added.test",
+        "own.test,tls=custom",
+        "plain.test,tls=off",
+    ]);
+
+    let [custom, email] = warnings.as_slice() else {
+        panic!("{warnings:?}");
+    };
+    assert!(custom.starts_with("own.test gets no certificate"));
+    assert!(custom.contains("peer tls add"));
+    assert!(email.starts_with("a.test (and 1 more) gets no certificate"));
+    assert!(email.contains("--acme-email"));
+}
+
+#[test]
+fn service_in_cluster_with_email_has_warning_only_for_wildcard() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.change_acme(email_change("ops@example.com"));
+
+    let warnings = cluster.create_routes(&[HOST, "*.example.org"]);
+
+    assert_eq!(warnings.len(), 1);
+    assert!(warnings[0].starts_with("*.example.org gets no certificate"));
+    assert!(warnings[0].contains("--acme-dns-hook"));
+}
