@@ -49,7 +49,7 @@ pub mod network_probe;
 mod passthrough;
 pub mod read_only_socket;
 pub mod relay;
-mod render;
+pub mod render;
 mod request;
 pub mod request_id;
 mod response;

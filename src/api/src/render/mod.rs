@@ -3,16 +3,17 @@
 //! Field names and order match responses recorded from a real swarm. Extension fields start with
 //! `Peer`.
 
-pub mod audit;
-pub mod cluster;
-pub mod mesh;
-pub mod network;
-pub mod node;
-pub mod object;
-pub mod raw_object;
-pub mod service;
-pub mod spec;
-pub mod task;
+pub(crate) mod audit;
+pub(crate) mod cluster;
+pub(crate) mod mesh;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod object;
+pub(crate) mod raw_object;
+pub mod routes;
+pub(crate) mod service;
+pub(crate) mod spec;
+pub(crate) mod task;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
