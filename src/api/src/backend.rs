@@ -10,14 +10,17 @@ use futures_util::future::BoxFuture;
 use peer_api_types::{CanaryStatus, Condition, QueuedRequest};
 use peer_core::io::{Fingerprint, Reply, Request, RequestError};
 use peer_core::view::{
-    ClusterView, LogStatus, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError,
-    RevisionView, ServiceView, TaskView, VolumeView,
+    AcmeView, CertificateView, ClusterView, HostCertificateView, LogStatus, NetworkStatusView,
+    NetworkView, NodeView, ObjectView, RebalanceError, RevisionView, RouteView, ServiceView,
+    TaskView, VolumeView,
 };
 use peer_core::{Core, Query};
 use peer_crypto::TokenSecret;
 use peer_model::access::{ApiClient, UnsealedApiCa};
 use peer_model::audit::AuditEntry;
 use peer_model::backup::Backup;
+use peer_model::edge::EdgeSettings;
+use peer_model::host::HostName;
 use peer_model::ids::{CommandId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{Ipv4Net, OverlayAttachment};
 use peer_model::object::ObjectKind;
@@ -336,6 +339,20 @@ impl Snapshot {
     }
 }
 
+/// The routes, their certificates and their settings at one instant. It contains no key.
+pub struct HttpsSnapshot {
+    /// All routes, ordered by host and path.
+    pub routes: Vec<RouteView>,
+    /// The certificate of each host that has a route with TLS.
+    pub host_certificates: BTreeMap<HostName, HostCertificateView>,
+    /// The stored certificates, and those that hosts wait for.
+    pub certificates: Vec<CertificateView>,
+    /// The settings with which the cluster orders certificates.
+    pub acme: AcmeView,
+    /// The settings of the listeners that serve the routes.
+    pub edge: EdgeSettings,
+}
+
 /// The result of [`peer_core::Query::rebalance_plan`]: one entry for each service.
 pub type RebalancePlan = Vec<Result<Moves, RebalanceError>>;
 
@@ -364,6 +381,9 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         service: ServiceId,
     ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>>;
+
+    /// Returns the routes, their certificates and their settings.
+    fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>>;
 
     /// Plans the rebalancing of these services.
     fn rebalance_plan(
@@ -473,6 +493,16 @@ impl Backend for AgentHandle {
         service: ServiceId,
     ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>> {
         Box::pin(self.query(move |core| core.query().canary(service)))
+    }
+
+    fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>> {
+        Box::pin(self.query(|core| HttpsSnapshot {
+            routes: core.query().routes(),
+            host_certificates: core.query().host_certificates(),
+            certificates: core.query().certificates(),
+            acme: core.query().acme(),
+            edge: core.query().edge_settings(),
+        }))
     }
 
     fn metrics_token(&self) -> BoxFuture<'_, Result<String, RequestError>> {

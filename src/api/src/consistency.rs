@@ -71,7 +71,7 @@ impl RouteKind {
                 ],
             ) => match method {
                 "GET" => Self::Read,
-                "POST" | "DELETE" => Self::Command,
+                "POST" | "PUT" | "DELETE" => Self::Command,
                 _ => Self::Local,
             },
 

@@ -4,7 +4,7 @@ use super::containers::{self, Dispatched};
 use super::handlers::{attach, identity, image};
 use super::handlers::{
     audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
-    peer, queue, rebalance, service, standalone, swarm, system, task, token, volume,
+    peer, queue, rebalance, service, standalone, swarm, system, task, tls, token, volume,
 };
 use super::passthrough::{EngineProxy, without_engine};
 use super::request::{self, ParsedRequest};
@@ -211,6 +211,13 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["peer", "network", "settings"]) => {
             cluster_network::update_settings(api, call).await
         }
+        ("GET", ["peer", "routes"]) => tls::routes(api).await,
+        ("GET", ["peer", "tls", "certificates"]) => tls::certificates(api).await,
+        ("PUT", ["peer", "tls", "certificates", name]) => tls::add(api, name, call).await,
+        ("DELETE", ["peer", "tls", "certificates", name]) => tls::remove(api, name).await,
+        ("POST", ["peer", "tls", "renew"]) => tls::renew(api, call).await,
+        ("GET", ["peer", "tls", "settings"]) => tls::settings(api).await,
+        ("POST", ["peer", "tls", "settings"]) => tls::update_settings(api, call).await,
         ("GET", ["peer", "tokens"]) => token::list(api).await,
         ("POST", ["peer", "tokens"]) => token::issue(api, call).await,
         ("POST", ["peer", "tokens", "rotate"]) => token::rotate(api, call).await,

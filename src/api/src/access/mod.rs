@@ -216,6 +216,8 @@ fn read_filter(method: &str, segments: &[&str]) -> Option<Filter> {
                 "status" | "mesh" | "settings" | "volumes" | "images" | "audit",
             ]
             | ["peer", "network", "settings"]
+            | ["peer", "routes"]
+            | ["peer", "tls", "certificates" | "settings"]
             | ["peer", "volumes", _]
             | ["peer", "services", _, "history" | "canary"],
         ) => Some(Filter::Redact),

@@ -24,5 +24,6 @@ pub mod standalone;
 pub mod swarm;
 pub mod system;
 pub mod task;
+pub mod tls;
 pub mod token;
 pub mod volume;

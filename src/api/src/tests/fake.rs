@@ -1,7 +1,7 @@
 //! Fake agent that applies each request immediately, in memory.
 
 use super::views;
-use crate::backend::{Backend, Selection, Snapshot, SnapshotScope};
+use crate::backend::{Backend, HttpsSnapshot, Selection, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
 use peer_api_types::CanaryStatus;
 use peer_core::io::{Fingerprint, Reply, Request, RequestError, ResourceKind, WriteReceipt};
@@ -375,6 +375,10 @@ impl Backend for FakeAgent {
 
     fn canary(&self, _: ServiceId) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>> {
         Box::pin(ready(Ok(None)))
+    }
+
+    fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>> {
+        Box::pin(async { Err(RequestError::SettingsMissing) })
     }
 
     fn metrics_token(&self) -> BoxFuture<'_, Result<String, RequestError>> {
