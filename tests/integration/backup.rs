@@ -21,7 +21,7 @@ const CONFIG: &str = "content-of-the-config-88d0";
 const ENV_VALUE: &str = "value-of-the-variable-e5a9";
 
 /// Writes a new age key to the file `name`.
-fn new_key(dir: &Path, name: &str) -> Identity {
+pub fn new_key(dir: &Path, name: &str) -> Identity {
     let key = Identity::generate();
     fs::write(
         dir.join(name),
@@ -41,7 +41,7 @@ async fn join(dir: &Path, number: usize, member: &AgentProcess) -> AgentProcess 
     AgentProcess::start(dir, number, &args).await
 }
 
-async fn run_all(agent: &AgentProcess, commands: &[&str]) {
+pub async fn run_all(agent: &AgentProcess, commands: &[&str]) {
     for args in commands {
         agent.peer(args).run().await.expect_success();
     }

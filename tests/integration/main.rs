@@ -41,6 +41,7 @@ mod peer_cli;
 mod queue;
 mod remote_api;
 mod rollouts;
+mod routes;
 mod security;
 mod snapshots;
 mod stack;
