@@ -5,6 +5,7 @@ use crate::resources::FileKind;
 use crate::syntax::{PortError, SecurityOptionError, UnclosedQuote};
 use crate::yaml::YamlError;
 use peer_api_types::ModeKind;
+use peer_model::spec::RouteError;
 use peer_model::spec::devices::HardwareError;
 use peer_model::units::UnitError;
 use std::num::ParseIntError;
@@ -140,6 +141,9 @@ pub enum ExtendsError {
 /// The reason why the value of a key is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
+    /// A label `peer.route.NAME` is invalid.
+    #[error(transparent)]
+    Route(#[from] RouteError),
     /// The value is not a mapping.
     #[error("expected a mapping")]
     ExpectedMapping,

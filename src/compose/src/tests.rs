@@ -44,6 +44,30 @@ fn spec(stack: &Stack, short_name: &str) -> Value {
     )
 }
 
+#[test]
+fn route_is_checked_in_deploy_labels_and_reported_in_container_labels() {
+    let load = |keys: &str| {
+        let file = format!("services: {{web: {{image: x, {keys}}}}}");
+        TestFiles::new(&[("c.yml", file.as_str())]).load(&["c.yml"])
+    };
+
+    let stack = load("deploy: {labels: {peer.route.web: 'host=a.test,target=80'}}").unwrap();
+    assert_eq!(
+        spec(&stack, "web")["Labels"]["peer.route.web"],
+        "host=a.test,target=80"
+    );
+    assert!(stack.warnings.is_empty(), "{:?}", stack.warnings);
+
+    let error = load("deploy: {labels: {peer.route.web: 'host=a.test'}}").unwrap_err();
+    let expected = "services.web.deploy.labels.peer.route.web: target is missing";
+    assert!(error.to_string().contains(expected), "{error}");
+
+    let stack = load("labels: {peer.route.web: 'host=a.test,target=80'}").unwrap();
+    let expected = "services.web.labels.peer.route.web: a route has no effect as a container \
+                    label: move it to deploy.labels";
+    assert_eq!(stack.warnings, [expected]);
+}
+
 const FULL_COMPOSE_FILE: &str = r#"
 version: "3.8"
 x-common: &common
