@@ -1,8 +1,8 @@
 //! HTTP client for the agent's API, over a unix socket, TLS (see `remote`) or SSH (see `ssh`).
 //!
 //! Each request uses a new connection and exchanges JSON. Responses have a size limit and a
-//! timeout, except for the body of a streaming response. A POST or DELETE request is retried if
-//! its outcome is unknown (see `commands`).
+//! timeout, except for the body of a streaming response. A POST, PUT or DELETE request is retried
+//! if its outcome is unknown (see `commands`).
 
 mod commands;
 mod error;
@@ -262,6 +262,19 @@ impl Client {
     /// Sends a POST request without a body and parses the response.
     pub async fn post_empty<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
         parse_response(&self.send(Method::POST, path, None, None, TIMEOUT).await?)
+    }
+
+    /// Sends a PUT request with a JSON body and parses the response.
+    pub async fn put<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> ApiResult<T> {
+        let body = json_body(path, body)?;
+        let text = self
+            .send(Method::PUT, path, Some(&body), None, TIMEOUT)
+            .await?;
+        parse_response(&text)
     }
 
     /// Sends a DELETE request and parses the response.
