@@ -13,6 +13,7 @@ mod counts;
 mod display;
 mod verdict;
 
+pub use display::ProgressDisplay;
 pub use verdict::{Milestone, has_reached};
 
 use super::client::{ApiError, Client, with_query};
@@ -22,7 +23,7 @@ use super::list::encode_filters;
 use super::task_error;
 use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts, awaited_node};
-use display::{OVERALL_LINE, ProgressDisplay, ROLLBACK_LINE, VERIFY_LINE};
+use display::{OVERALL_LINE, ROLLBACK_LINE, VERIFY_LINE};
 use jiff::Timestamp;
 use peer_api_types::{CanaryStatus, Node, Service, Task, TaskState, UpdateState, VerdictState};
 use peer_model::spec::DEFAULT_MONITOR;
@@ -35,7 +36,7 @@ use verdict::{ServicePoll, recovery_command};
 pub const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// How long the agent may be unreachable before the wait fails. This is long enough for an agent
 /// restart.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
+pub const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long after the countdown the display mentions that the verdict is still outstanding.
 const VERDICT_SLACK: Duration = Duration::from_secs(1);
 const HINT_LINE: &str = "hint";
