@@ -32,7 +32,7 @@ const QUEUEABLE: [&str; 13] = [
 ];
 
 /// The commands that accept only `--request-id`.
-const ONLY_REPEATABLE: [&str; 9] = [
+const ONLY_REPEATABLE: [&str; 13] = [
     "service promote",
     "service abort",
     "node update",
@@ -41,6 +41,10 @@ const ONLY_REPEATABLE: [&str; 9] = [
     "node rm",
     "cluster rotate-keys",
     "cluster settings",
+    "tls settings",
+    "tls add",
+    "tls rm",
+    "tls renew",
     "unlock-key",
 ];
 
@@ -196,6 +200,7 @@ mod tests {
             format!("peer --request-id {ID} config rm a b"),
             format!("peer --request-id {ID} network rm a b"),
             format!("peer --request-id {ID} node demote a b"),
+            format!("peer --request-id {ID} tls rm a b"),
         ] {
             assert_eq!(policy_of(&line).unwrap_err().code(), 2, "{line}");
         }

@@ -7,10 +7,13 @@ use super::client::{Client, HostSpec};
 use super::context::AgentChoice;
 use super::error::CliError;
 use super::remote::TlsFiles;
+use super::{route, tls};
 use clap::{Arg, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::Shells;
-use peer_api_types::{Network, Node, Object, Scope, Service, VolumeList};
+use peer_api_types::{
+    HttpRoute, Network, Node, Object, Scope, Service, TlsCertificate, VolumeList,
+};
 use peer_compose::NAMESPACE_LABEL;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -107,6 +110,11 @@ enum NameKind {
     Config,
     Stack,
     Volume,
+    /// The host and the path of a route.
+    Route,
+    AddedCertificate,
+    /// A host whose certificate the cluster orders.
+    AcmeHost,
 }
 
 impl NameKind {
@@ -124,6 +132,9 @@ impl NameKind {
             ("CONFIG", _) => Some(Self::Config),
             ("NAME", "secret") if arg.is_positional() => Some(Self::Secret),
             ("NAME", "config") if arg.is_positional() => Some(Self::Config),
+            ("HOST[/PATH]", _) => Some(Self::Route),
+            ("NAME", "tls") if arg.is_positional() => Some(Self::AddedCertificate),
+            ("HOST", "tls") if arg.is_positional() => Some(Self::AcmeHost),
             _ => None,
         }
     }
@@ -160,6 +171,17 @@ impl NameKind {
             Self::Secret => fetch_names(client, "/secrets", Object::name).await,
             Self::Config => fetch_names(client, "/configs", Object::name).await,
             Self::Stack => fetch_names(client, "/services", stack_name).await,
+            Self::AddedCertificate => {
+                fetch_names(client, tls::CERTIFICATES_PATH, added_certificate_name).await
+            }
+            Self::AcmeHost => fetch_names(client, tls::CERTIFICATES_PATH, acme_host).await,
+            Self::Route => {
+                let routes: Vec<HttpRoute> = client
+                    .get_with_timeout("/peer/routes", None, FETCH_TIMEOUT)
+                    .await
+                    .ok()?;
+                Some(routes.iter().map(route::address).collect())
+            }
             Self::Volume => {
                 let list: VolumeList = client
                     .get_with_timeout("/peer/volumes", None, FETCH_TIMEOUT)
@@ -211,6 +233,24 @@ async fn fetch_names<T: DeserializeOwned>(
 fn cluster_network_name(network: &Network) -> &str {
     if network.scope == Scope::Swarm && !network.ingress {
         &network.name
+    } else {
+        ""
+    }
+}
+
+/// Returns the name of a certificate that an operator has added, or `""`.
+fn added_certificate_name(certificate: &TlsCertificate) -> &str {
+    if tls::is_ordered(certificate) {
+        ""
+    } else {
+        &certificate.name
+    }
+}
+
+/// Returns the host of a certificate that the cluster orders, or `""`.
+fn acme_host(certificate: &TlsCertificate) -> &str {
+    if tls::is_ordered(certificate) {
+        &certificate.name
     } else {
         ""
     }

@@ -5,8 +5,8 @@
 //! working. The `peer` program calls [`run`] and adds the commands that run agents.
 //!
 //! - Commands: `service`, `stack`, `node`, `network`, `volume`, `secret_config`, `cluster`,
-//!   `leave`, `migrate`, `cert`, `mesh`, `events`, `audit`, `backup`, `queue`, `doctor` and
-//!   `completions`.
+//!   `leave`, `migrate`, `cert`, `mesh`, `route`, `tls`, `events`, `audit`, `backup`, `queue`,
+//!   `doctor` and `completions`.
 //! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
 //!   `peer` lacks, and `completer` completes names in the shell. `command_flags` has `--queue` and
 //!   `--request-id`.
@@ -61,6 +61,7 @@ mod progress;
 mod pushed_image;
 mod queue;
 mod remote;
+mod route;
 mod secret_config;
 mod service;
 mod spec_diff;
@@ -72,6 +73,7 @@ mod tasks;
 mod template;
 #[cfg(test)]
 mod testing;
+mod tls;
 mod token;
 mod transfer;
 mod units;
@@ -135,6 +137,10 @@ enum Command {
     Image(pushed_image::ImageCommand),
     #[command(subcommand)]
     Mesh(mesh::MeshCommand),
+    #[command(subcommand)]
+    Route(route::RouteCommand),
+    #[command(subcommand)]
+    Tls(tls::TlsCommand),
     #[command(subcommand)]
     Stack(stack::StackCommand),
     #[command(subcommand)]
@@ -267,6 +273,8 @@ async fn run_client_command(
         Command::Volume(command) => volume::run(command, client, console).await,
         Command::Image(command) => pushed_image::run(&command, client, console).await,
         Command::Mesh(command) => mesh::run(command, client, console).await,
+        Command::Route(command) => route::run(&command, client, console).await,
+        Command::Tls(command) => tls::run(&command, client, console).await,
         Command::Stack(command) => stack::run(&command, client, console).await,
         Command::Secret(command) => secret_config::secret(&command, client, console).await,
         Command::Config(command) => secret_config::config(&command, client, console).await,

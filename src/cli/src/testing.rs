@@ -2,6 +2,7 @@
 
 use super::client::Client;
 use super::console::Console;
+use super::error::CliError;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
@@ -223,6 +224,31 @@ pub fn console(terminal: bool) -> (Console, Buffer, Buffer) {
         out,
         err,
     )
+}
+
+/// The result of a command, and what it wrote to stdout and stderr.
+pub struct CommandOutput {
+    pub result: Result<(), CliError>,
+    pub out: String,
+    pub err: String,
+}
+
+/// Runs a client command against `agent`. `line` has the arguments after `peer`, without quoting.
+pub async fn run_command(line: &str, agent: &FakeAgent) -> CommandOutput {
+    let words = std::iter::once("peer").chain(line.split_whitespace());
+    let parsed = crate::parse::<NoLocalCommands>(words.map(std::ffi::OsString::from)).unwrap();
+    let crate::AnyCommand::Client(command) = parsed.cli.command;
+
+    let client = agent.client().with_policy(parsed.policy.unwrap());
+    let (mut console, out, err) = console(false);
+    let run = crate::run_client_command(command, &client, &mut console, |_| unreachable!());
+    let result = Box::pin(run).await;
+
+    CommandOutput {
+        result,
+        out: out.text(),
+        err: err.text(),
+    }
 }
 
 /// Stands in for the commands that the `peer` program adds.
