@@ -31,6 +31,7 @@ const LIST_FLAGS: &[&str] = &[
     "--mount",
     "--publish",
     "-p",
+    "--route",
     "--constraint",
     "--generic-resource",
     "--placement-pref",

@@ -2,7 +2,7 @@
 
 use super::flags::{ServiceFlags, set_label};
 use super::references::ReferenceArgs;
-use super::{mounts, values};
+use super::{mounts, routes, values};
 use crate::error::CliError;
 use clap::Args;
 use peer_api_types::{
@@ -12,6 +12,7 @@ use peer_api_types::{
 };
 use peer_compose::syntax::{Port, Ports, parse_ulimit, store_restrictions};
 use peer_model::spec::PortOptions;
+use peer_model::spec::Route;
 use peer_model::spec::devices::{self, Device};
 use std::path::PathBuf;
 
@@ -19,6 +20,7 @@ const EXAMPLES: &str = "\
 Examples:
   peer service create --name web --replicas 3 --publish 80:8080 nginx:1.29
   peer service create --name api --publish published=80,target=8080,protocol=http acme/api:3
+  peer service create --name shop --route host=shop.example.com,target=8080 acme/shop:1
   peer service create --name db --mount type=volume,source=data,target=/data \\
       --constraint node.labels.disk==ssd postgres:18
   peer service create --name agent --mode global acme/agent:7 --verbose
@@ -53,6 +55,12 @@ pub struct Create {
     /// nodes' addresses and allow=CIDR the clients; both can be repeated
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<Ports>,
+    /// Serve a host over HTTPS on every node (e.g. host=app.example.com,target=8080). Further
+    /// options: path=/PREFIX, strip-path=true, tls=auto|custom|off, http=redirect|allow,
+    /// hsts=DURATION, max-body=SIZE, protocol=http|h2c, sticky=source, prefer=local, preview=true,
+    /// and redirect=HOST in place of target
+    #[arg(long, value_name = "ROUTE", value_parser = Route::parse)]
+    route: Vec<Route>,
     /// Set an environment variable (KEY alone copies the value from the current environment)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = values::parse_env)]
     env: Vec<String>,
@@ -165,6 +173,7 @@ impl Create {
             set_label(&mut spec, devices::DEVICES_LABEL, &label);
         }
 
+        routes::add("--route", &self.route, &mut spec)?;
         self.shared.apply(&mut spec)?;
         Ok(spec)
     }

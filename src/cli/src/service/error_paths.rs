@@ -18,7 +18,7 @@ pub enum SpecCommand {
 
 /// Field paths and their flags. A trailing `+` means that `service update` appends `-add` to the
 /// flag. The first match wins, so a path must come before its parent.
-const FLAGS: [(&str, &str); 77] = [
+const FLAGS: [(&str, &str); 78] = [
     ("Name", "--name"),
     ("Labels.peer.devices", "--device+"),
     ("Labels.peer.privileged", "--privileged"),
@@ -29,6 +29,7 @@ const FLAGS: [(&str, &str); 77] = [
         "--stop-after-disconnect",
     ),
     ("Labels.peer.canary", "--canary"),
+    ("Labels.peer.route", "--route+"),
     ("Labels", "--label+"),
     ("Mode.Replicated.Replicas", "--replicas"),
     ("Mode.ReplicatedJob.MaxConcurrent", "--max-concurrent"),
@@ -208,7 +209,12 @@ fn message_with_flag((field, reason): (&str, &str), command: SpecCommand) -> Opt
         None => flag.to_owned(),
     };
 
-    Some(match last_field_name(rest) {
+    // The name of a route is not a path, although it can contain dots.
+    let part = field
+        .strip_prefix("Labels.peer.route.")
+        .or_else(|| last_field_name(rest));
+
+    Some(match part {
         Some(part) => format!("{flag}: {part}: {reason}"),
         None => format!("{flag}: {reason}"),
     })

@@ -6,6 +6,7 @@ use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
 use crate::network::network_names;
+use crate::route::routes_of;
 use crate::units::format_ago;
 use clap::Args;
 use jiff::Timestamp;
@@ -184,6 +185,7 @@ fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> Str
 
     write_endpoint(&mut out, service, networks);
     write_ports(&mut out, service);
+    write_routes(&mut out, spec);
     if let Some(check) = &container.healthcheck {
         write_healthcheck(&mut out, check);
     }
@@ -450,6 +452,18 @@ fn write_ports(out: &mut PrettyWriter, service: &Service) {
         }
     }
     out.pad_last_line();
+}
+
+/// Writes each route in the form that `--route-add` accepts.
+fn write_routes(out: &mut PrettyWriter, spec: &ServiceSpec) {
+    let routes = routes_of(spec);
+    if !routes.is_empty() {
+        out.line("Routes:");
+    }
+
+    for route in routes {
+        out.line(&format!(" {} = {route}", route.address()));
+    }
 }
 
 fn write_healthcheck(out: &mut PrettyWriter, check: &HealthConfig) {

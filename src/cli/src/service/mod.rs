@@ -15,6 +15,7 @@ pub mod one_shot;
 mod rebalance;
 mod references;
 mod revision_summary;
+mod routes;
 mod running;
 mod stats;
 #[cfg(test)]
@@ -33,6 +34,7 @@ use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::image;
 use super::progress::{self, Operation, WaitOptions};
+use super::route;
 use super::spec_diff;
 use super::tasks;
 use clap::{Args, Subcommand};
@@ -209,7 +211,32 @@ async fn create(
     };
     write
         .wait_unless_detached(options.wait_args, client, console)
-        .await
+        .await?;
+
+    report_urls(&id, &spec, options.wait_args, client, console).await;
+    Ok(())
+}
+
+/// Prints the URLs of the service `id`, which has converged to `spec` unless `--detach` is set.
+async fn report_urls(
+    id: &str,
+    spec: &ServiceSpec,
+    wait_args: WaitArgs,
+    client: &Client,
+    console: &mut Console,
+) {
+    if wait_args.detach == Some(true) || route::routes_of(spec).is_empty() {
+        return;
+    }
+
+    // The spec lacks a name that the cluster has generated.
+    match fetch_service(id, client).await {
+        Ok(service) => {
+            let is_quiet = wait_args.quiet == Some(true);
+            route::report_urls(&[service.name()], is_quiet, client, console).await;
+        }
+        Err(error) => route::warn_state_unknown(&error.into(), console),
+    }
 }
 
 /// The results of image resolution, apart from the digest that is written into the spec.
@@ -284,6 +311,7 @@ async fn update(
 
     let SentUpdate {
         service,
+        spec,
         response,
         image,
         is_same_spec,
@@ -317,13 +345,20 @@ async fn update(
         revision: response.peer_revision,
         operation: Operation::Deploy,
     };
-    write.wait_unless_detached(wait_args, client, console).await
+    write
+        .wait_unless_detached(wait_args, client, console)
+        .await?;
+
+    report_urls(&service.id, &spec, wait_args, client, console).await;
+    Ok(())
 }
 
 /// An update that the agent has accepted.
 struct SentUpdate {
     /// The service before the update.
     service: Service,
+    /// Its spec with the flags applied.
+    spec: ServiceSpec,
     response: UpdateResponse,
     image: ImageResolution,
     /// True if the flags did not change the spec.
@@ -371,13 +406,14 @@ async fn send_update(args: &update::Update, client: &Client) -> Result<SentUpdat
         let is_same_spec = spec_diff::equal_ignoring_empty(&service.spec, &spec);
         let body = if is_same_spec { &service.spec } else { &spec };
 
-        match client
+        let result = client
             .post_with_auth(&path, body, image.auth.as_deref())
-            .await
-        {
+            .await;
+        match result {
             Ok(response) => {
                 return Ok(SentUpdate {
                     service,
+                    spec,
                     response,
                     image,
                     is_same_spec,

@@ -60,6 +60,46 @@ fn pinned(mut spec: Value) -> Value {
 }
 
 #[test]
+fn route_flag_becomes_label() {
+    let route = "host=a.test,path=/api,target=80";
+    let spec = create_spec(&["--route", route, "x"]).unwrap();
+    assert_eq!(spec["Labels"], json!({"peer.route.a.test/api": route}));
+
+    let twice = create_spec(&["--route", route, "--route", route, "x"]);
+    assert_eq!(twice.unwrap_err().code(), 2);
+    assert!(usage_error(&["create", "--route", "host=a.test", "x"]).contains("target is missing"));
+}
+
+#[test]
+fn route_edits_match_host_and_path_whatever_the_label() {
+    let spec = json!({"Labels": {
+        "peer.route.web": "host=a.test,target=80",
+        "peer.route.b.test": "host=a.test,path=/api,target=80",
+    }});
+
+    let args = [
+        "--route-add",
+        "host=A.test,target=81",
+        "--route-rm",
+        "a.test/api/",
+    ];
+    let after = updated_spec(spec.clone(), &args).unwrap();
+    assert_eq!(
+        after["Labels"],
+        json!({"peer.route.web": "host=a.test,target=81"})
+    );
+
+    let unknown = updated_spec(spec.clone(), &["--route-rm", "b.test"]).unwrap_err();
+    assert_eq!(
+        unknown.message(),
+        "--route-rm: the service has no route for b.test"
+    );
+
+    let taken = updated_spec(spec, &["--route-add", "host=b.test,target=80"]).unwrap_err();
+    assert!(taken.message().contains("already holds another route"));
+}
+
+#[test]
 fn label_rm_with_add_replaces_and_host_rm_matches_address() {
     let spec = json!({"Name": "web", "Labels": {"tier": "front"}, "TaskTemplate": {"ContainerSpec": {"Image": "x",
         "Hosts": ["10.0.0.1 db", "10.0.0.2 db", "10.0.0.3 api"]}}});

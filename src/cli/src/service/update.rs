@@ -4,7 +4,7 @@
 use super::flags::{ServiceFlags, edit_list, set_label};
 use super::references::ReferenceEdits;
 use super::values::env_name;
-use super::{mounts, values};
+use super::{mounts, routes, values};
 use crate::error::CliError;
 use clap::Args;
 use peer_api_types::{
@@ -16,6 +16,7 @@ use peer_compose::syntax::{
 };
 use peer_model::spec::PortOptions;
 use peer_model::spec::devices::{self, Device};
+use peer_model::spec::{Route, RouteAddress};
 use std::collections::BTreeSet;
 
 const EXAMPLES: &str = "\
@@ -23,6 +24,7 @@ Examples:
   peer service update --image nginx:1.29 web
   peer service update --env-add LEVEL=debug --limit-memory 256m web
   peer service update --publish-add 443:8443 --publish-rm 8080 web
+  peer service update --route-add host=example.com,target=8080 --route-rm old.example.com web
   peer service update --update-order start-first --update-failure-action rollback web
   peer service update --canary 10,50 --image nginx:1.29 web
   peer service update --blue-green --preview-port 8081 --image nginx:1.29 web
@@ -95,6 +97,13 @@ struct ListEdits {
     /// Remove a published port by its target port
     #[arg(long, value_name = "TARGET-PORT")]
     publish_rm: Vec<Ports>,
+    /// Add a route, or replace the route with the same host and path (e.g.
+    /// host=app.example.com,target=8080). It has the options of --route in peer service create
+    #[arg(long, value_name = "ROUTE", value_parser = Route::parse)]
+    route_add: Vec<Route>,
+    /// Remove a route by its host and path
+    #[arg(long, value_name = "HOST[/PATH]")]
+    route_rm: Vec<RouteAddress>,
     /// Add a placement constraint
     #[arg(long, value_name = "EXPRESSION", value_parser = values::parse_constraint)]
     constraint_add: Vec<String>,
@@ -169,6 +178,8 @@ impl Update {
     pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         self.lists.edit_labels(spec);
         self.lists.edit_devices(spec);
+        routes::remove(&self.lists.route_rm, spec)?;
+        routes::add("--route-add", &self.lists.route_add, spec)?;
 
         let container = spec.container_mut();
         if let Some(image) = &self.image {
