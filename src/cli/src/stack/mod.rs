@@ -19,6 +19,7 @@ use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
 use super::progress::{self, WaitOptions, WaitTarget};
+use super::route;
 use super::service;
 use super::table::natural_cmp;
 use super::tasks;
@@ -485,6 +486,16 @@ async fn apply_stack(
     // These are pruned last, so that a failed deploy does not remove them.
     for service in sequence.to_prune {
         writer.prune(service, console).await?;
+    }
+
+    if !args.detach {
+        let with_routes: Vec<&str> = stack
+            .services
+            .iter()
+            .filter(|service| !route::routes_of(&service.spec).is_empty())
+            .map(|service| service.name.as_str())
+            .collect();
+        route::report_urls(&with_routes, args.quiet, client, console).await;
     }
     Ok(())
 }

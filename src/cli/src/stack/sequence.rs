@@ -1,8 +1,8 @@
 //! The order in which a deploy writes and removes services.
 //!
 //! A service waits only for its own dependencies, and for a service that must first release one of
-//! its ports. It waits only for services that come earlier in [`deploy_order`], so the waits form no
-//! cycle.
+//! its ports or routes. It waits only for services that come earlier in [`deploy_order`], so the
+//! waits form no cycle.
 
 use super::DeployArgs;
 use super::apply::Writer;
@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::progress::{Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
+use crate::route::routes_of;
 use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
 use peer_compose::Dependency;
 use peer_model::spec::SHARED_LABEL;
@@ -99,7 +100,7 @@ impl<'a> Sequence<'a> {
         Ok(!is_blocked)
     }
 
-    /// Writes `next`. A pruned service that has one of its ports or volumes is removed first.
+    /// Writes `next`. A pruned service with one of its ports, routes or volumes is removed first.
     async fn deploy(
         &mut self,
         next: &'a ServicePlan,
@@ -140,12 +141,12 @@ pub fn check_kept_services(plan: &Plan<'_>) -> Result<(), CliError> {
     check_renamed_writers(plan)?;
 
     for obsolete in &plan.obsolete {
-        let taken = ingress_ports(&obsolete.spec);
+        let taken = ingress_addresses(&obsolete.spec);
         for next in &plan.services {
-            let needed = ingress_ports(&next.service.spec);
-            if let Some(port) = needed.iter().find(|port| taken.contains(port)) {
+            let needed = ingress_addresses(&next.service.spec);
+            if let Some(address) = needed.iter().find(|address| taken.contains(address)) {
                 let message = format!(
-                    "service {} needs port {port} of {}, which is no longer in the files",
+                    "service {} needs {address} of {}, which is no longer in the files",
                     next.service.name,
                     obsolete.name()
                 );
@@ -157,12 +158,21 @@ pub fn check_kept_services(plan: &Plan<'_>) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the ports that a spec publishes on all nodes, such as `80/tcp`.
-fn ingress_ports(spec: &ServiceSpec) -> Vec<String> {
+/// Describes the ports and routes that a spec has on all nodes, such as `port 80/tcp`.
+fn ingress_addresses(spec: &ServiceSpec) -> Vec<String> {
     spec.ports()
         .iter()
         .filter(|port| port.published() != 0 && port.publish_mode != Some(PublishMode::Host))
-        .map(|port| format!("{}/{}", port.published(), port.protocol_name()))
+        .map(|port| format!("port {}/{}", port.published(), port.protocol_name()))
+        .chain(route_addresses(spec))
+        .collect()
+}
+
+/// Describes the routes of a spec, such as `route example.com/api`.
+fn route_addresses(spec: &ServiceSpec) -> Vec<String> {
+    routes_of(spec)
+        .iter()
+        .map(|route| format!("route {}", route.address()))
         .collect()
 }
 
@@ -221,7 +231,7 @@ pub fn warn_about_kept_services(plan: &Plan<'_>, console: &mut Console) {
     }
 }
 
-/// Describes a port or a volume of `obsolete` that `next` needs, if there is one.
+/// Describes a port, a route or a volume of `obsolete` that `next` needs, if there is one.
 fn taken_over(obsolete: &Service, next: &ServicePlan) -> Option<String> {
     let needed = exclusive_resources(&next.service.spec);
     exclusive_resources(&obsolete.spec)
@@ -229,9 +239,9 @@ fn taken_over(obsolete: &Service, next: &ServicePlan) -> Option<String> {
         .find(|resource| needed.contains(resource))
 }
 
-/// Describes the published ports of a spec, and the named volumes that it writes to.
+/// Describes the routes and published ports of a spec, and the named volumes that it writes to.
 fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
-    let mut resources = Vec::new();
+    let mut resources = route_addresses(spec);
     for (protocol, number) in published_ports(spec) {
         resources.push(format!("port {number}/{protocol}"));
     }
@@ -251,7 +261,7 @@ fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
 }
 
 /// Orders the services so that each comes after its dependencies and after any service that
-/// releases a port that it needs.
+/// releases a port or a route that it needs.
 fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
     let mut remaining: Vec<&ServicePlan> = services.iter().collect();
     let mut ordered = Vec::new();
@@ -272,18 +282,28 @@ fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
 /// Returns true if `first` must be deployed before `second`.
 fn must_precede(first: &ServicePlan, second: &ServicePlan) -> bool {
     let dependencies = &second.service.depends_on;
-    dependencies.contains_key(&first.service.short_name) || releases_port_to(first, second)
+    dependencies.contains_key(&first.service.short_name) || releases_address_to(first, second)
 }
 
-/// Returns true if the deployed version of `first` holds a port that `second` takes over.
-fn releases_port_to(first: &ServicePlan, second: &ServicePlan) -> bool {
+/// Returns true if the deployed version of `first` has a port or a route that `second` needs.
+fn releases_address_to(first: &ServicePlan, second: &ServicePlan) -> bool {
     let second = &second.service;
     if first.service.name == second.name {
         return false;
     }
 
     let old = first.old.as_ref();
-    old.is_some_and(|old| share_port(&old.spec, &second.spec))
+    old.is_some_and(|old| {
+        share_port(&old.spec, &second.spec) || share_route(&old.spec, &second.spec)
+    })
+}
+
+/// Returns true if both specs have a route for the same host and path.
+fn share_route(a: &ServiceSpec, b: &ServiceSpec) -> bool {
+    let routes_of_b = route_addresses(b);
+    route_addresses(a)
+        .iter()
+        .any(|route| routes_of_b.contains(route))
 }
 
 /// Returns true if both specs publish the same port.
@@ -308,6 +328,38 @@ mod tests {
     use super::*;
     use crate::testing::from_json;
     use serde_json::json;
+
+    #[test]
+    fn route_that_moves_is_released_first() {
+        let with_route = |label: &str| -> ServiceSpec {
+            from_json(json!({"Labels": {label: "host=a.test,target=80"}}))
+        };
+        let plan = |name: &str, old: ServiceSpec, spec: ServiceSpec| ServicePlan {
+            service: peer_compose::Service {
+                short_name: name.to_owned(),
+                name: name.to_owned(),
+                spec,
+                depends_on: BTreeMap::new(),
+            },
+            old: Some(Service {
+                spec: old,
+                ..Service::default()
+            }),
+            auth: None,
+            action: ServiceAction::Keep,
+        };
+        let giver = plan("z", with_route("peer.route.old"), ServiceSpec::default());
+        let taker = plan("a", ServiceSpec::default(), with_route("peer.route.new"));
+
+        assert!(must_precede(&giver, &taker));
+        assert!(!must_precede(&taker, &giver));
+
+        let obsolete = giver.old.as_ref().unwrap();
+        assert_eq!(
+            taken_over(obsolete, &taker).as_deref(),
+            Some("route a.test")
+        );
+    }
 
     #[test]
     fn service_releasing_port_is_deployed_first() {
