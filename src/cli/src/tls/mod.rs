@@ -1,4 +1,4 @@
-//! `peer tls`: the certificates of routes, and the settings of ACME and of the HTTP and HTTPS ports.
+//! `peer tls`: the certificates of routes, and the settings of ACME and of the edge.
 //!
 //! The certificates of API clients are in [`crate::cert`].
 
