@@ -209,6 +209,8 @@ pub enum Key {
     NodeName(NodeId),
     /// What has replaced the built-in ingress network. Written by operators.
     IngressNetwork,
+    /// The settings of the listeners that serve the routes. Written by operators.
+    EdgeSettings,
     /// An immutable list of removed nodes, which outlives their other records. Written by the
     /// leader.
     RemovedNodes(WriteId),
@@ -243,8 +245,6 @@ pub enum Key {
     CanaryReport(ServiceId, RevisionId),
     /// The verdicts on a service. Written by the leader.
     Progress(ServiceId),
-    /// The settings of the listeners that serve the routes. Written by operators.
-    EdgeSettings,
     /// A key that this build cannot read, usually because a later release has introduced its kind.
     Unknown(Box<RawKey>),
 }
