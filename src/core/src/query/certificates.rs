@@ -150,6 +150,21 @@ impl Query<'_> {
         views
     }
 
+    /// Returns the hosts whose HTTP-01 challenges the nodes answer, each with the thumbprint that
+    /// the responses contain.
+    pub fn challenge_thumbprints(&self) -> BTreeMap<HostName, String> {
+        let records = TlsRecords::new(&self.cluster.store, self.now.wall);
+        let Some(account) = records.account else {
+            return BTreeMap::new();
+        };
+
+        let hosts = records.challenge_hosts(&self.cluster.route_hosts());
+        hosts
+            .into_iter()
+            .map(|host| (host, account.thumbprint.clone()))
+            .collect()
+    }
+
     /// Returns the certificate of each host that has a route with TLS.
     pub fn host_certificates(&self) -> BTreeMap<HostName, HostCertificateView> {
         let reader = OrderReader::new(self);

@@ -4,10 +4,11 @@ use super::Query;
 use super::view::{BlockedNode, RouteConflict, RouteView};
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::edge::EdgeSettings;
+use peer_model::host::HostName;
 use peer_model::node::Liveness;
 use peer_model::problem::{ConditionKind, MAX_PROBLEMS, printable};
 use peer_model::service::Service;
-use peer_model::spec::Route;
+use peer_model::spec::{Route, TlsMode};
 use peer_routing::RouteTarget;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +26,11 @@ impl Query<'_> {
     /// Returns the settings of the edge.
     pub fn edge_settings(&self) -> EdgeSettings {
         self.cluster.store.edge_settings()
+    }
+
+    /// Returns every host that has a route, with the strongest mode among its routes.
+    pub fn route_hosts(&self) -> BTreeMap<HostName, TlsMode> {
+        self.cluster.route_hosts()
     }
 
     /// Returns the routes of all services, ordered by host and path.

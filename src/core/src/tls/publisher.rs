@@ -24,7 +24,7 @@ use peer_model::tls::{
     Certificate, CertificateId, CertificateTable, SecretText, UnsealedCertificate,
 };
 use peer_model::wire::message::Message;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Opened certificates by their data key, which differs for each certificate that was ever stored.
@@ -181,31 +181,9 @@ impl CertificatePublisher {
         CertificateTable {
             certificates,
             thumbprint: records.account.map(|account| account.thumbprint.clone()),
-            challenge_hosts: self.challenge_hosts(&records),
+            challenge_hosts: records.challenge_hosts(&self.hosts.modes),
             relays,
         }
-    }
-
-    /// Returns the hosts for which the leader may order with HTTP-01.
-    ///
-    /// The result does not depend on the time, so that nodes with different clocks agree.
-    fn challenge_hosts(&self, records: &TlsRecords<'_>) -> BTreeSet<HostName> {
-        let mut hosts = BTreeSet::new();
-        if records.acme.is_none() {
-            return hosts;
-        }
-
-        for (host, mode) in &self.hosts.modes {
-            if *mode != TlsMode::Auto || host.is_wildcard() {
-                continue;
-            }
-
-            let has_order = records.store.certificate_order(host).is_some();
-            if has_order || records.added_for(host).is_empty() {
-                hosts.insert(host.clone());
-            }
-        }
-        hosts
     }
 
     /// Opens the selected certificates, and forgets all others.

@@ -14,7 +14,7 @@ use peer_model::tls::{
     KeyGenerations, PendingOrder,
 };
 use peer_store::Store;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The period in which the cluster starts at most [`MAX_ACME_ORDERS`] attempts.
@@ -116,6 +116,28 @@ impl<'a> TlsRecords<'a> {
         let by_wildcard = host.wildcard().and_then(|name| self.added.get(&name));
         let lists = exact.into_iter().chain(by_wildcard);
         lists.flatten().copied().collect()
+    }
+
+    /// Returns the hosts for which the leader may order with HTTP-01.
+    ///
+    /// The result does not depend on the time, so that nodes with different clocks agree.
+    pub fn challenge_hosts(&self, modes: &BTreeMap<HostName, TlsMode>) -> BTreeSet<HostName> {
+        let mut hosts = BTreeSet::new();
+        if self.acme.is_none() {
+            return hosts;
+        }
+
+        for (host, mode) in modes {
+            if *mode != TlsMode::Auto || host.is_wildcard() {
+                continue;
+            }
+
+            let has_order = self.store.certificate_order(host).is_some();
+            if has_order || self.added_for(host).is_empty() {
+                hosts.insert(host.clone());
+            }
+        }
+        hosts
     }
 
     /// Returns true if an operator has added a certificate for a host. A wildcard's route may serve
