@@ -1,0 +1,377 @@
+//! The checks of the routes' hosts: their DNS records, their HTTP port, and the DNS hook.
+//!
+//! The checks run on a node, which may see other DNS records and firewalls than clients and the CA
+//! do. All findings are therefore warnings.
+//!
+//! Each step has a time limit and a limit on concurrency, and hosts with the same problem share a
+//! finding. Neither the duration nor the size of the report grows with the number of hosts.
+
+mod probe;
+#[cfg(test)]
+mod tests;
+
+use super::cluster::join;
+use futures_util::StreamExt;
+use peer_api_types::{Check, Finding};
+use peer_core::Query;
+use peer_core::view::NodeView;
+use peer_model::host::HostName;
+use peer_model::spec::TlsMode;
+use probe::Fault;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Maximum number of concurrent lookups or connections.
+const MAX_CONCURRENT: usize = 32;
+/// Time limit for all lookups, for all connections and for all challenges.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of addresses that are checked for one host.
+const MAX_ADDRESSES: usize = 16;
+/// Maximum number of different problems that are listed.
+const MAX_FINDINGS: usize = 16;
+/// The port to which a CA sends its challenges.
+const PUBLIC_HTTP_PORT: u16 = 80;
+
+/// Limits the lookups of all requests together. A lookup occupies a thread even after its timeout.
+static LOOKUPS: Semaphore = Semaphore::const_new(MAX_CONCURRENT);
+
+/// What the checks need from the core.
+#[derive(Default)]
+pub(super) struct Edge {
+    /// The hosts that have a route.
+    hosts: BTreeSet<HostName>,
+    /// The thumbprint in the challenge responses of each host whose challenges the nodes answer.
+    thumbprints: BTreeMap<HostName, String>,
+    node_addresses: BTreeSet<IpAddr>,
+    http_port: u16,
+}
+
+impl Edge {
+    pub fn capture(query: Query<'_>) -> Self {
+        Self {
+            hosts: query.route_hosts().into_keys().collect(),
+            thumbprints: query.challenge_thumbprints(),
+            node_addresses: node_addresses(&query.nodes()),
+            http_port: query.edge_settings().http_port,
+        }
+    }
+
+    /// Returns where plain HTTP requests to `ip` arrive. Another machine than a node is expected to
+    /// forward the standard port.
+    fn endpoint(&self, ip: IpAddr) -> SocketAddr {
+        if self.node_addresses.contains(&ip) {
+            SocketAddr::new(ip, self.http_port)
+        } else {
+            SocketAddr::new(ip, PUBLIC_HTTP_PORT)
+        }
+    }
+}
+
+/// Returns the TCP ports that clients of the routes need.
+pub(super) fn used_ports(query: Query<'_>) -> Vec<u16> {
+    let modes = query.route_hosts();
+    let settings = query.edge_settings();
+
+    match modes.values().max() {
+        None => Vec::new(),
+        Some(TlsMode::Off) => vec![settings.http_port],
+        Some(TlsMode::Custom | TlsMode::Auto) => settings.ports().to_vec(),
+    }
+}
+
+/// Returns the addresses that the nodes advertise.
+pub fn node_addresses(nodes: &[NodeView]) -> BTreeSet<IpAddr> {
+    nodes
+        .iter()
+        .filter(|node| !node.spec.removed)
+        .filter_map(|node| node.description.as_ref())
+        .map(|description| description.addr.ip().to_canonical())
+        .collect()
+}
+
+/// What is wrong with a host.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Problem {
+    /// The name has no address.
+    Unresolved,
+    /// One of its addresses is no node's, and no challenge has shown that it leads to one.
+    Elsewhere(IpAddr),
+    /// A request to one of its addresses failed.
+    Http(SocketAddr, Fault),
+    /// A time limit ended before the host was checked.
+    Unchecked,
+}
+
+impl Problem {
+    /// Describes the problem as a clause whose subject is the host.
+    fn describe(&self) -> String {
+        match self {
+            Self::Unresolved => "does not resolve".to_owned(),
+            Self::Elsewhere(ip) => format!("points to {ip}, which is no node's address"),
+            Self::Http(endpoint, fault) => {
+                let ip = endpoint.ip();
+                let port = endpoint.port();
+                format!("points to {ip}, whose port {port} {fault}")
+            }
+            Self::Unchecked => "was not checked within the time limit".to_owned(),
+        }
+    }
+
+    fn fix(&self) -> String {
+        let fix = match self {
+            Self::Unresolved => "add A or AAAA records with the public addresses of your nodes",
+            Self::Elsewhere(_) => {
+                "correct the DNS record, unless NAT, a load balancer or a CDN forwards that \
+                 address to the nodes"
+            }
+            Self::Http(_, Fault::Unreachable(_)) => {
+                "correct the DNS record, or open the port in every firewall; if a node is only \
+                 unable to reach its own public address, test with `curl` from outside"
+            }
+            Self::Http(_, Fault::NoResponse | Fault::OtherServer { .. }) => {
+                "correct the DNS record, stop the other server, or make it forward \
+                 /.well-known/acme-challenge/ to the nodes"
+            }
+            Self::Unchecked => "check this node's DNS resolver, and run `peer doctor` again",
+        };
+
+        if self.address().is_some_and(|ip| ip.is_ipv6()) {
+            return format!("{fix}; remove a stray AAAA record, because CAs prefer IPv6");
+        }
+        fix.to_owned()
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        match self {
+            Self::Elsewhere(ip) => Some(*ip),
+            Self::Http(endpoint, _) => Some(endpoint.ip()),
+            Self::Unresolved | Self::Unchecked => None,
+        }
+    }
+}
+
+/// The addresses of each host, or why there are none.
+type Lookups = BTreeMap<HostName, Result<BTreeSet<IpAddr>, Problem>>;
+
+/// Resolves the hosts. Returns a clause such as "does not resolve" for each host that does not
+/// point only to `node_addresses`. Wildcards are not checked. It takes at most 10 s.
+pub async fn check_dns(
+    hosts: Vec<HostName>,
+    node_addresses: BTreeSet<IpAddr>,
+) -> BTreeMap<HostName, String> {
+    let lookups = resolve_all(hosts.into_iter().collect()).await;
+
+    let mut clauses = BTreeMap::new();
+    for (host, lookup) in lookups {
+        let problem = match lookup {
+            Ok(addresses) => {
+                let foreign = addresses.difference(&node_addresses).next();
+                foreign.copied().map(Problem::Elsewhere)
+            }
+            Err(problem) => Some(problem),
+        };
+        if let Some(problem) = problem {
+            clauses.insert(host, problem.describe());
+        }
+    }
+    clauses
+}
+
+/// Checks that the hosts resolve, and that their addresses lead to the edge.
+pub(super) async fn check(edge: Edge) -> Vec<Finding> {
+    let lookups = resolve_all(edge.hosts.clone()).await;
+    findings(find_problems(&edge, lookups).await)
+}
+
+/// Resolves the hosts except for wildcards, which need no DNS record of their own.
+async fn resolve_all(mut hosts: BTreeSet<HostName>) -> Lookups {
+    hosts.retain(|host| !host.is_wildcard());
+
+    let mut lookups = Lookups::new();
+    let mut jobs = Vec::new();
+    for host in hosts {
+        lookups.insert(host.clone(), Err(Problem::Unchecked));
+        jobs.push(async move {
+            let lookup = resolve(host.to_string()).await;
+            (host, lookup)
+        });
+    }
+
+    lookups.extend(run_bounded(jobs).await);
+    lookups
+}
+
+async fn resolve(name: String) -> Result<BTreeSet<IpAddr>, Problem> {
+    let permit = LOOKUPS.acquire().await.map_err(|_| Problem::Unchecked)?;
+    let resolving = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        (name.as_str(), 0_u16).to_socket_addrs()
+    });
+
+    let result = resolving.await.map_err(|_| Problem::Unchecked)?;
+    let addresses = result.map_err(|_| Problem::Unresolved)?;
+    Ok(addresses
+        .map(|address| address.ip().to_canonical())
+        .take(MAX_ADDRESSES)
+        .collect())
+}
+
+/// Runs a few jobs at a time, and returns the results of those that end within the time limit.
+async fn run_bounded<F: Future>(jobs: Vec<F>) -> Vec<F::Output> {
+    futures_util::stream::iter(jobs)
+        .buffer_unordered(MAX_CONCURRENT)
+        .take_until(tokio::time::sleep(STEP_TIMEOUT))
+        .collect()
+        .await
+}
+
+/// The hosts that have each problem.
+type Problems = BTreeMap<Problem, BTreeSet<HostName>>;
+
+/// One address of a host.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Target {
+    host: HostName,
+    endpoint: SocketAddr,
+}
+
+async fn find_problems(edge: &Edge, lookups: Lookups) -> Problems {
+    let mut problems = Problems::new();
+    let mut report = |problem: Problem, host: &HostName| {
+        problems.entry(problem).or_default().insert(host.clone());
+    };
+
+    let mut targets = Vec::new();
+    for (host, lookup) in lookups {
+        let addresses = match lookup {
+            Ok(addresses) => addresses,
+            Err(problem) => {
+                report(problem, &host);
+                continue;
+            }
+        };
+
+        for ip in addresses {
+            // Only a challenge can show that another machine forwards to the nodes.
+            if edge.node_addresses.contains(&ip) || edge.thumbprints.contains_key(&host) {
+                targets.push(Target {
+                    host: host.clone(),
+                    endpoint: edge.endpoint(ip),
+                });
+            } else {
+                report(Problem::Elsewhere(ip), &host);
+            }
+        }
+    }
+
+    let results = probe_all(edge, &targets).await;
+    for target in &targets {
+        let fault = match results.get(target) {
+            Some(Ok(())) => continue,
+            Some(Err(fault)) => fault.clone(),
+            None => {
+                report(Problem::Unchecked, &target.host);
+                continue;
+            }
+        };
+
+        let ip = target.endpoint.ip();
+        if !edge.node_addresses.contains(&ip) {
+            report(Problem::Elsewhere(ip), &target.host);
+        }
+        report(Problem::Http(target.endpoint, fault), &target.host);
+    }
+
+    problems
+}
+
+/// Connects to each target, and requests a challenge if the nodes answer those of its host. A
+/// target has no result if the time limit has ended.
+async fn probe_all(edge: &Edge, targets: &[Target]) -> BTreeMap<Target, Result<(), Fault>> {
+    // One connection to each endpoint comes first, so that a blocked port costs only one timeout.
+    let mut endpoints = BTreeSet::new();
+    let mut jobs = Vec::new();
+    for target in targets {
+        let endpoint = target.endpoint;
+        if endpoints.insert(endpoint) {
+            jobs.push(async move { (endpoint, probe::connect(endpoint).await.map(drop)) });
+        }
+    }
+    let connections = BTreeMap::from_iter(run_bounded(jobs).await);
+
+    let mut results = BTreeMap::new();
+    let mut jobs = Vec::new();
+    for target in targets {
+        let target = target.clone();
+        let Some(connection) = connections.get(&target.endpoint) else {
+            continue;
+        };
+
+        if connection.is_ok()
+            && let Some(thumbprint) = edge.thumbprints.get(&target.host).cloned()
+        {
+            jobs.push(async move {
+                let result = probe::challenge(target.endpoint, &target.host, &thumbprint).await;
+                (target, result)
+            });
+        } else {
+            results.insert(target, connection.clone());
+        }
+    }
+
+    results.extend(run_bounded(jobs).await);
+    results
+}
+
+/// Returns a finding for each of the first problems, and one for the hosts of all others.
+fn findings(problems: Problems) -> Vec<Finding> {
+    let mut problems = problems.into_iter();
+
+    let mut findings = Vec::new();
+    for (problem, hosts) in problems.by_ref().take(MAX_FINDINGS) {
+        let text = format!("{} {}", subject(&hosts), problem.describe());
+        findings.push(Finding::warning(Check::Routes, text, problem.fix()));
+    }
+
+    let omitted: BTreeSet<HostName> = problems.flat_map(|(_, hosts)| hosts).collect();
+    if !omitted.is_empty() {
+        findings.push(Finding::warning(
+            Check::Routes,
+            format!("{} has problems that are not listed", subject(&omitted)),
+            "fix the listed problems, and run `peer doctor` again",
+        ));
+    }
+
+    findings
+}
+
+/// Names the hosts as the subject of a verb in the singular.
+fn subject(hosts: &BTreeSet<HostName>) -> String {
+    let names: Vec<String> = hosts.iter().map(HostName::to_string).collect();
+    match names.as_slice() {
+        [name] => name.clone(),
+        _ => format!("each of {}", join(&names)),
+    }
+}
+
+/// Checks that this node could run the DNS hook at `path` if it became the leader.
+pub(super) async fn check_hook(path: &str) -> Option<Finding> {
+    let defect = match tokio::fs::metadata(path).await {
+        Ok(file) if file.is_file() && file.permissions().mode() & 0o111 != 0 => return None,
+        Ok(_) => "is not an executable file".to_owned(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => "is missing".to_owned(),
+        Err(error) => format!("cannot be read ({error})"),
+    };
+
+    Some(Finding::warning(
+        Check::Routes,
+        format!(
+            "the DNS hook {path} {defect}, so orders for wildcards fail while this node is the \
+             leader"
+        ),
+        "install the hook on every full node, and make it executable with `chmod +x`",
+    ))
+}
