@@ -346,7 +346,7 @@ fn approximate(duration: Duration) -> String {
 }
 
 /// Lists the first few names in alphabetical order, and counts the others.
-fn join(names: &[String]) -> String {
+pub(super) fn join(names: &[String]) -> String {
     let mut names = names.to_vec();
     names.sort();
 

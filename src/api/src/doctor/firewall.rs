@@ -73,6 +73,20 @@ impl Firewall {
             .or_else(|| nftables_fix(self.family, &self.nftables, port))
     }
 
+    /// Returns a finding if this machine drops new connections to a port of the edge.
+    pub fn check_edge_port(&self, number: u16) -> Option<Finding> {
+        let port = Port {
+            protocol: "tcp",
+            number,
+        };
+        let fix = self.fix(port)?;
+
+        let problem = format!(
+            "this machine's firewall drops incoming packets to port {port}, which serves the routes"
+        );
+        Some(Finding::warning(Check::Firewall, problem, fix))
+    }
+
     /// Returns a finding if this machine drops new UDP packets to the agent's port.
     pub fn check_agent_port(&self, number: u16) -> Option<Finding> {
         let fix = self.fix(Port {
@@ -899,5 +913,19 @@ mod tests {
             let fix = iptables_fix("iptables", &listing, AGENT_PORT);
             assert_eq!(fix, None, "{listing}");
         }
+    }
+
+    #[test]
+    fn edge_port_is_reported_only_if_dropped() {
+        let firewall = Firewall {
+            tool: "iptables",
+            family: "ip",
+            iptables: "-P INPUT DROP\n-A INPUT -p tcp -m tcp --dport 443 -j ACCEPT\n".to_owned(),
+            nftables: Vec::new(),
+        };
+
+        assert_eq!(firewall.check_edge_port(443), None);
+        let finding = firewall.check_edge_port(80).unwrap();
+        assert!(finding.problem.contains("80/tcp"), "{finding:?}");
     }
 }

@@ -102,11 +102,13 @@ impl Machine {
         Vec::new()
     }
 
-    /// Checks the firewall for the ports that `mesh` proxies on the address `publish_on`.
+    /// Checks the firewall for `edge_ports` and the ports that `mesh` proxies. They listen on the
+    /// address `publish_on`.
     #[cfg(target_os = "linux")]
     pub(super) async fn check_proxied_ports(
         &self,
         mesh: &dyn DataPlane,
+        edge_ports: &[u16],
         publish_on: IpAddr,
     ) -> Vec<Finding> {
         // A node with the built-in engine is a demo, which needs no clients from other machines.
@@ -115,11 +117,16 @@ impl Machine {
         }
 
         let view = mesh.view();
-        super::proxied_ports::check(&view, publish_on).await
+        super::proxied_ports::check(&view, edge_ports, publish_on).await
     }
 
     #[cfg(not(target_os = "linux"))]
-    pub(super) async fn check_proxied_ports(&self, _: &dyn DataPlane, _: IpAddr) -> Vec<Finding> {
+    pub(super) async fn check_proxied_ports(
+        &self,
+        _: &dyn DataPlane,
+        _: &[u16],
+        _: IpAddr,
+    ) -> Vec<Finding> {
         Vec::new()
     }
 }

@@ -7,10 +7,12 @@
 //! - `systems` adds a note, which is not a problem, if a machine has an untested part.
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes.
+//! - [`hosts`] checks that the hosts of the routes lead to the cluster.
 
 mod cluster;
 #[cfg(target_os = "linux")]
 mod firewall;
+pub mod hosts;
 mod machine;
 #[cfg(target_os = "linux")]
 mod proxied_ports;
@@ -60,10 +62,22 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
             Some(network_check::probe_all(api, &snapshot).await)
         }
     };
-    let (reports, network) = tokio::join!(check_nodes(api, &snapshot, machine_only), probing);
+    let checking_hosts = async {
+        if machine_only {
+            Vec::new()
+        } else {
+            api.deps.doctor.check_hosts().await
+        }
+    };
+    let (reports, network, host_findings) = tokio::join!(
+        check_nodes(api, &snapshot, machine_only),
+        probing,
+        checking_hosts
+    );
 
     let mut findings = cluster::node_findings(&snapshot, &reports);
     findings.extend(snapshot.conditions.iter().cloned().map(Finding::from));
+    findings.extend(host_findings);
     if let Some(network) = &network {
         findings.extend(cluster::cluster_findings(&snapshot, &reports, network));
     }

@@ -1,4 +1,5 @@
-//! Check that the machine's firewall admits clients to the published ports that the agent proxies.
+//! Check that the machine's firewall admits clients to the ports of the edge, and to the published
+//! ports that the agent proxies.
 //!
 //! Connections that the kernel forwards never pass the input filter, so their ports are not
 //! checked.
@@ -11,10 +12,11 @@ use std::net::{IpAddr, Ipv4Addr};
 /// Maximum number of closed ports that are reported. A node's report has a limited size.
 const MAX_REPORTED_PORTS: usize = 8;
 
-/// Returns a finding for each proxied port that the firewall certainly blocks. The ports listen on
-/// `publish_on`.
-pub async fn check(mesh: &MeshView, publish_on: IpAddr) -> Vec<Finding> {
-    if publish_on.is_loopback() || !mesh.ports.iter().any(is_proxied) {
+/// Returns a finding for each port of the edge and each proxied port that the firewall certainly
+/// blocks. The ports listen on `publish_on`.
+pub async fn check(mesh: &MeshView, edge_ports: &[u16], publish_on: IpAddr) -> Vec<Finding> {
+    let has_ports = !edge_ports.is_empty() || mesh.ports.iter().any(is_proxied);
+    if publish_on.is_loopback() || !has_ports {
         return Vec::new();
     }
 
@@ -26,12 +28,15 @@ pub async fn check(mesh: &MeshView, publish_on: IpAddr) -> Vec<Finding> {
     };
     let firewall = Firewall::read(ip).await;
 
+    let closed_edge = edge_ports
+        .iter()
+        .filter_map(|number| firewall.check_edge_port(*number));
     let closed = mesh
         .ports
         .iter()
         .filter(|view| is_proxied(view))
         .filter_map(|view| check_port(&firewall, view));
-    limit(closed)
+    limit(closed_edge.chain(closed))
 }
 
 /// Returns the first findings for closed ports, and one more finding if some are omitted.

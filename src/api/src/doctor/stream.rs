@@ -5,7 +5,7 @@
 //!
 //! The server may be a worker, so the client limits and cleans everything that it receives.
 
-use super::{Machine, cluster, systems};
+use super::{Machine, cluster, hosts, systems};
 use crate::agent_handle::AgentHandle;
 use crate::backend::{Backend, SnapshotScope};
 use futures_util::future::BoxFuture;
@@ -75,6 +75,9 @@ pub struct NodeReport {
 pub trait NodeChecks: Send + Sync + 'static {
     /// Makes `node` check itself. Returns `None` if it sends no valid response in time.
     fn check(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, Option<NodeReport>>;
+
+    /// Checks from this node that the hosts of the routes lead to the cluster.
+    fn check_hosts(&self) -> BoxFuture<'_, Vec<Finding>>;
 }
 
 /// Runs the checks on any node and serves other nodes' requests. Cheap to clone.
@@ -141,12 +144,16 @@ impl DoctorService {
         let mut conditions = snapshot.conditions.clone();
         conditions.retain(|condition| condition.subject == this_node);
 
+        let reading_ports = self.agent.query(|core| hosts::used_ports(core.query()));
+        let edge_ports = reading_ports.await.ok()?;
+
         let (mut findings, closed_ports) = tokio::join!(
             self.machine.check(),
             self.machine
-                .check_proxied_ports(self.mesh.as_ref(), self.publish_on)
+                .check_proxied_ports(self.mesh.as_ref(), &edge_ports, self.publish_on)
         );
         findings.extend(closed_ports);
+        findings.extend(self.check_dns_hook().await);
         findings.retain(|finding| !conditions.iter().any(|known| repeats(finding, known)));
 
         // The agent selects its features only at its start, so it can lack one that works now.
@@ -182,6 +189,17 @@ impl DoctorService {
         }
 
         Some(clean(findings))
+    }
+
+    /// Checks the DNS hook if one is set. Only a full node can become the leader, which runs it.
+    async fn check_dns_hook(&self) -> Option<Finding> {
+        if self.agent.is_worker() {
+            return None;
+        }
+
+        let reading = self.agent.query(|core| core.query().acme().dns_hook);
+        let path = reading.await.ok()??;
+        hosts::check_hook(&path).await
     }
 
     /// Returns whether this node passes a barrier. A busy node gets several attempts.
@@ -245,6 +263,17 @@ impl NodeChecks for DoctorService {
                 clock_offset_ms: 0,
                 findings,
             })
+        })
+    }
+
+    fn check_hosts(&self) -> BoxFuture<'_, Vec<Finding>> {
+        Box::pin(async move {
+            let reading = self.agent.query(|core| hosts::Edge::capture(core.query()));
+            // If the agent has stopped, the checks of this node report that.
+            let Ok(edge) = reading.await else {
+                return Vec::new();
+            };
+            hosts::check(edge).await
         })
     }
 }

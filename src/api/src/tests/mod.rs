@@ -141,6 +141,10 @@ impl Routers for FakeRouters {
 struct HealthyNodes;
 
 impl crate::doctor::NodeChecks for HealthyNodes {
+    fn check_hosts(&self) -> BoxFuture<'_, Vec<crate::doctor::Finding>> {
+        Box::pin(ready(Vec::new()))
+    }
+
     fn check(&self, _: NodeId, _: SocketAddr) -> BoxFuture<'_, Option<crate::doctor::NodeReport>> {
         Box::pin(ready(Some(crate::doctor::NodeReport::default())))
     }
