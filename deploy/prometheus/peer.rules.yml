@@ -102,6 +102,20 @@ groups:
         annotations:
           summary: "Volume {{ $labels.volume }} on {{ $labels.node }} is unavailable"
           description: "Its node is down or its data is missing, so its task is waiting. `peer doctor` names the ways to recover."
+      - alert: PeerCertificateExpiring
+        expr: max by (job, subject) (peer_condition{kind=~"certificate-expiring|certificate-expired"}) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The certificate {{ $labels.subject }} expires soon or has expired"
+          description: "`peer tls ls` shows why it was not renewed. Renewals need a quorum. Replace an added certificate with `peer tls add`."
+      - alert: PeerCertificateOrderFailing
+        expr: max by (job, host) (peer_certificate_order_failing) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster cannot get a certificate for {{ $labels.host }}"
+          description: "`peer tls ls` shows the error and the next attempt. `peer doctor` checks the DNS records and the HTTP port."
       - alert: PeerEngineErrors
         expr: sum by (job, instance, call) (rate(peer_engine_call_errors_total[5m])) > 0.1
         for: 5m

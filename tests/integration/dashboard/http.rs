@@ -550,6 +550,9 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
         "# TYPE peer_mesh_connections counter",
         "# TYPE peer_mesh_failures counter",
         "# TYPE peer_mesh_connections_open gauge",
+        "# TYPE peer_route_requests counter",
+        "# TYPE peer_route_request_seconds histogram",
+        "# TYPE peer_certificate_expiry_timestamp_seconds gauge",
     ] {
         assert!(
             text.lines().any(|l| l == line),

@@ -1,13 +1,14 @@
 //! `GET /metrics` in the OpenMetrics text format, for Prometheus.
 //!
 //! `notices` and `recorder` accumulate counters and histograms from the start of the agent.
-//! `canary`, `network` and `sampled` read everything else at scrape time. `scrape` collects and
-//! encodes them.
+//! `canary`, `network`, `routes` and `sampled` read everything else at scrape time. `scrape`
+//! collects and encodes them.
 
 mod canary;
 mod network;
 mod notices;
 mod recorder;
+mod routes;
 mod sampled;
 mod scrape;
 
@@ -21,9 +22,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use peer_api::{ApiResult, Snapshot, SnapshotScope};
 use peer_core::Core;
-use peer_core::view::HealthView;
+use peer_core::view::{HealthView, HostCertificateView};
 use peer_model::disk::DiskSpace;
+use peer_model::host::HostName;
 use scrape::Scrape;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -34,6 +37,7 @@ struct CoreSample {
     health: HealthView,
     table_sizes: Option<network::TableSizes>,
     disk_space: Option<DiskSpace>,
+    certificates: BTreeMap<HostName, HostCertificateView>,
 }
 
 impl CoreSample {
@@ -43,6 +47,7 @@ impl CoreSample {
             health: core.query().health(),
             table_sizes: core.query().network_table().map(network::table_sizes),
             disk_space: core.query().disk_space(),
+            certificates: core.query().host_certificates(),
         }
     }
 }
@@ -65,8 +70,10 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         health,
         table_sizes,
         disk_space,
+        certificates,
     } = dashboard.agent.query(CoreSample::capture).await?;
     let router = dashboard.routers.local_stats().await;
+    let mesh = dashboard.mesh.view();
 
     let mut scrape = Scrape::new();
     sampled::cluster(&mut scrape, &snapshot);
@@ -80,7 +87,9 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         dashboard.node_stats.link_count(),
     );
     dashboard.counters.add_to(&mut scrape);
-    sampled::mesh(&mut scrape, &dashboard.mesh.view(), &snapshot);
+    sampled::mesh(&mut scrape, &mesh, &snapshot);
+    routes::traffic(&mut scrape, &mesh.routes);
+    routes::certificates(&mut scrape, &certificates);
     network::addresses(&mut scrape, &snapshot);
     network::router(&mut scrape, &snapshot, table_sizes, router.as_ref());
     dashboard.recorder.add_to(&mut scrape);
